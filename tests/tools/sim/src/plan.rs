@@ -141,6 +141,8 @@ pub enum Fault {
     Add { server: u64 },
     /// Disturbs the `count`th message from now on, without heartbeats. An isolation lasts `ms`.
     AtMessage { count: u64, effect: Effect, ms: u64 },
+    /// Writes a backup of all groups at a server.
+    BackUpGroups { server: u64 },
     /// Flips a bit on the disk of a server while it is down.
     BitFlip { server: u64 },
     /// Overwrites a sector on the disk of a server with another one, while it is down.

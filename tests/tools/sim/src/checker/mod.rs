@@ -130,6 +130,10 @@ pub enum Invariant {
     GroupsSleep = 33,
     /// No server keeps data of a removed group.
     GroupsRemoved = 34,
+    /// A broken group does not disturb the others: they serve, take snapshots and sleep.
+    GroupsIsolated = 35,
+    /// A backup of a host contains or reports each group that existed when it began.
+    BackupComplete = 36,
 }
 
 /// A violation of an invariant.

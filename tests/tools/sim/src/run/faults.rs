@@ -104,7 +104,8 @@ impl Run {
             | Fault::Restore { .. }
             | Fault::SetTarget { .. }
             | Fault::Transfer { .. } => self.operation(&fault),
-            Fault::CreateGroup { .. }
+            Fault::BackUpGroups { .. }
+            | Fault::CreateGroup { .. }
             | Fault::PlaceGroup { .. }
             | Fault::RemoveGroup { .. }
             | Fault::TransferGroup { .. } => {
