@@ -42,7 +42,8 @@ pub enum StopReason {
     /// other servers.
     #[error("the state machine failed: {0}")]
     StateMachine(Arc<str>),
-    /// The log or the snapshots could not be written or read.
+    /// The log or the snapshots could not be written or read, or the disk of the state machine has
+    /// failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The program on this server is older than the active version of the cluster.

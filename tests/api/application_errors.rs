@@ -1,6 +1,7 @@
 //! Mistakes in an application that would otherwise stop all servers at once.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -12,11 +13,11 @@ use kontiki::storage::{MemoryLogStore, MemorySnapshotStore, SnapshotMeta};
 use kontiki::typed::{self, Node, State};
 use kontiki::{
     BoxError, Command, EventKind, Health, JoinError, LogId, MembershipError, Parts, ProposeError,
-    Raft, ReadError, Snapshot, SnapshotError, StateMachine,
+    Raft, ReadError, Snapshot, SnapshotError, StateMachine, StopReason,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::harness::{Cluster, address, member};
+use crate::harness::{Cluster, address, member, on_sim};
 
 /// Prices of goods, and a map whose keys JSON does not support.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -271,4 +272,51 @@ pub(crate) async fn leader_stays_if_all_servers_hang(mut cluster: Cluster) {
     assert_eq!((servers[0].status().can_serve, servers[0].status().term), (true, term));
     // It would wait for the command.
     servers[0].backup(&mut Vec::new()).await.unwrap_err();
+}
+
+/// A state in a database. Each command is the code of the system's error with which it fails.
+struct FailingDatabase;
+
+#[async_trait]
+impl StateMachine for FailingDatabase {
+    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        Err(match commands[0].data.first() {
+            Some(code) => io::Error::from_raw_os_error((*code).into()).into(),
+            None => io::Error::from(io::ErrorKind::UnexpectedEof).into(),
+        })
+    }
+
+    async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
+        typed::machine(Shop::default()).0.snapshot().await
+    }
+
+    async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn full_disk_in_apply_is_no_fault_of_the_command() {
+    on_sim(|cluster| {
+        Box::pin(async move {
+            let servers = form(&cluster, |_| Box::new(FailingDatabase)).await;
+            assert_eq!(servers[0].propose(vec![28]).await, Err(ProposeError::Unknown));
+            let reason = servers[0].stopped().await;
+            assert!(matches!(reason, StopReason::Storage(_)), "{reason}");
+            let text = reason.to_string();
+            assert!(text.contains("free space") && !text.contains("--skip"), "{text}");
+        })
+    });
+}
+
+#[test]
+fn truncated_command_is_no_failure_of_the_disk() {
+    on_sim(|cluster| {
+        Box::pin(async move {
+            let servers = form(&cluster, |_| Box::new(FailingDatabase)).await;
+            servers[0].propose("").await.unwrap_err();
+            let reason = servers[0].stopped().await;
+            assert!(reason.to_string().contains("--skip"), "{reason}");
+        })
+    });
 }

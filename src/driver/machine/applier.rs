@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::lock;
 
+use super::disk_failure::{disk_failed, is_disk_failure};
 use super::state_test::StateTests;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
@@ -32,7 +33,7 @@ use crate::error::StopReason;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::Runtime;
 use crate::state::batch::Batch;
-use crate::state::machine::{Command, Snapshot, StateMachine};
+use crate::state::machine::{BoxError, Command, Snapshot, StateMachine};
 use crate::state::sessions::{CommandId, decode_command};
 use crate::storage::{
     Entry, EntryKind, LogReader, SnapshotMeta, SnapshotStore, StorageError, copy_if_short,
@@ -398,6 +399,8 @@ impl Applier {
         drop(machine);
         let (last_started, is_exact) = applying.end();
         self.apply_time.record(runtime.now().saturating_duration_since(began));
+        let is_exact = is_exact || log_ids.len() == 1;
+        let failed = if is_exact { slice::from_ref(&last_started) } else { log_ids };
         let problem = match result {
             Ok(Ok(Some(responses))) if responses.len() != log_ids.len() => {
                 let reason =
@@ -405,22 +408,20 @@ impl Applier {
                 return Err(StopReason::StateMachine(reason.into()));
             }
             Ok(Ok(responses)) => return Ok(responses),
+            Ok(Err(error)) if is_disk_failure(&*error) => {
+                // The outcome of all commands is unknown to their callers.
+                return Err(disk_failed(&format!("{} failed: {}", name(failed), Chain(&*error))));
+            }
             Ok(Err(error)) => format!("failed: {}", Chain(&*error)),
             Err(panic) => format!("panicked: {panic}"),
         };
-        let is_exact = is_exact || log_ids.len() == 1;
-        let failed = if is_exact { slice::from_ref(&last_started) } else { log_ids };
         Err(self.command_failed(failed, &problem))
     }
 
     /// Responds to the callers of the commands that were passed to the state machine together.
     /// Returns the reason for the stop. One of the commands in `failed` has caused it.
     fn command_failed(&self, failed: &[LogId], problem: &str) -> StopReason {
-        let command = match failed {
-            [first, .., last] => format!("one of the commands {first} to {last}"),
-            _ => format!("the command {}", failed.first().copied().unwrap_or_default()),
-        };
-        let reason: Arc<str> = format!("{command} {problem}").into();
+        let reason: Arc<str> = format!("{} {problem}", name(failed)).into();
         let last = failed.last().map_or(0, |last| last.index);
         for (log_id, caller) in self.shared.applying_callers.take_up_to(last) {
             caller.respond(Err(match failed.contains(&log_id) {
@@ -513,11 +514,29 @@ impl Applier {
         self.upload = None;
         self.state_tests.restored(meta.size_bytes);
         let restored = call_application(self.machine.lock().await.restore(&meta, reader)).await;
-        restored.map_err(|error| StopReason::StateMachine(Chain(&*error).to_string().into()))?;
+        restored.map_err(|error| {
+            let problem = not_restored(meta.log_id, &error);
+            match is_disk_failure(&*error) {
+                true => disk_failed(&problem),
+                false => StopReason::StateMachine(problem.into()),
+            }
+        })?;
         // The log begins here now, so older snapshots are useless.
         prune(&*self.snapshots, &self.shared, meta.log_id, 1).await;
         Ok(JobDone::Restored(meta.log_id))
     }
+}
+
+/// Names the commands of which one has failed.
+fn name(failed: &[LogId]) -> String {
+    match failed {
+        [first, .., last] => format!("one of the commands {first} to {last}"),
+        _ => format!("the command {}", failed.first().copied().unwrap_or_default()),
+    }
+}
+
+fn not_restored(at: LogId, error: &BoxError) -> String {
+    format!("the snapshot {at} cannot be restored: {}", Chain(&**error))
 }
 
 /// The delay before the next attempt to read the log after file descriptors ran out.

@@ -3,9 +3,10 @@
 //! and responds to callers. `dispatch.rs` passes the result to the methods here. Internal entries
 //! let `state_replacement.rs` restore a backup, and `state_comparison.rs` compare the states of the
 //! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start,
-//! and `stalled.rs` watches the task in each tick.
+//! and `stalled.rs` watches the task in each tick. `disk_failure.rs` classifies its errors.
 
 pub(super) mod applier;
+mod disk_failure;
 pub(super) mod queue;
 mod replay;
 mod stalled;

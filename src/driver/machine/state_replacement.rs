@@ -18,6 +18,7 @@ use futures::TryStreamExt as _;
 use futures::stream;
 
 use super::applier::{Applier, Upload};
+use super::disk_failure::{disk_failed, is_disk_failure};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
@@ -32,10 +33,13 @@ use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
 
 /// Returns the reason for the stop if a backup in the log cannot be restored.
 fn not_restored(at: LogId, error: &BoxError) -> StopReason {
-    let error = Chain(&**error);
+    let problem = format!("the backup at {at} cannot be restored: {}", Chain(&**error));
+    if is_disk_failure(&**error) {
+        return disk_failed(&problem);
+    }
     let reason = format!(
-        "the backup at {at} cannot be restored: {error}; start a corrected release, or keep the \
-         old state with `kontiki data recover --skip {at}`"
+        "{problem}; start a corrected release, or keep the old state with \
+         `kontiki data recover --skip {at}`"
     );
     StopReason::StateMachine(reason.into())
 }

@@ -1,0 +1,61 @@
+//! Distinguishes failures of the state machine's disk from commands that it cannot apply. An
+//! operator may drop such a command, but must keep one that only met a full disk.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use crate::error::StopReason;
+use crate::state::machine::BoxError;
+use crate::storage::StorageError;
+
+/// Returns whether an error of the state machine, or one of its causes, comes from a disk or a
+/// database.
+pub(super) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
+    if let Some(error) = error.downcast_ref::<io::Error>() {
+        use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+        // Decoders return other kinds without a code of the system for malformed commands.
+        return error.raw_os_error().is_some()
+            || matches!(error.kind(), QuotaExceeded | ReadOnlyFilesystem | StorageFull)
+            // `source` would skip the error inside.
+            || error.get_ref().is_some_and(|inner| is_disk_failure(inner));
+    }
+    error.is::<StorageError>() || error.source().is_some_and(is_disk_failure)
+}
+
+/// Returns the reason for the stop after such a failure. `problem` says what has failed, and why.
+pub(super) fn disk_failed(problem: &str) -> StopReason {
+    let text = format!(
+        "{problem}; free space or repair the disk, and start again (only if all servers stop here \
+         although their disks work, see the page `skip_command` of the guide)"
+    );
+    StorageError::Other(Arc::from(BoxError::from(text))).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("the query failed")]
+    struct Query(#[source] BoxError);
+
+    #[test]
+    fn failures_of_disks_are_found_in_all_causes() {
+        let database = || StorageError::Other(Arc::from(BoxError::from("database is full")));
+        let cases: [(fn() -> BoxError, bool); 6] = [
+            (|| io::Error::from_raw_os_error(28).into(), true),
+            (|| io::Error::from(io::ErrorKind::StorageFull).into(), true),
+            (|| StorageError::Poisoned.into(), true),
+            (|| io::Error::from(io::ErrorKind::UnexpectedEof).into(), false),
+            (|| io::Error::new(io::ErrorKind::InvalidData, "no number").into(), false),
+            (|| "unknown command".into(), false),
+        ];
+        for (error, expected) in cases {
+            assert_eq!(is_disk_failure(&*error()), expected, "{}", error());
+            assert_eq!(is_disk_failure(&Query(error())), expected, "{}", error());
+            assert_eq!(is_disk_failure(&io::Error::other(error())), expected, "{}", error());
+        }
+        assert!(is_disk_failure(&Query(database().into())));
+    }
+}
