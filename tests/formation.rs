@@ -395,3 +395,18 @@ fn cluster_is_formed_despite_crashes() {
 fn erased_disks_never_lead_to_two_active_clusters() {
     seeds().for_each(|seed| form_under_faults(seed, true));
 }
+
+#[test]
+fn other_spelling_of_the_own_address_is_reported() {
+    let mut cluster = Cluster::new(1);
+    for n in 1..=3 {
+        cluster.sim.set_addresses(&format!("host-{n}"), &[&format!("10.0.0.{n}")]);
+    }
+    cluster.list = (1..=3).map(|n| format!("10.0.0.{n}:4647")).collect();
+    (1..=3).for_each(|n| cluster.start(n));
+    let (address, listed) = (address(2), vec!["10.0.0.2:4647".to_owned()]);
+    let expected = JoinError::from(FormationProblem::OtherSpelling { address, listed });
+    cluster.run_until("the spelling is reported", |c| c.join_error(2).as_ref() == Some(&expected));
+    let text = r#"names this server as "10.0.0.2:4647", but its address is "host-2:4647""#;
+    assert!(expected.to_string().contains(text), "{expected}");
+}

@@ -111,6 +111,11 @@ impl Raft {
     /// The token is any text, for example the current date and time. It may be empty if the library
     /// chose the id of this server. It is required with a fixed [`Config::id`].
     ///
+    /// A server with a fixed id first contacts the other members, for at most
+    /// [`Config::election_timeout`]. If one of them reports that it was a voter before, it has lost
+    /// its disk, and the call returns [`BootstrapError::LostData`]. This cannot be noticed while the
+    /// others are down, so an id that the library chooses is safer.
+    ///
     /// **Use a new token for every new formation.** Suppose the data of some servers is erased, and
     /// they form a cluster with the old members and the old token. The other servers are then
     /// accepted with their old logs. The replicas diverge, and committed data is lost.

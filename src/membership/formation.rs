@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::{Member, Membership, put_count, put_text, read_id, read_text};
+use super::{Member, Membership, Role, put_count, put_text, read_id, read_text};
 use crate::common::id::{ClusterId, NodeId};
 use crate::error::DecodeError;
 
@@ -37,6 +37,15 @@ pub(crate) struct Cluster {
     pub(crate) id: ClusterId,
     /// Empty while the member still waits for its first snapshot.
     pub(crate) membership: Membership,
+}
+
+impl Cluster {
+    /// Returns whether a server has acknowledged entries as a voter. It announces its version only
+    /// after it has stored the first state. A founder without one may just start late.
+    pub(crate) fn has_counted_on(&self, id: NodeId) -> bool {
+        let member = self.membership.member(id);
+        member.is_some_and(|member| member.role == Role::Voter && !member.version.is_unknown())
+    }
 }
 
 impl Introduction {
@@ -120,6 +129,31 @@ pub enum FormationProblem {
     /// This server is not on its own list, and none of the listed servers has a cluster yet.
     #[error("this server is not on the list, and the listed servers have not formed a cluster yet")]
     NotListed,
+    /// This server is a voter of the cluster, but its stores are empty. It needs a new id.
+    #[error("{}", lost_data(*id))]
+    LostData {
+        /// The id of this server.
+        id: NodeId,
+    },
+    /// This server has reached itself at a listed address, which is not the one that it advertises.
+    #[error(
+        "the list names this server as {}, but its address is {address:?}; use the same spelling",
+        match &listed[..] { [only] => format!("{only:?}"), all => format!("one of {all:?}") }
+    )]
+    OtherSpelling {
+        /// The advertised address of this server.
+        address: String,
+        /// The listed addresses that do not respond.
+        listed: Vec<String>,
+    },
+}
+
+/// Returns the message for a voter with empty stores.
+pub(crate) fn lost_data(id: NodeId) -> String {
+    format!(
+        "server {id} is a voter of this cluster, but has lost its data; \
+         mount its disk, or remove it from the cluster and let it join with a new id"
+    )
 }
 
 /// The requests of one server and the responses to them.
@@ -208,6 +242,9 @@ impl Formation {
             let clusters = clusters.into_iter().map(|(id, address)| (id, address.clone()));
             let problem = FormationProblem::DifferentClusters { clusters: clusters.collect() };
             return Some(Decision::Wait(problem));
+        }
+        if newest.has_counted_on(self.id) {
+            return Some(Decision::Wait(FormationProblem::LostData { id: self.id }));
         }
         // The cluster would reject a request to join from a server that is already a voter.
         if newest.membership.member(self.id).is_some() {
@@ -332,6 +369,14 @@ mod tests {
         let decision = round(&mut formation(), &[("b", member(2, 9, membership.clone()))]);
         let cluster = Cluster { id: ClusterId::from_random(9, 0), membership };
         assert_eq!(decision, Decision::TakePlace(cluster));
+    }
+
+    #[test]
+    fn voter_that_has_lost_its_data_does_not_take_its_place() {
+        let mut membership = Membership { index: 7, ..founders([1, 2, 3]) };
+        membership.members.values_mut().for_each(|member| member.version = membership.version);
+        let decision = round(&mut formation(), &[("b", member(2, 9, membership))]);
+        assert_eq!(decision, Decision::Wait(FormationProblem::LostData { id: 1.into() }));
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(crate) use self::change::{ChangeOptions, ChangeRecord, StepKind};
 pub(crate) use self::encoding::{put_count, put_text, read_id, read_text};
 pub use self::error::MembershipError;
 pub use self::formation::FormationProblem;
-pub(crate) use self::formation::{Cluster, Decision, Formation, Introduction};
+pub(crate) use self::formation::{Cluster, Decision, Formation, Introduction, lost_data};
 
 /// The members of a cluster at one index of the log.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

@@ -106,6 +106,14 @@ pub enum BootstrapError {
     /// [`Status::cluster`](crate::Status::cluster) shows it.
     #[error("the outcome of forming the cluster is unknown")]
     Unknown,
+    /// This server has a [fixed id](crate::Config::id) and empty stores, but another member knows
+    /// it as a voter of this cluster. With an empty log, it could help to elect a leader that lacks
+    /// acknowledged commands.
+    #[error("{}", crate::membership::lost_data(*id))]
+    LostData {
+        /// The id of this server.
+        id: NodeId,
+    },
 }
 
 /// The error of [`Raft::join`](crate::Raft::join).

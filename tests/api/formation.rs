@@ -99,3 +99,43 @@ async fn reform(cluster: &mut Cluster, elections: u64) {
     }
     assert!(cluster.lines(3).iter().all(|line| line.starts_with("old")), "{:?}", cluster.lines(3));
 }
+
+#[test]
+fn fixed_id_does_not_return_without_its_disk() {
+    on_sim(|mut cluster| {
+        Box::pin(async move {
+            let leader = cluster.form(3).await;
+            cluster.settle(leader).await;
+            let lost = cluster.others(leader)[0];
+            cluster.servers.remove(&lost).unwrap().raft.shutdown().await.unwrap();
+            cluster.pause(1).await;
+            cluster.start(lost).await;
+            let raft = cluster.raft(lost);
+            let result = raft.bootstrap((1..=3).map(member).collect(), "test").await;
+            assert_eq!(result, Err(BootstrapError::LostData { id: id(lost) }));
+            cluster.pause(1_000).await;
+            assert!(raft.status().cluster.is_nil());
+        })
+    });
+}
+
+/// The other founders have announced their versions, but the late one has not.
+#[test]
+fn late_founder_with_a_fixed_id_replaces_the_first_leader() {
+    on_sim(|mut cluster| {
+        Box::pin(async move {
+            let members: Vec<Member> = (1..=3).map(member).collect();
+            for n in 1..=2 {
+                cluster.start(n).await;
+                cluster.raft(n).bootstrap(members.clone(), "test").await.unwrap();
+            }
+            let leader = cluster.leader().await;
+            cluster.write(leader, "a").await;
+            cluster.pause(1_000).await;
+            cluster.network.isolate(&address(leader));
+            cluster.start(3).await;
+            cluster.raft(3).bootstrap(members, "test").await.unwrap();
+            assert_eq!(cluster.write(3, "b").await, 2);
+        })
+    });
+}

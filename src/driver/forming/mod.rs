@@ -6,6 +6,9 @@
 //! | from | event | to |
 //! |---|---|---|
 //! | searching | `bootstrap`, or the listed servers agree on a first membership | founding |
+//! | searching | `bootstrap` with a fixed id | checking |
+//! | checking | another founder reports that this server has lost its data | searching |
+//! | checking | all others have responded, or an election timeout has passed | founding |
 //! | searching | `join`, or a listed server reports a cluster | joining |
 //! | searching | a listed server reports a cluster with this server as a member | catching up |
 //! | founding | the first state is durable | member |
@@ -24,6 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 pub(super) mod first_members;
+mod fixed_id;
 pub(super) mod state;
 
 use self::first_members::{check_first_members, cluster_of};
@@ -47,6 +51,7 @@ impl Driver {
     pub(super) fn continue_forming(&mut self) {
         match self.forming.state {
             State::Searching => self.search(),
+            State::Checking(_) => self.continue_checking(),
             State::Founding(_) => self.expire_founding(),
             State::Joining(_) => self.request_join(),
             State::CatchingUp(_) => self.catch_up(),
@@ -104,6 +109,9 @@ impl Driver {
         address: &str,
         result: Result<Reply, Rejection>,
     ) {
+        if matches!(self.forming.state, State::Checking(_)) {
+            return self.handle_founder(round, address, result);
+        }
         let Some(search) = &mut self.forming.search else {
             return self.handle_located(address, result);
         };
@@ -140,6 +148,10 @@ impl Driver {
         } else {
             let membership = Membership::first(members);
             let id = cluster_of(&membership, token);
+            // The catalog of a host gives each replica an id that is never used again.
+            if self.env.config.id.is_some() && self.env.host.is_none() {
+                return self.check_founders(Cluster { id, membership }, responder);
+            }
             return self.found(Cluster { id, membership }, responder);
         };
         responder.fail(error);
@@ -293,7 +305,7 @@ impl Driver {
                 self.shared.set_cluster(cluster);
                 self.warn_if_open();
             }
-            State::Searching | State::Joining(_) | State::Member => {}
+            State::Searching | State::Checking(_) | State::Joining(_) | State::Member => {}
         }
     }
 
@@ -438,7 +450,7 @@ impl Driver {
     /// servers must not form another cluster in the meantime.
     fn known_cluster(&self) -> Option<Cluster> {
         let id = match &self.forming.state {
-            State::Searching | State::Joining(_) => return None,
+            State::Searching | State::Checking(_) | State::Joining(_) => return None,
             State::Founding(founding) => return Some(founding.cluster.clone()),
             State::CatchingUp(catching_up) => catching_up.cluster,
             State::Member => self.shared.local().cluster,

@@ -1,5 +1,6 @@
 //! The states of a server on its way into a cluster.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use crate::common::id::ClusterId;
@@ -19,6 +20,8 @@ pub(crate) struct Forming {
     /// The search for the servers in [`Config::cluster`](crate::Config::cluster). `None` once this
     /// server is a member, or if no servers are listed.
     pub(super) search: Option<Search>,
+    /// The number of times that this server has begun [`State::Checking`].
+    pub(super) checks: u64,
 }
 
 /// The transitions are listed in `mod.rs`.
@@ -27,6 +30,8 @@ pub(super) enum State {
     /// The server is not part of a cluster. It searches for the listed servers, or waits for a
     /// call.
     Searching,
+    /// The server has a fixed id, and checks that it was not part of the cluster that it forms.
+    Checking(Box<Checking>),
     /// The server writes the first state of a cluster that it forms.
     Founding(Box<Founding>),
     /// The server requests that a cluster accepts it.
@@ -34,6 +39,16 @@ pub(super) enum State {
     /// A cluster has accepted the server, which waits for the state of this cluster.
     CatchingUp(CatchingUp),
     Member,
+}
+
+/// Requests to the other founders.
+#[derive(Debug)]
+pub(super) struct Checking {
+    pub(super) cluster: Cluster,
+    pub(super) responder: Responder<BootstrapResult>,
+    /// The addresses that have not responded yet.
+    pub(super) pending: BTreeSet<String>,
+    pub(super) deadline: Instant,
 }
 
 /// The first state of a cluster. Until it is durable, the server is uninitialized.
@@ -108,7 +123,7 @@ impl Forming {
             rejection: None,
             has_response: false,
         });
-        Self { state, search }
+        Self { state, search, checks: 0 }
     }
 
     /// Returns whether this server is part of a cluster and has its state.
@@ -193,7 +208,15 @@ impl Search {
             self.ends_at = retry_at;
             return rejection;
         }
+        let is_listed = self.formation.addresses().iter().any(|listed| listed == own_address);
         let unreachable = match &problem {
+            // A transport rejects the connections of its own node.
+            FormationProblem::NoResponse { addresses }
+                if !is_listed && transport.stats().counters.wrong_node > 0 =>
+            {
+                let (address, listed) = (own_address.to_owned(), addresses.clone());
+                Some(FormationProblem::OtherSpelling { address, listed }.into())
+            }
             FormationProblem::NoResponse { addresses } if !self.has_response => {
                 no_response(addresses, own_address, transport)
             }
