@@ -346,7 +346,8 @@ impl Core {
     /// Records that a local snapshot is durable. `keep` commands before it stay in the log.
     pub(crate) fn handle_snapshot_taken(&mut self, meta: SnapshotMeta, keep: u64) {
         self.guarded(|node| {
-            if node.snapshot().is_some_and(|newest| newest.log_id >= meta.log_id) {
+            // One at the same position replaces a damaged one.
+            if node.snapshot().is_some_and(|newest| newest.log_id > meta.log_id) {
                 return;
             }
             let entry = node.positions.entry(meta.log_id.index).0;

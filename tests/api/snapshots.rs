@@ -12,7 +12,7 @@ use kontiki::storage::{
 };
 use kontiki::{BoxError, Command, LogId, Parts, Raft, Snapshot, StateMachine, typed};
 
-use crate::harness::{Cluster, Journal, Server, address, id};
+use crate::harness::{Cluster, Journal, Server, address, id, on_sim};
 
 pub(crate) async fn lagging_server_catches_up_from_a_snapshot(mut cluster: Cluster) {
     cluster.config.snapshot_after_entries = 20;
@@ -232,4 +232,28 @@ pub(crate) async fn interrupted_snapshot_transfer_continues(mut cluster: Cluster
     let time = cluster.runtime.now() - began;
     assert!(time < Duration::from_millis(5_500), "the transfer started again: {time:?}");
     assert_eq!(cluster.lines(2).len(), 40);
+}
+
+/// No new command causes another snapshot, and failed transfers would postpone it.
+#[test]
+fn unreadable_snapshot_of_the_leader_is_replaced() {
+    on_sim(|mut cluster| {
+        Box::pin(async move {
+            cluster.config.trailing_entries = 0;
+            cluster.config.snapshots_to_keep = 1;
+            let leader = cluster.form(3).await;
+            cluster.settle(leader).await;
+            let behind = cluster.others(leader)[0];
+            cluster.network.isolate(&address(behind));
+            cluster.write(leader, "a").await;
+            cluster.pause(1_000).await;
+            let (raft, store) = (cluster.raft(leader), &cluster.servers[&leader].snapshots);
+            store.remove(&raft.snapshot().await.unwrap()).await.unwrap();
+            let taken = raft.status().counters.snapshots_taken;
+            cluster.network.heal();
+            cluster.until("the server has caught up", |c| c.lines(behind) == ["a"]).await;
+            cluster.pause(5_000).await;
+            assert_eq!(raft.status().counters.snapshots_taken, taken + 1);
+        })
+    });
 }

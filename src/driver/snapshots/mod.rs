@@ -23,7 +23,7 @@ use super::messages::{
     JobDone, ReceivePermit, Responder, SaveError, SnapshotResult, TakenSnapshot,
 };
 use crate::common::error_chain::Chain;
-use crate::common::id::NodeId;
+use crate::common::id::{LogId, NodeId};
 use crate::results::event::EventKind;
 use crate::results::operations::SnapshotError;
 use crate::storage::{SnapshotMeta, StorageError};
@@ -61,6 +61,7 @@ impl Driver {
     pub(super) fn has_snapshot_work(&self) -> bool {
         self.snapshot_requests.is_pending()
             || self.snapshot_health.problem.is_some()
+            || self.snapshot_schedule.must_replace()
             || !self.snapshot_transfers.is_empty()
             || self.must_shorten_log()
             || self.time_to_snapshot() == Some(Duration::ZERO)
@@ -185,8 +186,24 @@ impl Driver {
     }
 
     pub(super) fn snapshot_sent(&mut self, peer: u64, number: u64, arrived: bool) {
+        let read_failure = self.snapshot_transfers.read_failure(peer);
         if self.snapshot_transfers.end(peer, number, arrived, self.now) {
             self.core.handle_snapshot_sent(peer, arrived);
+            match read_failure {
+                Some((at, reason)) => self.snapshot_unreadable(at, &reason),
+                None if arrived => self.snapshot_schedule.was_readable(),
+                None => {}
+            }
+        }
+    }
+
+    /// Replaces the newest snapshot if it cannot be read. Each transfer would fail in the same way.
+    fn snapshot_unreadable(&mut self, at: LogId, reason: &str) {
+        let is_newest = self.core.snapshot().is_some_and(|newest| newest.log_id == at);
+        if is_newest && self.snapshot_schedule.replace_unreadable(self.now) {
+            let reason = format!("the snapshot {at} cannot be read, and is replaced: {reason}");
+            self.shared.count_snapshot_failure();
+            self.shared.record(EventKind::SnapshotFailed { reason });
         }
     }
 

@@ -42,6 +42,10 @@ pub(crate) struct SnapshotSchedule {
     /// The position of the state with which the node started. If it is in the middle of an entry,
     /// this entry must be applied completely before a snapshot is taken.
     first: u64,
+    /// The time from which on the newest snapshot is replaced, because it cannot be read.
+    replace_at: Option<Instant>,
+    /// The number of unreadable snapshots since the last successful transfer.
+    unreadable: u32,
 }
 
 impl SnapshotSchedule {
@@ -55,6 +59,8 @@ impl SnapshotSchedule {
             not_before: now,
             seed,
             first,
+            replace_at: None,
+            unreadable: 0,
         }
     }
 
@@ -70,6 +76,7 @@ impl SnapshotSchedule {
         let last = core.snapshot().map_or(0, |meta| meta.log_id.index);
         let behind = core.commands_since_snapshot();
         let wanted = behind > 0 && (core.take_wants_snapshot() || need == SnapshotNeed::Requested);
+        let wanted = wanted || self.replace_at.is_some_and(|at| at <= now);
         let blocked = self.capturing || self.must_wait(now) || applied.index < self.first;
         if blocked || core.is_installing() || last == 0 {
             return None;
@@ -110,9 +117,31 @@ impl SnapshotSchedule {
     /// Schedules the next snapshot. `core` does not know the last one yet.
     pub(super) fn taken(&mut self, now: Instant, core: &Core, config: &Config) {
         self.end_capture();
-        self.taken_at = now;
+        (self.taken_at, self.replace_at) = (now, None);
         self.store_succeeded();
         self.not_before = now + config.min_snapshot_interval + self.jitter(core, config);
+    }
+
+    /// Schedules a snapshot that replaces an unreadable one, also without new commands. The first
+    /// one is due at once. The pauses then grow, because the disk may damage all of them. Returns
+    /// `false` if one is scheduled already.
+    pub(super) fn replace_unreadable(&mut self, now: Instant) -> bool {
+        if self.must_replace() {
+            return false;
+        }
+        let pause = (self.unreadable > 0).then(|| retry_delay(self.seed, self.unreadable));
+        self.replace_at = Some(now + pause.unwrap_or_default());
+        self.unreadable = self.unreadable.saturating_add(1);
+        true
+    }
+
+    /// Records that another server has received a snapshot.
+    pub(super) fn was_readable(&mut self) {
+        self.unreadable = 0;
+    }
+
+    pub(super) fn must_replace(&self) -> bool {
+        self.replace_at.is_some()
     }
 
     /// Forgets the delay that earlier settings have caused.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use futures::io::{AsyncRead, AsyncReadExt as _};
 use sha2::{Digest as _, Sha256};
 
 use crate::common::error_chain::Chain;
+use crate::common::id::LogId;
 use crate::common::lock::lock;
 use crate::runtime::{ByteReader, Runtime, Timer, yield_now};
 use crate::storage::{SnapshotMeta, SnapshotStore, StorageError};
@@ -37,7 +38,9 @@ pub(crate) struct SnapshotTransfers {
 struct Progress {
     number: u64,
     sent: Arc<AtomicU64>,
+    log_id: LogId,
     size_bytes: u64,
+    read_failure: Arc<OnceLock<String>>,
     /// The last observed number of sent bytes, and since when it has been the same.
     last: (u64, Instant),
 }
@@ -73,13 +76,32 @@ impl SnapshotTransfers {
         runtime: Arc<dyn Runtime>,
         now: Instant,
     ) -> Transfer {
-        let sent = Arc::new(AtomicU64::new(0));
         self.number += 1;
-        let (number, size_bytes) = (self.number, meta.size_bytes);
-        self.progress
-            .insert(peer, Progress { number, sent: Arc::clone(&sent), size_bytes, last: (0, now) });
-        let (limit, is_cancelled) = (Arc::clone(&self.limit), Arc::clone(&self.is_cancelled));
-        Transfer { number, runtime, limit, is_cancelled, sent }
+        let transfer = Transfer {
+            number: self.number,
+            runtime,
+            limit: Arc::clone(&self.limit),
+            is_cancelled: Arc::clone(&self.is_cancelled),
+            sent: Arc::default(),
+            read_failure: Arc::default(),
+        };
+        let progress = Progress {
+            number: self.number,
+            sent: Arc::clone(&transfer.sent),
+            log_id: meta.log_id,
+            size_bytes: meta.size_bytes,
+            read_failure: Arc::clone(&transfer.read_failure),
+            last: (0, now),
+        };
+        self.progress.insert(peer, progress);
+        transfer
+    }
+
+    /// Returns the position of the snapshot and the reason, if the transfer to `peer` could not
+    /// read it.
+    pub(crate) fn read_failure(&self, peer: u64) -> Option<(LogId, String)> {
+        let progress = self.progress.get(&peer)?;
+        Some((progress.log_id, progress.read_failure.get()?.clone()))
     }
 
     /// Records the end of a transfer. Returns `false` if it was cancelled before.
@@ -135,9 +157,29 @@ pub(crate) struct Transfer {
     limit: Arc<RateLimit>,
     is_cancelled: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
+    /// The transport reports such a failure like one of its own.
+    read_failure: Arc<OnceLock<String>>,
 }
 
 impl Transfer {
+    /// Opens the snapshot, and records if it is unreadable.
+    async fn open(
+        &self,
+        store: &dyn SnapshotStore,
+        meta: &SnapshotMeta,
+        from: u64,
+    ) -> Result<ByteReader, StorageError> {
+        store.open(meta, from).await.inspect_err(|error| {
+            if !error.is_out_of_files() {
+                self.read_failed(error);
+            }
+        })
+    }
+
+    fn read_failed(&self, error: &(dyn std::error::Error + 'static)) {
+        self.read_failure.get_or_init(|| Chain(error).to_string());
+    }
+
     /// Records that `len` bytes are sent. Returns a timer for the next ones, if they must wait.
     fn sent(&self, len: usize) -> Option<Pin<Box<dyn Timer>>> {
         self.sent.fetch_add(len as u64, Ordering::Relaxed);
@@ -172,7 +214,8 @@ impl AsyncRead for SentSnapshot {
         if self.transfer.is_cancelled.load(Ordering::Relaxed) {
             return Poll::Ready(Err(io::Error::other("another server leads")));
         }
-        let len = ready!(self.body.as_mut().poll_read(cx, into))?;
+        let read = ready!(self.body.as_mut().poll_read(cx, into));
+        let len = read.inspect_err(|error| self.transfer.read_failed(error))?;
         self.pause = self.transfer.sent(len);
         Poll::Ready(Ok(len))
     }
@@ -189,7 +232,7 @@ pub(crate) async fn send_snapshot(
 ) -> bool {
     let send_from = async |from: Option<u64>| {
         let at = from.unwrap_or_default();
-        let body = snapshots.open(&meta, at).await?;
+        let body = transfer.open(&*snapshots, &meta, at).await?;
         transfer.sent.store(at, Ordering::Relaxed);
         let body = SentSnapshot { body, transfer: transfer.clone(), pause: None };
         let mut head = head.clone();
