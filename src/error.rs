@@ -18,9 +18,9 @@ use crate::storage::StorageError;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// This node has lost data that it had acknowledged. Another server knows entries that this
-    /// node has stored, and they are missing now.
-    #[error("this node lost data that it had acknowledged: {0}")]
+    /// This server has lost data that it had acknowledged, or it has commands that a majority has
+    /// lost. The text says which. The node deletes nothing.
+    #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
     /// The state of this server differs from that of a majority. Either the state machine is not
     /// deterministic, or the memory or the disk of this server is damaged.

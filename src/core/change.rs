@@ -73,7 +73,7 @@ impl Core {
         // A target takes effect only when its new voters have caught up.
         let sets_target = matches!(change, Change::SetTarget(_));
         let after = if sets_target { after.target() } else { after.clone() };
-        let changes_voters = !after.voters().map(|one| one.id).eq(now.voters().map(|one| one.id));
+        let changes_voters = !after.has_voters_of(now);
         let is_silent = |voter: &&Member| {
             let will_respond = sets_target && !now.is_voter(voter.id);
             !will_respond && !self.is_reachable(voter.id.raft_id())

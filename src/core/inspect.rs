@@ -21,7 +21,9 @@ pub(super) enum Inspection {
     Outdated,
     /// The message belongs to an earlier term and is dropped, but its commit index is still valid.
     Committed(LogId),
-    /// The message proves that this node has lost entries that it acknowledged.
+    /// A follower has acknowledged another entry at this index. The message is dropped.
+    Conflict(u64),
+    /// The message proves that this node or a majority has lost entries that it acknowledged.
     DataLoss(String),
     /// The cluster uses a version that this node does not support.
     UnsupportedVersion(UnsupportedVersion),
@@ -48,10 +50,11 @@ impl Core {
             return Inspection::UnsupportedVersion(error);
         }
         match message.kind {
-            RaftKind::Append => inspect_append(message),
+            RaftKind::Append if !is_valid_append(message) => Inspection::Malformed,
             RaftKind::AppendResponse => self.inspect_append_response(from, message),
             RaftKind::Heartbeat => self.inspect_heartbeat(message),
             RaftKind::Snapshot if !is_valid_snapshot(message) => Inspection::Malformed,
+            RaftKind::Append | RaftKind::Snapshot => self.inspect_conflicts(message),
             // W5: a server requests votes only when its log is durable, so this response is
             // outdated.
             RaftKind::PreVoteResponse | RaftKind::VoteResponse if !self.is_log_durable() => {
@@ -76,7 +79,7 @@ impl Core {
             return Inspection::Valid;
         }
         Inspection::DataLoss(format!(
-            "the leader of term {} knows that this node had entry {}, but its log ends at {last}",
+            "the leader of term {} knows that this server had entry {}, but its log ends at {last}",
             message.term, message.commit
         ))
     }
@@ -113,6 +116,9 @@ impl Core {
         if raft.state != StateRole::Leader || message.term != raft.term {
             return Inspection::Valid;
         }
+        if self.is_other_entry_acknowledged(message) {
+            return Inspection::Conflict(message.log_id.index);
+        }
         if message.log_id.index > raft.raft_log.last_index() {
             return Inspection::Malformed;
         }
@@ -148,22 +154,22 @@ fn active_version(message: &RaftMessage) -> Option<Version> {
     records.map(|record| record.after.version()).reduce(Version::max)
 }
 
-fn inspect_append(message: &RaftMessage) -> Inspection {
+fn is_valid_append(message: &RaftMessage) -> bool {
     let before = message.log_id;
     // Every log starts with a snapshot, so no leader sends the first entry.
     if before.index == 0 || before.term == 0 || before.term > message.term {
-        return Inspection::Malformed;
+        return false;
     }
     let mut last = before;
     for entry in &message.entries {
         let next = entry.log_id;
         let follows = last.index.checked_add(1) == Some(next.index) && next.term >= last.term;
         if !follows || next.term > message.term || !is_well_formed(entry) {
-            return Inspection::Malformed;
+            return false;
         }
         last = next;
     }
-    Inspection::Valid
+    true
 }
 
 /// Returns whether a message is a valid snapshot header.

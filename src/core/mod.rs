@@ -21,11 +21,12 @@
 //! - W5: the only voter does not campaign while its log is not durable (`must_not_campaign`).
 //! - W6: a failed write is final; the node stops (`poll_log` in `src/driver/mod.rs`).
 //! - W7: a server that has lost acknowledged data stops and reports the loss (`start.rs`,
-//!   `inspect.rs`).
+//!   `inspect.rs`). So does one with committed entries that a majority has lost (`conflicts.rs`).
 //!
 //! Inside this folder, numbers and `LogId`s are entries of the log. The methods for the driver take
 //! and return positions, except for [`EntryIndex`] (`src/common/position.rs`).
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -39,6 +40,8 @@ mod batches;
 mod change;
 mod command_counts;
 mod commit_index;
+mod confirmations;
+mod conflicts;
 mod contacts;
 mod election;
 mod engine;
@@ -58,6 +61,7 @@ mod writes;
 
 pub(crate) use self::change::ChangeOutcome;
 use self::commit_index::CommitIndex;
+use self::confirmations::Confirmations;
 use self::contacts::Contacts;
 #[cfg(test)]
 pub(crate) use self::engine::check as check_engine;
@@ -118,6 +122,7 @@ pub(crate) struct Core {
     sends: Vec<Outgoing>,
     probes: Probes,
     commit_index: CommitIndex,
+    confirmations: Confirmations,
     contacts: Contacts,
     promises: Promises,
     snapshot_sends: Vec<(u64, SnapshotMeta)>,
@@ -209,6 +214,7 @@ impl Core {
     /// Checks a message and passes it to the engine if it is valid.
     fn step_checked(&mut self, from: u64, mut message: RaftMessage) {
         self.note_contact(from);
+        self.note_confirmation(from, &message);
         self.take_promise(from, &mut message);
         self.guarded(|node| match node.inspect(from, &mut message) {
             Inspection::Valid => {
@@ -221,6 +227,7 @@ impl Core {
             Inspection::Malformed => node.malformed += 1,
             Inspection::Outdated => {}
             Inspection::Committed(at) => node.learn_commit(at),
+            Inspection::Conflict(index) => node.probe_at(from, index),
             Inspection::DataLoss(reason) => node.stop_reason = Some(StopReason::DataLoss(reason)),
             Inspection::UnsupportedVersion(error) => node.stop_reason = Some(error.into()),
         });
@@ -305,19 +312,9 @@ impl Core {
 
     /// Records that the state machine has applied all entries up to `applied`.
     pub(crate) fn handle_applied(&mut self, applied: LogId) {
-        let applied = self.positions.entry_id(applied);
-        self.applied = applied;
-        self.guarded(|node| {
-            if applied.index <= node.raw.raft.raft_log.applied {
-                return;
-            }
-            node.raw.advance_apply_to(applied.index);
-            if node.is_leader() && *node.raw.raft.prs().conf().auto_leave() {
-                // The engine appends the entry that leaves the joint configuration, but does not
-                // send it to the followers.
-                node.raw.raft.bcast_append();
-            }
-        });
+        self.applied = self.positions.entry_id(applied);
+        // Applied entries may leave the memory.
+        self.guarded(|_| {});
     }
 
     /// Passes entries that were read from the log to the engine.
@@ -352,7 +349,7 @@ impl Core {
             }
             let entry = node.positions.entry(meta.log_id.index).0;
             let membership = node.history.at(entry).clone();
-            let at = entry.min(node.raw.raft.raft_log.applied);
+            let at = entry.min(node.applied.index);
             node.raw.mut_store().set_snapshot(meta, &membership);
             let to = node.compaction_index(at, keep);
             node.compact(to);
@@ -385,8 +382,8 @@ impl Core {
 
     /// Sends `TimeoutNow` to the transfer target again.
     ///
-    /// The engine sends it only once. The message may be lost, and the target ignores it while it
-    /// has a committed membership change to apply.
+    /// The engine sends it only once. The message may be lost, and the target ignores it until it
+    /// has stored the membership changes that are committed.
     fn resend_timeout_now(&mut self) {
         let raft = &mut self.raw.raft;
         let target = raft.lead_transferee.and_then(|id| Some((id, raft.prs().get(id)?.matched)));
@@ -402,18 +399,26 @@ impl Core {
         self.guarded(Self::step_down);
     }
 
-    /// Lets the voter with the longest log start an election, and steps down. This needs no disk.
+    /// Lets another voter start an election, and steps down. This needs no disk.
     fn step_down(&mut self) {
+        let successor = self.successor();
         let raft = &mut self.raw.raft;
-        let id = raft.id;
         raft.bcast_append();
-        let voters = raft.prs().conf().to_conf_state().voters;
-        let others = raft.prs().iter().filter(|&(&peer, _)| peer != id && voters.contains(&peer));
-        if let Some((_, best)) = others.map(|(&peer, progress)| (progress.matched, peer)).max() {
-            raft.send_timeout_now(best);
+        if let Some(successor) = successor {
+            raft.send_timeout_now(successor);
         }
         let term = raft.term;
         raft.become_follower(term, raft::INVALID_ID);
+    }
+
+    /// Returns the reachable voter with the longest log. Of equal ones, it is the one that has
+    /// responded last, because the others may just have failed.
+    fn successor(&self) -> Option<u64> {
+        let voters = self.membership().voters().map(|voter| voter.id.raft_id());
+        voters.filter(|&id| id != self.raft_id()).max_by_key(|&id| {
+            let matched = self.raw.raft.prs().get(id).map(|progress| progress.matched);
+            (self.is_reachable(id), matched, Reverse(self.silent_ticks(id)))
+        })
     }
 
     /// Includes the last known commit index in the next write, for a clean shutdown.

@@ -114,6 +114,12 @@ impl Core {
         if converted.kind == RaftKind::Append && !self.may_send_append(message.to, &converted) {
             return;
         }
+        if converted.kind == RaftKind::AppendResponse && !converted.reject {
+            // The leader compares it with its own entry (`conflicts.rs`).
+            let term = self.raw.raft.raft_log.term(converted.log_id.index);
+            converted.log_id.term = term.unwrap_or_default();
+        }
+        self.limit_confirmation(&mut converted);
         self.promises.add_promise(&mut converted);
         let outgoing = Outgoing { to: message.to, message: converted };
         if immediately {
@@ -160,12 +166,29 @@ impl Core {
                 self.writes.add(number, Vec::new(), None);
                 self.writes.must_sync();
                 self.change_barrier = number;
+                self.confirm_change(entry.index);
             }
             if self.membership().batches_after == Some(entry.index) {
                 self.batches_barrier = number;
             }
             self.ready_to_apply = entry.index;
             self.check_pending_change(entry.index, number);
+        }
+        if !committed.is_empty() {
+            self.advance_engine(self.ready_to_apply);
+        }
+    }
+
+    /// Lets the engine count the entries up to `index` as applied, although the state machine may
+    /// be far behind. Until then, it accepts no further change, stays in a joint configuration, and
+    /// does not campaign.
+    fn advance_engine(&mut self, index: u64) {
+        let last = self.raw.raft.raft_log.last_index();
+        self.raw.advance_apply_to(index);
+        if self.raw.raft.raft_log.last_index() > last {
+            // The engine appends the entry that leaves the joint configuration, but does not send
+            // it to the followers.
+            self.raw.raft.bcast_append();
         }
     }
 

@@ -8,7 +8,7 @@ impl Core {
     pub(crate) fn is_settled(&self) -> bool {
         let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
         let last = log.last_index();
-        [log.persisted, log.committed, log.applied, self.applied.index].iter().all(|at| *at == last)
+        [log.persisted, log.committed, self.applied.index].iter().all(|at| *at == last)
             && !self.is_writing()
             && self.installing.is_none()
             && self.pending_change.is_none()
@@ -60,7 +60,7 @@ impl Core {
     /// Removes the entries up to the newest snapshot from the log, except those that a reachable
     /// follower still needs.
     pub(crate) fn compact_log(&mut self) {
-        let at = self.raw.store().snapshot_index().min(self.raw.raft.raft_log.applied);
+        let at = self.raw.store().snapshot_index().min(self.applied.index);
         if at <= self.raw.store().base().index {
             return;
         }

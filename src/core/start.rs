@@ -6,6 +6,7 @@ use std::sync::Arc;
 use raft::RawNode;
 
 use super::commit_index::CommitIndex;
+use super::confirmations::Confirmations;
 use super::contacts::Contacts;
 use super::promises::Promises;
 use super::{Core, History, LogCache, Probes, Writes, engine};
@@ -118,6 +119,7 @@ impl Core {
             sends: Vec::new(),
             probes: Probes::new(&ticks),
             commit_index: CommitIndex::default(),
+            confirmations: Confirmations::default(),
             contacts: Contacts::default(),
             promises: Promises::new(config, ticks),
             snapshot_sends: Vec::new(),

@@ -4,6 +4,8 @@
 mod batches;
 mod catching_up;
 mod cluster;
+mod confirmations;
+mod conflicts;
 mod elections;
 mod inspect;
 mod leases;

@@ -11,11 +11,15 @@ impl Raft {
     /// Every server accepts changes. The cluster executes one change at a time, and this call waits
     /// while another one is in progress. A leader that is removed transfers its leadership first.
     ///
+    /// A change of the voters returns when a majority of the new voters knows it. A removed server
+    /// can then be deleted, and also after [`MembershipError::NotFound`] for a repeated removal.
+    ///
     /// # Errors
     ///
-    /// The membership was not changed, unless the error is [`MembershipError::Unknown`]. Other
-    /// errors are based on a membership that is at least as recent as the call. The call ends
-    /// within [`Config::request_timeout`](crate::Config::request_timeout) and one tick.
+    /// The membership was not changed, unless the error is [`MembershipError::Unknown`] or
+    /// [`MembershipError::Unconfirmed`]. Other errors are based on a membership that is at least as
+    /// recent as the call. The call ends within
+    /// [`Config::request_timeout`](crate::Config::request_timeout) and one tick.
     pub async fn change_membership(&self, change: Change) -> Result<Membership, MembershipError> {
         self.change(change, ChangeOptions::default()).await
     }

@@ -6,7 +6,7 @@ use crate::common::version::UnsupportedVersion;
 use crate::error::{NoLeader, Removed, StopReason};
 
 /// The reason why the membership was not changed. All variants except [`Unknown`](Self::Unknown)
-/// guarantee that the request had no effect.
+/// and [`Unconfirmed`](Self::Unconfirmed) guarantee that the request had no effect.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MembershipError {
@@ -103,7 +103,8 @@ pub enum MembershipError {
     /// The encoded members, including names and addresses, would exceed 64 KiB.
     #[error("the members take more than 64 KiB with their names and addresses")]
     TooLarge,
-    /// It is unknown whether the change took effect. Check the membership before you retry.
+    /// It is unknown whether the change took effect. Check the membership before you retry. Do not
+    /// delete a removed server until a repeated removal returns [`NotFound`](Self::NotFound).
     #[error("the outcome of the membership change is unknown")]
     Unknown,
     /// The server that would be added, that has changed its entry, or that leads, runs an old
@@ -117,4 +118,12 @@ pub enum MembershipError {
         /// The id.
         id: NodeId,
     },
+    /// The change of the voters is in force, but a majority of the new voters may not know it yet.
+    /// They would need the vote of a removed server if the leader failed now. Repeat the removal
+    /// until it returns [`NotFound`](Self::NotFound), and only then delete the server.
+    #[error(
+        "the change is in force, but a majority of the voters has not confirmed it; \
+         do not delete a removed server yet, and repeat the request"
+    )]
+    Unconfirmed,
 }

@@ -177,6 +177,10 @@ impl Membership {
         self.members().filter(|member| member.role == Role::Voter)
     }
 
+    pub(crate) fn has_voters_of(&self, other: &Self) -> bool {
+        self.voters().map(|one| one.id).eq(other.voters().map(|one| one.id))
+    }
+
     pub(crate) fn is_voter(&self, id: NodeId) -> bool {
         self.member(id).is_some_and(|member| member.role == Role::Voter)
     }
@@ -234,6 +238,12 @@ impl Membership {
         // The index is unknown in data of format version 0.
         let index = self.positions().of(EntryIndex(index.min(self.index)));
         self.by_raft_id(id).is_none().then_some(Removed { index, by_autopilot })
+    }
+
+    /// Returns an id that counts as that of the server which was removed last.
+    #[cfg(feature = "operator")]
+    pub(crate) fn last_removed(&self) -> Option<NodeId> {
+        self.tombstones.last().map(|removed| NodeId::from(removed.id))
     }
 
     /// Returns whether a cluster can have this membership: there is a voter, and all ids have

@@ -13,7 +13,7 @@ use crate::harness::{Cluster, on_sim_with_seed};
 
 /// The server whose disk does not respond, or 0. Clones share the value.
 #[derive(Clone, Default)]
-pub(crate) struct StalledDisk(Arc<AtomicU64>);
+pub(crate) struct StalledDisk(pub(crate) Arc<AtomicU64>);
 
 /// A log whose writes wait while the disk of its server is stalled.
 pub(crate) struct StallingLog {

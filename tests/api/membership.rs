@@ -1,9 +1,11 @@
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::join;
 use kontiki::{Change, JoinError, Member, MembershipError, NoLeader, ProposeError, RaftRole, Role};
 use kontiki_transport_memory::Faults;
 
-use crate::harness::{Cluster, address, id, member, on_sim_with_seed};
+use crate::harness::{Cluster, address, id, member, on_sim, on_sim_with_seed};
 
 pub(crate) async fn joining_server_becomes_a_voter(mut cluster: Cluster) {
     let leader = cluster.form(1).await;
@@ -276,4 +278,60 @@ pub(crate) async fn server_updates_its_own_entry(mut cluster: Cluster) {
             })
         })
         .await;
+}
+
+/// Removes a follower from a cluster of three, with a request to the leader or the other follower.
+/// Calls `disturb` with these two when only the leader knows the commit. Returns the removed server
+/// and the one that has received the request.
+async fn remove_unconfirmed(
+    cluster: &mut Cluster,
+    at_leader: bool,
+    disturb: impl FnOnce(&Cluster, u64, u64),
+) -> (u64, u64) {
+    let leader = cluster.form(3).await;
+    cluster.settle(leader).await;
+    let [other, removed] = cluster.others(leader)[..] else { panic!("two followers") };
+    let delay = Duration::from_millis(20);
+    cluster.network.set_faults(Faults { delay: delay..delay, ..Faults::default() });
+    let via = if at_leader { leader } else { other };
+    let raft = cluster.raft(via);
+    let disturbing = async {
+        let is_committed = |c: &Cluster| c.raft(leader).status().membership.voters().count() == 2;
+        cluster.until("the leader has committed the removal", is_committed).await;
+        disturb(cluster, leader, other);
+    };
+    let (result, ()) = join(raft.change_membership(Change::Remove(id(removed))), disturbing).await;
+    assert_eq!(result, Err(MembershipError::Unconfirmed));
+    (removed, via)
+}
+
+#[test]
+fn removal_is_reported_when_the_remaining_voters_know_it() {
+    on_sim(|cluster| Box::pin(repeat_unconfirmed_removal(cluster, true)));
+    on_sim(|cluster| Box::pin(repeat_unconfirmed_removal(cluster, false)));
+}
+
+async fn repeat_unconfirmed_removal(mut cluster: Cluster, at_leader: bool) {
+    let stall = |cluster: &Cluster, _, other| cluster.stalled.0.store(other, Ordering::Relaxed);
+    let (removed, via) = remove_unconfirmed(&mut cluster, at_leader, stall).await;
+    let raft = cluster.raft(via);
+    let repeat = || raft.change_membership(Change::Remove(id(removed)));
+    let error = repeat().await.unwrap_err();
+    assert_eq!(error, MembershipError::Unconfirmed);
+    assert!(error.to_string().contains("do not delete a removed server yet"), "{error}");
+    let resume = async {
+        cluster.pause(500).await;
+        cluster.stalled.0.store(0, Ordering::Relaxed);
+    };
+    assert_eq!(join(repeat(), resume).await.0, Err(MembershipError::NotFound { id: id(removed) }));
+}
+
+#[test]
+fn removal_is_unconfirmed_if_the_leader_is_lost() {
+    on_sim(|mut cluster| {
+        Box::pin(async move {
+            let isolate = |cluster: &Cluster, leader, _| cluster.network.isolate(&address(leader));
+            remove_unconfirmed(&mut cluster, true, isolate).await;
+        })
+    });
 }

@@ -36,7 +36,7 @@ fn entry(term: u64, index: u64) -> Entry {
 
 #[test]
 fn inconsistent_append_is_malformed() {
-    assert_eq!(inspect(append(vec![entry(2, 2), entry(3, 3)])), Inspection::Valid);
+    assert_eq!(inspect(append(vec![entry(2, 2), entry(2, 3), entry(3, 4)])), Inspection::Valid);
     assert_eq!(inspect(append(vec![entry(2, 3)])), Inspection::Malformed, "a gap");
     assert_eq!(
         inspect(append(vec![entry(2, 2), entry(2, 2)])),

@@ -195,12 +195,12 @@ fn joint_configuration_ends_without_a_heartbeat() {
     cluster.change(leader, Change::Add(learner(4)));
     cluster.tick(10);
     let new = Member { role: Role::Voter, ..learner(4) };
-    // The change is applied after all acknowledgements have arrived, so none of them triggers a
+    // The change is durable after all acknowledgements have arrived, so none of them triggers a
     // send.
-    cluster.server(leader).applies_immediately = false;
+    cluster.server(leader).writes_immediately = false;
     cluster.change(leader, Change::Replace { old: old.into(), new });
-    assert!(cluster.node(leader).membership().is_joint());
-    cluster.server(leader).applies_immediately = true;
+    assert!(cluster.node(old).membership().is_joint());
+    cluster.server(leader).writes_immediately = true;
     cluster.settle();
     assert!(!cluster.node(leader).membership().is_joint());
 }
@@ -214,12 +214,12 @@ fn outcome_of_a_compacted_change_is_known() {
     cluster.change(leader, Change::Add(learner(4)));
     cluster.tick(10);
     let new = Member { role: Role::Voter, ..learner(4) };
-    cluster.server(leader).applies_immediately = false;
+    cluster.server(leader).writes_immediately = false;
     cluster.change(leader, Change::Replace { old: (leader % 3 + 1).into(), new });
     let changed_at = cluster.node(leader).pending_change.unwrap().0.index;
     cluster.propose(leader, "x");
     cluster.isolated.extend((1..=4).filter(|id| *id != leader));
-    cluster.server(leader).applies_immediately = true;
+    cluster.server(leader).writes_immediately = true;
     cluster.settle();
     let applied = cluster.node(leader).applied();
     let system = cluster.node(leader).membership_at(applied.index).encode();

@@ -1,8 +1,9 @@
 //! The membership change that this leader has proposed.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::core::ChangeOutcome;
+use crate::config::Config;
+use crate::core::{ChangeOutcome, Core};
 use crate::driver::messages::{ChangeResult, Completion, Responder};
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Change, MembershipError};
@@ -19,12 +20,36 @@ pub(crate) struct MembershipChanges {
 struct PendingChange {
     responder: Responder<ChangeResult>,
     deadline: Instant,
+    step: Step,
+}
+
+/// What the caller of a change waits for.
+#[derive(Debug)]
+enum Step {
+    Commit {
+        changes_voters: bool,
+    },
+    /// A majority of the voters must confirm the membership. The caller then receives this result.
+    Confirmation(Box<ChangeResult>),
 }
 
 impl MembershipChanges {
     /// Records a change that the core has accepted.
-    pub(crate) fn start(&mut self, responder: Responder<ChangeResult>, deadline: Instant) {
-        self.pending = Some(PendingChange { responder, deadline });
+    pub(crate) fn start(
+        &mut self,
+        responder: Responder<ChangeResult>,
+        deadline: Instant,
+        changes_voters: bool,
+    ) {
+        let step = Step::Commit { changes_voters };
+        self.pending = Some(PendingChange { responder, deadline, step });
+    }
+
+    /// Records the repeated removal of a server. The handle sends it again when the voters have
+    /// confirmed the membership.
+    pub(crate) fn postpone(&mut self, responder: Responder<ChangeResult>, deadline: Instant) {
+        let step = Step::Confirmation(Box::new(Err(MembershipError::InProgress)));
+        self.pending = Some(PendingChange { responder, deadline, step });
     }
 
     /// Logs why a change that the leader itself has decided on was rejected, once for each reason.
@@ -37,11 +62,44 @@ impl MembershipChanges {
         }
     }
 
+    /// Handles the outcome of the pending change. Returns its result, unless the voters must
+    /// confirm it first.
     pub(crate) fn complete(&mut self, outcome: ChangeOutcome) -> Option<Completion> {
+        let change = self.pending.as_mut()?;
+        let Step::Commit { changes_voters } = change.step else { return None };
         let result = match outcome {
             ChangeOutcome::Done(membership) => Ok(*membership),
             ChangeOutcome::Superseded => Err(NoLeader::default().into()),
             ChangeOutcome::Unknown => Err(MembershipError::Unknown),
+        };
+        if changes_voters && result.is_ok() && !matches!(change.responder, Responder::None) {
+            change.step = Step::Confirmation(Box::new(result));
+            return None;
+        }
+        self.pending.take().map(|change| Completion::change(change.responder, result))
+    }
+
+    /// Returns the result that waits for the voters, if they have confirmed the membership or the
+    /// time has ended.
+    pub(crate) fn take_confirmed(
+        &mut self,
+        now: Instant,
+        core: &Core,
+        config: &Config,
+    ) -> Option<Completion> {
+        let change = self.pending.as_mut()?;
+        let Step::Confirmation(result) = &change.step else { return None };
+        if !core.is_leader() {
+            // Only the responses to its last messages can still arrive.
+            change.deadline = change.deadline.min(now + config.election_timeout);
+        }
+        // The error must arrive at another server before its own deadline.
+        let is_remote = !change.responder.is_local();
+        let margin = if is_remote { config.election_timeout / 2 } else { Duration::ZERO };
+        let result = match core.is_membership_confirmed() {
+            true => (**result).clone(),
+            false if change.deadline <= now + margin => Err(MembershipError::Unconfirmed),
+            false => return None,
         };
         self.pending.take().map(|change| Completion::change(change.responder, result))
     }
@@ -50,19 +108,29 @@ impl MembershipChanges {
     /// committed or lost.
     pub(crate) fn expire(&mut self, now: Instant) -> Option<Completion> {
         let change = self.pending.take_if(|change| change.deadline <= now)?;
-        Some(Completion::change(change.responder, Err(MembershipError::Unknown)))
+        Some(Completion::change(change.responder, Err(change.step.error())))
     }
 
-    /// Reports an unknown outcome to a caller in this process, because the node stops.
+    /// Fails the change of a caller in this process, because the node stops.
     pub(crate) fn fail_all(&mut self, reason: &StopReason) {
         let Some(change) = self.pending.take() else { return };
         if change.responder.is_local() {
-            tracing::debug!(%reason, "the node stops before a membership change is committed");
+            tracing::debug!(%reason, "the node stops before a membership change is complete");
         }
-        change.responder.respond_locally(Err(MembershipError::Unknown));
+        change.responder.respond_locally(Err(change.step.error()));
     }
 
     pub(crate) fn is_pending(&self) -> bool {
         self.pending.is_some()
+    }
+}
+
+impl Step {
+    /// Returns the error for a caller that cannot wait any longer.
+    fn error(&self) -> MembershipError {
+        match self {
+            Self::Commit { .. } => MembershipError::Unknown,
+            Self::Confirmation(_) => MembershipError::Unconfirmed,
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! in each tick also `autopilot.rs` and `own_entry.rs`. The leader plans a change with the rules in
 //! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
 //! receives the result after the commit is durable, when the status contains the new membership.
+//! After a change of the voters, a majority of the new ones must also confirm it.
 //! `catch_up_rounds.rs` finds learners that keep up, and `moved.rs` members with another address.
 
 pub(super) mod admission;
@@ -19,7 +20,7 @@ use super::leadership::transfer::best_target;
 use super::messages::{ChangeRequest, Completion, ProgressResult, Purpose, RequestKind, Responder};
 use crate::common::id::NodeId;
 use crate::error::{NoLeader, Removed};
-use crate::membership::{Change, ChangeOptions, ChangeRecord, MembershipError};
+use crate::membership::{Change, ChangeOptions, ChangeRecord, Membership, MembershipError};
 use crate::results::event::EventKind;
 use crate::results::status::Progress;
 use crate::transport::RequestBody;
@@ -43,6 +44,11 @@ impl Driver {
         }
         if self.changes.is_pending() || !self.is_membership_published() {
             return self.respond(request.responder, Err(MembershipError::InProgress));
+        }
+        if is_repeated_removal(&request, self.core.membership())
+            && !self.core.is_membership_confirmed()
+        {
+            return self.changes.postpone(request.responder, request.deadline);
         }
         let planned = self.core.plan_change(&request.change, request.options);
         if request.options.is_preview {
@@ -73,6 +79,9 @@ impl Driver {
     ) {
         let ChangeRequest { change, options, responder, deadline } = request;
         let mut exchanged = None;
+        if self.changes.is_pending() {
+            planned = Err(MembershipError::InProgress);
+        }
         if let (Change::Update(_), Err(error)) = (&change, &planned)
             && let Some(holder) = holder_of(error)
         {
@@ -86,6 +95,11 @@ impl Driver {
                 Location::Unknown => planned = Err(MembershipError::InProgress),
             }
         }
+        let changes_voters = planned.as_ref().is_ok_and(|record| {
+            record
+                .as_ref()
+                .is_some_and(|record| !self.core.membership().has_voters_of(&record.after))
+        });
         let proposed = planned
             .and_then(|record| record.map(|record| self.core.handle_change(&record)).transpose());
         let result = match proposed {
@@ -102,7 +116,7 @@ impl Driver {
                     }
                     _ => {}
                 }
-                return self.changes.start(responder, deadline);
+                return self.changes.start(responder, deadline, changes_voters);
             }
             // The change has no effect.
             Ok(None) => Ok(self.core.membership().clone()),
@@ -139,6 +153,11 @@ impl Driver {
             if let Some(completion) = self.changes.complete(outcome) {
                 self.complete(completion);
             }
+        }
+        if let Some(completion) =
+            self.changes.take_confirmed(self.now, &self.core, &self.env.config)
+        {
+            self.complete(completion);
         }
     }
 
@@ -231,6 +250,14 @@ impl Driver {
         });
         known.collect()
     }
+}
+
+/// Returns whether a caller removes a server again. It may delete the server after the response.
+fn is_repeated_removal(request: &ChangeRequest, membership: &Membership) -> bool {
+    let (Change::Remove(id) | Change::Replace { old: id, .. }) = request.change else {
+        return false;
+    };
+    membership.removal(id).is_some() && !matches!(request.responder, Responder::None)
 }
 
 /// Returns the member that already has the address or the name of another one.

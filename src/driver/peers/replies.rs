@@ -180,6 +180,7 @@ error_codes! {
         12 => UnsupportedVersion { 0: versions },
         13 => WouldLoseQuorum { unreachable: server },
         14 => StateNotSaved { reason: text },
+        15 => Unconfirmed,
     }
 }
 
@@ -276,6 +277,7 @@ mod tests {
             (12, versions.into()),
             (13, MembershipError::WouldLoseQuorum { unreachable: id }),
             (14, MembershipError::StateNotSaved { reason: "x: invalid type".into() }),
+            (15, MembershipError::Unconfirmed),
         ];
         for (number, error) in errors {
             let rejection = change_rejection(error.clone());

@@ -487,7 +487,8 @@ fn agreement(probe: bytes::Bytes) -> Option<bytes::Bytes> {
 }
 
 pub(super) fn follower_response(raft: &RaftMessage) -> Option<RaftMessage> {
-    let response = |kind| RaftMessage { kind, term: raft.term, ..RaftMessage::default() };
+    let (term, commit) = (raft.term, raft.commit);
+    let response = |kind| RaftMessage { kind, term, commit, ..RaftMessage::default() };
     Some(match raft.kind {
         RaftKind::Append => {
             let index = raft.log_id.index + raft.entries.len() as u64;

@@ -1,0 +1,72 @@
+//! Finds committed entries that differ between a leader and a follower. This is possible only after
+//! a majority has lost data, for example because old disk images were restored.
+//!
+//! The engine assumes that it never happens. A follower responds to entries before its commit index
+//! with "I have everything up to there", and the leader counts this as a copy of its own entries.
+//! Therefore, the follower compares the terms first, and its acknowledgements name a term.
+
+use raft::ProgressState;
+
+use super::Core;
+use super::inspect::Inspection;
+use crate::common::id::LogId;
+use crate::membership::Membership;
+use crate::transport::RaftMessage;
+
+impl Core {
+    /// Compares a valid append or snapshot with the entries that this server has committed.
+    pub(super) fn inspect_conflicts(&self, message: &RaftMessage) -> Inspection {
+        // The leader of an earlier term may have entries that were replaced since.
+        if message.term < self.term() {
+            return Inspection::Valid;
+        }
+        let snapshot = message.snapshot.as_ref().map(|meta| {
+            let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+            membership.positions().entry_id(meta.log_id)
+        });
+        let first = snapshot.unwrap_or(message.log_id);
+        let all = [first].into_iter().chain(message.entries.iter().map(|entry| entry.log_id));
+        let mut committed = all.take_while(|id| id.index <= self.raw.raft.raft_log.committed);
+        let Some(conflict) = committed.find(|id| self.has_other_entry(*id)) else {
+            return Inspection::Valid;
+        };
+        if snapshot.is_none() && message.commit < conflict.index {
+            // Nothing is lost yet if this server wins the next election.
+            return Inspection::Outdated;
+        }
+        Inspection::DataLoss(format!(
+            "this server has commands that the others have lost: the leader of term {} has \
+             committed another entry {} than this server; keep this data directory, which may be \
+             their only copy",
+            message.term, conflict.index
+        ))
+    }
+
+    /// Returns whether a follower acknowledges an entry that this leader does not have. Earlier
+    /// releases name no term.
+    pub(super) fn is_other_entry_acknowledged(&self, response: &RaftMessage) -> bool {
+        let id = response.log_id;
+        let is_missing = id.index > self.raw.store().last();
+        !response.reject && id.term != 0 && (is_missing || self.has_other_entry(id))
+    }
+
+    /// Makes the next append to a follower begin after `index`, so that it finds the conflict.
+    pub(super) fn probe_at(&mut self, peer: u64, index: u64) {
+        let next = index.min(self.raw.store().last()) + 1;
+        let progress = self.raw.raft.mut_prs().get_mut(peer);
+        if let Some(progress) = progress.filter(|known| known.state != ProgressState::Snapshot) {
+            progress.become_probe();
+            progress.next_idx = progress.next_idx.max(next);
+        }
+    }
+
+    /// Returns whether this log certainly has an entry of another term at the index of `id`.
+    fn has_other_entry(&self, id: LogId) -> bool {
+        let (store, base) = (self.raw.store(), self.raw.store().base());
+        match store.term_of(id.index) {
+            Some(term) => term != id.term,
+            // The term of a compacted entry is unknown, but terms never decrease.
+            None => id.index < base.index && id.term > base.term,
+        }
+    }
+}
