@@ -12,6 +12,7 @@ use kontiki::{Applied, NoLeader, ProposeError, Raft, ReadError};
 
 use crate::checker::{CommandResult, command_name};
 use crate::cluster::Cluster;
+use crate::dropped_calls::OrderedSession;
 use crate::history::{Call, Done, OperationId, Request, Response};
 use crate::machine::{Registers, Write, found, with_number};
 use crate::random::{Stream, stream};
@@ -36,9 +37,11 @@ pub(crate) struct Pending {
 pub(crate) struct Client {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) number: u64,
-    rng: Rng,
+    pub(crate) rng: Rng,
     commands: u64,
     pub(crate) session: ClientSession,
+    /// The session of calls that may be dropped.
+    pub(crate) sequence: Option<OrderedSession>,
 }
 
 impl Cluster {
@@ -66,7 +69,7 @@ impl Client {
     pub(crate) fn new(cluster: &Arc<Cluster>, number: u64) -> Self {
         let rng = stream(cluster.options.seed ^ (number << 40), Stream::Workload);
         let session = ClientSession::default();
-        Self { cluster: Arc::clone(cluster), number, rng, commands: 0, session }
+        Self { cluster: Arc::clone(cluster), number, rng, commands: 0, session, sequence: None }
     }
 
     /// Writes and reads until `stop` is set.
@@ -95,9 +98,15 @@ impl Client {
         let registers = self.cluster.registers(server);
         match self.rng.u8(..10) {
             _ if self.cluster.options.is_overloaded => self.write_many(&raft).await,
+            2..=4 if self.cluster.options.drops_calls => self.write_or_drop(&raft).await,
             0 => self.write_many(&raft).await,
             1 if self.cluster.options.unit_commands > 0 => self.write_unit(&raft).await,
             1..=4 => self.write(&raft).await,
+            5 if self.cluster.options.drops_calls => {
+                let max_wait = self.draw_wait();
+                self.unless_dropped(max_wait, raft.ensure_linearizable()).await;
+                self.read(&raft, &registers).await
+            }
             _ => self.read(&raft, &registers).await,
         }
     }

@@ -24,6 +24,7 @@ use kontiki_transport_memory::{Faults, Network};
 
 use crate::application::Application;
 use crate::checker::{Checker, Invariant};
+use crate::failing_disk::{DiskFailures, RegistersOnDisk};
 use crate::groups::Groups;
 use crate::history::History;
 use crate::kit::Workload;
@@ -80,6 +81,7 @@ struct Server {
     log: MemoryLogStore,
     snapshots: MemorySnapshotStore,
     disk_speed: Arc<DiskSpeed>,
+    disk_failures: Arc<DiskFailures>,
     /// `true` if a disk failure was injected. The failure may appear only after a restart.
     disk_failed: bool,
     /// `true` while the disk has little or no space.
@@ -170,7 +172,7 @@ impl Cluster {
             if !matches!(server.state, State::Absent | State::Down) {
                 return;
             }
-            server.state = State::Up;
+            (server.state, server.disk_failures) = (State::Up, Arc::default());
             server.id
         };
         self.checker.started(id);
@@ -242,7 +244,8 @@ impl Cluster {
                 });
                 let in_parts = self.options.batches;
                 let durable = Durable { in_parts, registers: registers.clone(), stored };
-                (Box::new(registers), self.options.durable_state.then_some(durable))
+                let machine = RegistersOnDisk { registers, failures: self.disk_failures(n) };
+                (Box::new(machine), self.options.durable_state.then_some(durable))
             }
         };
         let machine = self.watch_machine(n, process, machine, durable);
@@ -567,6 +570,7 @@ impl Server {
             log: MemoryLogStore::new(),
             snapshots: MemorySnapshotStore::new(),
             disk_speed: Arc::default(),
+            disk_failures: Arc::default(),
             disk_failed: false,
             disk_is_full: false,
         }

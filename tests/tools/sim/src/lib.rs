@@ -7,7 +7,8 @@
 //! around the stores, the transport and the state machine report to a checker what is written, sent
 //! and applied. It checks the [`Invariant`]s at each event, not only the final result.
 //!
-//! The faults never destroy synced data on a quorum, because no cluster survives that. Servers run
+//! The faults never destroy synced data on a quorum, because no cluster survives that; only
+//! [`Trial::OldImages`] checks that it is noticed. Servers run
 //! different releases of the application, but the same release of kontiki, which can support an
 //! earlier version of its data. Clients call the library directly, so there are no faults between
 //! clients and servers.
@@ -36,6 +37,8 @@ mod calls;
 mod checker;
 mod client;
 mod cluster;
+mod dropped_calls;
+mod failing_disk;
 mod groups;
 pub mod history;
 mod kinds;
@@ -59,6 +62,7 @@ mod sometimes;
 #[path = "../../stateless.rs"]
 mod stateless;
 mod steps;
+mod trials;
 mod units;
 mod unknown_peers;
 mod wire;
@@ -72,3 +76,4 @@ pub use self::sessions::SessionOptions;
 pub use self::shrink::{Case, shrink};
 pub use self::sometimes::{Cause, Sometimes};
 pub use self::steps::{Step, steps};
+pub use self::trials::Trial;

@@ -43,6 +43,14 @@ impl Cluster {
             let result = result.as_ref().map(Membership::index);
             format!("operator receives the result of {change:?}: {result:?}")
         });
+        if let Change::Remove(id) | Change::Replace { old: id, .. } = &change
+            && result
+                .as_ref()
+                .err()
+                .is_none_or(|error| *error == MembershipError::NotFound { id: *id })
+        {
+            self.checker.removal_reported(*id);
+        }
         self.check_decision(since, &result).await;
         match &result {
             Ok(after) => {
@@ -54,6 +62,9 @@ impl Cluster {
             Err(MembershipError::Unknown) => {
                 self.checker.sometimes("the outcome of a membership change stayed unknown");
                 self.checker.outcome_unknown(raft.id(), began, || format!("{change:?}"));
+            }
+            Err(MembershipError::Unconfirmed) => {
+                self.checker.sometimes("the voters did not confirm a change in time");
             }
             Err(error) => {
                 if matches!(error, MembershipError::WouldLoseQuorum { .. }) {
@@ -284,7 +295,9 @@ impl Cluster {
             return;
         }
         self.risky_changes.fetch_add(1, Ordering::Relaxed);
-        while self.change(change.clone()).await == Err(MembershipError::Unknown) {
+        while let Err(MembershipError::Unconfirmed | MembershipError::Unknown) =
+            self.change(change.clone()).await
+        {
             self.rest().await;
         }
         self.risky_changes.fetch_sub(1, Ordering::Relaxed);
@@ -414,7 +427,7 @@ impl Cluster {
         rafts.get((pick / 2).checked_rem(rafts.len())?).cloned()
     }
 
-    async fn rest(&self) {
+    pub(crate) async fn rest(&self) {
         let process = self.sim.process(0);
         process.timer(process.now() + self.options.election_timeout()).await;
     }

@@ -15,6 +15,7 @@ use crate::pairs::Pair;
 use crate::random::{Stream, log_uniform, stream};
 use crate::releases::NEWEST_RELEASE;
 use crate::sessions::SessionOptions;
+use crate::trials::Trial;
 use crate::unknown_peers::UNKNOWN_NAME;
 
 /// All options of a run except its faults. The seed and the options determine the run.
@@ -42,6 +43,8 @@ pub struct Options {
     pub burst: usize,
     /// The number of commands that a client sometimes proposes with one call, or 0 for none.
     pub unit_commands: u32,
+    /// `true` if clients sometimes drop a call before it ends, and continue.
+    pub drops_calls: bool,
     /// The time during which faults occur, in milliseconds of virtual time.
     pub faults_ms: u64,
     /// The kind of storage.
@@ -143,6 +146,8 @@ pub struct Options {
     pub has_join_secret: bool,
     /// The kinds of faults that occur.
     pub kinds: BTreeSet<Kind>,
+    /// The situations at the end of the run. Each occurs only if the other options permit it.
+    pub trials: BTreeSet<Trial>,
     /// `true` if there are no faults, but the clients of each server propose more commands than the
     /// leader accepts.
     pub is_overloaded: bool,
@@ -162,6 +167,7 @@ impl Default for Options {
             think_ms: 200,
             burst: 1,
             unit_commands: 0,
+            drops_calls: false,
             faults_ms: 60_000,
             disk: DiskKind::Objects,
             network: NetworkKind::Messages,
@@ -210,6 +216,7 @@ impl Default for Options {
             max_log_bytes: Config::default().max_log_bytes,
             has_join_secret: false,
             kinds: BTreeSet::new(),
+            trials: BTreeSet::new(),
             is_overloaded: false,
             canary: false,
         }
@@ -282,6 +289,9 @@ impl Options {
             options.kinds.insert(Kind::Application);
             options.max_log_bytes = *rng.choice([10_000, 100_000].iter()).unwrap_or(&10_000);
         }
+        options.trials = Trial::draw(&mut stream(seed, Stream::Trials));
+        let one_in = if options.sessions.is_some() { 2 } else { 8 };
+        options.drops_calls = stream(seed, Stream::DroppedCalls).u8(..one_in) == 0;
         if stream(seed, Stream::Overload).u8(..32) == 0 {
             options = Self::overloaded(seed);
         }

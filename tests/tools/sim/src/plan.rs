@@ -217,8 +217,12 @@ pub enum Fault {
     RollingRestart { pause_ms: u64 },
     /// Makes the disk of a server slow.
     SlowDisk { server: u64, times: u32, ms: u64 },
+    /// Damages the snapshot that the leader reads next, until it restarts.
+    SnapshotDamaged,
     /// Separates these servers from all others.
     Split { side: Vec<u64>, ms: u64 },
+    /// Makes the disk of a server's state machine full, until the server restarts.
+    StateDiskFull { server: u64, down_ms: u64 },
     /// Makes the next sync of a server's disk fail and lose its data.
     SyncFails { server: u64, down_ms: u64 },
     /// Makes these servers the voters, and removes all others.
@@ -243,6 +247,7 @@ impl Plan {
     pub fn from_options(options: &Options) -> Self {
         let mut faults = draw_faults(options);
         faults.extend(draw_operations(options));
+        faults.extend(draw_rare_disk_faults(options));
         faults.sort_by_key(|timed| timed.at_ms);
         Self { faults }
     }
@@ -265,6 +270,21 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
             // The healed cluster does not wait long for operators.
             *after_ms = (*after_ms).min(options.faults_ms - at_ms + 5_000);
         }
+        Timed { at_ms, fault }
+    };
+    (0..count).map(draw_one).collect()
+}
+
+/// Draws faults that concern only one use of a disk.
+fn draw_rare_disk_faults(options: &Options) -> Vec<Timed> {
+    let mut rng = stream(options.seed, Stream::RareDiskFaults);
+    let count = if options.has(Kind::DiskFailure) { rng.u8(..4) } else { 0 };
+    let draw_one = |_| {
+        let (at_ms, server) = (rng.u64(..options.faults_ms), any_server(options, &mut rng));
+        let fault = match rng.u8(..2) {
+            0 => Fault::SnapshotDamaged,
+            _ => Fault::StateDiskFull { server, down_ms: draw_outage(&mut rng) },
+        };
         Timed { at_ms, fault }
     };
     (0..count).map(draw_one).collect()

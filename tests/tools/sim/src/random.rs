@@ -32,6 +32,10 @@ pub(crate) enum Stream {
     Units = 24,
     Groups = 25,
     GroupOperations = 26,
+    Trials = 40,
+    Images = 41,
+    DroppedCalls = 42,
+    RareDiskFaults = 43,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -26,7 +26,9 @@ mod formed_again;
 mod groups;
 mod leaks;
 mod minority;
+mod old_images;
 mod recovered;
+mod trials;
 
 /// The result of a run.
 #[derive(Clone, Debug, Serialize)]

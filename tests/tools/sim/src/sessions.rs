@@ -1,7 +1,10 @@
 //! Clients that repeat their commands in sessions. Each command must be applied once nevertheless.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use fastrand::Rng;
+use futures::future::join;
 use futures::lock::Mutex;
 use kontiki::{Applied, CommandId, LogId, ProposeError, Raft, SessionId, SessionLimits};
 use serde::{Deserialize, Serialize};
@@ -34,7 +37,7 @@ impl SessionOptions {
         Self {
             timeout_ms: draw([5_000, 60_000]),
             // With fewer sessions than servers and clients, they would replace each other's.
-            max_sessions: if draw([0, 1]) == 0 { 20 } else { 10_000 },
+            max_sessions: if draw([0, 1]) == 0 { 20 } else { MANY_SESSIONS },
             max_response_bytes: draw([500, 20_000]),
         }
     }
@@ -43,7 +46,7 @@ impl SessionOptions {
 impl From<SessionOptions> for SessionLimits {
     fn from(options: SessionOptions) -> Self {
         Self {
-            timeout: std::time::Duration::from_millis(options.timeout_ms),
+            timeout: Duration::from_millis(options.timeout_ms),
             max_sessions: options.max_sessions,
             max_response_bytes: options.max_response_bytes,
         }
@@ -52,25 +55,58 @@ impl From<SessionOptions> for SessionLimits {
 
 /// The session of a client, which is registered before its first command.
 #[derive(Default)]
-pub(crate) struct ClientSession(Mutex<Option<CommandId>>);
+pub(crate) struct ClientSession(Mutex<Option<(CommandId, Duration)>>);
 
 impl ClientSession {
-    /// Returns the id of the next command.
-    async fn next(&self, cluster: &Cluster, raft: &Raft) -> Option<CommandId> {
+    /// Returns the id of the next command, and a time before the last use of the session.
+    async fn next(&self, cluster: &Cluster, raft: &Raft) -> Option<(CommandId, Duration)> {
         let mut last = self.0.lock().await;
-        let (session, number) = match *last {
-            Some(last) => (last.session, last.number + 1),
+        let (session, number, used_at) = match *last {
+            Some((last, used_at)) => (last.session, last.number + 1, used_at),
             None => {
-                let registered = cluster.call(raft.id(), "register", raft.register_session()).await;
-                (registered?.ok()?, 1)
+                let began = cluster.sim.elapsed();
+                (cluster.register(raft).await?, 1, began)
             }
         };
-        *last = Some(CommandId { session, number });
+        *last = Some((CommandId { session, number }, used_at));
         *last
     }
 
+    /// Records that a command which was proposed at this time was applied.
+    async fn used(&self, session: SessionId, at: Duration) {
+        if let Some((last, used_at)) = &mut *self.0.lock().await
+            && last.session == session
+        {
+            *used_at = at.max(*used_at);
+        }
+    }
+
     async fn forget(&self, session: SessionId) {
-        self.0.lock().await.take_if(|last| last.session == session);
+        self.0.lock().await.take_if(|(last, _)| last.session == session);
+    }
+}
+
+impl Cluster {
+    /// Registers a session, in some runs at the same moment as another one.
+    async fn register(&self, raft: &Raft) -> Option<SessionId> {
+        let register = || self.call(raft.id(), "register", raft.register_session());
+        match self.options.drops_calls {
+            true => join(register(), register()).await.1?.ok(),
+            false => register().await?.ok(),
+        }
+    }
+
+    /// Checks a session that has expired, although it was used after `used_at`.
+    pub(crate) fn check_expiry(&self, used_at: Duration) {
+        let Some(limits) = self.options.sessions else { return };
+        let unused = self.sim.elapsed() - used_at;
+        // The clocks of leaders may be fast, and the log time advances in steps.
+        let may_expire = unused >= Duration::from_millis(limits.timeout_ms) / 2
+            || limits.max_sessions < MANY_SESSIONS
+            || self.checker.has_replaced_state();
+        self.checker.lock().check(Invariant::SessionsLast, may_expire, || {
+            format!("a session has expired {unused:?} after its last use")
+        });
     }
 }
 
@@ -87,7 +123,7 @@ impl Client {
         let has_sessions = cluster.options.sessions.is_some();
         let result = if has_sessions && self.number.is_multiple_of(2) {
             match self.session.next(cluster, raft).await {
-                Some(id) => self.propose_until_known(raft, id, command).await,
+                Some((id, used_at)) => self.propose_until_known(raft, id, used_at, command).await,
                 None => Some(Err(kontiki::NoLeader::default().into())),
             }
         } else {
@@ -125,9 +161,10 @@ impl Client {
         &self,
         first: &Raft,
         id: CommandId,
+        used_at: Duration,
         command: Bytes,
     ) -> Option<Result<Applied, ProposeError>> {
-        let cluster = &self.cluster;
+        let (cluster, began) = (&self.cluster, self.cluster.sim.elapsed());
         let up = cluster.numbers(|state| state == State::Up);
         let others = up.into_iter().filter_map(|n| cluster.raft(n));
         let mut may_be_applied = false;
@@ -137,12 +174,14 @@ impl Client {
             result = cluster.call(raft.id(), "propose once", proposed).await;
             match &result {
                 Some(Ok(applied)) => {
+                    self.session.used(id.session, began).await;
                     if id.number.is_multiple_of(4) {
                         self.repeat(first, id, command, &applied.response).await;
                     }
                     return result;
                 }
                 Some(Err(ProposeError::SessionExpired)) => {
+                    cluster.check_expiry(used_at);
                     self.session.forget(id.session).await;
                     return result;
                 }
@@ -186,3 +225,5 @@ impl Checker {
 
 /// The maximum number of servers at which a client proposes a command.
 const MAX_ATTEMPTS: usize = 4;
+/// A limit on sessions that no run reaches.
+const MANY_SESSIONS: u32 = 10_000;

@@ -10,17 +10,20 @@ use std::task::{Context, Poll, ready};
 use async_trait::async_trait;
 use bytes::Buf as _;
 use futures::io::AsyncWrite;
+use futures::{TryStreamExt as _, stream};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
 use kontiki::{LogId, NodeId};
 
 use crate::application::check_readable;
 use crate::checker::Checker;
+use crate::failing_disk::DiskFailures;
 
 pub(crate) struct WatchedSnapshots {
     pub(crate) inner: Arc<dyn SnapshotStore>,
     pub(crate) id: NodeId,
     pub(crate) checker: Checker,
+    pub(crate) failures: Arc<DiskFailures>,
 }
 
 /// What a snapshot contains.
@@ -58,8 +61,8 @@ impl fmt::Debug for WatchedSnapshots {
 impl SnapshotStore for WatchedSnapshots {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
         let inner = self.inner.create(meta).await?;
-        let (id, checker) = (self.id, self.checker.clone());
-        Ok(Box::new(WatchedSink { inner, written: Vec::new(), id, checker }))
+        let (id, checker, failures) = (self.id, self.checker.clone(), Arc::clone(&self.failures));
+        Ok(Box::new(WatchedSink { inner, written: Vec::new(), id, checker, failures }))
     }
 
     async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
@@ -67,6 +70,11 @@ impl SnapshotStore for WatchedSnapshots {
     }
 
     async fn open(&self, meta: &SnapshotMeta, from: u64) -> Result<ByteReader, StorageError> {
+        if self.failures.is_damaged(meta.log_id) {
+            self.checker.sometimes("a damaged snapshot was read");
+            let damage = io::Error::new(io::ErrorKind::InvalidData, "the snapshot is damaged");
+            return Ok(Box::pin(stream::iter([Err::<Vec<u8>, _>(damage)]).into_async_read()));
+        }
         self.inner.open(meta, from).await
     }
 
@@ -84,13 +92,15 @@ struct WatchedSink {
     written: Vec<u8>,
     id: NodeId,
     checker: Checker,
+    failures: Arc<DiskFailures>,
 }
 
 #[async_trait]
 impl SnapshotSink for WatchedSink {
     async fn commit(self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
-        let Self { inner, written, id, checker } = *self;
+        let Self { inner, written, id, checker, failures } = *self;
         let meta = inner.commit().await?;
+        failures.written(meta.log_id);
         if let Some(content) = SnapshotContent::read(&meta, &written) {
             checker.stored(id, &content);
         }

@@ -22,6 +22,8 @@ pub(super) struct Leadership {
     /// Leaders that may step down in this term: they transfer leadership, shut down, or have a
     /// failing disk.
     handed_over: BTreeSet<(NodeId, u64)>,
+    /// The server that each leader has last requested to campaign, and when.
+    successors: BTreeMap<NodeId, (NodeId, Duration)>,
     /// The times at which an operator requested a transfer, or a change that may begin with one.
     transfers: Vec<Duration>,
     /// The time at which the first server campaigned in each term.
@@ -83,6 +85,12 @@ impl Checker {
         let mut state = self.lock();
         let now = state.sim.elapsed();
         state.leadership.transfers.push(now);
+    }
+
+    /// Returns the last server that a leader has requested to campaign after `since`.
+    pub(crate) fn successor_of(&self, leader: NodeId, since: Duration) -> Option<NodeId> {
+        let (successor, at) = *self.lock().leadership.successors.get(&leader)?;
+        (at >= since).then_some(successor)
     }
 
     /// Records that a link delays its messages and later delivers them all at once.
@@ -159,10 +167,18 @@ impl State {
     }
 
     /// Records candidates and leadership transfers.
-    pub(super) fn follow_elections(&mut self, from: NodeId, summary: &MessageSummary) {
+    pub(super) fn follow_elections(
+        &mut self,
+        from: NodeId,
+        to: Option<NodeId>,
+        summary: &MessageSummary,
+    ) {
         let now = self.sim.elapsed();
         match summary.kind {
-            RaftKind::TimeoutNow => drop(self.leadership.handed_over.insert((from, summary.term))),
+            RaftKind::TimeoutNow => {
+                self.leadership.handed_over.insert((from, summary.term));
+                self.leadership.successors.extend(to.map(|to| (from, (to, now))));
+            }
             RaftKind::Vote => {
                 self.leadership.campaigns.entry(summary.term).or_insert(now);
                 self.disturbed();

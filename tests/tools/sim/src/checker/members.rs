@@ -6,6 +6,7 @@ use std::time::Instant;
 use kontiki::{LogId, Membership, NodeId, RaftRole, Status, StopReason, Version};
 
 use super::disk::Disk;
+use super::quorum::is_quorum;
 use super::trace::difference;
 use super::{Checker, Invariant, State};
 
@@ -14,6 +15,7 @@ impl Checker {
     pub(crate) fn started(&self, id: NodeId) {
         let mut state = self.lock();
         state.indexes.remove(&id);
+        state.first_applied.remove(&id);
         state.forget_contacts(id);
         state.note(|| format!("server {id} starts"));
     }
@@ -94,6 +96,7 @@ impl Checker {
         }
         state.check_leader_is_voter(status);
         let (commit, applied) = (status.commit, status.applied);
+        state.first_applied.entry(id).or_insert(applied);
         let now = [commit, applied, status.snapshot.index];
         let before = state.indexes.insert(id, now).unwrap_or_default();
         let forward = before.iter().zip(&now).all(|(before, now)| before <= now);
@@ -128,6 +131,30 @@ impl Checker {
                 "the change at {changed} was reported, but the highest durable commit index is \
                  {durable}"
             )
+        });
+    }
+
+    /// Checks a removal after which an operator may delete the server. If it was a voter, a majority
+    /// of the remaining ones must remember the removal, so that they do not need its vote.
+    pub(crate) fn removal_reported(&self, id: NodeId) {
+        let mut state = self.lock();
+        let has = |membership: &Membership| {
+            membership.members().chain(membership.outgoing_voters()).any(|one| one.id == id)
+        };
+        let Some((&last, before)) = state.memberships.iter().rfind(|(_, one)| has(one)) else {
+            return;
+        };
+        let Some(&removal) = state.changes.range(last + 1..).next() else { return };
+        let was_voter = before.voters().chain(before.outgoing_voters()).any(|one| one.id == id);
+        let knows = |voter| {
+            // A state machine or a snapshot may remember more than the log.
+            let first = state.first_applied.get(&voter).map(|position| state.entry(*position));
+            state.disks.get(&voter).map(|disk| disk.commit).max(first) >= Some(removal)
+        };
+        let mut later = state.memberships.range(removal..).map(|(_, one)| one).peekable();
+        let holds = !was_voter || later.peek().is_none() || later.any(|one| is_quorum(one, knows));
+        state.check(Invariant::DurableBeforeAck, holds, || {
+            format!("the removal of {id} was reported, but no majority has stored its commit")
         });
     }
 

@@ -51,9 +51,10 @@ pub enum Invariant {
     /// A term or vote that was sent to others survives a crash. A server votes at most once in a
     /// term.
     VoteDurable = 2,
-    /// Data is durable before it is acknowledged: entries, and the commit of a membership change. A
-    /// server acknowledges only entries that are equal to those of the leader. After a clean
-    /// shutdown, it finds everything that it has written.
+    /// Data is durable before it is acknowledged: entries, and the commit of a membership change,
+    /// that of a removal on a majority of the remaining voters. A server acknowledges only entries
+    /// that are equal to those of the leader. After a clean shutdown, it finds everything that it
+    /// has written.
     DurableBeforeAck = 3,
     /// Two logs that have an entry with the same index and term are equal up to this entry (thesis
     /// 3.5).
@@ -117,7 +118,8 @@ pub enum Invariant {
     /// All members support the active version, and no server applies a command that its release
     /// does not know.
     KnownCommands = 28,
-    /// A leader whose disk does not respond steps down if the others can commit entries.
+    /// A leader whose disk does not respond steps down if the others can commit entries, and names
+    /// a successor that responds.
     LeaderResponds = 29,
     /// An overloaded cluster serves the clients of all servers: those of one server have at least
     /// half as many applied commands as those of any other.
@@ -134,6 +136,11 @@ pub enum Invariant {
     GroupsIsolated = 35,
     /// A backup of a host contains or reports each group that existed when it began.
     BackupComplete = 36,
+    /// A server that has lost its disk does not vote under its old id. If a majority has lost
+    /// commands, servers with different logs do not continue together.
+    LossNoticed = 37,
+    /// A session does not expire while it is used.
+    SessionsLast = 38,
 }
 
 /// A violation of an invariant.
@@ -212,6 +219,8 @@ pub(crate) struct State {
     replaced_at: Option<Duration>,
     /// The commit, applied and snapshot index of each server.
     indexes: BTreeMap<NodeId, [u64; 3]>,
+    /// The position of the state with which each server has last started.
+    first_applied: BTreeMap<NodeId, u64>,
     /// The term and the role of each server that the trace has shown last.
     roles: BTreeMap<NodeId, (u64, RaftRole)>,
     /// Commands that the application could not apply.
@@ -300,6 +309,7 @@ impl Checker {
             backups: BTreeMap::new(),
             replaced_at: None,
             indexes: BTreeMap::new(),
+            first_applied: BTreeMap::new(),
             roles: BTreeMap::new(),
             failed_commands: BTreeSet::new(),
             damaged: BTreeSet::new(),

@@ -30,7 +30,7 @@ impl Checker {
         state.sim.record_event(name, &numbers);
         state.note(|| describe(from, to, summary));
         state.check_term_is_durable(from, summary);
-        state.follow_elections(from, summary);
+        state.follow_elections(from, to, summary);
         if summary.kind == RaftKind::Append {
             // A heartbeat contains a lower commit index if its receiver is behind.
             state.commit_announced(from, summary.term, summary.commit);

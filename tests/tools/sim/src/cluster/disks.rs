@@ -1,8 +1,10 @@
 //! Disks that are slow, stalled, full or failing.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Cluster;
+use crate::failing_disk::DiskFailures;
 use crate::options::DiskKind;
 
 impl Cluster {
@@ -25,6 +27,10 @@ impl Cluster {
             self.with(n, |server| server.log.fail_next_write());
         }
         self.directories(n, &self.sim.process(n))[0].fail_next_sync();
+    }
+
+    pub(crate) fn disk_failures(&self, n: u64) -> Arc<DiskFailures> {
+        self.with(n, |server| Arc::clone(&server.disk_failures))
     }
 
     /// Records that the disk of a server fails, so that the server may stop.

@@ -56,7 +56,8 @@ impl Cluster {
             read_us: self.options.read_us,
         };
         let (id, checker) = (self.id(n), self.checker.clone());
-        let snapshots = WatchedSnapshots { inner: snapshots, id, checker };
+        let failures = self.disk_failures(n);
+        let snapshots = WatchedSnapshots { inner: snapshots, id, checker, failures };
         (Box::new(log), Arc::new(snapshots))
     }
 

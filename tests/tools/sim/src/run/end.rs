@@ -10,14 +10,14 @@ use std::time::Duration;
 use kontiki::{Membership, Role};
 
 use super::faults::{shut_down_server, spawn};
-use super::minority::{draw_minority, has_original_voters};
 use super::{Action, Run};
 use crate::checker::Invariant;
 use crate::client::Client;
 use crate::cluster::{Cluster, State};
 use crate::linearizable::{Budget, CheckResult, check, check_log_order};
-use crate::options::{IDLE_TIMEOUT, Kind};
+use crate::options::IDLE_TIMEOUT;
 use crate::random::{Stream, stream};
+use crate::trials::Trial;
 
 impl Run {
     pub(super) fn finish(&mut self) {
@@ -46,6 +46,8 @@ impl Run {
         self.check_states();
         self.check_each_member();
         self.check_quiet();
+        self.change_while_behind();
+        self.kill_successor();
         self.exceed_pending_limit();
         self.find_leader();
         self.shut_down();
@@ -58,11 +60,14 @@ impl Run {
                 false => self.reform_cluster(),
             }
         }
+        if self.has_trial(Trial::OldImages) {
+            self.restore_old_images();
+        }
     }
 
     /// Waits until all servers agree. On slow links a follower may need a long time, but it must
     /// make progress.
-    fn reaches_agreement(&mut self) -> bool {
+    pub(super) fn reaches_agreement(&mut self) -> bool {
         self.until_progress_ends(100 * self.cluster.options.election_timeout(), Self::agrees)
     }
 
@@ -134,19 +139,6 @@ impl Run {
         let starts = schedule.into_values().filter(|action| matches!(action, Action::Start(_)));
         starts.for_each(|action| self.act(action));
         self.outages = all.iter().map(|&n| (n, 10)).collect();
-    }
-
-    /// Kills a minority of the voters in half of the runs with crashes.
-    fn keep_minority_down(&mut self) {
-        let options = &self.cluster.options;
-        let mut rng = stream(options.seed, Stream::Loop);
-        if !has_original_voters(options) || !options.has(Kind::Crash) || rng.bool() {
-            return;
-        }
-        for n in draw_minority(options, &mut rng) {
-            self.cluster.kill(n);
-            self.cluster.checker.sometimes("a minority stayed down");
-        }
     }
 
     /// Executes ten writes and ten reads at members that are up, except at some.

@@ -88,6 +88,8 @@ impl Run {
             | Fault::DiskStuck { .. }
             | Fault::ReadFails { .. }
             | Fault::SlowDisk { .. }
+            | Fault::SnapshotDamaged
+            | Fault::StateDiskFull { .. }
             | Fault::SyncFails { .. }
             | Fault::Wipe { .. } => self.disk_fault(&fault, now),
             Fault::Upgrade { server, release } => {
@@ -298,6 +300,16 @@ impl Run {
                 cluster.checker.sometimes("a disk was slow");
                 cluster.set_slowness(server, times);
                 self.schedule_at(now + ms, Action::RestoreDiskSpeed(server));
+            }
+            Fault::SnapshotDamaged if cluster.options.groups == 0 => {
+                let Some(server) = cluster.leader() else { return };
+                cluster.note_disk_failure(server);
+                cluster.disk_failures(server).damages_snapshot.store(true, Ordering::Relaxed);
+            }
+            Fault::StateDiskFull { server, down_ms } if cluster.options.groups == 0 => {
+                cluster.note_disk_failure(server);
+                self.outages.insert(server, down_ms);
+                cluster.disk_failures(server).is_state_full.store(true, Ordering::Relaxed);
             }
             Fault::SyncFails { server, down_ms } if cluster.state(server) == State::Up => {
                 cluster.note_disk_failure(server);

@@ -1,11 +1,13 @@
 //! Forms a second cluster at the same addresses. All servers but one have lost their data, and form
-//! a cluster with their old ids and a new token. The last one still has the old log.
+//! a cluster with their old ids and a new token. The last one still has the old log, and
+//! prevents that they use the old token.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki::runtime::Runtime as _;
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
-use kontiki::{GroupId, Parts, Raft, StartError, StateMachine};
+use kontiki::{BootstrapError, GroupId, Parts, Raft, StartError, StateMachine};
 
 use super::Run;
 use crate::checker::Invariant;
@@ -13,6 +15,7 @@ use crate::cluster::{Cluster, State, Stores};
 use crate::machine::Write;
 use crate::options::Kind;
 use crate::stateless::Stateless;
+use crate::trials::Trial;
 
 impl Run {
     /// Forms the new cluster. It must serve requests, and the server with the old log must not take
@@ -58,6 +61,9 @@ impl Cluster {
             let log = Box::new(MemoryLogStore::new());
             let stores: Stores = (log, Arc::new(MemorySnapshotStore::new()));
             let raft = self.start_unwatched(n, stores, Box::new(Stateless)).await?;
+            if new.is_empty() && self.options.trials.contains(&Trial::LostDisk) {
+                self.form_with_old_token(&raft, &kept).await;
+            }
             let members = (1..=self.options.voters).map(|n| self.member(n)).collect();
             // If this fails, no command succeeds.
             let _ = raft.bootstrap(members, "again").await;
@@ -80,6 +86,28 @@ impl Cluster {
         clock.timer(clock.now() + 5 * self.options.election_timeout()).await;
         let after = kept.status();
         Ok(after.leader.is_some() || after.last != before)
+    }
+
+    /// Checks that a server with empty stores does not take its old place while `kept` runs.
+    async fn form_with_old_token(&self, empty: &Raft, kept: &Raft) {
+        let (options, membership) = (&self.options, kept.status().membership);
+        let is_known = membership.member(empty.id()).is_some_and(|own| !own.version.is_unknown());
+        // The response must arrive within an election timeout.
+        let is_fast = options.lookup_ms == 0 && !options.has_lost_addresses;
+        let max_delay = Duration::from_micros(options.delay_us);
+        if !is_known || !is_fast || 4 * max_delay > options.election_timeout() {
+            return;
+        }
+        let members = (1..=options.voters).map(|n| self.member(n)).collect();
+        match empty.bootstrap(members, "sim").await {
+            Err(BootstrapError::LostData { .. }) => {
+                self.checker.sometimes("a server without its disk did not take its old place");
+            }
+            other => {
+                let what = format!("a server without its disk forms its old cluster: {other:?}");
+                self.checker.violated(Invariant::LossNoticed, what);
+            }
+        }
     }
 
     /// Starts a server without the wrappers that report to the checker.

@@ -1,13 +1,19 @@
 //! Progress during faults. A minority has a lasting fault, and the other servers must serve
 //! requests under a stable leader.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use fastrand::Rng;
+use kontiki::{Change, MembershipError};
 
 use super::Run;
 use crate::checker::Invariant;
+use crate::cluster::Cluster;
 use crate::options::{Kind, Options};
 use crate::plan::{Fault, MessageKind, Target};
 use crate::random::{Stream, stream};
+use crate::trials::Trial;
 
 impl Run {
     /// Gives a minority of the voters a lasting fault, and checks that the others serve requests.
@@ -18,11 +24,14 @@ impl Run {
         // clients. With slow lookups, the others may not be connected yet.
         let is_overloaded = options.is_overloaded
             || options.burst >= 20 && options.command_bytes as u64 > options.append_bytes;
-        let is_suitable = options.voters >= 3 && !is_overloaded && options.lookup_ms < 1_000;
-        if !has_original_voters(&options) || !is_suitable || rng.bool() {
+        if is_overloaded || options.lookup_ms >= 1_000 || rng.bool() {
             return;
         }
-        let minority = draw_minority(&options, &mut rng);
+        let voters = self.settled_voters();
+        if voters.len() < 3 {
+            return;
+        }
+        let minority = draw_minority(&voters, &mut rng);
         let faults: Vec<Fault> =
             minority.iter().flat_map(|&n| lasting_faults(&options, n, &mut rng)).collect();
         let what = format!("{faults:?}");
@@ -46,25 +55,104 @@ impl Run {
         self.until(20 * timeout, |_| false);
         let terms = self.cluster.checker.newest_term() - before;
         // Each server tries once whether a preferred leader can win, which takes two terms.
-        let attempts = if options.priorities { 2 * options.voters } else { 0 };
+        let attempts = if options.priorities { 2 * voters.len() as u64 } else { 0 };
         if terms > MAX_TERMS + attempts {
             let what = format!("there were {terms} new terms during {what}");
             self.violated(Invariant::Progress, &what);
         }
     }
+
+    /// Kills a minority of the voters in half of the runs with crashes. If the members may change,
+    /// this happens at the moment at which the removal of another voter is reported.
+    pub(super) fn keep_minority_down(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        let mut rng = stream(cluster.options.seed, Stream::Loop);
+        if !cluster.options.has(Kind::Crash) || rng.bool() {
+            return;
+        }
+        let mut voters = self.settled_voters();
+        if cluster.options.has(Kind::Membership) && voters.len() >= 4 {
+            let removed = voters.swap_remove(rng.usize(..voters.len()));
+            rng.shuffle(&mut voters);
+            let removing = Arc::clone(&cluster);
+            cluster.operate(async move { removing.remove_and_fail(removed, voters).await });
+            let is_done = |run: &Self| run.cluster.operators.load(Ordering::Relaxed) == 0;
+            if !self.until(200 * cluster.options.election_timeout(), is_done) {
+                self.violated(Invariant::Progress, "a voter cannot be removed");
+            }
+            return;
+        }
+        for n in draw_minority(&voters, &mut rng) {
+            cluster.kill(n);
+            cluster.checker.sometimes("a minority stayed down");
+        }
+    }
+
+    /// Returns the voters when no change is in progress and all of them know the membership.
+    /// Returns none if this run cannot be expected to survive the loss of a minority.
+    fn settled_voters(&mut self) -> Vec<u64> {
+        let options = &self.cluster.options;
+        if options.has(Kind::BitFlip) {
+            // The damage of a server may appear later.
+            return Vec::new();
+        }
+        if !options.has(Kind::Membership) && !options.has(Kind::Wipe) {
+            return (1..=options.voters).collect();
+        }
+        let within = 40 * options.election_timeout();
+        let is_settled = self.has_trial(Trial::MinorityAfterChanges)
+            && self.until(within, |run| run.cluster.has_settled_members());
+        if is_settled { self.cluster.running_voters() } else { Vec::new() }
+    }
 }
 
-/// Returns whether the first voters are still the members, and have all their data.
-pub(super) fn has_original_voters(options: &Options) -> bool {
-    ![Kind::Membership, Kind::Wipe, Kind::BitFlip].iter().any(|kind| options.has(*kind))
+impl Cluster {
+    fn has_settled_members(&self) -> bool {
+        let (members, voters) = (self.checker.membership(), self.running_voters());
+        let leader = self.leader().map(|n| self.id(n));
+        let is_current = |n: &u64| {
+            let status = self.raft(*n).map(|raft| raft.status());
+            status.is_some_and(|status| status.membership == members && status.leader == leader)
+        };
+        self.operators.load(Ordering::Relaxed) == 0
+            && leader.is_some()
+            && members.target() == members
+            && voters.len() == members.voters().count()
+            && voters.iter().all(is_current)
+    }
+
+    /// Removes a voter. When this is reported, kills it and the largest minority of the others,
+    /// which includes the leader.
+    async fn remove_and_fail(&self, removed: u64, mut others: Vec<u64>) {
+        let change = Change::Remove(self.id(removed));
+        self.checker.change_requested(&change);
+        loop {
+            self.checker.transfer_requested();
+            if let Some(raft) = self.raft(others[0])
+                && let Ok(_) | Err(MembershipError::NotFound { .. }) =
+                    raft.change_membership(change.clone()).await
+            {
+                break;
+            }
+            self.rest().await;
+        }
+        self.checker.removal_reported(self.id(removed));
+        self.checker.fault_began();
+        self.checker.sometimes("a minority stayed down after a removal");
+        let leader = self.leader();
+        others.sort_by_key(|n| Some(*n) != leader);
+        for n in others.iter().take((others.len() - 1) / 2).chain([&removed]) {
+            self.kill(*n);
+        }
+    }
 }
 
 /// Returns the largest minority of the voters.
-pub(super) fn draw_minority(options: &Options, rng: &mut Rng) -> Vec<u64> {
-    let mut voters: Vec<u64> = (1..=options.voters).collect();
-    rng.shuffle(&mut voters);
-    voters.truncate(usize::try_from((options.voters - 1) / 2).unwrap_or(0));
-    voters
+fn draw_minority(voters: &[u64], rng: &mut Rng) -> Vec<u64> {
+    let mut minority = voters.to_vec();
+    rng.shuffle(&mut minority);
+    minority.truncate(voters.len().saturating_sub(1) / 2);
+    minority
 }
 
 fn lasting_faults(options: &Options, n: u64, rng: &mut Rng) -> Vec<Fault> {

@@ -1,0 +1,95 @@
+//! Clients that drop a call before it ends, and continue with the next one. In runs with sessions,
+//! half of them use a [`Session`], and the others those of the servers.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::future::{Either, select};
+use kontiki::runtime::Runtime as _;
+use kontiki::{ProposeError, Raft, Session};
+
+use crate::client::Client;
+use crate::releases::needs;
+
+/// A session that numbers the commands of a client.
+pub(crate) struct OrderedSession {
+    session: Session<Raft>,
+    raft: Raft,
+    /// A time before its last use.
+    used_at: Duration,
+}
+
+impl Client {
+    /// Proposes a command, and may drop the call. Returns whether the command was applied.
+    pub(crate) async fn write_or_drop(&mut self, raft: &Raft) -> bool {
+        let mut ordered = self.ordered_session(raft).await;
+        let raft = ordered.as_ref().map_or(raft, |ordered| &ordered.raft).clone();
+        let (prepared, began) = (self.prepare(), self.cluster.sim.elapsed());
+        let (pending, command) = self.begin(&raft, prepared);
+        if let Err(error) = self.ensure_version(&raft, needs(pending.number)).await {
+            self.sequence = ordered;
+            return self.finish(&raft, &pending, Some(Err(error)));
+        }
+        let max_wait = self.draw_wait();
+        let result = match &mut ordered {
+            Some(ordered) => self.unless_dropped(max_wait, ordered.session.propose(command)).await,
+            None => self.unless_dropped(max_wait, raft.propose(command)).await,
+        };
+        match (&result, ordered) {
+            (Some(Err(ProposeError::SessionExpired)), Some(ordered)) => {
+                self.cluster.check_expiry(ordered.used_at);
+            }
+            (Some(Ok(_)), Some(ordered)) => {
+                self.sequence = Some(OrderedSession { used_at: began, ..ordered });
+            }
+            (_, ordered) => self.sequence = ordered,
+        }
+        if result.is_none() {
+            // The history and the checker treat the outcome of such a command as unknown.
+            return false;
+        }
+        self.finish(&raft, &pending, self.check_result(pending.number, result))
+    }
+
+    /// Returns the time for which the client waits: often that of a few messages, or none.
+    pub(crate) fn draw_wait(&mut self) -> Duration {
+        match self.rng.u8(..6) {
+            0 => Duration::ZERO,
+            1..=2 => Duration::from_micros(self.rng.u64(..4 * self.cluster.options.delay_us)),
+            _ => 8 * self.cluster.options.election_timeout(),
+        }
+    }
+
+    /// Waits for a call. Drops it and returns `None` if it takes longer than `max_wait`.
+    pub(crate) async fn unless_dropped<T>(
+        &self,
+        max_wait: Duration,
+        call: impl Future<Output = T>,
+    ) -> Option<T> {
+        let process = self.cluster.sim.process(self.process());
+        match select(pin!(call), process.timer(process.now() + max_wait)).await {
+            Either::Left((result, _)) => Some(result),
+            Either::Right(_) => {
+                self.cluster.checker.sometimes("a call was dropped");
+                None
+            }
+        }
+    }
+
+    /// Takes the session of this client if it uses one. Begins another one if the node has stopped.
+    async fn ordered_session(&mut self, raft: &Raft) -> Option<OrderedSession> {
+        if self.cluster.options.sessions.is_none() || !self.number.is_multiple_of(2) {
+            return None;
+        }
+        let is_usable = |known: &OrderedSession| {
+            let status = known.raft.status();
+            status.stop_reason.is_none() && status.removed.is_none()
+        };
+        if let Some(known) = self.sequence.take().filter(is_usable) {
+            return Some(known);
+        }
+        let used_at = self.cluster.sim.elapsed();
+        let session = self.cluster.call(raft.id(), "session", raft.session()).await?.ok()?;
+        Some(OrderedSession { session, raft: raft.clone(), used_at })
+    }
+}

@@ -1,0 +1,172 @@
+//! Three servers return to disk images of different times, and the newest one starts last. The
+//! others have lost commands by then. Servers that continue to run must have the same state.
+//!
+//! This violates the invariants of the checker, so it uses a new cluster that reports nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use futures::io::copy;
+use kontiki::runtime::Runtime as _;
+use kontiki::runtime::sim::SimProcess;
+use kontiki::storage::{
+    LogStore as _, MemoryLogStore, MemorySnapshotStore, SnapshotStore as _, WriteBatch,
+};
+use kontiki::{BoxError, Config, GroupId, Member, NodeId, Parts, Raft, StopReason};
+use kontiki_transport_memory::Network;
+
+use super::Run;
+use crate::checker::Invariant;
+use crate::machine::{Registers, Write};
+use crate::random::{Stream, stream};
+
+impl Run {
+    pub(super) fn restore_old_images(&self) {
+        let cluster = &self.cluster;
+        let (process, rng) = (cluster.sim.process(0), stream(cluster.options.seed, Stream::Images));
+        let config = Config { compare_states_every: Duration::ZERO, ..cluster.options.config() };
+        let within = 2_000 * config.election_timeout;
+        let servers = Servers { network: Network::new(process.clone()), process, config, rng };
+        let what = match cluster.sim.run_until(within, servers.run()) {
+            Ok(Ok(false)) => return,
+            Ok(Ok(true)) => return cluster.checker.sometimes("old disk images stopped a server"),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        let what = format!("after old disk images were restored: {what}");
+        cluster.checker.violated(Invariant::LossNoticed, what);
+    }
+}
+
+struct Servers {
+    process: Arc<SimProcess>,
+    network: Network,
+    config: Config,
+    rng: Rng,
+}
+
+#[derive(Clone, Default)]
+struct Disk {
+    log: MemoryLogStore,
+    snapshots: MemorySnapshotStore,
+}
+
+impl Servers {
+    /// Returns whether a server has stopped because of the loss.
+    async fn run(mut self) -> Result<bool, BoxError> {
+        let Some(images) = self.take_images().await? else { return Ok(false) };
+        let mut servers = Vec::new();
+        for (n, image) in (1..).zip(&images) {
+            servers.push(self.start(n, image).await?);
+            if n > 1 {
+                servers[0].0.ready(100 * self.config.election_timeout).await?;
+                self.write(&servers[0].0).await;
+            }
+        }
+        let agreed = self.wait_for_agreement(&servers).await;
+        let mut has_stopped = false;
+        for (raft, _) in servers {
+            match raft.shutdown().await {
+                Err(StopReason::DataLoss(_)) => has_stopped = true,
+                other => other?,
+            }
+        }
+        agreed.map(|()| has_stopped)
+    }
+
+    /// Forms a cluster, and copies the disk of one server after another between its commands.
+    /// Returns `None` if a term has begun since the first copy. Its number would be used again.
+    async fn take_images(&mut self) -> Result<Option<Vec<Disk>>, BoxError> {
+        let (disks, mut servers) = (<[Disk; 3]>::default(), Vec::new());
+        for (n, disk) in (1..).zip(&disks) {
+            servers.push(self.start(n, disk).await?.0);
+        }
+        for raft in &servers {
+            raft.bootstrap((1..=3).map(member).collect(), "images").await?;
+        }
+        for raft in &servers {
+            raft.ready(100 * self.config.election_timeout).await?;
+        }
+        let (term, mut images) = (servers[0].status().term, Vec::new());
+        for (raft, disk) in servers.iter().zip(&disks) {
+            self.write(raft).await;
+            images.push(disk.image().await?);
+        }
+        let is_same_term = servers.iter().all(|raft| raft.status().term == term);
+        for raft in servers {
+            raft.shutdown().await?;
+        }
+        Ok(is_same_term.then_some(images))
+    }
+
+    async fn start(&self, n: u64, disk: &Disk) -> Result<(Raft, Registers), BoxError> {
+        let (Member { id, address, .. }, registers) = (member(n), Registers::default());
+        let parts = Parts {
+            transport: self.network.endpoint(&address),
+            config: Config { id: Some(id), address, ..self.config.clone() },
+            group: GroupId::default(),
+            runtime: self.process.clone(),
+            log: Box::new(disk.log.clone()),
+            snapshots: Arc::new(disk.snapshots.clone()),
+            state_machine: Box::new(registers.clone()),
+        };
+        Ok((Raft::start(parts).await?, registers))
+    }
+
+    /// Writes some keys that no other command writes.
+    async fn write(&mut self, raft: &Raft) {
+        for _ in 0..self.rng.u8(..MAX_COMMANDS) {
+            let write = Write::Put { key: self.rng.u64(..), value: 0 };
+            // A majority may have stopped.
+            if raft.propose(write.encode()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn wait_for_agreement(&self, servers: &[(Raft, Registers)]) -> Result<(), BoxError> {
+        for _ in 0..100 {
+            self.process.timer(self.process.now() + self.config.election_timeout).await;
+            let running = servers.iter().filter(|(raft, _)| raft.status().stop_reason.is_none());
+            let states: Vec<&Registers> = running.map(|(_, registers)| registers).collect();
+            if states.windows(2).all(|pair| pair[0].is_equal(pair[1])) {
+                return Ok(());
+            }
+        }
+        Err("servers have different states, and none of them stops".into())
+    }
+}
+
+impl Disk {
+    async fn image(&self) -> Result<Self, BoxError> {
+        let (mut image, found) = (Self::default(), self.log.clone().recover().await?);
+        let indexes = found.base.log_id.index + 1..found.last.index + 1;
+        let entries = match indexes.is_empty() {
+            true => Vec::new(),
+            false => self.log.reader().read(indexes, u64::MAX).await?,
+        };
+        let batch = WriteBatch {
+            identity: found.identity,
+            reset_to: Some(found.base),
+            hard_state: Some(found.hard_state),
+            entries,
+            sync: true,
+            ..WriteBatch::default()
+        };
+        image.log.write(batch).await?;
+        for meta in self.snapshots.list().await? {
+            let mut sink = image.snapshots.create(meta.clone()).await?;
+            copy(self.snapshots.open(&meta, 0).await?, &mut sink).await?;
+            sink.commit().await?;
+        }
+        Ok(image)
+    }
+}
+
+fn member(n: u64) -> Member {
+    Member::voter(NodeId::from(n), format!("image-{n}"))
+}
+
+/// The maximum number of commands between two steps.
+const MAX_COMMANDS: u8 = 30;
