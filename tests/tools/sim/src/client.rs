@@ -194,6 +194,8 @@ impl Client {
                 result.as_ref().map(|result| result.as_ref().map(|applied| applied.log_id));
             format!("client receives the result of {}: {result:?}", command_name(number))
         });
+        // This needs no fault, and `check_expiry` judges it.
+        let has_expired = matches!(result, Some(Err(ProposeError::SessionExpired)));
         let (outcome, response) = match result {
             Some(Ok(applied)) => (CommandResult::Done(applied.log_id), Some(applied.response)),
             Some(Err(error)) if !error.is_not_applied() => (CommandResult::Unknown, None),
@@ -212,7 +214,7 @@ impl Client {
         if matches!(outcome, CommandResult::Done(_)) {
             checker.applied_for(raft.id());
         }
-        if outcome == CommandResult::Unknown {
+        if outcome == CommandResult::Unknown && !has_expired {
             checker
                 .outcome_unknown(raft.id(), since, || format!("command {}", command_name(number)));
         }
