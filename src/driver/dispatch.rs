@@ -33,6 +33,7 @@ impl Driver {
         self.update_own_entry();
         self.continue_forming();
         self.probe_members();
+        self.report_silence();
         self.publish_progress();
         self.consider_sleep();
     }

@@ -97,6 +97,8 @@ pub(super) struct Contacts {
     leader: Option<NodeId>,
     /// The progress of all members, or `None` if no leader responds.
     progress: Option<Vec<Progress>>,
+    /// The members that do not respond to this server.
+    silent: Vec<NodeId>,
 }
 
 impl Contacts {
@@ -105,8 +107,15 @@ impl Contacts {
         if id == self.own || Some(id) == self.leader {
             return Some(true);
         }
-        let all = self.progress.as_ref()?;
+        let Some(all) = &self.progress else { return self.silent.contains(&id).then_some(false) };
         Some(all.iter().any(|one| one.id == id && one.recently_active))
+    }
+
+    /// Returns whether so many voters are known to be silent that the others are no majority.
+    fn is_majority_lost(&self, membership: &Membership) -> bool {
+        let is_silent = |member: &Member| self.responds(member.id) == Some(false);
+        let may_respond = |raft_id| !membership.by_raft_id(raft_id).is_some_and(is_silent);
+        membership.all_members().any(is_silent) && !membership.has_majority(may_respond)
     }
 
     /// Returns how many servers may still fail, or `None` if no leader responds.
@@ -129,7 +138,7 @@ impl OperatorApi {
         groups.map_or(servers, |groups| groups.min(servers))
     }
 
-    /// Returns which servers respond to the leader.
+    /// Returns which servers respond to the leader, or without one, to this server.
     pub(super) async fn contacts(&self, deadline: Instant) -> Contacts {
         let mut progress = None;
         if self.raft.status().leader.is_some() {
@@ -138,7 +147,7 @@ impl OperatorApi {
             progress = known.and_then(Result::ok);
         }
         let status = self.raft.status();
-        Contacts { own: status.id, leader: status.leader, progress }
+        Contacts { own: status.id, leader: status.leader, progress, silent: status.silent }
     }
 
     /// Returns the state of the cluster, as far as this server knows it.
@@ -150,7 +159,7 @@ impl OperatorApi {
         let peers = self.raft.transport_stats().peers;
         let round_trip = |id: NodeId| {
             let peer = peers.iter().find(|peer| peer.id == Some(id))?;
-            peer.round_trip.map(milliseconds)
+            peer.round_trip.filter(|_| contacts.responds(id) != Some(false)).map(milliseconds)
         };
         let missing = |matched: u64| {
             let [from, to] = [matched, commit].map(|position| status.positions.entry(position).0);
@@ -192,6 +201,7 @@ impl OperatorApi {
             "LeaderAddress": leader_address(&status),
             "LogWriteMs": milliseconds(counters.log_write_time),
             "LogWrites": counters.log_writes,
+            "MajorityLost": contacts.is_majority_lost(&status.membership),
             "Ready": health == Health::Ready,
             "Servers": servers,
             "SnapshotError": status.snapshot_error,

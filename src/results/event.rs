@@ -167,6 +167,25 @@ pub enum EventKind {
     /// The node has stopped. This is the last event. It is missing if the runtime has dropped the
     /// tasks of the node.
     Stopped(StopReason),
+    /// So many voters do not respond to this server that it reaches no majority. If they have
+    /// failed, the cluster has no leader until enough of them return.
+    MajorityLost {
+        /// All members that do not respond.
+        silent: Vec<NodeId>,
+    },
+    /// A member has sent a message after [`MemberSilent`](Self::MemberSilent). The event is missing
+    /// if this server has begun to follow a leader in between.
+    MemberResponds {
+        /// The member.
+        id: NodeId,
+    },
+    /// A member refuses connections or does not respond; see
+    /// [`Status::silent`](crate::Status::silent). In a [`Host`](crate::Host), only the cluster of
+    /// the servers reports this event, `MemberResponds` and `MajorityLost`, once for all groups.
+    MemberSilent {
+        /// The member.
+        id: NodeId,
+    },
 }
 
 /// The reason why a server may not join.
@@ -216,6 +235,8 @@ impl EventKind {
             Self::Elected { transferred_by, .. } => *transferred_by,
             Self::Following { leader: id, .. }
             | Self::LeaderLost { leader: id, .. }
+            | Self::MemberResponds { id }
+            | Self::MemberSilent { id }
             | Self::RemovingFailedServer { id }
             | Self::SteppedDown { reason: StepDownReason::Transferred { to: id }, .. } => Some(*id),
             _ => None,
@@ -232,6 +253,8 @@ impl EventKind {
             | Self::Stopped(_) => Severity::Error,
             Self::DiskStalled
             | Self::JoinRejected { .. }
+            | Self::MajorityLost { .. }
+            | Self::MemberSilent { .. }
             | Self::MembersExchanged { .. }
             | Self::OutdatedEntry { .. }
             | Self::RemovingFailedServer { .. }
@@ -247,12 +270,7 @@ impl fmt::Display for EventKind {
         match self {
             Self::DiskStalled => f.write_str("the disk does not respond to a write of the log"),
             Self::DiskResponds => f.write_str("the disk responds again"),
-            Self::Elected { term, transferred_by: None } => {
-                write!(f, "elected leader in term {term}, because no other leader responded")
-            }
-            Self::Elected { term, transferred_by: Some(old) } => {
-                write!(f, "elected leader in term {term}, because {old} transferred its leadership")
-            }
+            Self::Elected { term, transferred_by } => write_election(f, *term, *transferred_by),
             Self::Following { term, leader } => {
                 write!(f, "following {leader}, the leader of term {term}")
             }
@@ -266,6 +284,9 @@ impl fmt::Display for EventKind {
             Self::LeaderLost { leader, is_replaced: false } => {
                 write!(f, "the leader {leader} does not respond")
             }
+            Self::MajorityLost { silent } => write_lost_majority(f, silent),
+            Self::MemberResponds { id } => write!(f, "the server {id} responds again"),
+            Self::MemberSilent { id } => write!(f, "the server {id} does not respond"),
             Self::MembersExchanged { member, other } => write!(
                 f,
                 "{member} and {other} have exchanged their addresses or data directories; \
@@ -301,18 +322,33 @@ impl fmt::Display for EventKind {
             Self::StateNotSaved { reason } => {
                 write!(f, "no snapshot can be taken, so the log grows: {reason}")
             }
-            Self::StatesDiffer { at } => {
-                write!(
-                    f,
-                    "the servers have different states after entry {at}, and no majority agrees"
-                )
-            }
+            Self::StatesDiffer { at } => write!(
+                f,
+                "the servers have different states after entry {at}, and no majority agrees"
+            ),
             Self::SteppedDown { term, reason } => {
                 write!(f, "stopped leading term {term}, because {reason}")
             }
             Self::Stopped(reason) => write!(f, "the node has stopped: {}", Chain(reason)),
         }
     }
+}
+
+fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> fmt::Result {
+    write!(f, "elected leader in term {term}, because ")?;
+    match by {
+        None => f.write_str("no other leader responded"),
+        Some(old) => write!(f, "{old} transferred its leadership"),
+    }
+}
+
+fn write_lost_majority(f: &mut fmt::Formatter<'_>, silent: &[NodeId]) -> fmt::Result {
+    let silent: Vec<String> = silent.iter().map(NodeId::to_string).collect();
+    write!(
+        f,
+        "this server reaches no majority of the voters: no response from {}",
+        silent.join(", ")
+    )
 }
 
 impl fmt::Display for JoinRejection {

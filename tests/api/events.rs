@@ -5,10 +5,14 @@ use kontiki::{Change, Event, EventKind, Raft, StepDownReason, StopReason};
 
 use crate::harness::{Cluster, address, id};
 
-/// Returns the events of a node since the last call, without changes of the membership.
+/// Returns the events of a node since the last call, without those about the members.
 fn take(events: &mut kontiki::Events) -> Vec<EventKind> {
+    use EventKind::{MajorityLost, MemberSilent, MembershipChanged};
     let all = std::iter::from_fn(|| events.try_next()).map(|Event { kind, .. }| kind);
-    all.filter(|kind| !matches!(kind, EventKind::MembershipChanged { .. })).collect()
+    let is_about_members = |kind: &EventKind| {
+        matches!(kind, MajorityLost { .. } | MemberSilent { .. } | MembershipChanged { .. })
+    };
+    all.filter(|kind| !is_about_members(kind)).collect()
 }
 
 fn term(raft: &Raft) -> u64 {

@@ -38,6 +38,7 @@ mod request_gaps;
 mod scenarios;
 mod second_terms;
 mod sessions;
+mod silence;
 mod snapshots;
 mod sockets;
 mod storage_gaps;

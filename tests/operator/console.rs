@@ -69,13 +69,15 @@ fn status_shows_how_many_more_servers_may_fail() {
             assert_eq!(status["Servers"][n - 1]["MatchedIndex"], status["LastIndex"]);
         }
         cluster.network.isolate(&address(3));
-        cluster.pause(5_000).await;
+        cluster.pause(7_000).await;
         let majority = status(&cluster, 2).await;
         assert_eq!(majority["ToleratedFailures"], 0);
         assert_eq!(majority["Servers"][2]["Responds"], false);
         let isolated = status(&cluster, 3).await;
         assert_eq!(isolated["ToleratedFailures"], Value::Null);
-        assert_eq!(isolated["Servers"][0]["Responds"], Value::Null);
+        assert_eq!(isolated["Servers"][0]["Responds"], false);
+        assert_eq!(majority["MajorityLost"], false);
+        assert_eq!(isolated["MajorityLost"], true);
         assert_eq!(isolated["Health"], "waiting for a leader");
     });
 }

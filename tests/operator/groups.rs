@@ -254,6 +254,24 @@ fn groups_with_problems_come_first() {
     });
 }
 
+#[test]
+fn survivor_names_the_failed_servers() {
+    with_servers(|servers| async move {
+        servers.sim.kill(2);
+        servers.sim.kill(3);
+        servers.pause(10).await;
+        for uri in [STATUS.to_owned(), format!("{STATUS}?group=7")] {
+            let status = servers.json(1, &uri).await;
+            let all = status["Servers"].as_array().unwrap().iter();
+            let failed = all.filter(|server| server["Responds"] == false);
+            let failed = failed.inspect(|server| assert_eq!(server["RoundTripMs"], Value::Null));
+            let mut names: Vec<_> = failed.map(|server| server["Name"].as_str().unwrap()).collect();
+            names.sort_unstable();
+            assert_eq!((names, &status["MajorityLost"]), (vec!["n2", "n3"], &json!(true)), "{uri}");
+        }
+    });
+}
+
 /// Otherwise, a request for one of many groups could change the only state of another service.
 #[test]
 fn server_with_one_group_has_no_others() {

@@ -181,6 +181,7 @@ mod tests {
             snapshot_error: None,
             stalled_at: None,
             progress: Vec::new(),
+            silent: Vec::new(),
             removed: None,
             counters: Counters::default(),
             join_error: None,

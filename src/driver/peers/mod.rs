@@ -2,6 +2,7 @@
 //! passes them to the core, `probes.rs`, `received_requests.rs` or `sent_requests.rs`. Features
 //! send their requests with the latter, and `pending_requests.rs` tracks them. `replies.rs`
 //! converts results, and `network.rs` sends everything to the addresses in `addresses.rs`.
+//! `silence.rs` finds the members that do not respond.
 
 mod addresses;
 mod backoff;
@@ -13,6 +14,7 @@ pub(super) mod probes;
 mod received_requests;
 pub(super) mod replies;
 mod sent_requests;
+pub(super) mod silence;
 
 use self::replies::IntoReply;
 use super::Driver;
@@ -58,6 +60,7 @@ impl Driver {
 
     pub(super) fn handle_unreachable(&mut self, peer: NodeId) {
         self.network.peers.unreachable(peer.raft_id());
+        self.network.silence.attempted(peer.raft_id());
         self.core.handle_unreachable(peer.raft_id());
         let deadline = self.now + self.env.config.election_timeout;
         let leads = peer.raft_id() == self.core.leader();
@@ -68,6 +71,7 @@ impl Driver {
     pub(super) fn send(&mut self, outgoing: Outgoing) {
         let to = outgoing.to;
         let Some(peer) = self.network.peers.find(self.core.membership(), to) else { return };
+        self.network.silence.sent(to, outgoing.message.kind);
         if !self.network.send(&peer, MessageBody::Raft(outgoing.message)) {
             self.core.handle_unreachable(to);
         }

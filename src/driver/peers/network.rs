@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use super::addresses::Peers;
+use super::silence::Silence;
 use crate::common::id::{ClusterId, NodeId};
 use crate::core::Core;
+use crate::driver::env::Env;
 use crate::driver::shared::SharedNode;
 use crate::membership::Membership;
 use crate::transport::{
@@ -14,6 +16,7 @@ use crate::transport::{
 pub(crate) struct Network {
     transport: Arc<dyn Transport>,
     pub(crate) peers: Peers,
+    pub(crate) silence: Silence,
     /// The address of this server.
     address: Arc<str>,
     shared: Arc<SharedNode>,
@@ -24,14 +27,15 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(
+    pub(in crate::driver) fn new(
         transport: Arc<dyn Transport>,
-        address: &str,
+        env: &Env,
         shared: Arc<SharedNode>,
     ) -> Self {
         let peers = Peers::new(Arc::clone(&shared.limits));
-        let address = address.into();
-        Self { transport, peers, address, shared, silent_ticks: 0, has_contact: false }
+        let silence = Silence::new(env.id, env.ticks.election);
+        let address = env.config.address.as_str().into();
+        Self { transport, peers, silence, address, shared, silent_ticks: 0, has_contact: false }
     }
 
     /// Sends a message. Returns `false` if it was certainly not sent.
@@ -69,6 +73,7 @@ impl Network {
         let known = self.peers.note_sender(membership, from, address);
         if known {
             (self.silent_ticks, self.has_contact) = (0, true);
+            self.silence.received(from.raft_id());
         }
         known
     }
@@ -111,6 +116,7 @@ impl Network {
             tracing::debug!(peer = %peer.address, %error, "message dropped");
             if let (TransportError::Unreachable { .. }, Some(id)) = (error, peer.id) {
                 self.peers.unreachable(id.raft_id());
+                self.silence.attempted(id.raft_id());
             }
             self.shared.count(|counters| counters.send_failures += 1);
         }

@@ -11,6 +11,9 @@ pub(super) mod timings;
 
 use self::reporter::publish_status;
 use super::Driver;
+use crate::common::id::NodeId;
+use crate::membership::Member;
+use crate::results::event::EventKind;
 
 impl Driver {
     pub(super) fn publish(&mut self) {
@@ -27,6 +30,33 @@ impl Driver {
             {
                 self.shared.record_removal(removed);
             }
+        }
+    }
+
+    /// Publishes which members do not respond, and reports the changes. Called at every tick.
+    pub(super) fn report_silence(&mut self) {
+        let membership = self.core.membership();
+        let has_other_leader = self.core.leader() != 0 && !self.core.is_leader();
+        // The members have no reason to respond to a server that they have removed.
+        let is_following = has_other_leader || self.shared.check_member().is_err();
+        let events = self.network.silence.handle_tick(membership, is_following);
+        let silent = self.network.silence.silent();
+        self.shared.publish(|status| {
+            status.silent = silent;
+            false
+        });
+        // The cluster of the servers reports a failed server once for all groups.
+        if self.env.host.is_some() {
+            return;
+        }
+        for event in events {
+            let EventKind::MajorityLost { silent } = &event else {
+                self.shared.record(event);
+                continue;
+            };
+            let name = |id: &NodeId| membership.by_raft_id(id.raft_id()).map(Member::label);
+            let names: Vec<&str> = silent.iter().filter_map(name).collect();
+            self.shared.record_with(event, names.join(", "));
         }
     }
 

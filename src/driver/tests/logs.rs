@@ -45,8 +45,9 @@ impl Subscriber for Logs {
 
     fn event(&self, event: &Event<'_>) {
         let span = event.parent().map(|id| id.into_u64() as usize - 1);
-        let mut line =
+        let fields =
             SPANS.with_borrow(|spans| span.map_or_else(String::new, |id| spans[id].clone()));
+        let mut line = format!("{} {fields}", event.metadata().level());
         event.record(&mut Line(&mut line));
         LINES.with_borrow_mut(|lines| lines.push(line));
     }
@@ -144,6 +145,30 @@ fn elections_changes_and_snapshots_are_logged() {
     expect(&["installed a snapshot of the leader up to 3:100"]);
     server.inbox().removed(2.into(), Removed::new(101, false));
     expect(&["this server was removed from the cluster"]);
+}
+
+#[test]
+fn silent_servers_are_logged_once() {
+    install();
+    let server = TestServer::new(|_| {});
+    server.become_leader();
+    LINES.take();
+    let run = |responding: &[u64]| {
+        for _ in 0..600 {
+            server.ticks(1);
+            server.respond_as(responding);
+        }
+    };
+    run(&[2]);
+    expect(&["does not respond (n3)"]);
+    run(&[2, 3]);
+    expect(&["responds again (n3)"]);
+    run(&[]);
+    let lines = LINES.take();
+    assert_eq!(lines.len(), 4, "it steps down, and names each server and both: {lines:#?}");
+    let is_summary = |line: &&String| line.contains("no majority of the voters: no response");
+    let summary = lines.iter().find(is_summary).unwrap();
+    assert!(summary.starts_with("WARN") && summary.contains("(n2, n3)"), "{summary}");
 }
 
 /// An unknown host can send any number of requests to join.

@@ -56,6 +56,13 @@ pub struct Status {
     pub stalled_at: Option<LogId>,
     /// On the leader: the progress of all members, including itself.
     pub progress: Vec<Progress>,
+    /// The members that have refused the connections of this server, or have not responded to it,
+    /// for two election timeouts.
+    ///
+    /// A leader contacts all members, and a voter without a leader the other voters. For all other
+    /// members, a server without a leader knows only the failures that its transport reports. The
+    /// list of a follower is empty: use [`Raft::progress`](crate::Raft::progress) there.
+    pub silent: Vec<NodeId>,
     /// Set when this server knows that the cluster has removed it. It then rejects all requests.
     pub removed: Option<Removed>,
     /// The reason why this server is not part of a cluster yet, if
