@@ -14,6 +14,8 @@ use crate::output;
 
 /// Show the leader of a running cluster, the servers that do not respond, and how many more may
 /// fail.
+///
+/// Exits with 1 if the server knows no leader, or reaches no majority of the voters.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -30,6 +32,10 @@ pub(crate) struct Options {
 struct Status {
     commit_index: u64,
     health: String,
+    leader_address: String,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
+    majority_lost: bool,
     ready: bool,
     servers: Vec<Server>,
     /// Missing in the responses of older releases.
@@ -78,9 +84,15 @@ async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
     let response: Value = options.connection.get("/v1/kontiki/status").await?;
     if options.format.json {
         println!("{response:#}");
-        return Ok(());
     }
     let status = Status::deserialize(&response)?;
+    if !options.format.json {
+        print_text(&status);
+    }
+    status.failure().map_or(Ok(()), |text| Err(text.into()))
+}
+
+fn print_text(status: &Status) {
     if !status.ready {
         println!("The server is not ready: {}", status.health);
     }
@@ -96,7 +108,25 @@ async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
     let mut rows = vec![["Name", "Address", "Role", "State", "Log"].map(str::to_owned)];
     rows.extend(status.servers.iter().map(|server| server.row(status.commit_index)));
     print_table(&rows);
-    Ok(())
+}
+
+impl Status {
+    /// Returns why the cluster does not work for this server.
+    fn failure(&self) -> Option<String> {
+        // A server that is behind may have a leader that is not in its list of servers yet.
+        let has_leader = self.ready || !self.leader_address.is_empty();
+        let problem = match (self.majority_lost, has_leader) {
+            (true, _) => "the server reaches no majority of the voters",
+            (false, false) => "the server knows no leader",
+            (false, true) => return None,
+        };
+        let silent = self.servers.iter().filter(|server| server.responds == Some(false));
+        let silent: Vec<&str> = silent.map(Server::title).collect();
+        Some(match silent.is_empty() {
+            true => problem.to_owned(),
+            false => format!("{problem}: no response from {}", silent.join(", ")),
+        })
+    }
 }
 
 impl Server {
@@ -120,5 +150,38 @@ impl Server {
         };
         let role = if self.leader { "leader" } else { &self.role };
         [self.title(), &self.address, role, state, &log].map(str::to_owned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn missing_leader_or_majority_is_a_failure() {
+        let failure = |leader: &str, is_lost: Option<bool>, responds: Option<bool>| {
+            let server = |name: &str, responds: Option<bool>| {
+                json!({
+                    "Address": "a", "Leader": false, "Name": name, "Responds": responds,
+                    "Role": "voter",
+                })
+            };
+            let mut status = json!({
+                "CommitIndex": 1, "Health": "", "LeaderAddress": leader, "Term": 1,
+                "Ready": !leader.is_empty(),
+                "Servers": [server("n2", responds), server("n3", responds)],
+            });
+            if let Some(is_lost) = is_lost {
+                status["MajorityLost"] = is_lost.into();
+            }
+            Status::deserialize(&status).unwrap().failure()
+        };
+        assert_eq!(failure("a", Some(false), Some(true)), None);
+        let lost = "the server reaches no majority of the voters: no response from n2, n3";
+        assert_eq!(failure("", Some(true), Some(false)).unwrap(), lost);
+        assert_eq!(failure("a", Some(true), Some(false)).unwrap(), lost, "before it steps down");
+        assert_eq!(failure("", None, None).unwrap(), "the server knows no leader");
     }
 }
