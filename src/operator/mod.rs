@@ -83,7 +83,7 @@ impl OperatorApi {
     /// returns only the metrics in the format of Nomad.
     ///
     /// `render` returns the metrics that the exporter of the application has collected. See the
-    /// feature `metrics`.
+    /// feature `metrics`. The API omits the gauges of other servers that have no value any more.
     #[must_use]
     pub fn with_prometheus(self, render: impl Fn() -> String + Send + Sync + 'static) -> Self {
         Self { prometheus: Some(Box::new(render)), ..self }
@@ -257,7 +257,7 @@ impl OperatorApi {
             let text = "Prometheus is not enabled";
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         };
-        Ok(Reply::Prometheus(render()))
+        Ok(Reply::Prometheus(without_ended_gauges(&render())))
     }
 
     async fn remove(&self, selector: &Selector, deadline: Instant) -> Result<Reply, ApiError> {
@@ -325,6 +325,15 @@ impl Handler for OperatorApi {
 fn leader_address(status: &Status) -> String {
     let leader = status.leader.and_then(|id| status.membership.member(id));
     leader.map_or_else(String::new, |member| member.address.clone())
+}
+
+/// Removes the gauges of peers that a node has set to NaN, because it cannot remove them from the
+/// exporter.
+fn without_ended_gauges(text: &str) -> String {
+    let has_ended = |line: &&str| {
+        line.trim_end().ends_with(" NaN") && line.starts_with("raft_") && line.contains("peer=\"")
+    };
+    text.split_inclusive('\n').filter(|line| !has_ended(line)).collect()
 }
 
 const TRANSFER_ATTEMPTS: u32 = 3;

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use kontiki::runtime::Runtime;
 use kontiki::runtime::sim::Sim;
+use kontiki::{Change, Member};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
-use crate::harness::{Cluster, id};
+use crate::harness::{Cluster, address, id};
 use crate::network::TestNetwork;
 
 /// Returns the value of each metric, by its name and labels.
@@ -89,4 +90,56 @@ fn released_metrics_exist() {
     for metric in include_str!("../../tests/tools/released/metrics.txt").lines() {
         assert!(text.lines().any(|line| line == metric), "no {metric} in\n{text}");
     }
+}
+
+/// Returns the values of a gauge of server `n` by their label `peer`. NaN is no value.
+fn of_peers(metrics: &PrometheusHandle, name: &str, n: u64) -> BTreeMap<String, f64> {
+    let prefix = format!("{name}{{node=\"n{n}\",group=\"0\",peer=\"");
+    let of_peer = |(key, value): (String, f64)| {
+        Some((key.strip_prefix(&prefix)?.trim_end_matches("\"}").to_owned(), value))
+    };
+    let all = values(&metrics.render()).into_iter().filter_map(of_peer);
+    all.filter(|(_, value)| !value.is_nan()).collect()
+}
+
+#[test]
+fn gauges_of_peers_have_only_current_values() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let sim = Sim::new(42);
+    let mut cluster = Cluster::new(sim.process(0), TestNetwork::tcp(sim.process(0)));
+    let metrics = recorder.handle();
+    let test = async move {
+        let measured = |n| of_peers(&metrics, "raft_roundTrip", n).into_keys().collect::<Vec<_>>();
+        let silent =
+            || of_peers(&metrics, "raft_peer_isSilent", 1).into_values().collect::<Vec<_>>();
+        // The members announce their names after they have formed the cluster.
+        let members: Vec<Member> = (1..=3).map(|n| Member::voter(id(n), address(n))).collect();
+        for n in 1..=3 {
+            cluster.start(n).await;
+            cluster.raft(n).bootstrap(members.clone(), "test").await.unwrap();
+        }
+        cluster.pause(3_000).await;
+        for n in [2, 1] {
+            cluster.raft(n).transfer_leadership(id(n)).await.unwrap();
+            cluster.pause(10_000).await;
+        }
+        assert!(!metrics.render().contains("peer=\"0000"), "a peer has two labels");
+        assert_eq!((measured(1), silent()), (vec!["n2".into(), "n3".into()], vec![0.0, 0.0]));
+        assert_eq!(measured(2), ["n1"], "the former leader has no contact to server 3");
+
+        cluster.raft(3).shutdown().await.unwrap();
+        cluster.pause(2_000).await;
+        assert_eq!((measured(1), silent()), (vec!["n2".into()], vec![0.0, 1.0]));
+        cluster.start(3).await;
+        cluster.pause(5_000).await;
+        assert_eq!((measured(1).len(), silent()), (2, vec![0.0, 0.0]));
+
+        cluster.raft(1).change_membership(Change::Remove(id(3))).await.unwrap();
+        cluster.pause(2_000).await;
+        assert_eq!((measured(1), silent()), (vec!["n2".into()], vec![0.0]));
+        cluster.raft(1).shutdown().await.unwrap();
+        assert_eq!((measured(1), silent()), (vec![], vec![]));
+    };
+    let run = || sim.run_until(Duration::from_secs(600), test).unwrap();
+    metrics::with_local_recorder(&recorder, run);
 }

@@ -13,7 +13,7 @@ const METRICS: &str = "/v1/metrics";
 fn metrics_have_the_format_of_nomad() {
     with_cluster(|cluster| async move {
         cluster.network.isolate(&address(3));
-        cluster.pause(3_000).await;
+        cluster.pause(7_000).await;
         for (server, is_ready) in [(2, 1.0), (3, 0.0)] {
             // No token is necessary.
             let found = cluster.request_as(server, "GET", METRICS, acls(), &[]).await;
@@ -26,6 +26,11 @@ fn metrics_have_the_format_of_nomad() {
             let gauge = |name| gauges.iter().find(|gauge| gauge["Name"] == name).unwrap();
             assert_eq!(gauge("raft.isReady")["Value"], is_ready);
             assert_eq!(gauge("raft.isReady")["Labels"], json!({ "node": format!("n{server}") }));
+            let is_silent =
+                |one: &&Value| one["Name"] == "raft.peer.isSilent" && one["Value"] == 1.0;
+            let silent = gauges.iter().filter(is_silent).map(|one| &one["Labels"]["peer"]);
+            let silent: Vec<_> = silent.filter(|peer| **peer != address(4)).collect();
+            assert_eq!(silent, ["n1", "n2"][..if server == 3 { 2 } else { 0 }]);
             let applied = gauge("raft.appliedIndex")["Value"].as_f64().unwrap();
             assert!(applied > 0.0 && applied <= cluster.rafts[server - 1].status().applied as f64);
             assert!(gauge("raft.entriesApplied")["Value"].as_f64().unwrap() > 0.0);
@@ -46,5 +51,16 @@ fn exported_metrics_are_served() {
         let found = response(&api.with_prometheus(|| "raft_term 2\n".to_owned()), get(&uri)).await;
         assert_eq!(found.content_type.as_deref(), Some("text/plain; version=0.0.4"));
         assert_eq!((found.status, found.body.as_str()), (200, "raft_term 2\n"));
+    });
+}
+
+#[test]
+fn gauges_of_peers_without_a_value_are_omitted() {
+    with_cluster(|cluster| async move {
+        let kept = "raft_roundTrip{node=\"a\",peer=\"b\"} 2\nof_the_program{peer=\"c\"} NaN\n";
+        let render = move || format!("raft_roundTrip{{node=\"a\",peer=\"c\"}} NaN\n{kept}");
+        let api = cluster.api(1, Arc::new(AllowAll::new()), ApiConfig::default());
+        let request = get(&format!("{METRICS}?format=prometheus"));
+        assert_eq!(response(&api.with_prometheus(render), request).await.body, kept);
     });
 }

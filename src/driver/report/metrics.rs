@@ -5,12 +5,14 @@
 //! nodes. All groups of a host share the label `all`, and have no gauges: an exporter needs about a
 //! megabyte for the durations of one group.
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use metrics::{Label, counter, gauge, histogram};
 
+use super::peer_gauges::{PeerGauges, label};
 use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::driver::env::Env;
@@ -33,6 +35,7 @@ pub(crate) struct Metrics {
     role: RaftRole,
     /// The counters that were published last.
     counters: Counters,
+    peers: PeerGauges,
     peers_published: Option<Instant>,
 }
 
@@ -70,6 +73,7 @@ impl Metrics {
             is_shared: env.host.is_some(),
             role: RaftRole::Follower,
             counters: Counters::default(),
+            peers: PeerGauges::default(),
             peers_published: None,
         }
     }
@@ -90,7 +94,13 @@ impl Metrics {
     }
 
     /// Publishes the status of the node. Call this once per tick.
-    pub(crate) fn publish(&mut self, now: Instant, shared: &SharedNode, transport: &dyn Transport) {
+    pub(crate) fn publish(
+        &mut self,
+        now: Instant,
+        shared: &SharedNode,
+        transport: &dyn Transport,
+        is_in_contact: &dyn Fn(NodeId) -> bool,
+    ) {
         let new = shared.status.get(|status| status.counters);
         let old = std::mem::replace(&mut self.counters, new);
         if !self.is_shared || new != old {
@@ -103,7 +113,9 @@ impl Metrics {
         }
         if self.peers_published.is_none_or(|last| now >= last + PEERS_INTERVAL) {
             self.peers_published = Some(now);
-            self.publish_peers(shared, transport);
+            let (status, connections) = (shared.status.get(Status::clone), transport.stats().peers);
+            let values = self.peers.measure(now, &status, &connections, is_in_contact);
+            self.peers.publish(values, &self.labels);
         }
         for (name, value) in shared.status.get(Status::gauges) {
             gauge!(name, Arc::clone(&self.labels)).set(value);
@@ -111,18 +123,6 @@ impl Metrics {
         // A counter that first appears with the value 1 would hide the first election.
         for name in [FOLLOWER, LEADER] {
             counter!(name, Arc::clone(&self.labels)).increment(0);
-        }
-    }
-
-    fn publish_peers(&self, shared: &SharedNode, transport: &dyn Transport) {
-        let membership = shared.status.get(|status| status.membership.clone());
-        for peer in transport.stats().peers {
-            // The transport may also have connections of other groups, and to unknown hosts.
-            let Some(member) = peer.id.and_then(|id| membership.member(id)) else { continue };
-            let Some(round_trip) = peer.round_trip else { continue };
-            let mut labels = self.labels.to_vec();
-            labels.push(Label::new("peer", label(member.id, &member.name)));
-            gauge!("raft.roundTrip", labels).set(round_trip.as_secs_f64() * 1_000.0);
         }
     }
 }
@@ -133,7 +133,10 @@ impl Drop for Metrics {
         if self.is_shared {
             return;
         }
-        let publish = || gauge!(IS_READY, Arc::clone(&self.labels)).set(0.0);
+        let publish = || {
+            gauge!(IS_READY, Arc::clone(&self.labels)).set(0.0);
+            self.peers.publish(BTreeMap::new(), &self.labels);
+        };
         // A second panic would end the process.
         let _ = catch_unwind(AssertUnwindSafe(publish));
     }
@@ -145,10 +148,6 @@ fn labels(env: &Env) -> Labels {
         None => (label(env.id, &env.config.name), env.group.to_string()),
     };
     Arc::new([Label::new("node", node), Label::new("group", group)])
-}
-
-fn label(id: NodeId, name: &str) -> String {
-    if name.is_empty() { id.to_string() } else { name.to_owned() }
 }
 
 /// Counts the elections that this server has won.

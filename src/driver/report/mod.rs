@@ -2,9 +2,12 @@
 //! loop lets `reporter.rs` compare the core with the last status. It writes the changes to
 //! `status_cell.rs`, which handles read without the event loop. `timings.rs` measures durations for
 //! `metrics.rs`, which `no_metrics.rs` replaces if the feature `metrics` is disabled.
+//! `peer_gauges.rs` has the metrics about other members.
 
 #[cfg_attr(not(feature = "metrics"), path = "no_metrics.rs")]
 pub(super) mod metrics;
+#[cfg(feature = "metrics")]
+mod peer_gauges;
 pub(super) mod reporter;
 pub(super) mod status_cell;
 pub(super) mod timings;
@@ -68,6 +71,7 @@ impl Driver {
             self.timings.publish(&mut status.counters);
             false
         });
-        self.metrics.publish(self.now, &self.shared, &**self.network.transport());
+        let is_in_contact = |id| self.network.silence.is_in_contact(id);
+        self.metrics.publish(self.now, &self.shared, &**self.network.transport(), &is_in_contact);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::driver::env::Env;
 use crate::driver::shared::SharedNode;
@@ -32,5 +33,12 @@ impl Metrics {
 
     pub(crate) fn turn_ended(&mut self, _: &Core) {}
 
-    pub(crate) fn publish(&mut self, _: Instant, _: &SharedNode, _: &dyn Transport) {}
+    pub(crate) fn publish(
+        &mut self,
+        _: Instant,
+        _: &SharedNode,
+        _: &dyn Transport,
+        _: &dyn Fn(NodeId) -> bool,
+    ) {
+    }
 }

@@ -9,6 +9,7 @@ use super::error::ApiError;
 use crate::membership::{Member, Role};
 use crate::operator::call::Reply;
 use crate::operator::{OperatorApi, leader_address};
+use crate::results::status::names::IS_SILENT;
 use crate::results::status::{Health, RaftRole};
 
 impl OperatorApi {
@@ -148,12 +149,18 @@ impl OperatorApi {
     /// Nomad's counters are those of an interval.
     pub(crate) fn metrics(&self) -> Reply {
         let status = self.status();
-        let labels = json!({ "node": status.member().map_or("", |member| &member.name) });
+        let node = status.member().map_or("", |member| &member.name);
+        let labels = json!({ "node": node });
         let counters = status.counters.named().map(|(name, value)| (name, value as f64));
         let gauges = status.gauges().into_iter().chain(counters);
-        let gauges: Vec<Value> = gauges
-            .map(|(name, value)| json!({ "Labels": labels, "Name": name, "Value": value }))
-            .collect();
+        let gauges =
+            gauges.map(|(name, value)| json!({ "Labels": labels, "Name": name, "Value": value }));
+        let peers = status.membership.members().filter(|peer| peer.id != status.id).map(|peer| {
+            let labels = json!({ "node": node, "peer": peer.label() });
+            let value = f64::from(u8::from(status.silent.contains(&peer.id)));
+            json!({ "Labels": labels, "Name": IS_SILENT, "Value": value })
+        });
+        let gauges: Vec<Value> = gauges.chain(peers).collect();
         let now = humantime::format_rfc3339_seconds(self.raft.runtime().wall_clock()).to_string();
         Reply::Json(json!({
             "Counters": [],

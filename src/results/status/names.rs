@@ -44,3 +44,5 @@ impl Counters {
 }
 
 pub(crate) const IS_READY: &str = "raft.isReady";
+/// A gauge for each other member, with the label `peer`.
+pub(crate) const IS_SILENT: &str = "raft.peer.isSilent";
