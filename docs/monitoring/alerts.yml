@@ -11,6 +11,19 @@ groups:
         expr: max by (job, group) (raft_peers) or max by (job, group) (last_over_time(raft_peers[1h]))
       - record: raft:ready_members
         expr: sum by (job, group) (raft_isReady) or 0 * raft:members
+      # All other alerts are silent without metrics. Add `{job="..."}` if there are several clusters.
+      - alert: RaftMetricsMissing
+        expr: absent(raft_peers)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "No server exports the metrics of kontiki, so the other alerts cannot fire."
+      - alert: RaftServerSilent
+        expr: max by (job, group, peer) (raft_peer_isSilent) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.peer }} does not respond to another server of {{ $labels.job }}."
       - alert: RaftServerMissing
         expr: raft:members > raft:ready_members
         for: 2m

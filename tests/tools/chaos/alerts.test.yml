@@ -42,6 +42,29 @@ tests:
           - exp_labels: { severity: critical, job: db, group: "0" }
             exp_annotations:
               summary: "Half of the servers of db or more cannot serve requests."
+      - { eval_time: 8m, alertname: RaftMetricsMissing }
+      - eval_time: 12m
+        alertname: RaftMetricsMissing
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "No server exports the metrics of kontiki, so the other alerts cannot fire."
+  - name: a server fails after 5 minutes, and is removed after 10 minutes
+    interval: 30s
+    input_series:
+      - series: 'raft_peer_isSilent{job="db", group="0", node="a", peer="c"}'
+        values: '0x9 1x9 NaN NaN NaN NaN NaN NaN'
+      - series: 'raft_peer_isSilent{job="db", group="0", node="b", peer="c"}'
+        values: '0x19 NaN NaN NaN NaN NaN NaN'
+    alert_rule_test:
+      - { eval_time: 4m, alertname: RaftServerSilent }
+      - eval_time: 8m
+        alertname: RaftServerSilent
+        exp_alerts:
+          - exp_labels: { severity: warning, job: db, group: "0", peer: c }
+            exp_annotations:
+              summary: "c does not respond to another server of db."
+      - { eval_time: 12m, alertname: RaftServerSilent }
   - name: an election every ten minutes
     interval: 10m
     input_series:
