@@ -74,7 +74,9 @@ pub(crate) async fn start(
     };
     let core = Core::start(start).map_err(StartError::Inconsistent)?;
     let local = Local { cluster: identity.cluster, group: parts.group, node: identity.node };
-    let status = first_status(&core, &local, parts.runtime.now());
+    let mut status = first_status(&core, &local, parts.runtime.now());
+    // The state machine may still have to apply the membership again, but that is no joining.
+    status.has_joined |= membership.member(identity.node).is_some();
     let snapshots = Arc::clone(&parts.snapshots);
     let runtime = Arc::clone(&parts.runtime);
     let decoder = parts.state_machine.decoder();

@@ -11,6 +11,7 @@ use crate::membership::Change;
 use crate::results::operations::Freshness;
 use crate::results::status::Health;
 use crate::runtime::BoxFuture;
+use crate::storage::MemorySnapshotStore;
 
 #[test]
 fn read_at_an_index_ends_when_the_entry_is_applied() {
@@ -92,4 +93,27 @@ fn member_stays_ready_during_a_membership_change() {
     let status = server.raft.status();
     assert!(status.applied < index);
     assert_eq!(status.health(), Health::Ready);
+}
+
+/// The state machine applies the log again, including the last change of the membership.
+#[test]
+fn restarted_member_is_not_joining() {
+    let snapshots = Arc::new(MemorySnapshotStore::new());
+    let before = TestServer::new(|parts| parts.snapshots = snapshots.clone());
+    before.become_leader();
+    before.wait_for(&mut before.call(|raft| async move { raft.propose("a").await })).unwrap();
+    let change = Change::Remove(3.into());
+    let mut removed = before.call(|raft| async move { raft.change_membership(change).await });
+    before.wait_for(&mut removed).unwrap();
+    let server = TestServer::uninitialized(|parts| {
+        parts.log = Box::new(before.log.clone());
+        parts.snapshots = snapshots.clone();
+    });
+    server.state_machine.block();
+    for _ in 0..2 {
+        let status = server.raft.status();
+        assert!(status.applied < status.membership.index());
+        assert!(matches!(status.health(), Health::NoLeader { .. }), "{status:?}");
+        server.ticks(100);
+    }
 }
