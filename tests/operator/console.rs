@@ -52,6 +52,17 @@ fn policy_permits_the_script_and_styles_of_the_page() {
     });
 }
 
+/// The page requests a token only after this text, and shows all others.
+#[test]
+fn page_recognizes_a_rejected_token() {
+    with_cluster(|cluster| async move {
+        let page = cluster.request(1, "GET", CONSOLE).await.body;
+        let denied = cluster.request_as(1, "GET", STATUS, acls(), &[]).await;
+        assert_eq!(denied.status, 403);
+        assert!(page.contains(&format!("const TOKEN_REJECTED = {:?};", denied.body)));
+    });
+}
+
 #[test]
 fn status_shows_how_many_more_servers_may_fail() {
     with_cluster(|cluster| async move {
