@@ -235,7 +235,7 @@ impl SharedNode {
     /// Logs a warning if every host may join. Call this when a node starts as a member, forms a
     /// cluster or joins one.
     pub(super) fn warn_if_open(&self, config: &Config) {
-        if config.join_policy.is_open() {
+        if config.is_open_to_other_hosts() {
             tracing::warn!(
                 parent: &self.span,
                 "every host that reaches the peer port can join the cluster; \

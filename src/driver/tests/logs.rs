@@ -102,6 +102,14 @@ fn open_join_policy_is_logged_once() {
     expect(&[warning]);
 }
 
+/// Developers would learn to ignore the warning.
+#[test]
+fn open_join_policy_is_not_logged_on_loopback() {
+    install();
+    TestServer::new(|parts| parts.config.address = "127.0.0.1:4647".to_owned());
+    expect(&["the membership has changed"]);
+}
+
 #[test]
 fn open_join_policy_is_logged_after_joining() {
     install();

@@ -1,0 +1,38 @@
+//! Recognizes servers that other machines cannot reach.
+
+use std::net::IpAddr;
+
+use super::Config;
+
+impl Config {
+    /// Returns whether a server on any other machine may join the cluster through this one.
+    pub(crate) fn is_open_to_other_hosts(&self) -> bool {
+        self.join_policy.is_open() && !is_loopback(&self.address)
+    }
+}
+
+/// Returns whether an address with a port, or a URL, names this machine. The transport defines the
+/// format, so all other texts may be reachable.
+fn is_loopback(address: &str) -> bool {
+    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
+    let authority = rest.split('/').next().unwrap_or_default();
+    let with_port = authority.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let host = with_port.map_or(authority, |(host, _)| host).trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_this_machine_is_loopback() {
+        for own in ["127.0.0.1:1", "127.9.8.7:1", "[::1]:1", "localhost:1", "http://[::1]/raft"] {
+            assert!(is_loopback(own), "{own}");
+        }
+        for other in ["", "a1", "0.0.0.0:1", "10.0.0.1:1", "localhost.example:1", "127.example:1"] {
+            assert!(!is_loopback(other), "{other}");
+        }
+    }
+}
