@@ -1,5 +1,6 @@
 //! Starts a node: recovers the stores, restores the state machine, and spawns the tasks.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -35,10 +36,11 @@ use crate::storage::{Identity, LogReader, Recovered, SnapshotMeta, WriteBatch};
 use crate::transport::Local;
 
 /// Starts a node, which may be one of several in a [`Host`](crate::Host). Returns the state that
-/// its handles share with it.
+/// its handles share with it. `directory` contains its data, if this is known.
 pub(crate) async fn start(
     mut parts: Parts,
     host: Option<Arc<HostShare>>,
+    directory: Option<&Path>,
 ) -> Result<Arc<SharedNode>, StartError> {
     let ticks = parts.config.ticks()?;
     let queue_bytes =
@@ -86,6 +88,9 @@ pub(crate) async fn start(
     };
     let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
     let shared = Arc::new(shared);
+    if host.is_none() {
+        log_start(&shared, &parts.config, directory, restored.replayed.last);
+    }
     shared.warn_of_ignored(&parts.config.ignored(max_inflight_appends));
     if !identity.cluster.is_nil() && host.is_none() {
         shared.warn_if_open(&parts.config);
@@ -100,6 +105,22 @@ pub(crate) async fn start(
     }
     spawn(parts, host, (ticks, seed), core, restored, &shared).await?;
     Ok(shared)
+}
+
+/// Logs what has started, and from which data. The state is that after the position `restored`.
+fn log_start(shared: &SharedNode, config: &Config, directory: Option<&Path>, restored: LogId) {
+    let (cluster, last) = shared.status.get(|status| (status.cluster, status.last));
+    tracing::info!(
+        parent: &shared.span,
+        version = %env!("CARGO_PKG_VERSION"),
+        application_version = config.application_version,
+        address = %config.address,
+        directory = directory.map(|path| display(path.display())),
+        cluster = (!cluster.is_nil()).then(|| display(cluster)),
+        %restored,
+        %last,
+        "the server has started"
+    );
 }
 
 /// Returns the newest committed membership, if this release supports its version.

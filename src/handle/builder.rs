@@ -19,7 +19,8 @@ use crate::transport::Bind;
 ///
 /// [`Node::builder`](crate::Node::builder) and [`Raft::builder`] create it.
 /// [`data_dir`](Self::data_dir) and [`transport`](Self::transport) are required. When the node
-/// starts, it logs a warning for settings that have no effect.
+/// starts, it logs its version, address, directory and restored position, and a warning for
+/// settings that have no effect.
 pub struct Builder<H> {
     runtime: Arc<dyn Runtime>,
     net: Arc<dyn Net>,
@@ -238,7 +239,7 @@ impl<H> Builder<H> {
         if self.is_single {
             check_single(&self.config)?;
         }
-        let mut ignored = self.stores.ignored();
+        let (mut ignored, directory) = (self.stores.ignored(), self.stores.directory());
         // Opens the directory first. If another process uses the same directory and address, the
         // error names the directory.
         let (log, snapshots) = self.stores.open(&*self.runtime).await?;
@@ -266,7 +267,7 @@ impl<H> Builder<H> {
             snapshots,
             state_machine: self.state_machine,
         };
-        let raft = Raft::start((self.wrap)(parts)).await?;
+        let raft = Raft::start_with((self.wrap)(parts), None, directory.as_deref()).await?;
         raft.shared().warn_of_ignored(&ignored);
         if self.is_single {
             form_cluster(&raft, name).await?;

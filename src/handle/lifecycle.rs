@@ -1,5 +1,6 @@
 //! Start, cluster formation, snapshots and shutdown.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -54,7 +55,7 @@ impl Raft {
     ///
     /// See [`StartError`].
     pub async fn start(parts: Parts) -> Result<Self, StartError> {
-        Self::start_with(parts, None).await
+        Self::start_with(parts, None, None).await
     }
 
     /// Starts a node that shares limits with the others of a [`Host`](crate::Host).
@@ -63,14 +64,19 @@ impl Raft {
         parts: Parts,
         host: Arc<HostShare>,
     ) -> Result<Self, StartError> {
-        Self::start_with(parts, Some(host)).await
+        Self::start_with(parts, Some(host), None).await
     }
 
-    async fn start_with(parts: Parts, host: Option<Arc<HostShare>>) -> Result<Self, StartError> {
+    /// `directory` contains the data of the node, if this is known.
+    pub(super) async fn start_with(
+        parts: Parts,
+        host: Option<Arc<HostShare>>,
+        directory: Option<&Path>,
+    ) -> Result<Self, StartError> {
         let (config, runtime) = (parts.config.clone(), Arc::clone(&parts.runtime));
         let transport = Arc::downgrade(&parts.transport);
         let handle = Handle {
-            shared: driver::start::start(parts, host).await?,
+            shared: driver::start::start(parts, host, directory).await?,
             request_timeout: config.request_timeout,
             tick: config.tick,
             session_limits: config.sessions,

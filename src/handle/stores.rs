@@ -22,6 +22,8 @@ pub(super) struct StoreOptions {
     /// Where the other stores are.
     pub(super) place: Option<Place>,
     pub(super) file_config: Option<FileStoreConfig>,
+    /// The directory in which a host has opened both stores.
+    pub(super) opened_in: Option<PathBuf>,
 }
 
 pub(super) enum Place {
@@ -50,6 +52,16 @@ impl StoreOptions {
             ignored.push(format!("Builder::store_config is ignored: the log is in {log}"));
         }
         ignored
+    }
+
+    /// Returns the directory that contains a store, if there is one.
+    pub(super) fn directory(&self) -> Option<PathBuf> {
+        match &self.place {
+            Some(Place::Directory(path)) if self.log.is_none() || self.snapshots.is_none() => {
+                Some(path.clone())
+            }
+            _ => self.opened_in.clone(),
+        }
     }
 
     /// Opens the stores that the application does not provide, and returns both. If they are in

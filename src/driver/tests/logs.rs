@@ -27,6 +27,8 @@ thread_local! {
     static SPANS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
+const STARTED: &str = "the server has started";
+
 /// Collects the log lines of each thread separately.
 struct Logs;
 
@@ -90,16 +92,16 @@ fn open_join_policy_is_logged_once() {
     install();
     let secret = JoinPolicy::new().with_secret([7; 16]);
     TestServer::new(|parts| parts.config.join_policy = secret);
-    expect(&["the membership has changed"]);
+    expect(&[STARTED, "the membership has changed"]);
     let snapshots = Arc::new(MemorySnapshotStore::new());
     let open = TestServer::new(|parts| parts.snapshots = snapshots.clone());
     let warning = "every host that reaches the peer port can join the cluster";
-    expect(&["the membership has changed", warning]);
+    expect(&[STARTED, "the membership has changed", warning]);
     TestServer::new(|parts| {
         parts.log = Box::new(open.log.clone());
         parts.snapshots = snapshots.clone();
     });
-    expect(&[warning]);
+    expect(&[STARTED, warning]);
 }
 
 /// Developers would learn to ignore the warning.
@@ -107,7 +109,7 @@ fn open_join_policy_is_logged_once() {
 fn open_join_policy_is_not_logged_on_loopback() {
     install();
     TestServer::new(|parts| parts.config.address = "127.0.0.1:4647".to_owned());
-    expect(&["the membership has changed"]);
+    expect(&[STARTED, "the membership has changed"]);
 }
 
 #[test]
@@ -116,7 +118,7 @@ fn open_join_policy_is_logged_after_joining() {
     let server = TestServer::uninitialized(|parts| parts.config.name = "n1".to_owned());
     let _joined = server.call(|raft| async move { raft.join(["a2"]).await });
     server.turn();
-    expect(&[]);
+    expect(&[STARTED]);
     let id = server.requests()[0].id;
     let result = Ok(Reply::Joined { cluster: ClusterId::from_random(1, 2) });
     server.deliver(2, MessageBody::Response(Response { id, result }));
@@ -131,7 +133,7 @@ fn elections_changes_and_snapshots_are_logged() {
         parts.config.join_policy = JoinPolicy::new().with_secret([7; 16]);
         parts.config.snapshot_after_entries = 4;
     });
-    expect(&["the membership has changed"]);
+    expect(&[STARTED, "the membership has changed"]);
     server.become_leader();
     expect(&["elected leader in term 2, because no other leader responded"]);
     let change = Change::Remove(3.into());
@@ -223,9 +225,41 @@ fn ignored_settings_are_logged() {
         });
     let _node = sim.run_until(Duration::from_secs(1), builder.start()).unwrap().unwrap();
     expect(&[
+        STARTED,
         "Config::max_log_bytes is ignored: the log has no limit",
         "Builder::store_config is ignored: the log is in memory",
         "Config::address is ignored: the transport determines the address, \"a1\"",
         "State::VERSION is ignored: Config::application_version is 2",
     ]);
+}
+
+/// Returns the lines about a start since the last call.
+fn start_lines() -> Vec<String> {
+    LINES.take().into_iter().filter(|line| line.contains(STARTED)).collect()
+}
+
+#[test]
+fn start_is_logged_with_the_restored_position() {
+    install();
+    let sim = Sim::new(1);
+    let builder = || {
+        let transport = Bound::new(Arc::new(FakeTransport::default()), "a1");
+        Node::builder(sim.process(1), Nothing).data_dir("data").transport(transport).single_server()
+    };
+    let (first, second) = (builder(), builder());
+    let restart = async {
+        let node = first.start().await.unwrap();
+        node.propose(&()).await.unwrap();
+        let snapshot = node.raft().snapshot().await.unwrap();
+        node.shutdown().await.unwrap();
+        second.start().await.unwrap();
+        snapshot.log_id
+    };
+    let restored = sim.run_until(Duration::from_secs(60), restart).unwrap();
+    let lines = start_lines();
+    assert_eq!(lines.len(), 2, "{lines:#?}");
+    let (version, restored) = (env!("CARGO_PKG_VERSION"), format!("restored={restored} "));
+    for text in [&format!(" version={version} "), "address=a1 ", "directory=data ", &restored] {
+        assert!(lines[1].contains(text), "no {text} in {}", lines[1]);
+    }
 }
