@@ -181,6 +181,13 @@ impl<H> Builder<H> {
         &self.config
     }
 
+    /// Names the directory in which a host has opened the stores, for the log.
+    #[cfg(feature = "typed")]
+    pub(crate) fn opened_in(mut self, directory: Option<PathBuf>) -> Self {
+        self.stores.opened_in = directory;
+        self
+    }
+
     /// Sets the version of a typed state.
     #[cfg(feature = "typed")]
     pub(crate) fn state_version(mut self, version: u32) -> Self {

@@ -152,6 +152,10 @@ impl HostBuilder {
     pub async fn start(self) -> Result<Host, StartError> {
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
+        let directory = match &self.place {
+            Some(Place::Directory(path)) => Some(path.clone()),
+            _ => None,
+        };
         let stores = match self.place.ok_or_else(|| missing("data_dir"))? {
             Place::Directory(path) => {
                 Stores::in_directory(&self.runtime, path, self.store_config).await?
@@ -170,7 +174,7 @@ impl HostBuilder {
             link: Arc::clone(&link),
         };
         let catalog = self.catalog.log_store(log).snapshot_store(snapshots).transport(linked);
-        let catalog = catalog.configure(slow_down).start().await?;
+        let catalog = catalog.opened_in(directory).configure(slow_down).start().await?;
         #[cfg(feature = "metrics")]
         limits.set_name(catalog.raft().name());
         let link = Arc::clone(link.get().expect("the node has opened its transport"));

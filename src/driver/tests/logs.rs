@@ -12,9 +12,10 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use super::admission::send_request;
 use super::fake_transport::FakeTransport;
 use super::server::TestServer;
-use crate::common::id::{ClusterId, LogId};
+use crate::common::id::{ClusterId, GroupId, LogId};
 use crate::config::join_policy::JoinPolicy;
 use crate::error::Removed;
+use crate::host::{Host, Kind};
 use crate::membership::{Change, Member};
 use crate::runtime::sim::Sim;
 use crate::storage::{FileStoreConfig, MemorySnapshotStore};
@@ -262,4 +263,21 @@ fn start_is_logged_with_the_restored_position() {
     for text in [&format!(" version={version} "), "address=a1 ", "directory=data ", &restored] {
         assert!(lines[1].contains(text), "no {text} in {}", lines[1]);
     }
+}
+
+#[test]
+fn host_logs_its_start_once() {
+    install();
+    let sim = Sim::new(1);
+    let transport = Bound::new(Arc::new(FakeTransport::default()), "a1");
+    let builder = Host::builder(sim.process(1)).data_dir("data").transport(transport);
+    let builder = builder.kind(Kind::new("empty", |_| Nothing).replicas(1)).single_server();
+    let start = async {
+        let host = builder.start().await.unwrap();
+        host.ready(Duration::from_secs(30)).await.unwrap();
+        host.create(GroupId(1), "empty").await.unwrap();
+    };
+    sim.run_until(Duration::from_secs(60), start).unwrap();
+    let lines = start_lines();
+    assert!(lines.len() == 1 && lines[0].contains("directory=data "), "{lines:#?}");
 }
