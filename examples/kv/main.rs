@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The server prints one line when it is ready, and one line for each change of the leader or the
-//! membership.
+//! membership. It also names the servers that fail or return.
 //!
 //! `/kv/{key}` supports GET (with `consistency`), PUT (with `cas` or `cas_index`) and DELETE.
 //! `/kv?prefix=` lists keys. The operator API is on the same port. Keys and values are bytes: use
@@ -46,7 +46,9 @@ use kontiki::runtime::{AsyncStd, Net, Runtime, Smol, Tokio};
 use kontiki::storage::FileStoreConfig;
 use kontiki::tls::Tls;
 use kontiki::transport::Bind;
-use kontiki::{Chain, Config, JoinError, JoinPolicy, Member, Node, Raft, recovery};
+use kontiki::{
+    Chain, Config, EventKind, Events, JoinError, JoinPolicy, Member, Node, Raft, recovery,
+};
 use kontiki_transport_http::Http;
 use kontiki_transport_quic::Quic;
 use kontiki_transport_tcp::Tcp;
@@ -208,6 +210,7 @@ async fn serve<R: Runtime + Net + Clone>(
     form_or_join(&raft, options).await?;
     let (name, id, http) = (&options.name, raft.id(), server.local_address());
     say(format_args!("{name} is {id}; HTTP on {http}, peers on {}", raft.address()));
+    runtime.spawn(Box::pin(report_failures(raft.events())));
     let ended = report(&raft, options).await;
     server.shutdown().await;
     ended?;
@@ -376,6 +379,16 @@ async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
             last = line;
         }
         watch.changed().await;
+    }
+}
+
+/// Prints which servers fail or return, until the node stops.
+async fn report_failures(mut events: Events) {
+    use EventKind::{MajorityLost, MemberResponds, MemberSilent};
+    while let Some(event) = events.next().await {
+        if matches!(event.kind, MajorityLost { .. } | MemberResponds { .. } | MemberSilent { .. }) {
+            say(event);
+        }
     }
 }
 
