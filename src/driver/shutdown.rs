@@ -55,6 +55,7 @@ impl Driver {
             status.no_leader_since = Some(start);
             status.can_serve = false;
             status.is_asleep = false;
+            status.silent.clear();
             true
         });
         self.fail_all(&reason);

@@ -188,6 +188,9 @@ fn rejected_servers_are_logged_once_a_second() {
     install();
     let server = TestServer::new(|parts| {
         parts.config.join_policy = JoinPolicy::new().with_secret([7; 16]);
+        // It must not notice that the other members are silent.
+        parts.config.election_timeout = Duration::from_secs(10);
+        parts.config.request_timeout = Duration::from_secs(30);
     });
     LINES.take();
     for second in 0..2 {
