@@ -2,6 +2,8 @@
 
 pub(crate) mod error_chain;
 pub(crate) mod id;
+#[cfg(test)]
+pub(crate) mod interleavings;
 pub(crate) mod limits;
 pub(crate) mod lock;
 pub(crate) mod oneshot;

@@ -92,6 +92,7 @@ mod tests {
     use futures::executor::block_on;
 
     use super::*;
+    use crate::common::interleavings::{self, interleavings};
 
     /// A task that counts how often it is woken.
     #[derive(Default)]
@@ -166,5 +167,38 @@ mod tests {
                 assert_eq!(block_on(receiver), expected);
             }
         });
+    }
+
+    /// The receiver is polled with new wakers, and may be dropped as its last step.
+    #[test]
+    fn every_order_ends_the_receiver_and_frees_the_value() {
+        for (sends, stays) in [(true, true), (true, false), (false, true), (false, false)] {
+            for order in interleavings(&[1, 3]) {
+                let (value, mut task) = (Arc::new(()), interleavings::Task::default());
+                let (sender, receiver) = channel();
+                let (mut sender, mut receiver) = (Some(sender), Some(receiver));
+                let mut result = Poll::Pending;
+                let mut poll = |task: &mut interleavings::Task,
+                                receiver: &mut Option<Receiver<_>>| {
+                    if let (Poll::Pending, Some(receiver)) = (result, receiver) {
+                        result = task.poll(|cx| Pin::new(receiver).poll(cx)).map(|got| got.is_ok());
+                    }
+                };
+                for step in &order {
+                    match step {
+                        (0, _) if sends => sender.take().unwrap().send(Arc::clone(&value)),
+                        (0, _) => sender = None,
+                        (_, 2) if !stays => receiver = None,
+                        _ => {
+                            task.wake();
+                            poll(&mut task, &mut receiver);
+                        }
+                    }
+                }
+                poll(&mut task, &mut receiver);
+                assert!(!stays || result == Poll::Ready(sends), "{order:?}");
+                assert_eq!(Arc::strong_count(&value), 1, "{order:?}");
+            }
+        }
     }
 }

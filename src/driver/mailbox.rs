@@ -102,6 +102,7 @@ impl<T> Mailbox<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::interleavings::{Task, interleavings};
 
     /// P42.
     #[test]
@@ -117,5 +118,33 @@ mod tests {
         assert!(mailbox.push(4).is_ok());
         assert_eq!(mailbox.close(), [4]);
         assert!(matches!(mailbox.push(5), Err(Rejected::Closed(5))));
+    }
+
+    /// Two producers add two items each. The consumer takes items three times, is woken once for
+    /// another reason, and may close the mailbox at the end.
+    #[test]
+    fn every_order_delivers_or_returns_each_item() {
+        let orders = interleavings(&[2, 2, 1, 4]);
+        for (order, closes) in orders.iter().flat_map(|order| [(order, false), (order, true)]) {
+            let (mailbox, mut consumer) = (Mailbox::new(2), Task::default());
+            let (mut accepted, mut taken) = (Vec::new(), Vec::new());
+            for &step in order {
+                match step {
+                    (0, _) => accepted.extend(mailbox.push(step).ok().map(|()| step)),
+                    (1, _) => accepted.extend(mailbox.push_last(step).ok().map(|()| step)),
+                    (2, _) => consumer.wake(),
+                    (_, 3) if closes => taken.extend(mailbox.close()),
+                    _ => {
+                        let mut items = Vec::new();
+                        let _ = consumer.poll(|cx| mailbox.poll_take(cx, &mut items));
+                        taken.extend(items);
+                    }
+                }
+                assert!(mailbox.len() == 0 || !consumer.is_asleep(), "{order:?}");
+            }
+            assert!(!closes || mailbox.len() == 0, "an item stays forever: {order:?}");
+            taken.extend(mailbox.close());
+            assert_eq!(taken, accepted, "{order:?}");
+        }
     }
 }

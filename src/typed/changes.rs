@@ -218,6 +218,7 @@ mod tests {
     use futures::future::{join, join_all};
 
     use super::*;
+    use crate::common::interleavings::{Task, interleavings};
     use crate::runtime::sim::Sim;
     use crate::runtime::yield_now;
 
@@ -289,6 +290,96 @@ mod tests {
         sim.kill(1);
         for mut watch in [early, watch(&changes, &sim, 1)] {
             assert!(matches!(watch.changed().now_or_never(), Some(Err(End::Stopped(_)))));
+        }
+    }
+
+    /// The state changes on another thread, after the caller has looked at it and before it
+    /// registers.
+    #[test]
+    fn change_before_the_registration_is_reported() {
+        let (sim, changes) = (Sim::new(1), Arc::new(Changes::default()));
+        let mut watch = watch(&changes, &sim, 0);
+        sim.run_for(PAUSE);
+        changes.notify();
+        assert!(watch.changed().now_or_never().is_none());
+        sim.run_for(PAUSE);
+        assert!(watch.changed().now_or_never().is_some(), "the caller waits for another change");
+    }
+
+    /// Creates a watch, and then alternately looks at the state and waits, like `wait_until`.
+    #[derive(Default)]
+    struct Caller {
+        watch: Option<ChangeWatch>,
+        task: Task,
+        /// The state at the last look, unless the next step is another look.
+        seen: Option<usize>,
+        has_ended: bool,
+    }
+
+    impl Caller {
+        fn step(&mut self, changes: &Arc<Changes>, sim: &Sim, state: usize) {
+            match (&mut self.watch, self.seen) {
+                (None, _) => self.watch = Some(watch(changes, sim, 1)),
+                (Some(_), None) => self.seen = Some(state),
+                (Some(watch), Some(_)) => match self.task.poll(|cx| watch.poll_changed(cx)) {
+                    Poll::Ready(Ok(())) => self.seen = None,
+                    Poll::Ready(Err(_)) => self.has_ended = true,
+                    Poll::Pending => {}
+                },
+            }
+        }
+    }
+
+    /// The threads are the state machine, the caller, the notifier, and another caller that comes
+    /// and goes.
+    #[test]
+    fn every_order_shows_the_caller_the_last_state() {
+        let orders = [[4, 4, 2, 0], [2, 3, 2, 2]].map(|steps| interleavings(&steps));
+        for order in orders.concat() {
+            let (sim, changes) = (Sim::new(1), Arc::new(Changes::default()));
+            let (mut state, mut caller, mut other) = (0, Caller::default(), None);
+            for step in &order {
+                match step {
+                    (0, 0 | 2) => state += 1,
+                    (0, _) => changes.notify(),
+                    (1, _) => caller.step(&changes, &sim, state),
+                    (2, _) => sim.run_for(Duration::ZERO),
+                    (_, 0) => other = Some(watch(&changes, &sim, 1)),
+                    _ => drop(other.take()),
+                }
+            }
+            for _ in 0..4 {
+                sim.run_for(Duration::ZERO);
+                caller.step(&changes, &sim, state);
+            }
+            assert_eq!((caller.seen, caller.has_ended), (Some(state), false), "{order:?}");
+            drop(caller);
+            sim.run_for(Duration::ZERO);
+            assert_eq!(Arc::strong_count(&changes), 1, "the notifier stays: {order:?}");
+        }
+    }
+
+    /// The threads are the state machine, after whose change the runtime ends, the caller and the
+    /// notifier.
+    #[test]
+    fn every_order_ends_the_caller_after_the_last_state() {
+        let begins_before_the_end = |order: &Vec<(usize, usize)>| {
+            order.iter().take_while(|step| **step != (0, 2)).any(|(thread, _)| *thread == 1)
+        };
+        for order in interleavings(&[3, 4, 2]).into_iter().filter(begins_before_the_end) {
+            let (sim, changes) = (Sim::new(1), Arc::new(Changes::default()));
+            let (mut state, mut caller) = (0, Caller::default());
+            for step in &order {
+                match step {
+                    (0, 0) => state += 1,
+                    (0, 1) => changes.notify(),
+                    (0, _) => sim.kill(1),
+                    (1, _) => caller.step(&changes, &sim, state),
+                    _ => sim.run_for(Duration::ZERO),
+                }
+            }
+            (0..4).for_each(|_| caller.step(&changes, &sim, state));
+            assert_eq!((caller.seen, caller.has_ended), (Some(state), true), "{order:?}");
         }
     }
 }

@@ -1,15 +1,23 @@
 //! Waits end when the awaited event occurs, not at a later check.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread;
+use std::time::SystemTime;
+
+use futures::StreamExt as _;
+use futures::executor::block_on;
 
 use super::server::TestServer;
-use crate::driver::report::status_cell::{StatusCell, StatusWatch};
+use crate::common::interleavings::{Task, interleavings};
+use crate::driver::report::status_cell::{Events, StatusCell, StatusWatch};
+use crate::error::StopReason;
 use crate::membership::Change;
+use crate::results::event::{Event, EventKind};
 use crate::results::operations::Freshness;
-use crate::results::status::Health;
+use crate::results::status::{Health, Status};
 use crate::runtime::BoxFuture;
 use crate::storage::MemorySnapshotStore;
 
@@ -115,5 +123,100 @@ fn restarted_member_is_not_joining() {
         assert!(status.applied < status.membership.index());
         assert!(matches!(status.health(), Health::NoLeader { .. }), "{status:?}");
         server.ticks(100);
+    }
+}
+
+fn new_status() -> Status {
+    TestServer::uninitialized(|_| {}).raft.status()
+}
+
+fn record(cell: &StatusCell, kind: EventKind) {
+    cell.record(Event { number: 0, at: SystemTime::UNIX_EPOCH, kind, details: String::new() });
+}
+
+fn change(cell: &StatusCell, is_change: bool, change: impl FnOnce(&mut Status)) {
+    cell.publish(|status| {
+        change(status);
+        is_change
+    });
+}
+
+/// The event loop applies an entry and changes the term, in both orders. The watcher creates its
+/// watch, and then alternately looks at the status and waits. Another watch comes and goes.
+#[test]
+fn every_order_shows_a_watcher_the_last_status() {
+    let (first, orders) = (new_status(), interleavings(&[2, 4, 2]));
+    for (order, applies_at) in orders.iter().flat_map(|order| [(order, 0), (order, 1)]) {
+        let (cell, mut task) = (StatusCell::new(first.clone()), Task::default());
+        let (mut watch, mut other, mut seen) = (None, None, None);
+        let mut step_watcher = || match (&mut watch, seen) {
+            (None, _) => watch = Some(StatusWatch::new(Arc::clone(&cell))),
+            (Some(_), None) => seen = Some(cell.get(|status| (status.applied, status.term))),
+            (Some(watch), Some((applied, _))) => {
+                let changed = pin!(watch.changed_or_applied(applied + 1));
+                seen = seen.filter(|_| task.poll(|cx| changed.poll(cx)).is_pending());
+            }
+        };
+        for &step in order {
+            match step {
+                (0, at) if at == applies_at => change(&cell, false, |status| status.applied = 1),
+                (0, _) => change(&cell, true, |status| status.term = 7),
+                (1, _) => step_watcher(),
+                (_, 0) => {
+                    let watch = other.insert(StatusWatch::new(Arc::clone(&cell)));
+                    let _ = Task::default().poll(|cx| pin!(watch.changed_or_applied(1)).poll(cx));
+                }
+                _ => other = None,
+            }
+        }
+        (0..5).for_each(|_| step_watcher());
+        assert_eq!(seen, Some((1, 7)), "{order:?}");
+    }
+}
+
+#[test]
+fn every_order_shows_a_reader_all_events_and_the_end() {
+    let first = new_status();
+    for order in interleavings(&[3, 4]) {
+        let (cell, mut task) = (StatusCell::new(first.clone()), Task::default());
+        let (mut events, mut read) = (Events::new(Arc::clone(&cell)), Vec::new());
+        let mut step_reader = || {
+            if let Poll::Ready(event) = task.poll(|cx| events.poll_next_unpin(cx)) {
+                read.push(event.map(|event| event.number));
+            }
+        };
+        for step in &order {
+            match step {
+                (0, 2) => change(&cell, true, |all| all.stop_reason = Some(StopReason::Shutdown)),
+                (0, _) => record(&cell, EventKind::DiskStalled),
+                _ => step_reader(),
+            }
+        }
+        (0..3).for_each(|_| step_reader());
+        assert_eq!(read[..3], [Some(0), Some(1), None], "{order:?}");
+    }
+}
+
+/// Both readers take several locks or atomic values in one call, so only threads can come in
+/// between. After a lost wake-up, the test would hang.
+#[test]
+fn threads_miss_no_event_and_no_lag() {
+    const COMMITTED: u64 = 20;
+    let first = Status { lag: COMMITTED, ..new_status() };
+    for _ in 0..500 {
+        let cell = StatusCell::new(first.clone());
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                for applied in 1..=COMMITTED {
+                    change(&cell, false, |all| (all.applied, all.lag) = (applied, all.lag - 1));
+                    record(&cell, EventKind::DiskStalled);
+                }
+                change(&cell, true, |status| status.stop_reason = Some(StopReason::Shutdown));
+            });
+            let positions = Events::new(Arc::clone(&cell)).map(|_| cell.position());
+            let positions: Vec<_> = block_on(positions.collect());
+            assert_eq!(positions.len() as u64, COMMITTED);
+            assert!(positions.iter().all(|seen| seen.applied + seen.lag >= COMMITTED));
+        });
     }
 }
