@@ -2,6 +2,8 @@
 //!
 //! Only ticks fail calls at their deadlines, repeat lost messages and start the changes of the
 //! leader. Therefore, a node sleeps only until the next tick that something needs.
+//!
+//! Add a case for each new condition to `src/driver/tests/sleep/conditions.rs`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -16,6 +16,8 @@ use crate::runtime::sim::SimError;
 use crate::storage::LogStore as _;
 use crate::transport::{MessageBody, RaftKind, RaftMessage, Request, RequestBody, RequestId};
 
+mod conditions;
+
 /// The election timeout of [`TestServer`].
 const TIMEOUT_TICKS: u32 = 30;
 
