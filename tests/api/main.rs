@@ -19,6 +19,7 @@ mod changes_under_faults;
 mod client_sessions;
 mod comparisons;
 mod disks;
+mod dropped_calls;
 mod events;
 mod formation;
 mod harness;
