@@ -40,6 +40,7 @@ mod scenarios;
 mod second_terms;
 mod sessions;
 mod silence;
+mod simultaneous_calls;
 mod snapshots;
 mod sockets;
 mod storage_gaps;
