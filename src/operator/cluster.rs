@@ -243,7 +243,18 @@ impl OperatorApi {
         // A slow client may have used the time of the request.
         let deadline = self.deadline();
         let membership = self.raft.status().membership;
-        let change = request.change.resolve(&membership).map_err(|error| rejected(&error))?;
+        let change = match request.change.resolve(&membership) {
+            Ok(change) => change,
+            Err(error) => {
+                return Err(rejected(
+                    &self.confirm_removals(deadline).await.err().unwrap_or(error),
+                ));
+            }
+        };
+        let removed = match change {
+            Change::Remove(id) | Change::Replace { old: id, .. } => Some(id),
+            _ => None,
+        };
         let changed = async {
             match request.index {
                 index if request.dry_run => {
@@ -256,9 +267,12 @@ impl OperatorApi {
                 None => self.raft.change_membership(change).await,
             }
         };
-        let timed_out =
-            if request.dry_run { MembershipError::InProgress } else { MembershipError::Unknown };
-        let changed = self.with_deadline(deadline, changed).await.unwrap_or(Err(timed_out));
+        let timed_out = || match removed {
+            _ if request.dry_run => Err(MembershipError::InProgress),
+            Some(id) => Err(self.removal_timed_out(id)),
+            None => Err(MembershipError::Unknown),
+        };
+        let changed = self.with_deadline(deadline, changed).await.unwrap_or_else(timed_out);
         let after = changed.map_err(|error| rejected(&error))?;
         let contacts = self.contacts(deadline).await;
         let servers: Vec<Value> = after.members().map(|member| server(member, &after)).collect();
@@ -304,10 +318,10 @@ fn role(member: &Member) -> &'static str {
 }
 
 fn rejected(error: &MembershipError) -> ApiError {
-    use MembershipError::{NoLeader, NotFound, Removed, Stopped, Unknown};
+    use MembershipError::{NoLeader, NotFound, Removed, Stopped, Unconfirmed, Unknown};
     match error {
         NoLeader(_) | Removed(_) | Stopped(_) => ApiError::membership(error),
-        Unknown => ApiError::internal(error.to_string()),
+        Unconfirmed | Unknown => ApiError::internal(error.to_string()),
         NotFound { .. } => ApiError::new(StatusCode::NOT_FOUND, error.to_string()),
         error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
     }

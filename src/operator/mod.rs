@@ -28,6 +28,7 @@ pub use self::auth::{AllowAll, Authorizer, Permission, TokenList};
 use self::call::{Call, Operation, Reply, Selector};
 use self::groups::Groups;
 use self::nomad::ApiError;
+use crate::common::id::NodeId;
 use crate::handle::Raft;
 use crate::http::{Body, Handler};
 use crate::membership::{Change, MembershipError};
@@ -262,13 +263,37 @@ impl OperatorApi {
 
     async fn remove(&self, selector: &Selector, deadline: Instant) -> Result<Reply, ApiError> {
         let not_found = || ApiError::not_found(StatusCode::INTERNAL_SERVER_ERROR, selector);
-        let member = self.find(selector).ok_or_else(not_found)?;
+        let Some(member) = self.find(selector) else {
+            self.confirm_removals(deadline).await.map_err(|error| ApiError::membership(&error))?;
+            return Err(not_found());
+        };
         let change = self.raft.change_membership(Change::Remove(member.id));
-        match self.with_deadline(deadline, change).await.unwrap_or(Err(MembershipError::Unknown)) {
+        let changed = self.with_deadline(deadline, change).await;
+        match changed.unwrap_or_else(|| Err(self.removal_timed_out(member.id))) {
             Ok(_) => Ok(Reply::Empty),
             Err(MembershipError::NotFound { .. }) => Err(not_found()),
             Err(MembershipError::LastVoter) => Err(ApiError::last_voter(&self.raft.status())),
             Err(error) => Err(ApiError::membership(&error)),
+        }
+    }
+
+    /// Waits until a majority of the voters knows all removals. An operator who is told that a
+    /// server is no member may delete it.
+    async fn confirm_removals(&self, deadline: Instant) -> Result<(), MembershipError> {
+        let Some(last) = self.raft.status().membership.last_removed() else { return Ok(()) };
+        let repeated = self.raft.preview_membership_change(Change::Remove(last));
+        match self.with_deadline(deadline, repeated).await {
+            Some(Ok(_) | Err(MembershipError::NotFound { .. })) => Ok(()),
+            Some(Err(error)) => Err(error),
+            None => Err(MembershipError::Unconfirmed),
+        }
+    }
+
+    /// Returns the error of a removal that has not ended in time.
+    fn removal_timed_out(&self, id: NodeId) -> MembershipError {
+        match self.raft.status().membership.removal(id) {
+            Some(_) => MembershipError::Unconfirmed,
+            None => MembershipError::Unknown,
         }
     }
 

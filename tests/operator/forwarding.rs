@@ -165,3 +165,26 @@ fn removed_server_responds_at_once() {
         assert_eq!(cluster.process.now(), began);
     });
 }
+
+#[test]
+fn removal_that_only_the_leader_knows_is_an_error() {
+    with_cluster(|cluster| async move {
+        let delay = Duration::from_millis(100);
+        cluster.network.set_faults(Faults { delay: delay..delay, ..Faults::default() });
+        let uri = format!("/v1/operator/raft/peer?address={}", address(3));
+        let lose_leader = async {
+            while cluster.rafts[0].status().membership.member(id(3)).is_some() {
+                cluster.pause(10).await;
+            }
+            cluster.network.isolate(&address(1));
+        };
+        let (response, ()) =
+            futures::future::join(cluster.request(1, "DELETE", &uri), lose_leader).await;
+        assert_eq!(response.status, 500);
+        assert!(response.body.contains("do not delete a removed server yet"), "{}", response.body);
+        cluster.network.heal();
+        cluster.pause(10_000).await;
+        let repeated = cluster.request(2, "DELETE", &uri).await;
+        assert!(repeated.body.contains("was not found"), "{}", repeated.body);
+    });
+}
