@@ -30,6 +30,8 @@ pub(super) struct Disk {
     last_run: Option<oneshot::Receiver<()>>,
     fail_next_sync: bool,
     fail_next_read: bool,
+    /// Files whose names contain this text cannot be removed or renamed.
+    pub(super) in_use: Option<String>,
     /// The factor by which operations take longer than usual.
     slowness: u32,
     stalled: bool,
@@ -97,6 +99,15 @@ impl Disk {
         self.name_changes.push(change);
     }
 
+    /// Returns an error if a file exists and another program uses it.
+    fn check_unused(&self, name: &str) -> io::Result<()> {
+        let is_used = self.in_use.as_deref().is_some_and(|part| name.contains(part));
+        match is_used && self.names.contains_key(name) {
+            true => Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file is in use")),
+            false => Ok(()),
+        }
+    }
+
     fn node(&mut self, file: FileId, writing: bool) -> io::Result<&mut Node> {
         let (node, writable) = *self.open.get(&file.0).ok_or(io::ErrorKind::InvalidInput)?;
         if writing && !writable {
@@ -118,10 +129,12 @@ impl Disk {
         match op {
             FileOp::Remove { name } => {
                 self.names.get(&name).ok_or(io::ErrorKind::NotFound)?;
+                self.check_unused(&name)?;
                 self.change_name(NameChange::Remove(name));
             }
             FileOp::Rename { from, to } => {
                 let node = *self.names.get(&from).ok_or(io::ErrorKind::NotFound)?;
+                self.check_unused(&from).and(self.check_unused(&to))?;
                 self.change_name(NameChange::Rename { from, to, node });
             }
             FileOp::SetLen { file, len } => {
@@ -273,6 +286,13 @@ impl SimFiles {
     /// Makes the next read of a file fail.
     pub fn fail_next_read(&self) {
         self.directory.change(|disk| disk.fail_next_read = true);
+    }
+
+    /// Makes removals and renames fail for files whose names contain `part`, as on Windows while
+    /// another program has them open. `Some("")` selects all files, and `None` ends the fault. It
+    /// outlasts restarts of the process.
+    pub fn set_files_in_use(&self, part: Option<&str>) {
+        self.at_rest(|disk, _| disk.in_use = part.map(str::to_owned));
     }
 
     /// Makes every operation take `times` as long as usual.

@@ -111,7 +111,10 @@ impl Sim {
     pub fn cancel_pending_faults(&self) {
         let mut state = self.lock();
         state.faults.kill_after.clear();
-        state.disks.values_mut().for_each(super::disk::Disk::cancel_pending_faults);
+        for disk in state.disks.values_mut() {
+            disk.cancel_pending_faults();
+            disk.in_use = None;
+        }
     }
 
     /// Returns the number of tasks of a process.
