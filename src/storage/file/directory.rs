@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{FileLogStore, FileSnapshotStore, FileStoreConfig};
-use crate::runtime::{Files, OsFiles};
+use crate::runtime::{FileOp, Files, OsFiles};
 use crate::storage::StorageError;
 
 pub(crate) const LOG: &str = "log";
@@ -20,6 +20,14 @@ pub(crate) async fn lock_directory(
         io::ErrorKind::WouldBlock => StorageError::Busy { location: format!("{files:?}") },
         _ => StorageError::io(action)(error),
     })
+}
+
+/// Removes a file, without a sync of the directory. Succeeds if the file does not exist.
+pub(crate) async fn remove_file(files: &dyn Files, name: String) -> io::Result<()> {
+    match files.run(vec![FileOp::Remove { name }]).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Opens both stores for a tool that changes the data of a stopped server, and creates the

@@ -69,7 +69,8 @@ impl FileStoreConfig {
 /// It keeps at most ten files open, regardless of the length of the log: the current and the next
 /// segment, a few recently read segments, the watermark, the directory and its lock. If no new
 /// segment can be created, for example because the process has no file descriptors left, the log
-/// continues in the current one.
+/// continues in the current one. If an old segment cannot be removed, for example because a virus
+/// scanner has opened it, it stays with all later ones until the next compaction.
 ///
 /// The space of a segment is reserved before its first use. If the disk is full, the log first
 /// frees the space of [unfinished snapshots](Self::with_snapshots). If that is not enough, it
@@ -167,7 +168,8 @@ impl FileLogStore {
         self.reader.lock().check(&batch)?;
         // Every write is synced, so there is nothing to write for an empty batch.
         let len = if batch.is_empty() { 0 } else { self.append(&batch).await? };
-        if batch.compact_to.is_some() || batch.reset_to.is_some() {
+        // On a full disk, no further compaction may follow.
+        if batch.compact_to.is_some() || batch.reset_to.is_some() || self.writer.is_full() {
             let unused = self.segments.take_unused(self.metadata.base.log_id.index);
             unused.iter().for_each(|segment| self.reader.segments().release(segment.number));
             self.writer.release(unused).await?;

@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 
+use super::directory::remove_file;
 use super::segment::{self, Format, SegmentStart};
 use super::{FileLogStore, record};
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
@@ -69,6 +70,9 @@ impl EndWriter {
     /// After an error, the next start of the store either removes or completes the new end.
     pub(crate) async fn commit(mut self) -> Result<(), StorageError> {
         self.finish_segment().await?;
+        // The start may have left an unfinished segment, which would hide the gap.
+        let removed = remove_file(&*self.store.writer.files, segment::name(self.numbers.start));
+        removed.await.map_err(StorageError::io("replacing the end of the log"))?;
         // Without this, a crash could lose a segment whose successor has its final name already.
         self.run(vec![FileOp::SyncDir]).await?;
         rename(&*self.store.writer.files, self.numbers.rev()).await

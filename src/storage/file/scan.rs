@@ -4,6 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 
+use super::directory::remove_file;
 use super::record;
 use super::segment::{self, Format, Header, SegmentStart};
 use super::writer::{CurrentSegment, WATERMARK_NAME};
@@ -186,11 +187,15 @@ pub(crate) async fn repair(
         ops.push(FileOp::Write { file, at, parts: vec![record, vec![0; torn].into()] });
         ops.push(FileOp::SyncData { file });
     }
+    files.run(ops).await.map_err(StorageError::io("repairing the log"))?;
     let spares = listed.iter().map(|(name, _)| name).filter(|name| name.starts_with("spare-"));
-    let unfinished = unfinished.map(segment::name);
-    ops.extend(spares.cloned().chain(unfinished).map(|name| FileOp::Remove { name }));
-    ops.push(FileOp::SyncDir);
-    files.run(ops).await.map_err(StorageError::io("repairing the log"))
+    for file in spares.cloned().chain(unfinished.map(segment::name)) {
+        // A file that stays is replaced when the log needs its name.
+        if let Err(error) = remove_file(files, file.clone()).await {
+            tracing::warn!(file, %error, "an unfinished segment cannot be removed");
+        }
+    }
+    files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))
 }
 
 async fn read_watermark(files: &dyn Files) -> Result<Option<u64>, StorageError> {

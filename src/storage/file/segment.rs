@@ -88,7 +88,17 @@ pub(super) async fn fill(
     files.run(ops).await.map_err(StorageError::io("filling a segment"))
 }
 
-/// Turns a spare file into the segment `number`.
+/// Gives a spare file the name of the segment `number`. [`begin`] makes this durable.
+pub(super) async fn rename(
+    files: &dyn Files,
+    spare: &SpareSegment,
+    number: u64,
+) -> Result<(), StorageError> {
+    let rename = FileOp::Rename { from: spare.name.clone(), to: name(number) };
+    files.run(vec![rename]).await.map_err(StorageError::io("starting a segment"))
+}
+
+/// Turns a spare file that was [renamed](rename) into the segment `number`.
 ///
 /// The header and the first record, which contains the metadata, are synced before any other record
 /// is written. Therefore, a crash never loses the start of a segment while it keeps a later part.
@@ -101,12 +111,8 @@ pub(super) async fn begin(
 ) -> Result<CurrentSegment, StorageError> {
     let file = spare.file;
     let (parts, offset) = first_parts(number, start, first);
-    let ops = vec![
-        FileOp::Rename { from: spare.name, to: name(number) },
-        FileOp::SyncDir,
-        FileOp::Write { file, at: 0, parts },
-        FileOp::SyncData { file },
-    ];
+    let ops =
+        vec![FileOp::SyncDir, FileOp::Write { file, at: 0, parts }, FileOp::SyncData { file }];
     files.run(ops).await.map_err(StorageError::io("starting a segment"))?;
     Ok(CurrentSegment { number, file, offset, len: spare.filled.max(offset) })
 }

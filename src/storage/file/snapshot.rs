@@ -40,19 +40,21 @@ impl FileSnapshotStore {
     pub async fn open(files: Arc<dyn Files>) -> Result<Self, StorageError> {
         lock_directory(&*files, "opening the snapshots' directory").await?;
         let listed = files.list().await.map_err(StorageError::io("listing snapshots"))?;
-        let unfinished = listed.into_iter().filter(|(name, _)| name.starts_with("tmp-"));
-        let mut ops: Vec<_> = unfinished.map(|(name, _)| FileOp::Remove { name }).collect();
+        let (unfinished, mut next_number) = (Unfinished::new(Arc::clone(&files)), 0);
+        for (name, _) in listed {
+            let Some(rest) = name.strip_prefix("tmp-") else { continue };
+            // The file may stay, so no other one gets its name.
+            let number = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
+            next_number = next_number.max(number.map_or(0, |number| u64::from(number) + 1));
+            unfinished.add_abandoned(name);
+        }
+        // The next snapshot reports the error.
+        let _ = unfinished.remove_abandoned().await;
         // Also makes finished snapshots durable: the previous process may have ended before its
         // sync.
-        ops.push(FileOp::SyncDir);
-        files.run(ops).await.map_err(StorageError::io("removing unfinished snapshots"))?;
-        let unfinished = Unfinished::new(Arc::clone(&files));
-        Ok(Self { files, next_number: AtomicU64::new(0), unfinished })
-    }
-
-    async fn remove_abandoned(&self) -> Result<(), StorageError> {
-        let removed = self.unfinished.remove_abandoned().await;
-        removed.map_err(StorageError::io("removing an unfinished snapshot"))
+        let synced = files.run(vec![FileOp::SyncDir]).await;
+        synced.map_err(StorageError::io("removing unfinished snapshots"))?;
+        Ok(Self { files, next_number: AtomicU64::new(next_number), unfinished })
     }
 
     /// Creates the directory again if it was deleted, for example by a program that cleans up
@@ -76,7 +78,8 @@ impl FileSnapshotStore {
 
     /// Returns the file names of all snapshots, newest first.
     async fn names(&self) -> Result<Vec<String>, StorageError> {
-        self.remove_abandoned().await?;
+        // Files that stay do not affect the finished snapshots.
+        let _ = self.unfinished.remove_abandoned().await;
         let listed = self.list_files().await?;
         let mut names: Vec<_> = listed.into_iter().map(|(name, _)| name).collect();
         names.retain(|name| name.starts_with("snapshot-"));
@@ -174,7 +177,8 @@ impl fmt::Debug for FileSnapshotStore {
 #[async_trait]
 impl SnapshotStore for FileSnapshotStore {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        self.remove_abandoned().await?;
+        let removed = self.unfinished.remove_abandoned().await;
+        removed.map_err(StorageError::io("removing an unfinished snapshot"))?;
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let tmp = format!("tmp-{number}-{}", name(meta.log_id));
         let mut id = self.files.open(&tmp, OpenMode::Create).await;

@@ -16,6 +16,7 @@ pub(in crate::storage) mod crash;
 pub(in crate::storage) mod damage;
 mod descriptors;
 pub(in crate::storage) mod fixtures;
+mod in_use;
 pub(in crate::storage) mod reads;
 mod replacement;
 mod snapshots;

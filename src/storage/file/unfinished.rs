@@ -6,8 +6,10 @@ use std::io;
 use std::sync::{Arc, Mutex, Weak};
 
 use super::FileSnapshotStore;
+use super::directory::remove_file;
+use super::snapshot::OpenFile;
 use crate::common::lock::lock;
-use crate::runtime::{FileId, FileOp, Files};
+use crate::runtime::{FileId, FileOp, Files, OpenMode};
 
 /// The unfinished snapshots whose space a log may use. Clones share the same list.
 #[derive(Clone, Default)]
@@ -58,26 +60,37 @@ impl Unfinished {
         Arc::new(UnfinishedFile { all: Arc::clone(self), name })
     }
 
+    /// Adds the file of a snapshot that an earlier process has not finished.
+    pub(super) fn add_abandoned(&self, name: String) {
+        lock(&self.stages).insert(name, Stage::Abandoned);
+    }
+
     /// Removes the files of failed snapshots that still exist. A file that cannot be removed is
-    /// kept for the next call, so that failed snapshots do not fill the disk.
+    /// emptied if possible, and kept for the next call.
+    ///
+    /// Returns an error if too many stay, so that further failed snapshots do not fill the disk.
     pub(super) async fn remove_abandoned(&self) -> io::Result<()> {
-        while let Some(name) = self.next_abandoned() {
-            match self.files.run(vec![FileOp::Remove { name: name.clone() }]).await {
-                // The sink was dropped during its commit, after the file was renamed.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed?,
+        let mut errors = Vec::new();
+        for name in self.abandoned() {
+            // It does not exist if the sink was dropped during its commit, after the rename.
+            match remove_file(&*self.files, name.clone()).await {
+                Ok(()) => drop(lock(&self.stages).remove(&name)),
+                Err(error) => {
+                    errors.push(error);
+                    self.empty(&name).await;
+                }
             }
-            lock(&self.stages).remove(&name);
         }
-        Ok(())
+        errors.into_iter().nth(MAX_ABANDONED).map_or(Ok(()), Err)
     }
 
     /// Frees the space of all unfinished snapshots. Those that are being written fail then. Returns
     /// `false` if there are none.
     pub(super) async fn discard(&self) -> bool {
-        let has_abandoned = self.next_abandoned().is_some();
-        // If the removal fails, the next operation of the store reports it.
-        let has_removed = self.remove_abandoned().await.is_ok() && has_abandoned;
+        let before = self.abandoned();
+        // The next snapshot reports the error.
+        let _ = self.remove_abandoned().await;
+        let has_removed = before.iter().any(|name| !lock(&self.stages).contains_key(name));
         let mut truncations = Vec::new();
         for stage in lock(&self.stages).values_mut() {
             if let Stage::Writing(file) = *stage {
@@ -94,10 +107,17 @@ impl Unfinished {
         found
     }
 
-    fn next_abandoned(&self) -> Option<String> {
+    /// Frees the space of a file, if possible.
+    async fn empty(&self, name: &str) {
+        let Ok(id) = self.files.open(name, OpenMode::Write).await else { return };
+        let file = OpenFile { files: Arc::clone(&self.files), id };
+        let _ = self.files.run(vec![FileOp::SetLen { file: file.id, len: 0 }]).await;
+    }
+
+    fn abandoned(&self) -> Vec<String> {
         let stages = lock(&self.stages);
-        let mut abandoned = stages.iter().filter(|(_, stage)| matches!(stage, Stage::Abandoned));
-        abandoned.next().map(|(name, _)| name.clone())
+        let abandoned = stages.iter().filter(|(_, stage)| matches!(stage, Stage::Abandoned));
+        abandoned.map(|(name, _)| name.clone()).collect()
     }
 }
 
@@ -146,3 +166,6 @@ impl Drop for UnfinishedFile {
         }
     }
 }
+
+/// The maximum number of files of failed snapshots that may stay while another one is written.
+const MAX_ABANDONED: usize = 4;

@@ -1,10 +1,12 @@
 //! Writes records to the current segment of a log, and prepares and recycles segments.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::directory::remove_file;
 use super::record::{self, Payload};
 use super::segment::{self, Format, SegmentStart};
 use super::unfinished::UnfinishedSnapshots;
@@ -22,6 +24,9 @@ pub(crate) struct SegmentWriter {
     pub(crate) segment_bytes: u64,
     pub(crate) current: CurrentSegment,
     pub(super) spare: Option<SpareSegment>,
+    /// Segments that nothing needs, but that still exist, because the first one could not be
+    /// removed.
+    unused: VecDeque<UnusedSegment>,
     /// The number of the next record.
     pub(crate) sequence: u64,
     watermark: FileId,
@@ -29,6 +34,8 @@ pub(crate) struct SegmentWriter {
     spare_failed: bool,
     /// `true` if it failed because the disk is full.
     is_full: bool,
+    /// `true` if the last attempt to give the next segment its final name failed.
+    rename_failed: bool,
     /// Unfinished snapshots on the same disk.
     snapshots: UnfinishedSnapshots,
 }
@@ -77,10 +84,12 @@ impl SegmentWriter {
             segment_bytes,
             current: current.unwrap_or(nothing),
             spare: None,
+            unused: VecDeque::new(),
             sequence,
             watermark,
             spare_failed: false,
             is_full: false,
+            rename_failed: false,
             snapshots: UnfinishedSnapshots::default(),
         })
     }
@@ -90,6 +99,7 @@ impl SegmentWriter {
         let len = self.segment_bytes;
         let mut spare = segment::new_spare(&*self.files, 1, len).await?;
         segment::fill(&*self.files, &mut spare, len, u64::MAX, true).await?;
+        segment::rename(&*self.files, &spare, 1).await?;
         let start = self.next_start(0);
         self.current = segment::begin(&*self.files, spare, 1, start, first).await?;
         self.sequence += 1;
@@ -121,7 +131,7 @@ impl SegmentWriter {
         payload: usize,
     ) -> Result<Option<SpareSegment>, StorageError> {
         self.prepare_spare(u64::MAX, payload as u64).await?;
-        let spare = self.spare.take();
+        let spare = self.rename_spare().await;
         if spare.is_none() {
             self.extend(self.current.offset + record::framed_len(payload), EXTEND_BYTES).await?;
         }
@@ -168,30 +178,30 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Removes segments that nothing needs any more. One of them becomes the next spare segment.
+    /// Removes segments that nothing needs any more, after those that earlier calls have left. One
+    /// of them becomes the next spare segment.
+    ///
+    /// A file that cannot be removed endangers no data. It stays for the next call, and so do all
+    /// later ones, because recovery would report a gap between the segments as damage.
     pub(crate) async fn release(&mut self, unused: Vec<UnusedSegment>) -> Result<(), StorageError> {
-        let mut ops = Vec::new();
-        for UnusedSegment { number, len } in unused {
-            let name = segment::name(number);
-            if self.spare.is_none()
-                && len == self.segment_bytes
-                // If the file cannot be opened, it is removed like the others.
-                && let Ok(file) = self.files.open(&name, OpenMode::Write).await
-            {
-                let spare = segment::spare_name(self.current.number + 1);
-                ops.push(FileOp::Rename { from: name, to: spare.clone() });
-                self.spare = Some(SpareSegment { name: spare, file, filled: len });
-            } else {
-                ops.push(FileOp::Remove { name });
+        let mut failed_before = !self.unused.is_empty();
+        self.unused.extend(unused);
+        while let Some(&oldest) = self.unused.front() {
+            if let Err(error) = self.recycle_or_remove(oldest).await {
+                if !failed_before {
+                    let file = segment::name(oldest.number);
+                    tracing::warn!(file, %error, "old segments stay until the next compaction");
+                }
+                break;
             }
+            self.unused.pop_front();
+            failed_before = false;
             // Sync after each one. Otherwise, a crash could undo only the first change and leave a
-            // gap between the segments, which recovery would report as damage.
-            ops.push(FileOp::SyncDir);
+            // gap, too.
+            let synced = self.files.run(vec![FileOp::SyncDir]).await;
+            synced.map_err(StorageError::io("releasing segments"))?;
         }
-        if ops.is_empty() {
-            return Ok(());
-        }
-        self.files.run(ops).await.map_err(StorageError::io("releasing segments"))
+        Ok(())
     }
 
     /// Returns the snapshots whose space the log uses if the disk is full.
@@ -222,6 +232,42 @@ impl SegmentWriter {
 
     fn next_start(&self, last_index: u64) -> SegmentStart {
         SegmentStart { format: self.format, sequence: self.sequence, last_index }
+    }
+
+    /// Turns a segment into the spare one if there is none, and otherwise removes it.
+    async fn recycle_or_remove(&mut self, unused: UnusedSegment) -> io::Result<()> {
+        let name = segment::name(unused.number);
+        // If the file cannot be opened or renamed, it is removed like the others.
+        if self.spare.is_none()
+            && unused.len == self.segment_bytes
+            && let Ok(file) = self.files.open(&name, OpenMode::Write).await
+        {
+            let spare = segment::spare_name(self.current.number + 1);
+            let rename = FileOp::Rename { from: name.clone(), to: spare.clone() };
+            if self.files.run(vec![rename]).await.is_ok() {
+                self.spare = Some(SpareSegment { name: spare, file, filled: unused.len });
+                return Ok(());
+            }
+            self.files.close(file);
+        }
+        remove_file(&*self.files, name).await
+    }
+
+    /// Gives the spare segment the name of the next one, and returns it. If this fails, it stays
+    /// for the next attempt, unless its file was deleted.
+    async fn rename_spare(&mut self) -> Option<SpareSegment> {
+        let spare = self.spare.take()?;
+        let renamed = segment::rename(&*self.files, &spare, self.current.number + 1).await;
+        let failed_before = std::mem::replace(&mut self.rename_failed, renamed.is_err());
+        let Err(error) = renamed else { return Some(spare) };
+        if !failed_before {
+            tracing::warn!(error = %Chain(&error), "the log continues in the current segment");
+        }
+        match error.is_not_found() {
+            true => self.files.close(spare.file),
+            false => self.spare = Some(spare),
+        }
+        None
     }
 
     /// Prepares a part of the next segment, so that no write has to fill the whole segment.

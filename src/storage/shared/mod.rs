@@ -73,7 +73,7 @@ impl SharedLog {
         let (segments, logs, usage) = recovery::open(files, config, first_record).await?;
         let (snapshots, logs) = (segments.snapshots().clone(), Arc::new(logs));
         let mut writer = Writer::new(queue, Arc::clone(&logs), segments, usage);
-        writer.release_unused().await?;
+        writer.release_unused(false).await?;
         let (ended, end) = oneshot::channel();
         runtime.spawn(Box::pin(async move {
             writer.run().await;

@@ -81,8 +81,9 @@ impl Writer {
 
     async fn write_pending(&mut self) -> Result<(), StorageError> {
         let record = self.next_record();
+        let compacts = record.compacts();
         let len = self.write(record).await?;
-        self.release_unused().await?;
+        self.release_unused(compacts).await?;
         self.segments.prepare_next(len).await?;
         self.logs.set_full(self.segments.is_full());
         self.callers.drain(..).for_each(|caller| caller.send(Ok(())));
@@ -198,9 +199,13 @@ impl Writer {
         has_space.then_some(from)
     }
 
-    /// Removes or recycles the segments without entries.
-    pub(super) async fn release_unused(&mut self) -> Result<(), StorageError> {
+    /// Removes or recycles the segments without entries. `compacts` states whether the last record
+    /// has removed entries. Not every record makes another attempt with a file that is in use.
+    pub(super) async fn release_unused(&mut self, compacts: bool) -> Result<(), StorageError> {
         let unused = self.usage.take_unused();
+        if unused.is_empty() && !compacts && !self.segments.is_full() {
+            return Ok(());
+        }
         unused.iter().for_each(|segment| self.logs.segments.release(segment.number));
         self.segments.release(unused).await
     }
@@ -213,6 +218,15 @@ impl Record {
             let batch_at = format::put(&mut self.payload, log.key, &change);
             self.changes.push((log, change, batch_at));
         }
+    }
+
+    /// Returns whether a change removes the first entries of a log, or all of them.
+    fn compacts(&self) -> bool {
+        self.changes.iter().any(|(_, change, _)| match change {
+            Change::Batch(batch) => batch.compact_to.is_some() || batch.reset_to.is_some(),
+            Change::Copy(_) => false,
+            Change::Removal => true,
+        })
     }
 
     /// Returns whether a change fits. The first one of a caller may be of any possible length.

@@ -100,3 +100,35 @@ fn entries_are_copied_after_a_lack_of_file_descriptors() {
         assert!(names[0] > segment::name(20), "{names:?}");
     });
 }
+
+#[test]
+fn segments_in_use_stay_until_the_next_compaction() {
+    for (used, restarts) in [("01.seg", false), ("03.seg", true), ("", false), ("", true)] {
+        let sim = Sim::new(1);
+        let power = sim.clone();
+        in_sim(&sim, async move {
+            let mut process = power.process(1);
+            let mut log = open(&process).await;
+            for index in 1..=60 {
+                if index == 50 {
+                    process.files("log").set_files_in_use(Some(used));
+                }
+                append(&mut *log.log(key(1)), index, 400).await.unwrap();
+            }
+            log.log(key(1)).write(compaction(58)).await.unwrap();
+            append(&mut *log.log(key(2)), 1, 10).await.unwrap();
+            assert!(segments(&process).await.len() >= 4);
+            if restarts {
+                power.kill(1);
+                process = power.process(1);
+                log = open(&process).await;
+            }
+            process.files("log").set_files_in_use(None);
+            log.log(key(1)).write(compaction(59)).await.unwrap();
+            assert!(segments(&process).await.len() <= 2);
+            power.kill(1);
+            let log = open(&power.process(1)).await;
+            assert_eq!((read(&log, 1).await.1.len(), read(&log, 2).await.1.len()), (1, 1));
+        });
+    }
+}
