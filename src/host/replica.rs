@@ -19,6 +19,7 @@ use crate::membership::{Membership, Role};
 use crate::results::operations::{BootstrapError, StartError};
 use crate::storage::Identity;
 use crate::storage::shared::LogKey;
+use crate::transport::Local;
 
 impl Shared {
     /// Opens a replica, and waits until its node has stopped.
@@ -48,7 +49,9 @@ impl Shared {
         }
         // The other servers do not notice this while the group sleeps.
         if let Some(link) = self.link() {
-            link.group_stopped();
+            let status = raft.status();
+            let local = Local { cluster: status.cluster, group: number, node: replica.id };
+            link.replica_stopped(local, status.membership.all_members());
         }
         let has_lasted = self.runtime.now() >= opened_at + MAX_PAUSE;
         let attempts = if has_lasted { 0 } else { attempts };

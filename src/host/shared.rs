@@ -195,8 +195,7 @@ impl Shared {
         lock(&self.servers).get(&id).cloned().unwrap_or_else(|| Member::voter(id, id.to_string()))
     }
 
-    /// Wakes all sleeping nodes, because another server has failed or returned, or because one of
-    /// its nodes has stopped.
+    /// Wakes all sleeping nodes, because another server has failed or returned, for example.
     pub(super) fn wake_groups(&self) {
         for replica in self.replicas().values() {
             if let State::Running(running) = &replica.state {

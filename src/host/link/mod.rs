@@ -4,9 +4,10 @@
 //! servers need one connection, and not one for each group. `catalog.rs` has the transport of the
 //! catalog, which also receives the messages of the groups, and `group.rs` that of a replica.
 //! `replicas.rs` finds the receivers. `servers.rs` knows the addresses of the other servers and
-//! decides which of them have failed. `watch.rs` sends the heartbeats.
+//! decides which of them have failed. `watch.rs` sends the heartbeats, and `stopped.rs` wakes the
+//! groups of replicas that have stopped.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use self::catalog::CatalogTransport;
 use self::group::GroupTransport;
 use self::replicas::{Replica, Replicas};
 use self::servers::{Route, Servers};
+use self::stopped::Stopped;
 use crate::common::id::{ClusterId, NodeId};
 use crate::common::lock::lock;
 use crate::driver::HostShare;
@@ -29,8 +31,9 @@ mod catalog;
 mod group;
 mod replicas;
 mod servers;
+mod stopped;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod watch;
 
 /// Carries the messages of all groups in messages of the catalog, so that they share its
@@ -43,8 +46,8 @@ pub(crate) struct Link {
     interval: Duration,
     /// Identifies this start of the process.
     start: u64,
-    /// The number of replicas that have stopped since then.
-    stops: AtomicU64,
+    /// The replicas that have recently stopped, by id.
+    stopped: Mutex<BTreeMap<NodeId, Stopped>>,
     /// The node of the catalog.
     catalog: Mutex<Option<Weak<dyn Inbox>>>,
     replicas: Mutex<Replicas>,
@@ -77,7 +80,7 @@ impl Link {
             runtime,
             share,
             interval: timings.interval,
-            stops: AtomicU64::new(0),
+            stopped: Mutex::default(),
             catalog: Mutex::default(),
             replicas: Mutex::default(),
             servers: Mutex::new(Servers::new(timings)),
@@ -109,11 +112,6 @@ impl Link {
         }
     }
 
-    /// Records that a replica on this server has stopped, so that the others wake its group.
-    pub(crate) fn group_stopped(&self) {
-        self.stops.fetch_add(1, Ordering::Relaxed);
-    }
-
     /// Returns the route to a server, or `None` if it is this one. `address` is its address in the
     /// membership of a group.
     fn route(&self, address: &str) -> Result<Option<Route>, TransportError> {
@@ -136,7 +134,8 @@ impl Link {
             |message| Box::new(Message { from_address: Arc::clone(&self.no_address), ..message });
         let host = HostMessage {
             start: self.start,
-            stops: self.stops.load(Ordering::Relaxed),
+            // Another number would wake all groups of the receiver.
+            stops: 0,
             message: message.map(without_address),
         };
         Message {
@@ -172,8 +171,8 @@ impl Link {
     /// Records that another server has sent a message. Returns its id as text, or `None` if the
     /// message is not for this server, or its sender is not a member.
     ///
-    /// The next heartbeat reports the changes of the sender. If many of its replicas stop, they
-    /// wake the groups of this server together.
+    /// The next heartbeat reports the changes of the sender, so that many of them wake the groups
+    /// of this server only once.
     fn note_sender(&self, envelope: &Message, local: &Local) -> Option<Arc<str>> {
         let MessageBody::Host(host) = &envelope.body else { return None };
         if envelope.cluster != local.cluster || envelope.to != Some(local.node) {

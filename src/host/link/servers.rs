@@ -35,6 +35,7 @@ struct Server {
 }
 
 /// The start of a server's process, and the number of replicas that have stopped since then.
+/// Only earlier releases count them. They do not name the group, so all groups must wake.
 #[derive(Clone, Copy)]
 struct Reported {
     start: u64,

@@ -282,11 +282,33 @@ fn new_and_removed_servers_are_reported() {
 }
 
 #[test]
-fn restarts_and_stopped_groups_are_reported() {
+fn stopped_replica_wakes_only_its_group() {
+    let servers = Servers::start();
+    let [one, two, _] = &servers.all[..] else { unreachable!() };
+    let (member, other) = (one.open(7, 71), one.open(8, 81));
+    let members = [(1, 71), (2, 72), (9, 79)];
+    let members = members.map(|(server, id)| Member::voter(id.into(), peer(server, id).address));
+    two.link.replica_stopped(two.open(7, 72).inbox.local.clone(), members.iter());
+    // The first probes are lost.
+    servers.network.isolate("a2");
+    servers.run(400);
+    servers.network.heal();
+    servers.run(1_000);
+    let probes = member.inbox.take_messages();
+    let is_probe = |probe: &Message| {
+        (probe.cluster, probe.from) == (member.inbox.local.cluster, 72.into())
+            && probe.probe_payload().is_some_and(Bytes::is_empty)
+    };
+    assert!(!probes.is_empty() && probes.iter().all(is_probe), "{probes:?}");
+    servers.run(5_000);
+    assert!(member.inbox.take_messages().is_empty() && other.inbox.take_messages().is_empty());
+    assert_eq!(one.take_changes(), []);
+    assert!(lock(&two.link.stopped).is_empty());
+}
+
+#[test]
+fn restarts_are_reported() {
     let mut servers = Servers::start();
-    servers.all[1].link.group_stopped();
-    servers.run(500);
-    assert_eq!(servers.all[0].take_changes(), [(2, true)]);
     servers.all[1] = Server::start(&servers.sim, &servers.network, 2);
     servers.run(500);
     assert_eq!(servers.all[0].take_changes(), [(2, true)]);
@@ -309,13 +331,13 @@ fn late_message_of_an_earlier_process_is_no_restart() {
 
 /// Each report wakes all groups of a server.
 #[test]
-fn replicas_that_stop_together_are_reported_once() {
+fn stops_of_an_earlier_release_are_reported_once() {
     let servers = Servers::start();
     let [one, two, _] = &servers.all[..] else { unreachable!() };
-    let sender = two.open(7, 72);
-    for _ in 0..100 {
-        two.link.group_stopped();
-        sender.send(1, 71, "message").unwrap();
+    let route = lock(&two.link.servers).route(1.into()).unwrap();
+    for stops in 1..=100 {
+        let body = MessageBody::Host(HostMessage { start: two.link.start, stops, message: None });
+        servers.network.inbox("a1").deliver(Message { body, ..two.link.envelope(&route, None) });
         // The membership is also set after each change of the groups.
         one.link.set_servers([1, 2, 3].map(member).iter());
         servers.run(1);

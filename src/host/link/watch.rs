@@ -13,8 +13,9 @@ impl Link {
     /// Sends heartbeats and finds failed servers until the link is dropped.
     ///
     /// Calls `changed` after a server was added, has failed, has returned, has started again or has
-    /// left the cluster, and after one of its replicas has stopped. [`HostShare::is_alive`] is up
-    /// to date by then. `changed` must not hold a strong reference to the link.
+    /// left the cluster, and after a replica has stopped on a server of an earlier release.
+    /// [`HostShare::is_alive`] is up to date by then. `changed` must not hold a strong reference to
+    /// the link.
     ///
     /// [`HostShare::is_alive`]: crate::driver::HostShare::is_alive
     pub(crate) fn watch(
@@ -32,6 +33,7 @@ impl Link {
                     return Poll::Pending;
                 }
                 link.send_heartbeats();
+                link.wake_stopped_groups();
                 // From now on: after a pause, this task must not count several ticks at once.
                 timer.as_mut().reset(link.runtime.now() + link.interval);
             }

@@ -1,0 +1,53 @@
+//! Wakes the group of a replica that has stopped. A sleeping group would not notice it, and might
+//! have no leader.
+
+use super::{Link, server_at};
+use crate::common::id::NodeId;
+use crate::common::lock::lock;
+use crate::membership::Member;
+use crate::transport::{Local, Message};
+
+/// A replica that has stopped, and whose group may not know it yet.
+pub(super) struct Stopped {
+    local: Local,
+    /// The server and the id of each other member.
+    others: Vec<(NodeId, NodeId)>,
+    /// The number of heartbeats with which they are still woken.
+    remaining: u32,
+}
+
+impl Link {
+    /// Wakes the other members of a group with the next heartbeats, because the replica `local` on
+    /// this server has stopped.
+    pub(crate) fn replica_stopped<'a>(
+        &self,
+        local: Local,
+        members: impl Iterator<Item = &'a Member>,
+    ) {
+        let others = members.filter(|member| member.id != local.node);
+        let others = others.filter_map(|one| Some((server_at(&one.address).ok()?, one.id)));
+        let stopped = Stopped { others: others.collect(), local, remaining: ATTEMPTS };
+        lock(&self.stopped).insert(stopped.local.node, stopped);
+    }
+
+    /// Sends an empty probe, which wakes a node of any release, in the name of each replica that
+    /// has recently stopped.
+    pub(super) fn wake_stopped_groups(&self) {
+        let mut probes = Vec::new();
+        lock(&self.stopped).retain(|_, Stopped { local, others, remaining }| {
+            let probe = |to| Message::probe(local.cluster, local.group, local.node, to, "".into());
+            probes.extend(others.iter().map(|(server, id)| (*server, probe(*id))));
+            *remaining -= 1;
+            *remaining > 0
+        });
+        for (server, probe) in probes {
+            let Some(route) = lock(&self.servers).route(server) else { continue };
+            // A server that stays unreachable wakes all groups when it returns.
+            let _ = self.transport.send(&route.peer, self.envelope(&route, Some(probe)));
+        }
+    }
+}
+
+/// The number of probes to each member, because messages may be lost. If all of them are, the group
+/// wakes with its next request, or when the replica is opened again.
+const ATTEMPTS: u32 = 5;
