@@ -139,6 +139,8 @@ impl ProposeCaller {
 pub(crate) struct Budget {
     used: AtomicUsize,
     max: usize,
+    /// The budget of all groups of a host, which also counts the bytes of this one.
+    common: Option<Arc<Self>>,
 }
 
 /// A share of a budget, which is released when the permit is dropped.
@@ -150,7 +152,13 @@ pub(crate) struct Permit {
 
 impl Budget {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), max })
+        Arc::new(Self { used: AtomicUsize::new(0), max, common: None })
+    }
+
+    /// Returns the budget of one group. It is half of what the other groups leave, so that a group
+    /// whose commands do not complete cannot use all of it.
+    pub(super) fn part(self: &Arc<Self>) -> Arc<Self> {
+        Arc::new(Self { used: AtomicUsize::new(0), max: self.max, common: Some(Arc::clone(self)) })
     }
 
     /// Reserves `bytes`. The error is the limit. If nothing else is reserved, a share of any size
@@ -158,7 +166,17 @@ impl Budget {
     pub(crate) fn take(self: &Arc<Self>, bytes: usize) -> Result<Permit, usize> {
         let before = self.used.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit { budget: Arc::clone(self), bytes };
-        if before > 0 && before + bytes > self.max { Err(self.max) } else { Ok(permit) }
+        let (mut total, mut is_fair) = (before, true);
+        if let Some(common) = &self.common {
+            total = common.used.fetch_add(bytes, Ordering::Relaxed);
+            let free = self.max.saturating_sub(total + bytes);
+            is_fair = before == 0 || before + bytes <= free;
+        }
+        if is_fair && (total == 0 || total + bytes <= self.max) {
+            Ok(permit)
+        } else {
+            Err(self.max)
+        }
     }
 
     pub(crate) fn is_used(&self) -> bool {
@@ -184,6 +202,9 @@ impl Drop for Permit {
     fn drop(&mut self) {
         if self.bytes > 0 {
             self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+            if let Some(common) = &self.budget.common {
+                common.used.fetch_sub(self.bytes, Ordering::Relaxed);
+            }
         }
     }
 }

@@ -83,7 +83,7 @@ pub(crate) async fn start(
     let runtime = Arc::clone(&parts.runtime);
     let decoder = parts.state_machine.decoder();
     let budget = match &host {
-        Some(host) => Arc::clone(&host.budget),
+        Some(host) => host.budget.part(),
         None => Budget::new(parts.config.max_pending_bytes),
     };
     let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
