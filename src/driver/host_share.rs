@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 #[cfg(feature = "metrics")]
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 
 use super::messages::Budget;
+use super::shared::SharedNode;
 use crate::common::lock::lock;
 
 /// The limits that all nodes of a host share, and the servers that have failed.
@@ -17,8 +18,10 @@ pub(crate) struct HostShare {
     name: OnceLock<String>,
     /// Limits the pending commands of all nodes.
     pub(super) budget: Arc<Budget>,
-    /// The number of snapshots that nodes may still take at the same time.
-    free_snapshots: AtomicUsize,
+    /// The number of snapshots that nodes may take at the same time.
+    max_snapshots: usize,
+    /// The nodes whose snapshots count for this limit.
+    snapshots: Mutex<Vec<Weak<SharedNode>>>,
     /// Whether the groups keep their versions, because the cluster of the servers does.
     is_version_held: AtomicBool,
     /// The failed servers, by the address that their replicas have in the memberships.
@@ -32,7 +35,8 @@ impl HostShare {
             #[cfg(feature = "metrics")]
             name: OnceLock::new(),
             budget: Budget::new(max_pending_bytes),
-            free_snapshots: AtomicUsize::new(max_snapshots),
+            max_snapshots,
+            snapshots: Mutex::default(),
             is_version_held: AtomicBool::new(true),
             failed: Mutex::default(),
         })
@@ -75,22 +79,60 @@ impl HostShare {
     }
 
     /// Permits a node to take a snapshot, unless too many other nodes do so.
+    ///
+    /// A snapshot no longer counts if its state machine has written nothing for some time.
+    /// Otherwise, a few that hang would prevent all others. One that waits for the disk still
+    /// counts, because further ones would wait there too, each with a copy of its state.
+    pub(super) fn begin_snapshot_of(
+        self: &Arc<Self>,
+        node: &Arc<SharedNode>,
+    ) -> Option<SnapshotPermit> {
+        let timeout = STALL_TIMEOUTS * node.with_config(|config| config.election_timeout);
+        let now = node.now();
+        lock(&self.snapshots).retain(|other| {
+            let idle_since = other.upgrade().and_then(|other| other.snapshot_idle_since());
+            idle_since.is_none_or(|since| now.saturating_duration_since(since) < timeout)
+        });
+        // The time without progress begins now.
+        node.note_store_call(false);
+        self.permit(Arc::downgrade(node))
+    }
+
+    /// Takes a permit that never expires.
+    #[cfg(all(test, feature = "storage-file", feature = "typed"))]
     pub(super) fn begin_snapshot(self: &Arc<Self>) -> Option<SnapshotPermit> {
-        let take = |free: usize| free.checked_sub(1);
-        let taken = self.free_snapshots.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
-        taken.ok().map(|_| SnapshotPermit(Arc::clone(self)))
+        self.permit(Weak::new())
+    }
+
+    fn permit(self: &Arc<Self>, node: Weak<SharedNode>) -> Option<SnapshotPermit> {
+        let mut snapshots = lock(&self.snapshots);
+        if snapshots.len() >= self.max_snapshots {
+            return None;
+        }
+        snapshots.push(Weak::clone(&node));
+        Some(SnapshotPermit { host: Arc::clone(self), node })
     }
 }
 
 /// The permission to take a snapshot. Another node gets it when this value is dropped.
 #[derive(Debug)]
-pub(super) struct SnapshotPermit(Arc<HostShare>);
+pub(super) struct SnapshotPermit {
+    host: Arc<HostShare>,
+    node: Weak<SharedNode>,
+}
 
 impl Drop for SnapshotPermit {
     fn drop(&mut self) {
-        self.0.free_snapshots.fetch_add(1, Ordering::Relaxed);
+        let mut snapshots = lock(&self.host.snapshots);
+        // It is missing if it has expired.
+        if let Some(at) = snapshots.iter().position(|node| node.ptr_eq(&self.node)) {
+            snapshots.swap_remove(at);
+        }
     }
 }
+
+/// The number of election timeouts without progress after which a snapshot no longer counts.
+const STALL_TIMEOUTS: u32 = 5;
 
 #[cfg(all(test, feature = "storage-file", feature = "typed"))]
 mod tests {
@@ -104,6 +146,21 @@ mod tests {
         assert!(first.is_some() && share.begin_snapshot().is_none());
         drop(first);
         assert!(share.begin_snapshot().is_some());
+    }
+
+    #[test]
+    fn group_uses_half_of_what_the_others_leave() {
+        let share = HostShare::new(1_000, 1);
+        let groups = [(); 4].map(|()| share.budget.part());
+        let fill = |at: usize| std::iter::from_fn(|| groups[at].take(5).ok()).collect::<Vec<_>>();
+        let filled = [fill(0), fill(1), fill(2)];
+        assert_eq!(filled.each_ref().map(|permits| 5 * permits.len()), [500, 250, 125]);
+        // The first command only has to fit.
+        assert_eq!(groups[3].take(126).unwrap_err(), 1_000);
+        groups[3].take(125).unwrap();
+        drop(filled);
+        assert!(!share.budget.is_used() && !groups.iter().any(|group| group.is_used()));
+        groups[0].take(2_000).unwrap();
     }
 
     #[test]

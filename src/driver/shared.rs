@@ -63,8 +63,9 @@ pub(crate) struct SharedNode {
     /// `None` once the node has stopped. Handles may exist longer, and must not keep the store
     /// locked.
     snapshots: Mutex<Option<Arc<dyn SnapshotStore>>>,
-    /// The beginning of the pending call with which this server writes a snapshot.
-    store_call: Mutex<Option<Instant>>,
+    /// Whether a call is pending with which this server writes a snapshot, and since when this is
+    /// so.
+    store_call: Mutex<(bool, Instant)>,
     /// The size of all parts of snapshots that this server has received.
     pub(super) received_bytes: AtomicU64,
     /// The reason why the node accepts no further calls. Set before the node has stopped
@@ -102,11 +103,11 @@ impl SharedNode {
             interrupted_snapshot: InterruptedSnapshot::default(),
             config: Mutex::new((config.clone(), false)),
             configuring: Mutex::default(),
+            store_call: Mutex::new((false, runtime.now())),
             runtime,
             address: config.address.clone(),
             local: Mutex::new(local),
             snapshots: Mutex::new(Some(snapshots)),
-            store_call: Mutex::default(),
             received_bytes: AtomicU64::new(0),
             stop_reason: OnceLock::new(),
         }
@@ -221,15 +222,26 @@ impl SharedNode {
         self.count(|counters| counters.snapshot_failures += 1);
     }
 
-    /// Records whether a call is pending with which this server writes a snapshot.
+    /// Records whether a call is pending with which this server writes a snapshot. Each other
+    /// result is progress.
     pub(super) fn note_store_call(&self, is_pending: bool) {
-        let mut pending = lock(&self.store_call);
-        *pending = is_pending.then(|| pending.unwrap_or_else(|| self.runtime.now()));
+        let mut call = lock(&self.store_call);
+        if !(call.0 && is_pending) {
+            *call = (is_pending, self.runtime.now());
+        }
     }
 
     /// Returns since when the snapshot store has not responded while this server writes a snapshot.
     pub(super) fn store_call(&self) -> Option<Instant> {
-        *lock(&self.store_call)
+        let (is_pending, since) = *lock(&self.store_call);
+        is_pending.then_some(since)
+    }
+
+    /// Returns since when the state machine has written nothing to a snapshot, unless it waits for
+    /// the store.
+    pub(super) fn snapshot_idle_since(&self) -> Option<Instant> {
+        let (is_pending, since) = *lock(&self.store_call);
+        (!is_pending).then_some(since)
     }
 
     /// Logs a warning if every host may join. Call this when a node starts as a member, forms a

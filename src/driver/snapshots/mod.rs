@@ -52,7 +52,10 @@ impl Driver {
         };
         let due = self.snapshot_schedule.start_due(self.now, &self.core, &self.env.config, need)?;
         match &self.env.host {
-            Some(host) => self.snapshot_schedule.keep_permit(host.begin_snapshot()).then_some(due),
+            Some(host) => {
+                let permit = host.begin_snapshot_of(&self.shared);
+                self.snapshot_schedule.keep_permit(permit).then_some(due)
+            }
             None => Some(due),
         }
     }
