@@ -312,6 +312,18 @@ pub enum StorageError {
     /// An earlier failure was final.
     #[error("the store is unusable after an earlier failure")]
     Poisoned,
+    /// The log of one group was requested, but the directory contains the data of a `Host`.
+    #[error(
+        "the data belongs to a host with many groups, and was not changed; \
+         open it with `Host`, or give this node another directory"
+    )]
+    DataOfHost,
+    /// The log of a `Host` was requested, but the directory contains the data of one group.
+    #[error(
+        "the data belongs to a node with one group, and was not changed; \
+         open it with `Node` or `Raft`, or give this host another directory"
+    )]
+    DataOfNode,
 }
 
 impl StorageError {

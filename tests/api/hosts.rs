@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use kontiki::host::{GroupError, GroupStatus, Host, HostBuilder, Kind, ReplicaState};
 use kontiki::runtime::sim::Sim;
+use kontiki::storage::{FileStoreConfig, StorageError};
 use kontiki::transport::Bound;
 use kontiki::{Change, GroupId, Health, LogId, Node, NodeId, StartError, State};
 use kontiki_transport_memory::Network;
@@ -352,10 +353,13 @@ fn directories_of_a_host_and_of_one_group_are_not_mixed_up() {
             node.transport(transport).single_server()
         };
         let error = node().data_dir("data").start().await.unwrap_err();
-        assert!(matches!(error, StartError::DataDir { .. }), "{error}");
+        assert!(matches!(error, StartError::DataDir { source: StorageError::DataOfHost, .. }));
         node().data_dir("single").start().await.unwrap().shutdown().await.unwrap();
         let host = machines.builder(4).cluster([""; 0]).single_server().data_dir("single");
         let error = host.start().await.unwrap_err();
-        assert!(matches!(error, StartError::DataDir { .. }), "{error}");
+        assert!(matches!(error, StartError::DataDir { source: StorageError::DataOfNode, .. }));
+        // Both directories are still usable.
+        node().data_dir("single").start().await.unwrap().shutdown().await.unwrap();
+        machines.builder(4).cluster([""; 0]).single_server().start().await.unwrap();
     });
 }

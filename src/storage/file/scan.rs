@@ -52,9 +52,7 @@ impl SegmentScan {
         let start = match segment::read_header(&bytes, number, format) {
             Header::Valid(start) => Some(start),
             Header::Torn => None,
-            Header::Version(version) => {
-                return Err(corrupt(number, 0, &version_reason(version)));
-            }
+            Header::Version(version) => return Err(version_error(&bytes, number, version)),
         };
         let has_first_record = |start: &SegmentStart| {
             let first = record::read(&bytes, number, segment::HEADER_LEN);
@@ -220,11 +218,14 @@ async fn read_all(files: &dyn Files, file: FileId) -> io::Result<Bytes> {
     }
 }
 
-fn version_reason(version: u32) -> String {
+/// Returns the error for a segment with another format version than the expected one.
+fn version_error(segment: &Bytes, number: u64, version: u32) -> StorageError {
+    let has = |format| matches!(segment::read_header(segment, number, format), Header::Valid(_));
     match version {
-        1 => "it contains the log of one group, not those of several".to_owned(),
-        2 => "it contains the logs of several groups, not that of one".to_owned(),
-        _ => format!("unknown format version {version}"),
+        1 if has(Format::Single) => StorageError::DataOfNode,
+        2 if has(Format::Shared) => StorageError::DataOfHost,
+        1 | 2 => corrupt(number, 0, "the start of the segment is damaged"),
+        _ => corrupt(number, 0, &format!("unknown format version {version}")),
     }
 }
 

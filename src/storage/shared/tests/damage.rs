@@ -153,11 +153,11 @@ fn logs_of_one_and_of_several_groups_are_distinguished() {
     in_sim(&sim, async move {
         open(&process).await.close().await;
         let files = || process.files("log") as Arc<dyn Files>;
-        let error = FileLogStore::open(files(), SMALL).await.unwrap_err().to_string();
-        assert!(error.ends_with("it contains the logs of several groups, not that of one"));
+        let error = FileLogStore::open(files(), SMALL).await.unwrap_err();
+        assert!(matches!(error, StorageError::DataOfHost), "{error}");
         drop(FileLogStore::open(process.files("single"), SMALL).await.unwrap());
-        let error = open_files(&process, process.files("single")).await.unwrap_err().to_string();
-        assert!(error.ends_with("it contains the log of one group, not those of several"));
+        let error = open_files(&process, process.files("single")).await.unwrap_err();
+        assert!(matches!(error, StorageError::DataOfNode), "{error}");
     });
 }
 
