@@ -119,7 +119,8 @@ impl HostBuilder {
         self.with(|catalog| catalog.election_timeout(timeout))
     }
 
-    /// Changes other settings. [`Config::max_pending_bytes`] limits all groups together.
+    /// Changes other settings. [`Config::max_pending_bytes`] limits all groups together. One group
+    /// may use half of what the others leave.
     #[must_use]
     pub fn configure(self, change: impl FnOnce(&mut Config)) -> Self {
         self.with(|catalog| catalog.configure(change))
@@ -144,7 +145,8 @@ impl HostBuilder {
     }
 
     /// Opens the data directory, starts to listen, and starts the host. The groups of this server
-    /// are opened afterwards.
+    /// are opened afterwards. Until then, [`Host::node`] returns
+    /// [`NotOpen`](super::GroupError::NotOpen); [`Host::ready`] waits for them.
     ///
     /// # Errors
     ///

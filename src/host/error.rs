@@ -37,7 +37,8 @@ pub enum GroupError {
         /// The group.
         group: GroupId,
     },
-    /// The replica of this server does not run.
+    /// The replica of this server does not run. After a start, this is also the error for unknown
+    /// groups, until the server has read the current list of groups.
     #[error("group {group} is not open on this server: {reason}")]
     NotOpen {
         /// The group.

@@ -138,8 +138,7 @@ impl Shared {
             }
             self.runtime.timer(self.runtime.now() + self.config.election_timeout).await;
         }
-        self.is_current.store(true, Ordering::Release);
-        self.work.set();
+        self.set_current();
     }
 
     /// Opens the replicas that this server should have.

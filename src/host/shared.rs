@@ -160,7 +160,15 @@ impl Shared {
 
     /// Returns the running replica of a group.
     pub(super) fn running(&self, group: GroupId) -> Result<Running, GroupError> {
-        let found = self.find(group).ok_or(GroupError::NotFound { group })?;
+        // Before the catalog, which is at least as new.
+        let is_current = self.is_current.load(Ordering::Acquire);
+        let found = self.find(group).ok_or_else(|| {
+            let reason = "the server has not read the current list of groups yet".to_owned();
+            match is_current {
+                true => GroupError::NotFound { group },
+                false => GroupError::NotOpen { group, reason },
+            }
+        })?;
         let own = found.members().find(|replica| replica.server == self.id());
         let Some(own) = own else {
             let servers = found.members().map(|replica| self.server(replica.server));
@@ -173,6 +181,13 @@ impl Shared {
             Some(State::Opening) | None => "it is being opened".to_owned(),
         };
         Err(GroupError::NotOpen { group, reason })
+    }
+
+    /// Records that the catalog has been up to date.
+    pub(super) fn set_current(&self) {
+        if !self.is_current.swap(true, Ordering::AcqRel) {
+            self.work.set();
+        }
     }
 
     /// Updates the addresses of the servers. Removed servers keep theirs until their replicas have

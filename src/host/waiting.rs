@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::catalog::Group;
@@ -43,6 +44,7 @@ impl Shared {
         let deadline = self.runtime.now() + TIMEOUT;
         // Before, this server may not know the group.
         raft.ensure_fresh_until(Freshness::Current, deadline).await?;
+        self.set_current();
         let (sender, receiver) = oneshot::channel();
         let caller = Caller { goal, deadline, sender };
         lock(&self.waiting.0).entry(group.0).or_default().push(caller);
@@ -86,16 +88,22 @@ impl Shared {
         lock(&self.waiting.0).clear();
     }
 
-    /// Waits until this server has tried to open all of its replicas. Returns `false` at the
-    /// deadline, or if the host stops.
+    /// Waits until this server knows the groups, and has tried to open all of its replicas. Returns
+    /// `false` at the deadline, or if the host stops.
     pub(super) async fn all_opened(&self, deadline: Instant) -> bool {
         loop {
+            let raft = self.catalog.raft();
+            let is_current = self.is_current.load(Ordering::Acquire)
+                || raft.ensure_fresh_until(Freshness::Current, deadline).await.is_ok();
+            if is_current {
+                self.set_current();
+            }
             let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
             let now = self.runtime.now();
             if self.is_stopping() || now >= deadline {
                 return false;
             }
-            if !groups.values().any(|group| self.is_opening(group)) {
+            if is_current && !groups.values().any(|group| self.is_opening(group)) {
                 return true;
             }
             self.runtime.timer(now + self.config.tick).await;

@@ -199,6 +199,27 @@ fn server_that_was_off_learns_of_a_removal() {
     });
 }
 
+/// An HTTP server would respond with 404. The second group is created while the server is off.
+#[test]
+fn starting_host_does_not_deny_existing_groups() {
+    run(|machines| async move {
+        let hosts = machines.start_all(3).await;
+        hosts[0].create(GroupId(1), "journal").await.unwrap();
+        machines.kill(3, hosts[2].raft().id(), &hosts[..2]).await;
+        hosts[0].create(GroupId(2), "journal").await.unwrap();
+        let host = machines.builder(3).start().await.unwrap();
+        for group in [1, 2].map(GroupId) {
+            while let Err(error) = host.node::<Journal>(group) {
+                assert!(matches!(error, GroupError::NotOpen { .. }), "{error}");
+                machines.pause(Duration::from_millis(1)).await;
+            }
+        }
+        host.ready(LIMIT).await.unwrap();
+        let error = host.node::<Journal>(GroupId(3)).unwrap_err();
+        assert!(matches!(error, GroupError::NotFound { .. }), "{error}");
+    });
+}
+
 /// At its start, a server knows an earlier state of the catalog.
 #[test]
 fn restarted_host_does_not_open_deleted_replicas() {
