@@ -32,6 +32,9 @@ mod signal;
 mod status;
 mod stopped;
 mod stores;
+#[cfg(test)]
+#[cfg(feature = "runtime-sim")]
+mod tests;
 mod waiting;
 
 #[cfg(feature = "backup")]

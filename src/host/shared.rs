@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use futures::future::{self, FutureExt as _};
+
 use super::catalog::{Catalog, Group};
 use super::error::GroupError;
 use super::kind::Kind;
@@ -49,7 +51,9 @@ pub(super) struct Shared {
     /// The last known entries of all servers that are members, or have replicas.
     servers: Mutex<BTreeMap<NodeId, Member>>,
     is_stopping: AtomicBool,
-    end: Mutex<End>,
+    /// Reports why the host has stopped. `None` afterwards.
+    end: Mutex<Option<oneshot::Sender<StopReason>>>,
+    ended: future::Shared<oneshot::Receiver<StopReason>>,
     pub(super) on_deleted: OnDeleted,
     pub(super) waiting: Waiting,
     /// Whether this server is executing a plan.
@@ -110,16 +114,10 @@ pub(super) struct Running {
     pub(super) priority: i32,
 }
 
-/// The end of the host.
-#[derive(Default)]
-struct End {
-    reason: Option<StopReason>,
-    waiting: Vec<oneshot::Sender<StopReason>>,
-}
-
 impl Shared {
     pub(super) fn new(parts: Parts) -> Self {
         let Parts { runtime, catalog, kinds, config, stores, link, limits, on_deleted } = parts;
+        let (end, ended) = oneshot::channel();
         Self {
             runtime,
             catalog,
@@ -136,7 +134,8 @@ impl Shared {
             creations: AtomicU64::new(0),
             servers: Mutex::default(),
             is_stopping: AtomicBool::new(false),
-            end: Mutex::default(),
+            end: Mutex::new(Some(end)),
+            ended: ended.shared(),
             on_deleted,
             waiting: Waiting::default(),
             is_executing: AtomicBool::new(false),
@@ -222,9 +221,10 @@ impl Shared {
     /// Wakes the task that compares the catalog with the replicas after a pause.
     pub(super) fn work_after(self: &Arc<Self>, pause: Duration) {
         let timer = self.runtime.timer(self.runtime.now() + pause);
-        let shared = Arc::downgrade(self);
+        let (shared, ended) = (Arc::downgrade(self), self.ended.clone());
         self.runtime.spawn(Box::pin(async move {
-            timer.await;
+            // The pause may last for minutes, and no task stays after the host has stopped.
+            future::select(timer, ended).await;
             if let Some(shared) = shared.upgrade() {
                 shared.work.set();
             }
@@ -253,26 +253,16 @@ impl Shared {
     /// Reports that the host has stopped and has released its directory and its transport. Only the
     /// first reason counts.
     pub(super) fn end(&self, reason: StopReason) {
-        let mut end = lock(&self.end);
-        let reason = end.reason.get_or_insert(reason).clone();
-        let waiting = std::mem::take(&mut end.waiting);
-        drop(end);
-        waiting.into_iter().for_each(|caller| caller.send(reason.clone()));
+        let end = lock(&self.end).take();
+        if let Some(end) = end {
+            end.send(reason);
+        }
         self.drop_waiting();
     }
 
     /// Waits until the host has stopped.
     pub(super) async fn stopped(&self) -> StopReason {
-        let receiver = {
-            let mut end = lock(&self.end);
-            if let Some(reason) = &end.reason {
-                return reason.clone();
-            }
-            let (sender, receiver) = oneshot::channel();
-            end.waiting.push(sender);
-            receiver
-        };
-        receiver.await.unwrap_or(StopReason::Shutdown)
+        self.ended.clone().await.unwrap_or(StopReason::Shutdown)
     }
 }
 

@@ -83,6 +83,12 @@ impl Shared {
         });
     }
 
+    #[cfg(test)]
+    #[cfg(feature = "runtime-sim")]
+    pub(super) fn awaited_groups(&self) -> usize {
+        lock(&self.waiting.0).len()
+    }
+
     /// Reports to all callers that the host has stopped.
     pub(super) fn drop_waiting(&self) {
         lock(&self.waiting.0).clear();

@@ -18,7 +18,7 @@ use crate::common::lock::lock;
 use crate::config::Config;
 use crate::driver::HostShare;
 use crate::membership::Member;
-use crate::runtime::sim::Sim;
+use crate::runtime::sim::{Sim, SimProcess};
 use crate::runtime::{ByteReader, Runtime};
 use crate::storage::{MemoryLogStore, MemorySnapshotStore};
 use crate::transport::{
@@ -68,6 +68,18 @@ fn new_link(sim: &Sim, network: &Arc<Network>, n: u64, share: &Arc<HostShare>) -
     let network = Arc::clone(network);
     let endpoint = Endpoint { network, process: Arc::clone(&process), address: format!("a{n}") };
     Link::new(Arc::new(endpoint), process, Arc::clone(share), TIMINGS)
+}
+
+/// Returns the transport of a server that is alone.
+pub(in crate::host) fn lone_transport(process: Arc<SimProcess>) -> Arc<dyn Transport> {
+    Arc::new(Endpoint { network: Arc::default(), process, address: "a1".to_owned() })
+}
+
+impl Link {
+    /// Returns the number of replicas that are attached, or have recently stopped.
+    pub(in crate::host) fn known_replicas(&self) -> usize {
+        lock(&self.replicas).all().len() + lock(&self.stopped).len()
+    }
 }
 
 impl Servers {
