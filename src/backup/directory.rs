@@ -58,8 +58,8 @@ impl GroupBackups {
         let groups = groups.into_iter().map(|(group, kind)| Listed { group: group.0, kind });
         let listed: Vec<Listed> = groups.collect();
         let mut file = self.create_file(format!("groups-{from}.json")).await?;
-        file.write_all(&serde_json::to_vec_pretty(&listed)?).await?;
-        file.commit().await
+        let written = file.write_all(&serde_json::to_vec_pretty(&listed)?).await;
+        file.finish(written).await
     }
 
     /// Returns the groups in all lists, with their kinds.
@@ -119,8 +119,24 @@ pub(crate) struct NewFile {
 }
 
 impl NewFile {
+    /// Commits the file if its content was `written`. After an error, removes it, because it may
+    /// have filled the disk.
+    pub(crate) async fn finish<E: From<io::Error>>(self, written: Result<(), E>) -> Result<(), E> {
+        let (files, name) = (Arc::clone(&self.file.files), unfinished(&self.name));
+        let result = async move {
+            written?;
+            Ok(self.commit().await?)
+        };
+        let result = result.await;
+        if result.is_err() {
+            // If this fails too, the next attempt replaces the file.
+            let _ = files.run(vec![FileOp::Remove { name }]).await;
+        }
+        result
+    }
+
     /// Makes the file durable, and gives it its name.
-    pub(crate) async fn commit(mut self) -> io::Result<()> {
+    async fn commit(mut self) -> io::Result<()> {
         self.flush().await?;
         let (file, from) = (self.file.id, unfinished(&self.name));
         let rename = FileOp::Rename { from, to: self.name };

@@ -83,8 +83,8 @@ impl Host {
         }
         let group = self.group(id).map_err(BoxError::from)?;
         let mut file = to.create(id).await?;
-        group.backup(&mut file).await?;
-        Ok(file.commit().await?)
+        let written = group.backup(&mut file).await;
+        file.finish(written.map(drop).map_err(Error::from)).await
     }
 
     /// Creates a group, and replaces its state.

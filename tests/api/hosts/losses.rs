@@ -5,7 +5,7 @@ use std::path::Path;
 use futures::future::try_join_all;
 use kontiki::host::{Host, StoppedHost};
 use kontiki::recovery::RecoveryError;
-use kontiki::runtime::{FileOp, OpenMode, Runtime as _};
+use kontiki::runtime::{FileOp, Files as _, OpenMode, Runtime as _};
 use kontiki::{Change, ClusterId, GroupId, NodeId};
 
 use super::{LIMIT, Machines, open, run, status, write};
@@ -161,5 +161,23 @@ fn all_groups_are_saved_and_restored_in_a_new_cluster() {
         }
         let error = hosts[0].restore("nothing").await.unwrap_err();
         assert!(matches!(error, kontiki::backup::RestoreError::Archive(_)), "{error}");
+    });
+}
+
+#[test]
+fn failed_backup_leaves_no_unfinished_file() {
+    run(|machines| async move {
+        let hosts = machines.start_all(3).await;
+        hosts[0].create(GroupId(1), "journal").await.unwrap();
+        let files = machines.sim.process(1).files("backup");
+        // Too little for the list, and then for the group.
+        for (max_bytes, expected) in [(10, 0), (100, 1)] {
+            files.set_max_bytes(Some(max_bytes));
+            let results = hosts[0].backup("backup").await;
+            assert!(!results.is_ok_and(|results| results.missing.is_empty()));
+            assert_eq!(files.list().await.unwrap().len(), expected);
+        }
+        files.set_max_bytes(None);
+        assert_eq!(hosts[0].backup("backup").await.unwrap().done, [GroupId(1)]);
     });
 }
