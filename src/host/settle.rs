@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::catalog::{Command, Group};
+use super::catalog::{Command, Group, Replica};
 use super::shared::Shared;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
@@ -70,10 +70,32 @@ impl Shared {
         if self.catalog.raft().ensure_linearizable().await.is_err() {
             return false;
         }
-        let step = self.find(number).and_then(|group| next_step(status, &group, false));
-        let Some(Step::Change(members)) = step else { return true };
+        let Some(group) = self.find(number) else { return true };
+        let Some(Step::Change(members)) = next_step(status, &group, false) else { return true };
+        if members.iter().any(|member| status.membership.removal(member.id).is_some()) {
+            return self.give_up_removed(number, &group, &status.membership).await;
+        }
         let (at, change) = (status.membership.index(), Change::SetTarget(members));
         raft.change_membership_from(at, change).await.is_ok()
+    }
+
+    /// Takes replicas out of the catalog that a recovery has removed from their group, because
+    /// their ids cannot return. When the group is settled, it gets new ones.
+    async fn give_up_removed(&self, number: GroupId, group: &Group, members: &Membership) -> bool {
+        let mut replicas = group.replicas.clone();
+        replicas.retain(|replica| members.removal(replica.id).is_none());
+        if replicas.is_empty() {
+            // The group was moving to other servers, and cannot return to those that it leaves.
+            let mut servers = self.member_ids();
+            let failed = self.failed_servers(&servers);
+            let is_used = |server: &NodeId| group.members().any(|one| one.server == *server);
+            servers.retain(|server| !is_used(server) && !failed.contains(server));
+            let Some(&server) = servers.first() else { return false };
+            replicas.push(Replica { id: self.new_id(), server });
+        }
+        let (token, size) = (group.token.clone(), group.size);
+        let place = Command::Place { group: number.0, token, replicas, size };
+        matches!(self.catalog.propose(&place).await, Ok(Ok(())))
     }
 
     /// Returns whether the cluster has removed this server.

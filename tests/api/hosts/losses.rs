@@ -64,12 +64,23 @@ fn remaining_server_recovers_all_groups() {
 
 #[test]
 fn group_that_has_lost_its_majority_is_recovered_alone() {
+    recover_one_group(&[0, 3, 4]);
+}
+
+/// The recovery removes the replica on the second server from the group. Its id cannot return.
+#[test]
+fn recovered_group_replaces_its_remaining_replicas() {
+    recover_one_group(&[0, 1, 3, 4]);
+}
+
+/// Recovers a group that has replicas on these of five servers. The last two servers are lost.
+fn recover_one_group(servers: &'static [usize]) {
     run(|machines| async move {
         let mut hosts = machines.start_all(5).await;
         let voters = |host: &Host| host.raft().status().membership.voters().count();
         machines.until(|| voters(&hosts[0]) == 5).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
-        let lost = [ids[0], ids[3], ids[4]];
+        let lost: Vec<NodeId> = servers.iter().map(|at| ids[*at]).collect();
         hosts[0].create_on(GroupId(8), "journal", &ids[..3]).await.unwrap();
         hosts[0].create_on(GroupId(9), "journal", &lost).await.unwrap();
         write(&hosts[0], 8, "before").await;
@@ -79,7 +90,7 @@ fn group_that_has_lost_its_majority_is_recovered_alone() {
         }
         let leader = |host: &Host| host.raft().status().leader;
         machines.until(|| leader(&hosts[0]).is_some_and(|leader| ids[..3].contains(&leader))).await;
-        for id in &lost[1..] {
+        for id in &ids[3..] {
             hosts[0].raft().change_membership(Change::Remove(*id)).await.unwrap();
         }
         let data = stop(&machines, 1, hosts.remove(0)).await;
@@ -93,7 +104,7 @@ fn group_that_has_lost_its_majority_is_recovered_alone() {
         for group in [8, 9] {
             assert_eq!(write(&host, group, "after").await, 2);
         }
-        machines.until(|| status(&host, 9).is_settled).await;
+        machines.until(|| status(&host, 9).is_settled && status(&host, 9).servers.len() == 3).await;
         let mut servers = status(&host, 9).servers;
         servers.sort_unstable();
         let mut expected = ids[..3].to_vec();
