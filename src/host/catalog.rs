@@ -13,7 +13,7 @@ use crate::typed::State;
 
 mod encoding;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 /// Which groups exist, and which servers should have a replica of each.
 ///

@@ -14,7 +14,9 @@ use kontiki_transport_memory::Network;
 
 use crate::harness::{Journal, address};
 
+mod isolation;
 mod losses;
+mod moves;
 mod servers;
 
 const LIMIT: Duration = Duration::from_secs(100);
@@ -45,6 +47,8 @@ impl Machines {
         let transport = Bound::new(self.network.endpoint(address(n)), address(n));
         Host::builder(self.sim.process(n))
             .data_dir("data")
+            // The simulated disk would fill 64 MiB of memory at each start.
+            .store_config(FileStoreConfig { segment_bytes: 1 << 20 })
             .transport(transport)
             .cluster((1..=3).map(address))
             .kind(Kind::new("journal", |_| Journal::default()))
@@ -80,13 +84,16 @@ impl Machines {
     }
 
     /// Waits until a condition is satisfied.
-    async fn until(&self, condition: impl Fn() -> bool) {
+    #[track_caller]
+    fn until(&self, condition: impl Fn() -> bool) -> impl Future<Output = ()> {
         use kontiki::runtime::Runtime as _;
-        let process = self.sim.process(0);
-        let end = process.now() + LIMIT;
-        while !condition() {
-            assert!(process.now() < end, "the condition was not satisfied in time");
-            process.timer(process.now() + Duration::from_millis(100)).await;
+        let (process, caller) = (self.sim.process(0), std::panic::Location::caller());
+        async move {
+            let end = process.now() + LIMIT;
+            while !condition() {
+                assert!(process.now() < end, "{caller}: the condition was not satisfied in time");
+                process.timer(process.now() + Duration::from_millis(100)).await;
+            }
         }
     }
 }
@@ -279,7 +286,7 @@ fn removed_server_leaves_all_groups() {
         machines.kill(1, ids[0], &hosts[1..3]).await;
         hosts[1].raft().change_membership(Change::Remove(ids[0])).await.unwrap();
         // This server may not know the change yet.
-        hosts[1].raft().ensure_linearizable().await.unwrap();
+        machines.until(|| hosts[1].raft().status().membership.member(ids[0]).is_none()).await;
         machines
             .until(|| {
                 // No server of a settled group was removed.

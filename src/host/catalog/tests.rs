@@ -126,7 +126,11 @@ fn stages(catalog: &Catalog) -> BTreeMap<NodeId, Stage> {
 }
 
 /// Returns a command that is often valid. `last_id` is the last id of a replica that was used.
-fn random_command(rng: &mut Rng, catalog: &Catalog, last_id: &mut u64) -> Command {
+pub(in crate::host) fn random_command(
+    rng: &mut Rng,
+    catalog: &Catalog,
+    last_id: &mut u64,
+) -> Command {
     let group = rng.u64(0..5);
     let known = catalog.groups.get(&group).filter(|_| rng.u8(0..8) > 0);
     let token = known.map_or_else(|| rng.u8(..).to_string(), |group| group.token.clone());

@@ -5,6 +5,7 @@ use futures::io::AsyncWriteExt as _;
 use serde::Serialize;
 
 use super::*;
+use crate::host::catalog::tests::random_command;
 use crate::host::catalog::{Command, Replica};
 use crate::membership::{Member, Membership};
 use crate::runtime::sim::{Sim, SimProcess};
@@ -168,4 +169,45 @@ fn interrupted_recovery_of_all_groups_can_be_repeated() {
             return;
         }
     }
+}
+
+/// The server opens each new replica at once, so that it has data until the catalog discards it.
+#[test]
+fn data_is_found_after_every_command_of_the_catalog() {
+    let sim = Sim::new(1);
+    let process = sim.process(1);
+    run(&sim, async move {
+        let config = FileStoreConfig { segment_bytes: 1 << 16 };
+        let log = SharedLog::open(process.files("log"), config, process.clone()).await.unwrap();
+        let snapshots = SharedFiles::open(process.files("snapshots")).await.unwrap();
+        let (id, servers, groups) = (NodeId::from(1), Arc::default(), BTreeMap::new());
+        let (stores, cluster) = (Stores { log, snapshots }, Cluster { id, servers, groups });
+        let mut host = StoppedHost { stores, cluster };
+        let (mut rng, mut catalog) = (fastrand::Rng::with_seed(1), Catalog::default());
+        let (mut last_id, mut stored, mut leaving) = (0, BTreeMap::new(), 0);
+        for index in 1..1_000 {
+            let command = random_command(&mut rng, &catalog, &mut last_id);
+            let _ = catalog.apply(LogId { term: 1, index }, command);
+            for (&number, group) in &catalog.groups {
+                for own in group.replicas.iter().filter(|replica| replica.server == id) {
+                    if stored.insert(own.id, number).is_none() {
+                        let place = (LogKey::from(own.id), number, own.id.raft_id());
+                        let members = vec![Member::voter(own.id, id.to_string())];
+                        write(&host.stores, place, members, &Bytes::new(), Vec::new()).await;
+                    }
+                }
+                leaving += group.leaving.iter().filter(|replica| replica.server == id).count();
+            }
+            stored.retain(|id, _| catalog.discarded.iter().all(|replica| replica.id != *id));
+            host.cluster.groups.clone_from(&catalog.groups);
+            let listed = host.groups().await.unwrap();
+            assert!(listed.iter().map(|group| &group.id.0).eq(catalog.groups.keys()));
+            for group in listed {
+                let has_data = stored.values().any(|number| *number == group.id.0);
+                let found = (group.last.is_some(), host.group(group.id).await.is_ok());
+                assert_eq!(found, (has_data, has_data), "{index}: {group:?}");
+            }
+        }
+        assert!(leaving > 10, "too few groups have moved away: {leaving}");
+    });
 }

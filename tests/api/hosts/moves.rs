@@ -1,0 +1,95 @@
+//! Backups and recoveries while a group moves, and at a server that lags behind.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures::future::select;
+use kontiki::host::{Host, StoppedHost};
+use kontiki::runtime::Runtime as _;
+use kontiki::{ClusterId, GroupId, NodeId};
+
+use super::{LIMIT, Machines, open, run, status, write};
+use crate::harness::address;
+
+const GROUP: GroupId = GroupId(1);
+
+/// Moves a group with one line from server 1 to server 2, and returns `millis` after the beginning.
+async fn begin_move(machines: &Machines, millis: u64) -> Vec<Host> {
+    let hosts = machines.start_all(3).await;
+    let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
+    hosts[0].create_on(GROUP, "journal", &ids[..1]).await.unwrap();
+    write(&hosts[0], 1, "acknowledged").await;
+    let moving = Box::pin(async {
+        hosts[0].place(GROUP, &ids[1..2]).await.unwrap();
+        std::future::pending::<()>().await;
+    });
+    select(moving, Box::pin(machines.pause(Duration::from_millis(millis)))).await;
+    hosts
+}
+
+/// Returns moments from the beginning of a move until after its end, in milliseconds.
+fn moments() -> impl Iterator<Item = u64> {
+    std::iter::successors(Some(2), |millis| Some(millis * 3 / 2)).take_while(|ms| *ms < 10_000)
+}
+
+#[test]
+fn moving_group_can_be_recovered_at_every_moment() {
+    for millis in moments() {
+        run(|machines| async move {
+            let _hosts = begin_move(&machines, millis).await;
+            (1..=3).for_each(|n| machines.sim.kill(n));
+            let mut all = Vec::new();
+            for n in 1..=2 {
+                let process = machines.sim.process(n);
+                let files = |name| process.directory(Path::new(name)).unwrap();
+                let (log, snapshots) = (files("data/log"), files("data/snapshots"));
+                let data = StoppedHost::new(log, snapshots, process.clone()).await.unwrap();
+                let last = data.groups().await.unwrap().first().and_then(|group| group.last);
+                all.push((last, n, data));
+            }
+            let (last, n, mut data) = all.into_iter().max_by_key(|one| one.0).unwrap();
+            assert!(last.is_some(), "no server has the data after {millis} ms");
+            data.recover(ClusterId::from_random(7, 7)).await.unwrap();
+            data.close().await;
+            let host = machines.start(n).await;
+            let lines = open(&host, 1).await.read(|journal| journal.0.clone()).await.unwrap();
+            assert_eq!(lines, ["acknowledged"], "after {millis} ms");
+            // A group cannot return to a server that it leaves, so the move needs another one.
+            let new = machines.builder(4).cluster([address(n)]).start().await.unwrap();
+            new.ready(LIMIT).await.unwrap();
+            machines.until(|| status(&host, 1).is_settled).await;
+        });
+    }
+}
+
+#[test]
+fn moving_group_is_saved_or_reported() {
+    for millis in moments().step_by(2) {
+        run(|machines| async move {
+            let hosts = begin_move(&machines, millis).await;
+            for host in &hosts {
+                let results = host.backup("backup").await.unwrap();
+                let missing = results.missing.iter().map(|(group, _)| *group);
+                assert_eq!(missing.chain(results.done.clone()).collect::<Vec<_>>(), [GROUP]);
+            }
+        });
+    }
+}
+
+/// The server learns of the group only when it is connected again.
+#[test]
+fn backup_at_a_lagging_server_reports_new_groups() {
+    run(|machines| async move {
+        let hosts = machines.start_all(3).await;
+        let others = [0, 2].map(|at| hosts[at].raft().id());
+        machines.network.isolate(&address(2));
+        let leader = || hosts[0].raft().status().leader;
+        machines.until(|| leader().is_some_and(|leader| others.contains(&leader))).await;
+        hosts[0].create_on(GROUP, "journal", &others).await.unwrap();
+        hosts[1].backup("backup").await.unwrap_err();
+        machines.network.heal();
+        let saved = hosts[1].backup("backup").await.unwrap();
+        let missing: Vec<GroupId> = saved.missing.iter().map(|(group, _)| *group).collect();
+        assert_eq!(missing, [GROUP]);
+    });
+}
