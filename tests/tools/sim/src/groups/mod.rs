@@ -14,6 +14,8 @@ use kontiki::{GroupId, StopReason};
 
 use crate::cluster::{Cluster, State};
 
+mod backups;
+mod broken;
 mod catalog;
 mod clients;
 mod network;
@@ -25,6 +27,8 @@ mod servers;
 mod status;
 mod totals;
 
+use self::backups::Existence;
+use self::broken::Defect;
 pub(crate) use self::plan::draw_operations;
 use self::progress::Contacts;
 
@@ -39,6 +43,9 @@ struct All {
     /// By the number of the creation.
     groups: BTreeMap<u64, Group>,
     contacts: Contacts,
+    /// The current error of the broken groups.
+    defect: Option<Defect>,
+    existence: Existence,
 }
 
 /// A group from its creation to its removal. Another one may have the same number afterwards.

@@ -23,6 +23,7 @@ impl Cluster {
     /// Executes an operation on a group at a random server.
     pub(crate) async fn operate_on_group(self: Arc<Self>, operation: Fault) {
         match operation {
+            Fault::BackUpGroups { server } => self.start_backup(server),
             Fault::CreateGroup { group, servers } => self.create_group(group, &servers).await,
             Fault::PlaceGroup { group, servers } => self.place_group(group, &servers).await,
             Fault::RemoveGroup { group } => self.remove_group(group).await,
@@ -39,10 +40,13 @@ impl Cluster {
         let Some(creation) = self.groups.add(group, cluster) else { return };
         let (kind, servers) = (creation.to_string(), self.ids(servers));
         let creating = async {
+            let removals = self.groups.lock().existence.removals(group);
             match &servers[..] {
                 [] => host.create(GroupId(group), &kind).await,
                 _ => host.create_on(GroupId(group), &kind, &servers).await,
-            }
+            }?;
+            self.groups.lock().existence.created(group, removals);
+            Ok(())
         };
         let call = Call::CompareAndSet { expected: None, value: creation };
         self.change_catalog(&host, group, call, creating, |error| match error {
@@ -61,6 +65,7 @@ impl Cluster {
     pub(crate) async fn remove_group(&self, group: u64) {
         let Some(host) = self.any_host() else { return };
         self.groups.change(group, true);
+        self.groups.lock().existence.removal_began(group);
         let removing = host.remove(GroupId(group));
         self.change_catalog(&host, group, Call::Delete, removing, |error| match error {
             GroupError::NotFound { .. } => Effect::Done(Response::Found { value: None }),
@@ -69,6 +74,7 @@ impl Cluster {
             _ => Effect::Nothing,
         })
         .await;
+        self.groups.lock().existence.removal_ended(group);
     }
 
     /// Executes an operation, and records it in the history of the catalog.

@@ -6,7 +6,8 @@ use crate::options::{Kind, Options};
 use crate::plan::{Fault, Target, Timed};
 use crate::random::{Stream, stream};
 
-/// Draws creations, removals and moves of groups. Returns nothing if the servers have only one.
+/// Draws creations, removals, moves and backups of groups. Returns nothing if the servers have only
+/// one.
 pub(crate) fn draw_operations(options: &Options) -> Vec<Timed> {
     if options.groups == 0 {
         return Vec::new();
@@ -17,7 +18,24 @@ pub(crate) fn draw_operations(options: &Options) -> Vec<Timed> {
         let at_ms = rng.u64(..options.faults_ms);
         operations.extend(draw(options, &mut rng, at_ms));
     }
+    let backups = draw_backups(options, &mut rng, &operations);
+    operations.extend(backups);
     operations
+}
+
+/// Draws backups shortly after some operations, and at servers that have just returned.
+fn draw_backups(options: &Options, rng: &mut Rng, operations: &[Timed]) -> Vec<Timed> {
+    let after = |Timed { at_ms, fault }: &Timed| {
+        let (at_ms, server) = match *fault {
+            Fault::Crash { target: Target::Server(server), down_ms } => {
+                (at_ms + down_ms + rng.u64(..200), server)
+            }
+            _ if rng.u8(..8) == 0 => (at_ms + rng.u64(..500), rng.u64(options.servers())),
+            _ => return None,
+        };
+        Some(Timed { at_ms, fault: Fault::BackUpGroups { server } })
+    };
+    operations.iter().filter_map(after).collect()
 }
 
 fn draw(options: &Options, rng: &mut Rng, at_ms: u64) -> Vec<Timed> {

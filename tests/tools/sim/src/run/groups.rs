@@ -1,7 +1,7 @@
 //! The beginning and the end of a run in which each server has many groups.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::faults::spawn;
@@ -43,6 +43,7 @@ impl Run {
             Self::check_group_states,
             Self::check_sleep,
             Self::wake_groups,
+            Self::check_isolation,
             Self::remove_groups,
             Self::shut_down,
             Self::check_histories,
@@ -162,6 +163,21 @@ impl Run {
             self.wait_for_groups();
         }
         self.check_that_all_serve(within);
+    }
+
+    /// Checks that broken groups do not disturb the others.
+    fn check_isolation(&mut self) {
+        let result = Arc::new(OnceLock::new());
+        let (cluster, reported) = (Arc::clone(&self.cluster), Arc::clone(&result));
+        spawn(&self.cluster.sim.process(0), async move {
+            let _ = reported.set(cluster.break_groups().await);
+        });
+        self.until(2 * MAX_SETTLE_TIME, |_| result.get().is_some());
+        let unfinished = Err("a call to a broken group does not end".to_owned());
+        if let Err(what) = result.get().unwrap_or(&unfinished) {
+            let groups = self.cluster.describe_groups();
+            self.violated(Invariant::GroupsIsolated, &format!("{what}\n{groups}"));
+        }
     }
 
     /// Removes all groups. Their data must disappear from all servers.
