@@ -134,7 +134,8 @@ impl Disk {
             }
             FileOp::Rename { from, to } => {
                 let node = *self.names.get(&from).ok_or(io::ErrorKind::NotFound)?;
-                self.check_unused(&from).and(self.check_unused(&to))?;
+                self.check_unused(&from)?;
+                self.check_unused(&to)?;
                 self.change_name(NameChange::Rename { from, to, node });
             }
             FileOp::SetLen { file, len } => {
