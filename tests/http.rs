@@ -2,6 +2,11 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "http/client.rs"]
+mod client;
+#[path = "http/reserve.rs"]
+mod reserve;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,8 +19,8 @@ use kontiki::runtime::sim::{Sim, SimProcess};
 use kontiki::runtime::{BoxStream, Net, Runtime};
 use tower_service::Service as _;
 
-/// `GET /slow` takes three seconds, `GET /panic` panics, and `GET /large` returns 1 MiB. Other
-/// requests return the length of their body.
+/// `GET /slow` takes three seconds, `GET /wait` forever, `GET /panic` panics, `GET /large` returns
+/// 1 MiB, and `GET /stream` never ends. Other requests return the length of their body.
 struct Echo {
     process: Arc<SimProcess>,
     handled: AtomicUsize,
@@ -29,6 +34,10 @@ impl Handler for Echo {
             (&Method::GET, "/slow") => pause(&self.process, 3_000).await,
             (&Method::GET, "/panic") => panic!("expected panic"),
             (&Method::GET, "/large") => return Response::new(Body::from(vec![b'x'; 1 << 20])),
+            (&Method::GET, "/stream" | "/v1/operator/snapshot") => {
+                return Response::new(Body::Stream(Box::pin(futures::io::repeat(b'x'))));
+            }
+            (&Method::GET, "/wait") => std::future::pending().await,
             (&Method::DELETE, _) => return Response::new(Body::from("unread")),
             _ => {}
         }

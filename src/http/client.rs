@@ -137,7 +137,7 @@ impl Client {
 
     async fn begin(&self, stream: BoxStream) -> io::Result<SendRequest<Body>> {
         let timeout = StallTimeout::new(Arc::clone(&self.runtime), STALL_TIMEOUT);
-        let connected = handshake(HyperIo::new(stream, timeout, None)).await;
+        let connected = handshake(HyperIo::client(stream, timeout)).await;
         let (sender, connection) = connected.map_err(io::Error::other)?;
         self.runtime.spawn(Box::pin(async move {
             // The caller of `send` receives the error.

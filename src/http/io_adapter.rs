@@ -17,17 +17,27 @@ pub(super) struct HyperIo {
     /// Limits how long the peer may stop reading. Other limits apply while it sends: the clock for
     /// the header, and [`TimeoutBody`](super::stall_timeout::TimeoutBody) for pauses in the body.
     timeout: StallTimeout,
-    /// Learns when data arrives. `None` for clients.
-    clock: Option<RequestClock>,
+    side: Side,
+}
+
+enum Side {
+    /// A server may reject a connection before the request. hyper would discard this response, so
+    /// its `unread` bytes stay in the buffer until the request has begun.
+    #[cfg(feature = "http-client")]
+    Client { has_written: bool, unread: usize },
+    /// The clock learns when data arrives.
+    Server(RequestClock),
 }
 
 impl HyperIo {
-    pub(super) fn new(
-        stream: BoxStream,
-        timeout: StallTimeout,
-        clock: Option<RequestClock>,
-    ) -> Self {
-        Self { stream, buffer: vec![0; READ_BYTES].into(), timeout, clock }
+    #[cfg(feature = "http-client")]
+    pub(super) fn client(stream: BoxStream, timeout: StallTimeout) -> Self {
+        let side = Side::Client { has_written: false, unread: 0 };
+        Self { stream, buffer: vec![0; READ_BYTES].into(), timeout, side }
+    }
+
+    pub(super) fn server(stream: BoxStream, timeout: StallTimeout, clock: RequestClock) -> Self {
+        Self { stream, buffer: vec![0; READ_BYTES].into(), timeout, side: Side::Server(clock) }
     }
 
     pub(super) fn into_stream(self) -> BoxStream {
@@ -46,6 +56,19 @@ impl HyperIo {
         }
         self.timeout.poll_expired(cx).map(Err)
     }
+
+    /// Returns `success` for a write of a client whose server has closed the connection. The server
+    /// may have sent the reason, which hyper reads only if it continues. Otherwise, the read fails.
+    fn unless_closed<T>(&self, result: io::Result<T>, success: T) -> io::Result<T> {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset};
+        let is_client = !matches!(self.side, Side::Server(_));
+        match result {
+            Err(error) if is_client && matches!(error.kind(), BrokenPipe | ConnectionReset) => {
+                Ok(success)
+            }
+            result => result,
+        }
+    }
 }
 
 impl rt::Read for HyperIo {
@@ -54,13 +77,31 @@ impl rt::Read for HyperIo {
         cx: &mut Context<'_>,
         mut into: rt::ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, buffer, clock, .. } = &mut *self;
+        let Self { stream, buffer, side, .. } = &mut *self;
         let len = into.remaining().min(buffer.len());
-        let read = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..len]))?;
-        if let Some(clock) = clock.as_ref().filter(|_| read > 0) {
-            clock.received();
+        match side {
+            #[cfg(feature = "http-client")]
+            Side::Client { has_written, unread } => {
+                if *unread == 0 {
+                    *unread = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..len]))?;
+                }
+                if *unread > 0 && !*has_written {
+                    // The first write wakes the task.
+                    return Poll::Pending;
+                }
+                let read = len.min(*unread);
+                into.put_slice(&buffer[..read]);
+                buffer.copy_within(read..*unread, 0);
+                *unread -= read;
+            }
+            Side::Server(clock) => {
+                let read = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..len]))?;
+                if read > 0 {
+                    clock.received();
+                }
+                into.put_slice(&buffer[..read]);
+            }
         }
-        into.put_slice(&buffer[..read]);
         Poll::Ready(Ok(()))
     }
 }
@@ -71,11 +112,20 @@ impl rt::Write for HyperIo {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_output(cx, |stream, cx| stream.poll_write(cx, bytes), |written| *written)
+        #[cfg(feature = "http-client")]
+        if let Side::Client { has_written, unread } = &mut self.side
+            && !std::mem::replace(has_written, true)
+            && *unread > 0
+        {
+            cx.waker().wake_by_ref();
+        }
+        let write = self.poll_output(cx, |stream, cx| stream.poll_write(cx, bytes), |len| *len);
+        write.map(|written| self.unless_closed(written, bytes.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_output(cx, |stream, cx| stream.poll_flush(cx), |()| 0)
+        let flush = self.poll_output(cx, |stream, cx| stream.poll_flush(cx), |()| 0);
+        flush.map(|flushed| self.unless_closed(flushed, ()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

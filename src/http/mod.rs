@@ -16,6 +16,8 @@ use futures::io::AsyncReadExt as _;
 #[cfg(feature = "http-client")]
 mod client;
 #[cfg(feature = "http-server")]
+mod connections;
+#[cfg(feature = "http-server")]
 mod io_adapter;
 #[cfg(feature = "http-server")]
 mod request_clock;

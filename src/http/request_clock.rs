@@ -20,8 +20,6 @@ pub(super) struct RequestClock {
 
 #[derive(Clone, Copy)]
 enum State {
-    /// The server makes room for another connection.
-    Evicted,
     /// The server handles a request.
     Handling,
     /// No byte of a request has arrived since this time.
@@ -48,12 +46,8 @@ impl RequestClock {
         self.set(State::Handling);
     }
 
-    pub(super) fn evict(&self) {
-        self.set(State::Evicted);
-    }
-
-    pub(super) fn is_evicted(&self) -> bool {
-        matches!(*lock(&self.state), State::Evicted)
+    pub(super) fn now(&self) -> Instant {
+        self.runtime.now()
     }
 
     /// Returns since when the connection is idle, or `None` if it is in use.
@@ -80,9 +74,7 @@ pub(super) struct RequestTimer {
 impl rt::Timer for RequestTimer {
     fn sleep(&self, _: Duration) -> Pin<Box<dyn rt::Sleep>> {
         let (clock, now) = (self.clock.clone(), self.clock.runtime.now());
-        if !clock.is_evicted() {
-            clock.set(State::Idle(now));
-        }
+        clock.set(State::Idle(now));
         let timer = Mutex::new(clock.runtime.timer(now + self.idle_timeout));
         Box::pin(RequestSleep {
             clock,

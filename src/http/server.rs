@@ -13,33 +13,54 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::io::{AsyncRead as _, AsyncWriteExt as _};
-use http::header::{DATE, HeaderValue};
+use http::header::{CONNECTION, CONTENT_TYPE, DATE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
+use super::connections::{Admitted, Connections, Limits, Purpose};
 use super::io_adapter::HyperIo;
 use super::request_clock::{RequestClock, RequestTimer};
 use super::stall_timeout::{StallTimeout, TimeoutBody};
 use super::{Body, ClientAddress, Handler, from_http_body};
 use crate::common::lock::lock;
-use crate::runtime::{BoxStream, LONGEST, Listener, Net, Runtime};
+use crate::runtime::{BoxStream, LONGEST, Listener, Net, Runtime, yield_now};
 
 /// Limits of a [`Server`].
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::exhaustive_structs, reason = "users set fields with the update syntax")]
 pub struct ServerConfig {
-    /// Maximum number of open connections. A further connection replaces the one that is idle for
-    /// the longest time. If none is idle, it gets status 429 and is closed. Defaults to 256.
+    /// Maximum number of open connections, without the reserve. A further connection replaces the
+    /// one that is idle for the longest time. If none is idle, it belongs to the
+    /// [reserve](Self::max_reserved_connections). Defaults to 256.
     ///
-    /// Together with the connections to other servers, the default stays below the usual limit of
-    /// 1,024 file descriptors.
+    /// Each long poll and each stream occupies a connection. Together with the connections to other
+    /// servers, the default stays below the usual limit of 1,024 file descriptors.
     pub max_connections: usize,
-    /// Maximum number of open connections from one address. A further connection replaces an idle
-    /// one from this address, or gets status 429 and is closed. Defaults to 100.
+    /// Maximum number of open connections from one address, without the reserve. A further
+    /// connection replaces an idle one from this address, or belongs to the reserve. Defaults to
+    /// 100.
     ///
     /// A load balancer or another proxy counts as one client, although it has the connections of
     /// many. Behind a proxy, set this to `max_connections`.
     pub max_connections_per_client: usize,
+    /// Maximum number of further connections, from any address, which waiting clients cannot
+    /// occupy. Defaults to 64. Set at least twice the number of connections of other servers. With
+    /// 0, a connection above the other limits gets status 429 at once.
+    ///
+    /// They serve the HTTP transport and [`reserved_paths`](Self::reserved_paths). A quarter also
+    /// serves methods that change something, such as `PUT`. Other requests get status 429 and have
+    /// no effect. So does a connection whose first header takes more than 5 seconds.
+    ///
+    /// If the reserve is full, a new connection replaces one of the path that has the most, even
+    /// during a request. Slow backups therefore do not affect probes or other servers.
+    pub max_reserved_connections: usize,
+    /// The paths of probes and operators, which may use the
+    /// [reserve](Self::max_reserved_connections). One that ends with `/` includes all paths that
+    /// begin with it. The first match counts.
+    ///
+    /// Defaults to `/health`, `/healthz`, `/live`, `/livez`, `/metrics`, `/ready`, `/readyz`, and
+    /// the paths of the operator API. The HTTP transport needs no entry.
+    pub reserved_paths: Vec<String>,
     /// Maximum size of the header of a request in bytes. Larger headers, or more than 100 header
     /// fields, get status 431. Defaults to 128 KiB. The minimum is 8 KiB.
     pub max_header_bytes: usize,
@@ -57,6 +78,8 @@ impl Default for ServerConfig {
         Self {
             max_connections: 256,
             max_connections_per_client: 100,
+            max_reserved_connections: 64,
+            reserved_paths: RESERVED_PATHS.map(str::to_owned).into(),
             max_header_bytes: 128 << 10,
             header_timeout: Duration::from_secs(10),
             stall_timeout: Duration::from_secs(30),
@@ -85,13 +108,12 @@ struct State {
     running: usize,
     /// See [`Server::idle_timeout`].
     idle_timeout: Duration,
-    clients: BTreeMap<String, usize>,
-    /// The client of each connection, and whether it is idle.
-    clocks: BTreeMap<u64, (String, RequestClock)>,
+    connections: Connections,
     /// Tasks to wake on shutdown: the accepting task, each connection, and the caller of
     /// [`Server::shutdown`]. Each task removes its entry when it ends.
     wakers: BTreeMap<u64, Waker>,
-    connections: u64,
+    /// The number of connections so far.
+    accepted: u64,
 }
 
 impl Server {
@@ -118,13 +140,16 @@ impl Server {
             closing: false,
             running: 1,
             idle_timeout: IDLE_TIMEOUT.max(config.header_timeout),
-            clients: BTreeMap::new(),
-            clocks: BTreeMap::new(),
+            connections: Connections::new(Limits {
+                max_ordinary: config.max_connections,
+                max_per_client: config.max_connections_per_client,
+                max_reserved: config.max_reserved_connections,
+            }),
             wakers: BTreeMap::new(),
-            connections: 0,
+            accepted: 0,
         });
         let shared = Arc::new(Shared { runtime, handler, config, state });
-        let guard = TaskGuard { shared: Arc::clone(&shared), number: ACCEPT_TASK, client: None };
+        let guard = TaskGuard { shared: Arc::clone(&shared), number: ACCEPT_TASK };
         shared.runtime.spawn(Box::pin(accept(guard, listener)));
         Ok(Self { shared, address })
     }
@@ -177,18 +202,30 @@ impl fmt::Debug for Server {
 }
 
 impl State {
-    /// Returns the connection that is idle for the longest time, of the clients that match.
-    fn longest_idle(&self, matches: impl Fn(&str) -> bool) -> Option<u64> {
-        let clocks = self.clocks.iter().filter(|(_, (client, _))| matches(client));
-        let idle = clocks.filter_map(|(number, (_, clock))| Some((clock.idle_since()?, *number)));
-        idle.min().map(|(_, number)| number)
+    /// Returns the waker of the connection that was replaced. The caller must wake it after
+    /// releasing the lock.
+    fn take_evicted(&mut self, admitted: Option<Admitted>) -> Option<Waker> {
+        self.wakers.remove(&admitted?.evicted?)
     }
+}
 
-    /// Closes an idle connection. The caller must wake its task after releasing the lock.
-    fn evict(&mut self, number: u64) -> Option<Waker> {
-        self.clocks.get(&number)?.1.evict();
-        self.wakers.remove(&number)
-    }
+/// What a task of the server must do.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Order {
+    /// Close the connection now, because another one has replaced it.
+    Close,
+    /// Complete the current request, because the server shuts down.
+    Finish,
+    Serve,
+}
+
+/// A connection that was admitted.
+struct Accepted {
+    number: u64,
+    from: ClientAddress,
+    clock: RequestClock,
+    /// Whether it began in the reserve.
+    is_reserved: bool,
 }
 
 /// Accepts connections until the server is shut down. Arguments are dropped in reverse order, so
@@ -199,7 +236,7 @@ async fn accept(guard: TaskGuard, mut listener: Box<dyn Listener>) {
         let accepted = {
             let mut accepting = listener.accept();
             poll_fn(|cx| {
-                if shared.is_closing(ACCEPT_TASK, cx) {
+                if shared.order(ACCEPT_TASK, cx) != Order::Serve {
                     return Poll::Ready(None);
                 }
                 accepting.as_mut().poll(cx).map(Some)
@@ -207,7 +244,11 @@ async fn accept(guard: TaskGuard, mut listener: Box<dyn Listener>) {
             .await
         };
         match accepted {
-            Some(Ok((stream, from))) => shared.admit(stream, &from),
+            Some(Ok((stream, from))) => {
+                shared.admit(stream, &from);
+                // A replaced connection is closed, and a new one is read, only when its task runs.
+                yield_now().await;
+            }
             Some(Err(error)) => {
                 tracing::debug!(%error, "accepting a connection failed");
                 let pause = shared.runtime.timer(shared.runtime.now() + ACCEPT_PAUSE);
@@ -219,88 +260,142 @@ async fn accept(guard: TaskGuard, mut listener: Box<dyn Listener>) {
 }
 
 impl Shared {
-    fn admit(self: &Arc<Self>, mut stream: BoxStream, from: &str) {
+    fn admit(self: &Arc<Self>, stream: BoxStream, from: &str) {
         let client = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
-        let mut state = lock(&self.state);
-        let client_connections = state.clients.get(&client).copied().unwrap_or(0);
-        let is_crowded = client_connections >= self.config.max_connections_per_client;
-        let is_full = is_crowded || state.running > self.config.max_connections;
-        let idle = is_full.then(|| state.longest_idle(|other| !is_crowded || other == client));
-        if idle == Some(None) {
-            drop(state);
-            tracing::debug!(%from, "rejected a connection: too many connections");
-            // Makes one attempt without blocking. The send buffer of a new connection has enough
-            // space.
-            let _ = stream.write(TOO_MANY_CONNECTIONS.as_bytes()).now_or_never();
-            let _ = stream.close().now_or_never();
-            return;
-        }
-        state.clients.insert(client.clone(), client_connections + 1);
-        state.running += 1;
-        state.connections += 1;
-        let number = ACCEPT_TASK + state.connections;
         let clock = RequestClock::new(Arc::clone(&self.runtime));
-        state.clocks.insert(number, (client.clone(), clock.clone()));
-        let evicted = idle.flatten().and_then(|number| state.evict(number));
+        let mut state = lock(&self.state);
+        state.accepted += 1;
+        let number = ACCEPT_TASK + state.accepted;
+        let Some(admitted) = state.connections.open(number, client, clock.clone()) else {
+            drop(state);
+            return reject(stream, from);
+        };
+        state.running += 1;
+        let evicted = state.take_evicted(Some(admitted));
         drop(state);
         evicted.into_iter().for_each(Waker::wake);
         // The runtime may drop the task before its first poll.
-        let guard = TaskGuard { shared: Arc::clone(self), number, client: Some(client) };
+        let guard = TaskGuard { shared: Arc::clone(self), number };
         let from = ClientAddress(from.to_owned());
+        let accepted = Accepted { number, from, clock, is_reserved: admitted.is_reserved };
         self.runtime.spawn(Box::pin(async move {
             let guard: TaskGuard = guard;
-            guard.shared.serve(stream, number, from, clock).await;
+            guard.shared.serve(stream, accepted).await;
         }));
     }
 
-    async fn serve(
-        self: &Arc<Self>,
-        stream: BoxStream,
-        number: u64,
-        from: ClientAddress,
-        clock: RequestClock,
-    ) {
+    async fn serve(self: &Arc<Self>, stream: BoxStream, accepted: Accepted) {
+        let Accepted { number, from, clock, is_reserved } = accepted;
         let timeout = || StallTimeout::new(Arc::clone(&self.runtime), self.config.stall_timeout);
         let is_unread = Arc::new(AtomicBool::new(false));
-        let io = HyperIo::new(stream, timeout(), Some(clock.clone()));
+        // Until its first request, it is unknown whether a connection may use the reserve.
+        let is_undecided = AtomicBool::new(is_reserved);
+        let io = HyperIo::server(stream, timeout(), clock.clone());
         let service = service_fn(|request: http::Request<hyper::body::Incoming>| {
-            clock.handle();
-            let (shared, is_unread) = (Arc::clone(self), Arc::clone(&is_unread));
-            let limited = |body| TimeoutBody::new(body, timeout(), is_unread);
+            is_undecided.store(false, Ordering::Relaxed);
+            let limited = |body| TimeoutBody::new(body, timeout(), Arc::clone(&is_unread));
             let mut request = request.map(|body| from_http_body(limited(body)));
             request.extensions_mut().insert(from.clone());
-            async move { Ok::<_, std::convert::Infallible>(shared.respond(request).await) }
+            self.begin(number, request).map(Ok::<_, std::convert::Infallible>)
         });
-        let timer = RequestTimer {
-            clock: clock.clone(),
-            idle_timeout: lock(&self.state).idle_timeout,
-            header_timeout: self.config.header_timeout,
-        };
-        let mut connection = http1::Builder::new()
-            .timer(timer)
-            // The timer replaces this limit.
-            .header_read_timeout(self.config.header_timeout)
-            .max_buf_size(self.config.max_header_bytes.max(MIN_HEADER_BYTES))
-            .max_headers(MAX_HEADERS)
-            .auto_date_header(false)
-            .serve_connection(io, service);
+        let mut connection = self.settings(clock).serve_connection(io, service);
+        let mut deadline =
+            is_reserved.then(|| self.runtime.timer(self.runtime.now() + RESERVE_HEADER_TIMEOUT));
         let mut shutting_down = false;
         let served = poll_fn(|cx| {
-            let closing = self.is_closing(number, cx);
-            if (closing || clock.is_evicted()) && !shutting_down {
-                shutting_down = true;
-                Pin::new(&mut connection).graceful_shutdown();
+            match self.order(number, cx) {
+                Order::Close => return Poll::Ready(None),
+                Order::Finish if !shutting_down => {
+                    shutting_down = true;
+                    Pin::new(&mut connection).graceful_shutdown();
+                }
+                Order::Finish | Order::Serve => {}
             }
-            Pin::new(&mut connection).poll(cx)
+            let served = Pin::new(&mut connection).poll(cx);
+            deadline.take_if(|_| !is_undecided.load(Ordering::Relaxed));
+            match &mut deadline {
+                Some(timer) if served.is_pending() => timer.as_mut().poll(cx).map(|()| None),
+                _ => served.map(Some),
+            }
         })
         .await;
+        let mut stream = connection.into_parts().io.into_stream();
+        let Some(served) = served else {
+            if is_undecided.load(Ordering::Relaxed) {
+                return reject(stream, &from.0);
+            }
+            let _ = stream.close().now_or_never();
+            return;
+        };
         let is_invalid = served.as_ref().is_err_and(hyper::Error::is_parse);
         if let Err(error) = served {
             tracing::debug!(%error, "a connection failed");
         }
         if is_invalid || is_unread.load(Ordering::Relaxed) {
-            let stream = connection.into_parts().io.into_stream();
             self.discard(stream, number).await;
+        }
+    }
+
+    /// Returns the settings of hyper for a connection.
+    fn settings(&self, clock: RequestClock) -> http1::Builder {
+        let ServerConfig { header_timeout, max_header_bytes, .. } = self.config;
+        let idle_timeout = lock(&self.state).idle_timeout;
+        let mut builder = http1::Builder::new();
+        builder
+            .timer(RequestTimer { clock, idle_timeout, header_timeout })
+            // The timer replaces this limit.
+            .header_read_timeout(header_timeout)
+            .max_buf_size(max_header_bytes.max(MIN_HEADER_BYTES))
+            .max_headers(MAX_HEADERS)
+            .auto_date_header(false);
+        builder
+    }
+
+    /// Decides at once whether there is room for a request, and returns its response.
+    fn begin(
+        self: &Arc<Self>,
+        number: u64,
+        request: http::Request<Body>,
+    ) -> impl Future<Output = http::Response<Body>> + use<> {
+        let purpose = self.purpose(&request);
+        let mut state = lock(&self.state);
+        let admitted = state.connections.begin(number, purpose);
+        let evicted = state.take_evicted(admitted);
+        drop(state);
+        evicted.into_iter().for_each(Waker::wake);
+        let shared = Arc::clone(self);
+        async move {
+            let Some(Admitted { is_reserved, .. }) = admitted else {
+                tracing::debug!(
+                    path = request.uri().path(),
+                    "rejected a request: too many connections"
+                );
+                return too_many_connections();
+            };
+            let mut response = shared.respond(request).await;
+            if purpose == Purpose::NewServer && response.status().is_success() {
+                lock(&shared.state).connections.confirm_server(number);
+            }
+            if purpose == Purpose::Write && is_reserved {
+                // Makes room for the next write.
+                response.headers_mut().insert(CONNECTION, CLOSE);
+            }
+            response
+        }
+    }
+
+    fn purpose(&self, request: &http::Request<Body>) -> Purpose {
+        let (path, is_safe) = (request.uri().path(), request.method().is_safe());
+        if !is_safe && (request.headers().contains_key(PEER_HEADER) || path == PEER_PATH) {
+            return Purpose::NewServer;
+        }
+        let matches = |reserved: &String| {
+            path == reserved || reserved.ends_with('/') && path.starts_with(reserved.as_str())
+        };
+        match self.config.reserved_paths.iter().position(matches) {
+            Some(position) => Purpose::Path(position),
+            None if is_safe => Purpose::Other,
+            None => Purpose::Write,
         }
     }
 
@@ -310,7 +405,7 @@ impl Shared {
         let mut timer = self.runtime.timer(self.runtime.now() + DISCARD_TIMEOUT);
         let (mut buffer, mut left) = (vec![0; DISCARD_BUFFER], MAX_DISCARDED_BYTES);
         poll_fn(|cx| {
-            if self.is_closing(number, cx) || timer.as_mut().poll(cx).is_ready() {
+            if self.order(number, cx) != Order::Serve || timer.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(());
             }
             match ready!(Pin::new(&mut stream).poll_read(cx, &mut buffer)) {
@@ -341,11 +436,14 @@ impl Shared {
         response
     }
 
-    /// Returns whether the server shuts down. Until then, it will wake the task.
-    fn is_closing(&self, task: u64, cx: &Context<'_>) -> bool {
+    /// Returns what a task must do. The task is woken when this changes.
+    fn order(&self, task: u64, cx: &Context<'_>) -> Order {
         let mut state = lock(&self.state);
         state.wakers.insert(task, cx.waker().clone());
-        state.closing
+        if task != ACCEPT_TASK && !state.connections.contains(task) {
+            return Order::Close;
+        }
+        if state.closing { Order::Finish } else { Order::Serve }
     }
 
     fn close(&self) {
@@ -357,12 +455,27 @@ impl Shared {
     }
 }
 
+/// Sends status 429 on a connection without a request, and closes it.
+fn reject(mut stream: BoxStream, from: &str) {
+    tracing::debug!(%from, "rejected a connection: too many connections");
+    let response = [TOO_MANY_CONNECTIONS_HEAD, TOO_MANY_CONNECTIONS].concat();
+    // Makes one attempt without blocking. The send buffer of a new connection has enough space.
+    let _ = stream.write(response.as_bytes()).now_or_never();
+    let _ = stream.close().now_or_never();
+}
+
+fn too_many_connections() -> http::Response<Body> {
+    let mut response = http::Response::new(Body::from(TOO_MANY_CONNECTIONS));
+    *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    response.headers_mut().insert(CONNECTION, CLOSE);
+    response
+}
+
 /// Counts a task as running until it is dropped.
 struct TaskGuard {
     shared: Arc<Shared>,
     number: u64,
-    /// The client of a connection.
-    client: Option<String>,
 }
 
 impl Drop for TaskGuard {
@@ -370,15 +483,8 @@ impl Drop for TaskGuard {
         let mut state = lock(&self.shared.state);
         state.running -= 1;
         state.wakers.remove(&self.number);
-        state.clocks.remove(&self.number);
-        if let Some(client) = &self.client
-            && let Some(count) = state.clients.get_mut(client)
-        {
-            *count -= 1;
-            if *count == 0 {
-                state.clients.remove(client);
-            }
-        }
+        state.connections.close(self.number);
+        debug_assert!(state.running > 0 || state.connections.is_empty(), "a connection is left");
         let last = if state.running == 0 { state.wakers.remove(&SHUTDOWN) } else { None };
         drop(state);
         last.into_iter().for_each(Waker::wake);
@@ -386,9 +492,34 @@ impl Drop for TaskGuard {
 }
 
 /// The response that Nomad sends to a client with too many connections.
-const TOO_MANY_CONNECTIONS: &str = "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\n\
-    Connection: close\r\n\r\nYour IP is issuing too many concurrent connections, \
-    please rate limit your calls\n";
+const TOO_MANY_CONNECTIONS: &str =
+    "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
+const TOO_MANY_CONNECTIONS_HEAD: &str =
+    "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n";
+const CLOSE: HeaderValue = HeaderValue::from_static("close");
+/// The default of [`ServerConfig::reserved_paths`]. Backups are slow, so they count separately.
+const RESERVED_PATHS: [&str; 14] = [
+    "/health",
+    "/healthz",
+    "/live",
+    "/livez",
+    "/metrics",
+    "/ready",
+    "/readyz",
+    "/ui/raft",
+    "/v1/agent/",
+    "/v1/kontiki/",
+    "/v1/metrics",
+    "/v1/operator/snapshot",
+    "/v1/operator/",
+    "/v1/status/",
+];
+/// Marks the requests of the HTTP transport, whose path the application selects.
+const PEER_HEADER: &str = "x-kontiki-peer";
+/// The default path of the HTTP transport. Earlier releases do not send the header.
+const PEER_PATH: &str = "/raft";
+/// The maximum time until the first header of a connection in the reserve is complete.
+const RESERVE_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keys of `wakers`. The keys of connections follow.
 const SHUTDOWN: u64 = 0;
 const ACCEPT_TASK: u64 = 1;
@@ -439,7 +570,7 @@ mod tests {
             client.timer(client.now() + Duration::from_secs(1)).await;
             let state = lock(&server.shared.state);
             assert_eq!(state.wakers.len(), 1, "only the accepting task is left");
-            assert_eq!((state.running, state.clients.len()), (1, 0));
+            assert!(state.running == 1 && state.connections.is_empty());
         };
         sim.run_until(Duration::from_secs(60), talk).unwrap();
     }

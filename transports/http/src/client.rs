@@ -113,6 +113,8 @@ impl Server {
     async fn post(&self, body: Bytes) -> io::Result<Bytes> {
         let request = http::Request::builder().method(Method::POST).uri(&*self.path);
         let request = request.header("content-type", "application/octet-stream");
+        // Lets `kontiki::http::Server` use its reserve, whatever the path is.
+        let request = request.header("x-kontiki-peer", "1");
         let request = request.body(Body::from(body)).map_err(io::Error::other)?;
         let response = self.client.send(&self.address, request, MAX_RESPONSE_BYTES).await?;
         match response.status() {

@@ -21,6 +21,13 @@
 //! Above the requests, this crate uses [`TcpTransport`], which works with every kind of stream:
 //! limits, timeouts and counters are the same as with TCP.
 //!
+//! # The HTTP server
+//!
+//! [`Server`](kontiki::http::Server) has a
+//! [reserve](kontiki::http::ServerConfig::max_reserved_connections) for the connections of other
+//! servers, so clients that wait cannot separate them. Shut down the node before the HTTP server,
+//! because a leader needs it to transfer its leadership.
+//!
 //! # Reverse proxies
 //!
 //! Each server needs an address of its own, because requests must reach a certain server. The proxy
@@ -33,6 +40,9 @@
 //!   Envoy (`timeout` of the route, 15 seconds), Google Cloud (`timeoutSec` of the backend service,
 //!   30 seconds) and nginx (`proxy_read_timeout`, 60 seconds) are too short. With them, large
 //!   snapshots are reported as failed, and may be sent again.
+//! - **Number of connections** to the server: not limited, or limited separately for the path of
+//!   the transport. Otherwise, long polls can occupy all of them. The proxy must pass on the
+//!   header `x-kontiki-peer`.
 //! - **Idle connections** to the server: closed by the proxy before the server closes them. See
 //!   [`Server::idle_timeout`](kontiki::http::Server::idle_timeout).
 

@@ -1,0 +1,256 @@
+//! Limits the connections of a server.
+//!
+//! Requests may wait for minutes, so clients can occupy all ordinary connections. Further ones
+//! belong to the reserve, in which the header of each request decides whether it is handled.
+//! Headers are not authenticated, so the reserve can be filled, too. The purpose that has the most
+//! connections then loses one.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::request_clock::RequestClock;
+
+/// The open connections, by number. The task of a connection closes it when it is missing here.
+pub(super) struct Connections {
+    limits: Limits,
+    ordinary: BTreeMap<u64, Connection>,
+    /// The number of ordinary connections of each client.
+    clients: BTreeMap<String, usize>,
+    reserve: BTreeMap<u64, Connection>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) max_ordinary: usize,
+    pub(super) max_per_client: usize,
+    pub(super) max_reserved: usize,
+}
+
+struct Connection {
+    client: String,
+    clock: RequestClock,
+    /// The purpose of the last request.
+    purpose: Purpose,
+    /// The time at which the connection was opened, until its first request.
+    opened: Option<Instant>,
+}
+
+/// The purpose of a request.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum Purpose {
+    /// A request of the HTTP transport, on a connection on which one has succeeded.
+    KnownServer,
+    /// A request of the HTTP transport, whose sender may not know the secret.
+    NewServer,
+    /// A request that changes nothing and may wait, or no request yet.
+    Other,
+    /// A request for the reserved path with this position in the list.
+    Path(usize),
+    /// A request that may change something.
+    Write,
+}
+
+/// The place of a connection that was admitted.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Admitted {
+    pub(super) is_reserved: bool,
+    /// The connection that was removed to make room. The caller must wake its task.
+    pub(super) evicted: Option<u64>,
+}
+
+impl Connections {
+    pub(super) fn new(limits: Limits) -> Self {
+        let (ordinary, reserve) = (BTreeMap::new(), BTreeMap::new());
+        Self { limits, ordinary, clients: BTreeMap::new(), reserve }
+    }
+
+    /// Adds a connection. Returns `None` if there is no room.
+    pub(super) fn open(
+        &mut self,
+        number: u64,
+        client: String,
+        clock: RequestClock,
+    ) -> Option<Admitted> {
+        let now = clock.now();
+        let connection = Connection { client, clock, purpose: Purpose::Other, opened: Some(now) };
+        if let Some(admitted) = self.make_room(&connection.client, now) {
+            self.add_ordinary(number, connection);
+            return Some(admitted);
+        }
+        let is_full = self.reserve.len() >= self.limits.max_reserved;
+        let evicted = if is_full { Some(self.least_needed()?) } else { None };
+        evicted.into_iter().for_each(|number| self.close(number));
+        self.reserve.insert(number, connection);
+        Some(Admitted { is_reserved: true, evicted })
+    }
+
+    /// Records that the header of a request is complete, and moves its connection to the place for
+    /// such requests. Returns `None` if the request must be rejected.
+    pub(super) fn begin(&mut self, number: u64, purpose: Purpose) -> Option<Admitted> {
+        // If it is missing, it was selected as idle just before the request arrived.
+        let connection =
+            self.ordinary.get_mut(&number).or_else(|| self.reserve.get_mut(&number))?;
+        connection.clock.handle();
+        connection.opened = None;
+        let previous = std::mem::replace(&mut connection.purpose, purpose);
+        if (previous, purpose) == (Purpose::KnownServer, Purpose::NewServer) {
+            connection.purpose = previous;
+        }
+        let is_reserved = self.reserve.contains_key(&number);
+        match (is_reserved, purpose) {
+            (true, Purpose::Other | Purpose::Write) => self.leave_reserve(number),
+            (false, Purpose::NewServer | Purpose::Path(_))
+                if self.reserve.len() < self.limits.max_reserved =>
+            {
+                // Otherwise, a client could replace the connection between two requests.
+                let connection = self.remove_ordinary(number)?;
+                self.reserve.insert(number, connection);
+                Some(Admitted { is_reserved: true, evicted: None })
+            }
+            _ => Some(Admitted { is_reserved, evicted: None }),
+        }
+    }
+
+    /// Records that the HTTP transport has accepted a request of this connection.
+    pub(super) fn confirm_server(&mut self, number: u64) {
+        let connection = self.ordinary.get_mut(&number).or_else(|| self.reserve.get_mut(&number));
+        if let Some(connection) = connection {
+            connection.purpose = Purpose::KnownServer;
+        }
+    }
+
+    pub(super) fn close(&mut self, number: u64) {
+        self.remove_ordinary(number);
+        self.reserve.remove(&number);
+    }
+
+    pub(super) fn contains(&self, number: u64) -> bool {
+        self.ordinary.contains_key(&number) || self.reserve.contains_key(&number)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ordinary.is_empty() && self.clients.is_empty() && self.reserve.is_empty()
+    }
+
+    /// Finds a place for the request of a client on a connection of the reserve.
+    fn leave_reserve(&mut self, number: u64) -> Option<Admitted> {
+        let mut connection = self.reserve.remove(&number)?;
+        if let Some(admitted) = self.make_room(&connection.client, connection.clock.now()) {
+            self.add_ordinary(number, connection);
+            return Some(admitted);
+        }
+        // Long polls must not prevent the change for which they wait.
+        let writes = self.reserve.values().filter(|other| other.purpose == Purpose::Write).count();
+        let may_stay =
+            connection.purpose == Purpose::Write && writes < self.limits.max_reserved / WRITE_SHARE;
+        if !may_stay {
+            connection.purpose = Purpose::Other;
+        }
+        self.reserve.insert(number, connection);
+        may_stay.then_some(Admitted { is_reserved: true, evicted: None })
+    }
+
+    /// Makes room for an ordinary connection of `client`, if necessary by removing the one that is
+    /// idle for the longest time.
+    fn make_room(&mut self, client: &str, now: Instant) -> Option<Admitted> {
+        let is_crowded = self.clients.get(client).unwrap_or(&0) >= &self.limits.max_per_client;
+        if !is_crowded && self.ordinary.len() < self.limits.max_ordinary {
+            return Some(Admitted { is_reserved: false, evicted: None });
+        }
+        let candidates = self.ordinary.iter().filter(|(_, other)| {
+            let is_new = other.opened.is_some_and(|opened| now < opened + FIRST_REQUEST_TIME);
+            !is_new && (!is_crowded || other.client == client)
+        });
+        let idle = candidates.filter_map(|(at, other)| Some((other.clock.idle_since()?, *at)));
+        let (_, evicted) = idle.min()?;
+        self.remove_ordinary(evicted);
+        Some(Admitted { is_reserved: false, evicted: Some(evicted) })
+    }
+
+    /// Returns a connection of the purpose that uses most of the reserve: one that is idle between
+    /// two requests, or else the oldest. Writes are completed, and have their own limit.
+    fn least_needed(&self) -> Option<u64> {
+        let mut counts: BTreeMap<Purpose, usize> = BTreeMap::new();
+        for connection in self.reserve.values().filter(|other| other.purpose != Purpose::Write) {
+            *counts.entry(connection.purpose).or_default() += 1;
+        }
+        // Of several maximums, this returns the last one, so servers are selected last.
+        let (most, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        let candidates = self.reserve.iter().filter(|(_, other)| other.purpose == most);
+        let in_use =
+            |other: &Connection| other.opened.is_some() || other.clock.idle_since().is_none();
+        candidates.min_by_key(|(_, other)| in_use(other)).map(|(number, _)| *number)
+    }
+
+    fn add_ordinary(&mut self, number: u64, connection: Connection) {
+        *self.clients.entry(connection.client.clone()).or_default() += 1;
+        self.ordinary.insert(number, connection);
+    }
+
+    fn remove_ordinary(&mut self, number: u64) -> Option<Connection> {
+        let connection = self.ordinary.remove(&number)?;
+        let count = self.clients.get_mut(&connection.client).expect("each connection is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.clients.remove(&connection.client);
+        }
+        Some(connection)
+    }
+}
+
+/// The time for which a new connection does not count as idle. Its request may be on the way.
+const FIRST_REQUEST_TIME: Duration = Duration::from_millis(250);
+/// Writes use at most the reserve divided by this number.
+const WRITE_SHARE: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::sim::Sim;
+
+    /// Returns a table with room for one connection, which is idle.
+    fn full(sim: &Sim) -> Connections {
+        let limits = Limits { max_ordinary: 1, max_per_client: 1, max_reserved: 0 };
+        let mut connections = Connections::new(limits);
+        open(sim, &mut connections, 1).unwrap();
+        sim.run_for(FIRST_REQUEST_TIME * 2);
+        connections
+    }
+
+    fn open(sim: &Sim, connections: &mut Connections, number: u64) -> Option<Admitted> {
+        connections.open(number, "a".to_owned(), RequestClock::new(sim.process(1)))
+    }
+
+    /// The accepting task and that of the idle connection may run on different threads.
+    #[test]
+    fn request_and_eviction_exclude_each_other() {
+        let sim = Sim::new(1);
+        let mut connections = full(&sim);
+        assert_eq!(open(&sim, &mut connections, 2).unwrap().evicted, Some(1));
+        assert_eq!(connections.begin(1, Purpose::Other), None);
+        assert!(!connections.contains(1));
+
+        let mut connections = full(&sim);
+        assert!(connections.begin(1, Purpose::Other).is_some());
+        assert_eq!(open(&sim, &mut connections, 2), None);
+    }
+
+    #[test]
+    fn any_sequence_keeps_limits_and_leaves_nothing() {
+        let (sim, mut rng) = (Sim::new(1), fastrand::Rng::with_seed(1));
+        let limits = Limits { max_ordinary: 5, max_per_client: 3, max_reserved: 4 };
+        let mut connections = Connections::new(limits);
+        let purposes = [Purpose::NewServer, Purpose::Other, Purpose::Path(0), Purpose::Write];
+        for number in 20..5_000 {
+            let client = rng.u8(..3).to_string();
+            connections.open(number, client, RequestClock::new(sim.process(1))).unwrap();
+            connections.begin(number - rng.u64(..5), purposes[rng.usize(..4)]);
+            connections.close(number - rng.u64(..20));
+            sim.run_for(Duration::from_millis(100));
+            assert!(connections.ordinary.len() <= 5 && connections.reserve.len() <= 4);
+            assert!(connections.clients.values().all(|count| (1..=3).contains(count)));
+        }
+        (0..5_000).for_each(|number| connections.close(number));
+        assert!(connections.is_empty());
+    }
+}
