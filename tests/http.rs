@@ -4,6 +4,8 @@
 
 #[path = "http/client.rs"]
 mod client;
+#[path = "http/remains.rs"]
+mod remains;
 #[path = "http/reserve.rs"]
 mod reserve;
 

@@ -28,10 +28,12 @@ struct State {
     accepting: Option<Accepting>,
 }
 
-#[derive(Clone)]
+/// The senders are never cloned, because each clone may add a value to a full queue.
 struct Accepting {
     runtime: Arc<dyn Runtime>,
     accepted: mpsc::Sender<(BoxStream, String)>,
+    /// Has its own limit, so that rejections leave room for a session.
+    rejected: mpsc::Sender<(BoxStream, String)>,
 }
 
 /// The reason why a request fails.
@@ -45,7 +47,8 @@ impl Sessions {
     /// Accepts sessions from now on.
     pub(crate) fn listen(&self, runtime: Arc<dyn Runtime>, address: String) -> HttpListener {
         let (accepted, sessions) = mpsc::channel(MAX_ACCEPTED);
-        self.lock().accepting = Some(Accepting { runtime, accepted });
+        let rejected = accepted.clone();
+        self.lock().accepting = Some(Accepting { runtime, accepted, rejected });
         HttpListener { sessions, address }
     }
 
@@ -87,27 +90,30 @@ impl Sessions {
     fn open(self: &Arc<Self>, from: &str, nonce: Id) -> Result<Bytes, Failure> {
         let mut state = self.lock();
         let busy = (StatusCode::SERVICE_UNAVAILABLE, "the server is not ready");
-        let Accepting { runtime, mut accepted } = state.accepting.clone().ok_or(busy)?;
+        let State { open, accepting } = &mut *state;
+        let Accepting { runtime, accepted, .. } = accepting.as_mut().ok_or(busy)?;
         let id = (u128::from(runtime.random()) << 64 | u128::from(runtime.random())).to_le_bytes();
         let session = Arc::<Session>::default();
         let sessions = Arc::clone(self);
-        let stream = ServerStream::new(Arc::clone(&session), runtime, move || {
+        let stream = ServerStream::new(Arc::clone(&session), Arc::clone(runtime), move || {
             sessions.lock().open.remove(&id);
         });
-        state.open.insert(id, (self.secret.session_key(nonce, id), session));
-        drop(state);
+        open.insert(id, (self.secret.session_key(nonce, id), session));
         // The transport limits the number of sessions by closing them.
-        accepted.try_send((Box::new(stream), from.to_owned())).map_err(|_| busy)?;
+        let sent = accepted.try_send((Box::new(stream), from.to_owned()));
+        // An error contains the stream, which needs the lock when it is dropped.
+        drop(state);
+        sent.map_err(|_| busy)?;
         Ok(self.secret.opened(nonce, id))
     }
 
     /// Lets the transport count and log a rejected request.
     fn reject(&self, from: &str, reason: &'static str) {
-        let accepting = self.lock().accepting.clone();
-        let Some(Accepting { mut accepted, .. }) = accepting else { return };
+        let mut state = self.lock();
+        let Some(Accepting { rejected, .. }) = &mut state.accepting else { return };
         let failed = FailedStream::new(&io::Error::new(io::ErrorKind::PermissionDenied, reason));
         // If there are too many, some are not counted.
-        let _ = accepted.try_send((Box::new(failed), from.to_owned()));
+        let _ = rejected.try_send((Box::new(failed), from.to_owned()));
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -156,3 +162,10 @@ impl Listener for HttpListener {
 
 /// The maximum number of new sessions that wait for the transport.
 const MAX_ACCEPTED: usize = 64;
+
+#[cfg(test)]
+impl Sessions {
+    pub(crate) fn len(&self) -> usize {
+        self.lock().open.len()
+    }
+}

@@ -1,13 +1,13 @@
-//! Sessions with a server whose name has several addresses.
+//! Sessions: how they begin, and that nothing remains of them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use kontiki::http::{Server, ServerConfig};
+use kontiki::http::{Body, Handler as _, Server, ServerConfig};
 use kontiki::runtime::sim::{Sim, SimProcess};
-use kontiki::runtime::{BoxStream, Connector, Net as _};
+use kontiki::runtime::{BoxStream, Connector, Listener as _, Net as _, Runtime as _};
 
 use crate::client::HttpNet;
 use crate::protocol::Secret;
@@ -43,4 +43,64 @@ fn lost_address_and_slow_lookup_only_delay_a_session() {
         accepted.read_exact(&mut [0]).await.unwrap();
     };
     sim.run_until(Duration::from_secs(4), run).unwrap();
+}
+
+#[test]
+fn ended_sessions_leave_nothing() {
+    let sim = Sim::new(1);
+    let (server, client, simulation) = (sim.process(1), sim.process(2), sim.clone());
+    let run = async move {
+        let secret = Secret::new(b"a secret of the servers");
+        let sessions = Arc::new(Sessions::new(secret.clone()));
+        let (handler, config) = (Arc::new(Peers(Arc::clone(&sessions))), ServerConfig::default());
+        let http = Server::bind(server.clone(), server.clone(), "db-1:80", handler, config);
+        let _http = http.await.unwrap();
+        let mut listener = sessions.listen(server.clone(), "db-1:80".to_owned());
+        let net = HttpNet::new(client.clone(), client.clone(), "/raft", secret, sessions.clone());
+        let usage = || [1, 2].map(|n| (simulation.tasks(n), simulation.descriptors(n)));
+        let before = usage();
+        for round in 0..30 {
+            let mut dialed = net.dial("db-1:80").await.unwrap();
+            let (mut accepted, _) = listener.accept().await.unwrap();
+            dialed.write_all(b"x").await.unwrap();
+            accepted.read_exact(&mut [0]).await.unwrap();
+            match round % 3 {
+                // The server ends the session.
+                0 => drop(accepted),
+                // The client ends it during a request.
+                1 => {
+                    drop(dialed);
+                    let _ = accepted.read_to_end(&mut Vec::new()).await;
+                }
+                // The client is silent until the session expires.
+                _ => drop(accepted.read_to_end(&mut Vec::new()).await.unwrap_err()),
+            }
+        }
+        client.timer(client.now() + Duration::from_secs(10)).await;
+        assert_eq!((sessions.len(), usage()), (0, before));
+    };
+    sim.run_until(Duration::from_secs(3_600), run).unwrap();
+}
+
+#[test]
+fn sessions_that_wait_for_the_transport_are_limited() {
+    let sim = Sim::new(1);
+    let process = sim.process(1);
+    let run = async move {
+        let secret = Secret::new(b"a secret of the servers");
+        let sessions = Arc::new(Sessions::new(secret.clone()));
+        let listener = sessions.listen(process, "db-1:80".to_owned());
+        let peers = Peers(Arc::clone(&sessions));
+        let open = async |nonce: u8| {
+            let request = http::Request::post("/raft").body(Body::from(secret.open([nonce; 16])));
+            peers.handle(request.unwrap()).await.status()
+        };
+        for nonce in 0..100 {
+            assert_eq!(open(nonce).await, if nonce <= 64 { 200 } else { 503 });
+        }
+        assert_eq!(sessions.len(), 65);
+        drop(listener);
+        assert_eq!((open(100).await.as_u16(), sessions.len()), (503, 0));
+    };
+    sim.run_until(Duration::from_secs(1), run).unwrap();
 }

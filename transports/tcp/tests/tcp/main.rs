@@ -25,6 +25,7 @@ mod lanes;
 mod logs;
 mod messages;
 mod rejected;
+mod remains;
 mod streams;
 #[cfg(feature = "tls")]
 mod tls;
