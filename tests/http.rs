@@ -2,8 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "../cli/src/certificates.rs"]
+mod certificates;
 #[path = "http/client.rs"]
 mod client;
+#[path = "http/https.rs"]
+mod https;
 #[path = "http/remains.rs"]
 mod remains;
 #[path = "http/reserve.rs"]

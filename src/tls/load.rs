@@ -9,7 +9,9 @@ use futures_rustls::pki_types::pem::{self, PemObject as _};
 use futures_rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use futures_rustls::rustls::crypto::CryptoProvider;
 use futures_rustls::rustls::server::WebPkiClientVerifier;
-use futures_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, version};
+use futures_rustls::rustls::{
+    ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version,
+};
 use sha2::{Digest as _, Sha256};
 
 use super::TlsError;
@@ -81,21 +83,21 @@ impl Loaded {
         // The name of the peer is checked after the handshake, so it is not sent unencrypted.
         dial.enable_sni = false;
 
-        let server = || {
+        let server = |versions: &[&'static SupportedProtocolVersion]| {
             ServerConfig::builder_with_provider(Arc::clone(provider))
-                .with_protocol_versions(&[&version::TLS13])
-                .expect("the provider supports TLS 1.3")
+                .with_protocol_versions(versions)
+                .expect("the provider supports these versions")
         };
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
             .build()
             .map_err(|error| TlsError::new(&ca, error))?;
-        let mut accept_servers = server()
+        let mut accept_servers = server(&[&version::TLS13])
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), private_key()?)
             .map_err(mismatch)?;
         // Connections between servers are long, so resuming them saves nothing.
         accept_servers.send_tls13_tickets = 0;
-        let accept_clients = server()
+        let accept_clients = server(HTTPS_VERSIONS)
             .with_no_client_auth()
             .with_single_cert(chain, private_key()?)
             .map_err(mismatch)?;
@@ -145,5 +147,8 @@ fn read(path: &Path) -> Result<String, TlsError> {
     Ok(decode(&bytes).lines().map(str::trim).collect::<Vec<_>>().join("\n"))
 }
 
+/// The versions for HTTPS. Many proxies and load balancers do not offer TLS 1.3 by default.
+pub(super) static HTTPS_VERSIONS: &[&SupportedProtocolVersion] =
+    &[&version::TLS13, &version::TLS12];
 /// The certificates of the authorities, the certificate of this server, and its key.
 const FILES: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];

@@ -39,7 +39,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_rustls::pki_types::CertificateDer;
 use futures_rustls::rustls::crypto::{CryptoProvider, ring};
-use futures_rustls::rustls::{ClientConfig, ServerConfig, version};
+use futures_rustls::rustls::{ClientConfig, ServerConfig};
 
 mod load;
 mod names;
@@ -47,7 +47,7 @@ mod net;
 mod stream;
 mod verify;
 
-use self::load::{FileVersions, Loaded, usable_roots};
+use self::load::{FileVersions, HTTPS_VERSIONS, Loaded, usable_roots};
 use self::names::Names;
 use self::net::{Peers, TlsNet};
 use self::verify::node_name;
@@ -131,8 +131,8 @@ impl Tls {
         Ok(Arc::new(TlsNet { net, peers: Peers::Servers(self.clone()) }))
     }
 
-    /// Returns sockets for an HTTP server. Clients need no certificate. They check the host name,
-    /// so the certificate must also contain the host name of this server.
+    /// Returns sockets for an HTTP server, with TLS 1.2 and 1.3. Clients need no certificate. They
+    /// check the host name, so the certificate must also contain the host name of this server.
     ///
     /// # Errors
     ///
@@ -211,16 +211,17 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// Returns sockets for an HTTPS client. They check that the certificate of the server contains the
-/// host name in the address. `ca` is a file with the certificates of the trusted authorities.
+/// Returns sockets for an HTTPS client, with TLS 1.2 and 1.3. They check that the certificate of
+/// the server contains the host name in the address. `ca` is a file with the certificates of the
+/// trusted authorities.
 ///
 /// # Errors
 ///
 /// Returns an error if the file is missing or invalid.
 pub fn https_client(net: Arc<dyn Net>, ca: &Path) -> Result<Arc<dyn Net>, TlsError> {
     let config = ClientConfig::builder_with_provider(Arc::new(provider()))
-        .with_protocol_versions(&[&version::TLS13])
-        .expect("the provider supports TLS 1.3")
+        .with_protocol_versions(HTTPS_VERSIONS)
+        .expect("the provider supports these versions")
         .with_root_certificates(usable_roots(ca)?)
         .with_no_client_auth();
     Ok(Arc::new(TlsNet { net, peers: Peers::HttpsServers(Arc::new(config)) }))
