@@ -24,7 +24,7 @@
 //! - `http`: the trait for HTTP handlers.
 //! - `http-client`: an HTTP/1.1 client for every runtime, which shares code with the server.
 //! - `http-server`: an HTTP/1.1 server for every runtime.
-//! - `tls`: TLS 1.3 between servers, and for the HTTP server.
+//! - `tls`: TLS 1.3 between servers, and TLS 1.2 or 1.3 for HTTPS.
 //! - `tls-aws-lc-rs`: TLS with the cryptography of aws-lc-rs instead of ring. Building it takes
 //!   longer.
 //! - `tower`: an adapter from HTTP handlers to tower services, for axum and others.
