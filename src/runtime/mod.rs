@@ -4,6 +4,7 @@
 
 use std::fmt::Debug;
 use std::future::poll_fn;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 #[cfg(feature = "storage-file")]
 use std::path::Path;
@@ -95,12 +96,12 @@ pub trait Runtime: Debug + Send + Sync + 'static {
     }
 
     /// Returns a random number with a uniform distribution over `u64`.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the default implementation uses the thread's random generator"
-    )]
+    ///
+    /// Ids of servers and clusters consist of these numbers, so they must differ between processes.
+    /// The default implementation derives them from the randomness of the operating system.
     fn random(&self) -> u64 {
-        fastrand::u64(..)
+        // Each value has other keys. Those of the first one on a thread come from the system.
+        RandomState::new().hash_one(0_u8)
     }
 
     /// Returns the directory at `path`, for [`Builder::data_dir`](crate::Builder::data_dir). The

@@ -136,3 +136,14 @@ fn on_sim() {
     let case = async move { address_without_port_is_rejected(&*process).await };
     sim.run_until(minute, case).unwrap();
 }
+
+/// Machines that start from the same memory image have the same seed of `fastrand`.
+#[cfg(feature = "runtime-smol")]
+#[test]
+fn random_numbers_do_not_depend_on_a_global_seed() {
+    let numbers = [(); 2].map(|()| {
+        fastrand::seed(1);
+        super::Smol::new().random()
+    });
+    assert_ne!(numbers[0], numbers[1]);
+}
