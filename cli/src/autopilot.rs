@@ -164,10 +164,10 @@ async fn health(format: &Format, connection: &Connection) -> Result<(), Box<dyn 
     let response = connection.open(Method::GET, path, Body::empty()).await?;
     let status = response.status().as_u16();
     let body = response.into_body().collect(MAX_BYTES).await?;
-    // The status is 429 if a server is unhealthy.
-    if status != 200 && status != 429 {
+    // Status 429 has a report if a server is unhealthy, and a text if there are too many clients.
+    if status != 200 && !(status == 429 && body.starts_with(b"{")) {
         let text = String::from_utf8_lossy(&body);
-        return Err(format!("Error querying Autopilot health: {status} ({text})").into());
+        return Err(format!("Error querying Autopilot health: {status} ({})", text.trim()).into());
     }
     let report: Report = serde_json::from_slice(&body)?;
     let is_healthy = report.healthy;

@@ -38,15 +38,27 @@ fn node_name(text: &str) -> Result<String, String> {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Box<dyn Error>> {
-    let Options { directory, cluster, nodes, hosts } = options;
+    let directory = &options.directory;
     fs::create_dir(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+    if let Err(error) = issue_all(options) {
+        // The next attempt needs a new directory. If it cannot be removed, that attempt says so.
+        let _ = fs::remove_dir_all(directory);
+        return Err(error);
+    }
+    for node in &options.nodes {
+        println!("created {}", directory.join(node).display());
+    }
+    Ok(())
+}
+
+fn issue_all(options: &Options) -> Result<(), Box<dyn Error>> {
+    let Options { directory, cluster, nodes, hosts } = options;
     let authority = Authority::new(&format!("{cluster} development"))?;
     write(&directory.join("ca.crt"), &authority.certificate())?;
     for node in nodes {
         let files = directory.join(node);
         let names = [vec![format!("{node}.{cluster}")], hosts.clone()].concat();
         authority.issue(&files, names, 2099)?;
-        println!("created {}", files.display());
     }
     Ok(())
 }
@@ -78,6 +90,16 @@ mod tests {
         let before = fs::read(&key).expect("the key exists");
         assert!(run(&options).is_err(), "existing certificates must not be replaced");
         assert_eq!(fs::read(&key).expect("the key exists"), before);
+    }
+
+    #[test]
+    fn failure_leaves_no_files() {
+        let parent = tempfile::tempdir().expect("a temporary directory");
+        let directory = parent.path().join("certs");
+        let too_long = "n".repeat(300);
+        let options = parse(&directory.display().to_string(), &too_long).expect("valid options");
+        assert!(run(&options).is_err());
+        assert!(!directory.exists());
     }
 
     #[test]

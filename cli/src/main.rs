@@ -9,6 +9,7 @@ mod data;
 mod dev_certs;
 mod go_flags;
 mod groups;
+mod new_file;
 mod nomad;
 mod operator;
 mod progress;

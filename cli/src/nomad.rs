@@ -1,6 +1,8 @@
 //! Sends requests to the operator API, with the options of Nomad's command line.
 
 use std::error::Error;
+use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -58,12 +60,13 @@ impl Connection {
     }
 }
 
-/// The server that receives the requests.
+/// The server that receives the requests. Empty values count as missing, as in Nomad.
 #[derive(Args)]
 pub(crate) struct Endpoint {
-    /// The address of a server. The port defaults to 80 for http and 443 for https.
-    #[arg(long, env = "NOMAD_ADDR", default_value = "http://127.0.0.1:4646")]
-    address: String,
+    /// The address of a server, by default `http://127.0.0.1:4646`. Without a port, it is 80 for
+    /// http and 443 for https.
+    #[arg(long, env = "NOMAD_ADDR")]
+    address: Option<String>,
     /// The region of the cluster.
     #[arg(long, env = "NOMAD_REGION")]
     region: Option<String>,
@@ -73,7 +76,7 @@ pub(crate) struct Endpoint {
     /// A file with the certificate authority of the server, for HTTPS. By default, the authorities
     /// that the system trusts.
     #[arg(long, env = "NOMAD_CACERT")]
-    ca_cert: Option<PathBuf>,
+    ca_cert: Option<OsString>,
 }
 
 impl Endpoint {
@@ -89,7 +92,8 @@ impl Endpoint {
         if status == 200 {
             return Ok(response);
         }
-        let text = response.into_body().collect(MAX_BYTES).await?;
+        // The status is known even if the connection fails now.
+        let text = response.into_body().collect(MAX_BYTES).await.unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let text = if text.is_empty() { String::new() } else { format!(" ({})", text.trim()) };
         let hint = match status {
@@ -109,10 +113,11 @@ impl Endpoint {
     ) -> Result<Response<Body>, Box<dyn Error>> {
         let runtime = Arc::new(Smol::new());
         let mut net: Arc<dyn Net> = runtime.clone();
-        let Server { is_https, host, address } = Server::parse(&self.address)?;
+        let Server { is_https, host, address } = Server::parse(self.address().unwrap_or(ADDRESS))?;
         if is_https {
             let system = system_authorities();
-            let ca = self.ca_cert.as_deref().or(system.as_deref());
+            let ca = self.ca_cert.as_deref().filter(|file| !file.is_empty()).map(Path::new);
+            let ca = ca.or(system.as_deref());
             net = https_client(net, ca.ok_or("no trusted authorities were found: set -ca-cert")?)?;
         }
         let mut uri = path.to_owned();
@@ -124,10 +129,23 @@ impl Endpoint {
             request = request.header("x-nomad-token", token);
         }
         let response = Client::new(runtime, net).open(&address, request.body(body)?).await;
-        response.map_err(|error| match Chain(&error).to_string() {
-            text if text.contains(&address) => text.into(),
-            text => format!("{address}: {text}").into(),
-        })
+        response.map_err(|error| self.explain(&address, &error).into())
+    }
+
+    /// Returns the message for a failed connection.
+    fn explain(&self, address: &str, error: &io::Error) -> String {
+        let hint = match self.address() {
+            Some(_) => "",
+            None => "; select a server with --address or NOMAD_ADDR",
+        };
+        match Chain(error).to_string() {
+            text if text.contains(address) => format!("{text}{hint}"),
+            text => format!("{address}: {text}{hint}"),
+        }
+    }
+
+    fn address(&self) -> Option<&str> {
+        self.address.as_deref().filter(|address| !address.is_empty())
     }
 
     fn token(&self) -> Option<&str> {
@@ -216,6 +234,7 @@ pub(crate) fn escaped(value: &str) -> String {
     value.bytes().map(escape).collect()
 }
 
+const ADDRESS: &str = "http://127.0.0.1:4646";
 const MAX_BYTES: usize = 64 << 20;
 /// The files with the trusted authorities on common systems.
 const AUTHORITIES: [&str; 5] = [
@@ -229,6 +248,16 @@ const AUTHORITIES: [&str; 5] = [
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failure_of_the_default_address_names_the_settings() {
+        for (address, has_hint) in [(None, true), (Some(""), true), (Some("http://a"), false)] {
+            let address = address.map(str::to_owned);
+            let endpoint = Endpoint { address, region: None, token: None, ca_cert: None };
+            let text = endpoint.explain("a:80", &io::ErrorKind::ConnectionRefused.into());
+            assert_eq!(text.contains("--address or NOMAD_ADDR"), has_hint, "{text}");
+        }
+    }
 
     #[test]
     fn ports_of_addresses_are_optional() {

@@ -4,11 +4,13 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use async_signal::{Signal, Signals};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use http::Method;
+use futures::StreamExt as _;
+use futures::io::{AsyncReadExt as _, Cursor};
+use http::{Method, Response};
 use kontiki::http::Body;
 use kontiki::runtime::{Runtime as _, Smol};
 use serde::Deserialize;
@@ -17,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::autopilot;
 use crate::groups;
+use crate::new_file::NewFile;
 use crate::nomad::{Connection, Format, escaped, failed, print_table};
 use crate::output;
 use crate::progress::{self, Counted};
@@ -217,37 +220,41 @@ async fn save(
     let path = format!("/v1/operator/snapshot{query}");
     let response = connection.send(Method::GET, &path, Body::empty()).await;
     let response = response.map_err(failed("Failed to get snapshot file"))?;
-    let (head, body) = response.into_parts();
-    let mut unfinished = file.clone().into_os_string();
-    unfinished.push(".tmp");
-    let mut out = smol::fs::File::create(&unfinished).await?;
-    let mut hash = Sha256::new();
-    let mut write = async |bytes: &[u8]| {
-        hash.update(bytes);
-        out.write_all(bytes).await
+    // Without a handler, a signal would end the process and leave the temporary file.
+    let mut signals = Signals::new(STOP_SIGNALS)?;
+    let interrupted = async {
+        signals.next().await;
+        Err(format!("interrupted before {} was complete", file.display()).into())
     };
-    match body {
-        Body::Stream(reader) => {
-            let mut stream = Counted { reader, bar: progress::bar(None) };
-            let mut chunk = vec![0; CHUNK_BYTES];
-            loop {
-                match stream.read(&mut chunk).await? {
-                    0 => break,
-                    read => write(&chunk[..read]).await?,
-                }
-            }
-        }
-        Body::Full(bytes) => write(&bytes).await?,
+    smol::future::or(interrupted, download(response, &file)).await?;
+    println!("State file written to {}", file.display());
+    Ok(())
+}
+
+async fn download(response: Response<Body>, file: &Path) -> Result<(), Box<dyn Error>> {
+    let (head, body) = response.into_parts();
+    let reader = match body {
+        Body::Stream(reader) => reader,
+        Body::Full(bytes) => Box::pin(Cursor::new(bytes)),
         _ => return Err("unexpected response".into()),
+    };
+    let mut stream = Counted { reader, bar: progress::bar(None) };
+    let (mut out, mut hash) = (NewFile::create(file)?, Sha256::new());
+    let mut chunk = vec![0; CHUNK_BYTES];
+    loop {
+        let read = stream.read(&mut chunk).await.map_err(Into::into);
+        let read = read.map_err(failed("Failed to download snapshot file"))?;
+        if read == 0 {
+            break;
+        }
+        hash.update(&chunk[..read]);
+        out.write(&chunk[..read])?;
     }
-    out.sync_all().await?;
     let digest = format!("sha-256={}", STANDARD.encode(hash.finalize()));
     if head.headers.get("digest").is_none_or(|expected| *expected != digest) {
         return Err("Failed to download snapshot file: mismatch checksum".into());
     }
-    std::fs::rename(unfinished, &file)?;
-    println!("State file written to {}", file.display());
-    Ok(())
+    Ok(out.finish()?)
 }
 
 async fn restore(file: &Path, connection: &Connection) -> Result<(), Box<dyn Error>> {
@@ -267,3 +274,6 @@ async fn restore(file: &Path, connection: &Connection) -> Result<(), Box<dyn Err
 }
 
 const CHUNK_BYTES: usize = 64 << 10;
+/// Windows has only Ctrl-C.
+const STOP_SIGNALS: &[Signal] =
+    if cfg!(unix) { &[Signal::Int, Signal::Term] } else { &[Signal::Int] };

@@ -152,6 +152,8 @@ async fn check_https(api: Arc<OperatorApi>) {
     let run = |authorities: &Path| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
         command.args(["operator", "api", "/v1/status/leader"]).env("SSL_CERT_FILE", authorities);
+        // Compose files and CI systems often set variables without a value.
+        command.envs(["NOMAD_CACERT", "NOMAD_REGION", "NOMAD_TOKEN"].map(|name| (name, "")));
         command.env("NOMAD_ADDR", format!("https://localhost:{port}"));
         smol::unblock(move || command.output())
     };
