@@ -36,10 +36,16 @@ async fn main() -> Result<(), kontiki::Error> {
         .cluster(&servers)
         .start()
         .await?;
-    node.ready(Duration::from_secs(60)).await?; // waits for the other servers
-    node.propose(&("dark-mode".to_owned(), true)).await?;
-    let dark = node.read(|flags| flags.0["dark-mode"]).await?; // linearizable
-    println!("dark mode: {dark}");
-    tokio::signal::ctrl_c().await.ok();
+    let work = async {
+        node.ready(Duration::from_secs(60)).await?; // waits for the other servers
+        node.propose(&("dark-mode".to_owned(), true)).await?;
+        println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
+        Err::<(), kontiki::Error>(node.raft().stopped().await.into()) // runs until it fails
+    };
+    #[cfg(unix)] // Docker and systemd send SIGTERM
+    let mut term = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut term = tokio::signal::windows::ctrl_close()?;
+    tokio::select! { end = work => end?, _ = tokio::signal::ctrl_c() => {}, _ = term.recv() => {} }
     Ok(node.shutdown().await?) // transfers leadership first
 }

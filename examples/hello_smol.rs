@@ -1,9 +1,10 @@
 //! `hello.rs` on smol.
 
+#[path = "common/signals.rs"]
+mod signals;
+
 use std::{collections::BTreeMap, env, time::Duration};
 
-use async_signal::{Signal, Signals};
-use futures::StreamExt as _;
 use kontiki::{LogId, Node, State, runtime::Smol};
 use kontiki_transport_tcp::Tcp;
 
@@ -31,11 +32,12 @@ async fn run() -> Result<(), kontiki::Error> {
         .cluster(&servers)
         .start()
         .await?;
-    node.ready(Duration::from_secs(60)).await?; // waits for the other servers
-    node.propose(&("dark-mode".to_owned(), true)).await?;
-    let dark = node.read(|flags| flags.0["dark-mode"]).await?; // linearizable
-    println!("dark mode: {dark}");
-    let mut interrupts = Signals::new([Signal::Int]).expect("the system supports Ctrl-C");
-    interrupts.next().await;
+    let work = async {
+        node.ready(Duration::from_secs(60)).await?; // waits for the other servers
+        node.propose(&("dark-mode".to_owned(), true)).await?;
+        println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
+        Err::<(), kontiki::Error>(node.raft().stopped().await.into()) // runs until it fails
+    };
+    signals::Shutdown::new()?.unless_requested(work).await.transpose()?; // Ctrl-C or SIGTERM
     Ok(node.shutdown().await?) // transfers leadership first
 }

@@ -11,14 +11,11 @@
 //!
 //! Each server can return to release 1 until all of them run release 2.
 
-use std::{
-    env,
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+#[path = "common/signals.rs"]
+mod signals;
 
-use async_signal::{Signal, Signals};
-use futures::StreamExt as _;
+use std::{env, time::Duration};
+
 use kontiki::{Chain, LogId, Node, ProposeError, State, runtime::Smol};
 use kontiki_transport_tcp::Tcp;
 use serde::{Deserialize, Serialize};
@@ -75,12 +72,13 @@ impl State for Release2 {
     }
 }
 
-/// Adds 3 again and again, until Ctrl-C is pressed. `commands` are different ways to do so, the
+/// Adds 3 again and again, until Ctrl-C or SIGTERM. `commands` are different ways to do so, the
 /// best one first.
 async fn run<S: State<Response = u64> + Default>(
     initial: S,
     commands: &[S::Command],
 ) -> Result<(), kontiki::Error> {
+    let mut shutdown = signals::Shutdown::new()?;
     let servers: Vec<String> = env::args().skip(2).collect();
     let node = Node::builder(Smol::new(), initial)
         .data_dir(format!("target/upgrade/{}", servers[0].replace(':', "-")))
@@ -88,9 +86,9 @@ async fn run<S: State<Response = u64> + Default>(
         .cluster(&servers)
         .start()
         .await?;
-    node.ready(Duration::from_secs(60)).await?;
-    let mut added = 0;
-    while !STOP.load(Ordering::Relaxed) {
+    let ready = shutdown.unless_requested(node.ready(Duration::from_secs(60))).await;
+    let (mut is_running, mut added) = (ready.transpose()?.is_some(), 0);
+    while is_running {
         for command in commands {
             match node.propose(command).await {
                 // Another server still has the old release.
@@ -104,21 +102,15 @@ async fn run<S: State<Response = u64> + Default>(
             }
             break;
         }
-        smol::Timer::after(Duration::from_millis(20)).await;
+        // A command is not interrupted, so that its outcome is known.
+        let pause = smol::Timer::after(Duration::from_millis(20));
+        is_running = shutdown.unless_requested(pause).await.is_some();
     }
     println!("this server has added {added}");
     Ok(node.shutdown().await?)
 }
 
-static STOP: AtomicBool = AtomicBool::new(false);
-
 fn main() -> Result<(), kontiki::Error> {
-    let mut interrupts = Signals::new([Signal::Int]).expect("the system supports Ctrl-C");
-    let stop = async move {
-        interrupts.next().await;
-        STOP.store(true, Ordering::Relaxed);
-    };
-    smol::spawn(stop).detach();
     smol::block_on(async {
         match env::args().nth(1).as_deref() {
             Some("1") => run(Release1::default(), &[Command1::Add(3)]).await,

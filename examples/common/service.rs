@@ -249,7 +249,8 @@ fn display_key(key: &[u8]) -> String {
 /// doubles their length. The size of a request head limits the key and the value to compare with.
 pub(crate) const MAX_COMMAND_BYTES: usize = 2 * MAX_BODY_BYTES + (512 << 10);
 const MAX_BODY_BYTES: usize = 1 << 20;
-/// How long a blocking query waits. These are the limits of Consul.
+/// How long a blocking query waits. These are the limits of Consul. Behind nginx or a load balancer
+/// of AWS, clients must pass a `wait` below 60 seconds, after which these proxies return 504.
 const DEFAULT_WAIT: Duration = Duration::from_secs(5 * 60);
 const MAX_WAIT: Duration = Duration::from_secs(10 * 60);
 const JSON: http::HeaderValue = http::HeaderValue::from_static("application/json");

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! The server prints one line when it is ready, and one line for each change of the leader or the
-//! membership. It also names the servers that fail or return.
+//! membership. It also names the servers that fail or return. On Ctrl-C or SIGTERM, it transfers
+//! its leadership and exits.
 //!
 //! `/kv/{key}` supports GET (with `consistency`), PUT (with `cas` or `cas_index`) and DELETE.
 //! `/kv?prefix=` lists keys. The operator API is on the same port. Keys and values are bytes: use
@@ -31,6 +32,8 @@ mod options;
 mod output;
 #[path = "../common/service.rs"]
 mod service;
+#[path = "../common/signals.rs"]
+mod signals;
 #[path = "../common/store.rs"]
 mod store;
 
@@ -40,6 +43,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Parser, ValueEnum};
+use futures::future::select;
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, Authorizer, OperatorApi, TokenList};
 use kontiki::runtime::{AsyncStd, Net, Runtime, Smol, Tokio};
@@ -57,6 +61,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use self::front::Front;
 use self::output::{Failure, say};
 use self::service::{MAX_COMMAND_BYTES, Service};
+use self::signals::Shutdown;
 use self::store::Store;
 
 /// A replicated key-value server.
@@ -150,33 +155,27 @@ fn main() -> ExitCode {
         Ok(options) => options,
         Err(code) => return code,
     };
-    let failure = match options.runtime {
+    let ended = match options.runtime {
         RuntimeKind::Smol => smol::block_on(run(Smol::new(), options)),
         RuntimeKind::AsyncStd => async_std::task::block_on(run(AsyncStd::new(), options)),
         RuntimeKind::Tokio => match tokio::runtime::Runtime::new() {
             Ok(tokio) => tokio.block_on(run(Tokio::new(tokio.handle().clone()), options)),
-            Err(error) => error.into(),
+            Err(error) => Err(error.into()),
         },
     };
-    output::fail("kv", &*failure)
+    ended.map_or_else(|failure| output::fail("kv", &*failure), |()| ExitCode::SUCCESS)
 }
 
-/// Runs the server until it fails. If autopilot removes it, it joins again as a new server.
-async fn run<R: Runtime + Net + Clone>(runtime: R, mut options: Options) -> Failure {
-    let metrics = match PrometheusBuilder::new().install_recorder() {
-        Ok(metrics) => metrics,
-        Err(error) => return error.into(),
-    };
-    loop {
-        let members = match serve(&runtime, &options, metrics.clone()).await {
-            Ok(members) => members,
-            Err(error) => return error,
-        };
-        if let Err(error) = delete_data(&options.data).await {
-            return error;
-        }
+/// Runs the server until it fails or a signal arrives. If autopilot removes it, it joins again as a
+/// new server.
+async fn run<R: Runtime + Net + Clone>(runtime: R, mut options: Options) -> Result<(), Failure> {
+    let mut shutdown = Shutdown::new()?;
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    while let Some(members) = serve(&runtime, &options, metrics.clone(), &mut shutdown).await? {
+        delete_data(&options.data).await?;
         options.join = members;
     }
+    Ok(())
 }
 
 /// Deletes the data of a server that autopilot has removed. The other servers have all commands.
@@ -186,12 +185,14 @@ async fn delete_data(data: &Path) -> Result<(), Failure> {
     Ok(std::fs::remove_dir_all(old)?)
 }
 
-/// Serves requests until autopilot removes this server. Returns the addresses of the others.
+/// Serves requests until a signal arrives, or until autopilot removes this server. In the second
+/// case, returns the addresses of the others.
 async fn serve<R: Runtime + Net + Clone>(
     runtime: &R,
     options: &Options,
     metrics: PrometheusHandle,
-) -> Result<Vec<String>, Failure> {
+    shutdown: &mut Shutdown,
+) -> Result<Option<Vec<String>>, Failure> {
     let authorizer = authorizer(options)?;
     let tls = options.tls.as_ref().map(|directory| Tls::new(&options.tls_cluster, directory));
     let (shared, front) = (Arc::new(runtime.clone()), Arc::<Front>::default());
@@ -201,23 +202,32 @@ async fn serve<R: Runtime + Net + Clone>(
     };
     let bound = Server::bind(shared, net, &options.http, front.clone(), ServerConfig::default());
     let server = bound.await.map_err(|e| format!("cannot listen on {}: {e}", options.http))?;
-    let node = node(runtime, options, transport(options, tls, &front)?).await?;
+    let starting = node(runtime, options, transport(options, tls, &front)?);
+    let Some(node) = shutdown.unless_requested(starting).await.transpose()? else {
+        return Ok(None);
+    };
     let raft = node.raft().clone();
     let api = ApiConfig { region: options.region.clone(), ..ApiConfig::default() };
     let operator = OperatorApi::new(raft.clone(), authorizer, api);
     let operator = Arc::new(operator.with_prometheus(move || metrics.render()));
     front.serve(Service { node, operator });
-    form_or_join(&raft, options).await?;
-    let (name, id, http) = (&options.name, raft.id(), server.local_address());
-    say(format_args!("{name} is {id}; HTTP on {http}, peers on {}", raft.address()));
-    runtime.spawn(Box::pin(report_failures(raft.events())));
-    let ended = report(&raft, options).await;
-    server.shutdown().await;
-    ended?;
+    let work = async {
+        form_or_join(&raft, options).await?;
+        let (name, id, http) = (&options.name, raft.id(), server.local_address());
+        say(format_args!("{name} is {id}; HTTP on {http}, peers on {}", raft.address()));
+        runtime.spawn(Box::pin(report_failures(raft.events())));
+        report(&raft, options).await
+    };
+    let ended = shutdown.unless_requested(work).await.transpose();
     let (me, membership) = (raft.id(), raft.status().membership);
-    raft.shutdown().await?;
+    // The HTTP transport needs the server until the node has transferred its leadership. Requests
+    // that wait for a change end with the node.
+    let stopped = raft.shutdown().await;
+    select(Box::pin(server.shutdown()), runtime.timer(runtime.now() + DRAIN_TIMEOUT)).await;
+    let was_removed = ended?.is_some();
+    stopped?;
     let others = membership.members().filter(|member| member.id != me);
-    Ok(others.map(|member| member.address.clone()).collect())
+    Ok(was_removed.then(|| others.map(|member| member.address.clone()).collect()))
 }
 
 fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<dyn Bind>, Failure> {
@@ -392,6 +402,8 @@ async fn report_failures(mut events: Events) {
     }
 }
 
+/// The time for which open requests may delay the end of the server.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The file in the data directory with the id of the server, if it has formed the cluster. Later
 /// starts cannot tell it from the membership, because the address and the name may change.
 const FOUNDER: &str = "founder";

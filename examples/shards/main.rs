@@ -8,6 +8,8 @@
 //! Almost every program needs only one group. The page `groups` of the guide explains why.
 
 mod servers;
+#[path = "../common/signals.rs"]
+mod signals;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -51,17 +53,23 @@ fn main() -> Result<(), Error> {
 }
 
 async fn run() -> Result<(), Error> {
+    let mut shutdown = signals::Shutdown::new()?;
     let servers = Servers::start().await?;
+    shutdown.unless_requested(demonstrate(&servers)).await.transpose()?;
+    servers.shut_down_all().await
+}
+
+async fn demonstrate(servers: &Servers) -> Result<(), Error> {
     let host = servers.host(0)?;
     try_join_all(shards().map(|shard| host.create(shard, "shard"))).await?;
     servers.wait_until("the preferred leaders lead", Servers::lead_as_preferred).await?;
     println!("1. {SHARDS} shards were created. The servers lead {:?} of them.", servers.leaders());
 
     let is_done = Cell::new(false);
-    let users = try_join_all((0..USERS).map(|user| write_and_read(&servers, user, &is_done)));
+    let users = try_join_all((0..USERS).map(|user| write_and_read(servers, user, &is_done)));
     let changes = async {
-        move_shard(&servers).await?;
-        restart_server(&servers).await?;
+        move_shard(servers).await?;
+        restart_server(servers).await?;
         is_done.set(true);
         Ok(())
     };
@@ -78,7 +86,7 @@ async fn run() -> Result<(), Error> {
         return Err(format!("{written} values were written, but {stored} are stored").into());
     }
     println!("5. The shards contain all {} values that the users have written.", written.len());
-    servers.shut_down_all().await
+    Ok(())
 }
 
 /// Returns what a user writes: the value of each new key is its number.

@@ -6,8 +6,8 @@
 //! more crates.
 //!
 //! `cargo run --example three_nodes` serves until Ctrl-C. It prints a table of the members, curl
-//! commands to try, and one line for each change of the leader or the membership. On Ctrl-C, the
-//! leader transfers its leadership, and all three nodes shut down.
+//! commands to try, and one line for each change of the leader or the membership. On Ctrl-C or
+//! SIGTERM, the leader transfers its leadership, and all three nodes shut down.
 //!
 //! With `--demo`, it runs these steps and exits: elect a leader, write a hundred values, shut down
 //! the leader, read the values with a linearizable read, restart the old leader, and transfer the
@@ -22,6 +22,8 @@ mod front;
 mod output;
 #[path = "../common/service.rs"]
 mod service;
+#[path = "../common/signals.rs"]
+mod signals;
 #[path = "../common/store.rs"]
 mod store;
 
@@ -38,20 +40,19 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_signal::{Signal, Signals};
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 use kontiki::runtime::Smol;
 use kontiki::storage::FileStoreConfig;
 use kontiki::transport::Bound;
 use kontiki::{Member, Node, Raft, Role, Status};
-use smol::stream::StreamExt as _;
 
 use self::front::Front;
 use self::link::Links;
 use self::options::Options;
 use self::output::{Failure, say};
 use self::service::{MAX_COMMAND_BYTES, Service};
+use self::signals::Shutdown;
 use self::store::Store;
 
 /// A running node.
@@ -96,7 +97,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<(), Failure> {
-    let mut interrupts = Signals::new([Signal::Int])?;
+    let mut shutdown = Shutdown::new()?;
     let links = Links::new(options.transport)?;
     // Declared here, because dropping it deletes the temporary directory.
     let temporary;
@@ -109,16 +110,11 @@ async fn run(options: Options) -> Result<(), Failure> {
         None => Path::new("target/three_nodes"),
     };
     let mut cluster = Cluster::new(data, options.port, links);
-    let work = work(&mut cluster, options.demo);
-    let worked = smol::future::or(work, async {
-        if !matches!(interrupts.next().await, Some(Ok(_))) {
-            // There will be no signal. Continue to serve.
-            std::future::pending().await
-        }
+    let worked = shutdown.unless_requested(work(&mut cluster, options.demo)).await;
+    let worked = worked.unwrap_or_else(|| {
         say("shutting down");
         Ok(())
     });
-    let worked = worked.await;
     let stopped = cluster.stop().await;
     worked.and(stopped)
 }
@@ -324,12 +320,13 @@ impl Cluster {
     /// Shuts down a node.
     pub(crate) async fn stop_node(&mut self, number: usize) -> Result<(), Failure> {
         if let Some(running) = self.running[number].take() {
+            // The HTTP transport needs the server until the node has transferred its leadership.
             // Requests that wait for a change end with the node.
+            running.node.shutdown().await?;
             let timeout = async {
                 smol::Timer::after(Duration::from_secs(1)).await;
             };
             smol::future::or(running.server.shutdown(), timeout).await;
-            running.node.shutdown().await?;
         }
         Ok(())
     }

@@ -22,6 +22,7 @@ fn servers_form_a_cluster_that_survives_kills(example: &str) {
             // This program writes a command, so the other two servers have a leader.
             server.insert(start(number)).line("dark mode: true").await;
         }
+        servers[0].take().unwrap().terminate().await;
         for mut server in servers.into_iter().flatten() {
             server.interrupt().await;
             assert_eq!(server.wait().await.code, Some(0));

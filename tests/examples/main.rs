@@ -10,6 +10,7 @@ mod hello;
 mod kv;
 mod ports;
 mod shards;
+mod sigterm;
 mod three_nodes;
 mod upgrade;
 
@@ -84,8 +85,19 @@ impl Program {
 
     /// Sends SIGINT, like Ctrl-C.
     pub(crate) async fn interrupt(&self) {
+        self.signal("-INT").await;
+    }
+
+    /// Sends SIGTERM, like `docker stop`, and checks that the program shuts down.
+    pub(crate) async fn terminate(mut self) {
+        self.signal("-TERM").await;
+        let exit = self.wait().await;
+        assert_eq!(exit.code, Some(0), "{}{}", exit.out, exit.errors);
+    }
+
+    pub(crate) async fn signal(&self, name: &str) {
         let number = self.child.id().to_string();
-        assert!(Command::new("kill").args(["-INT", &number]).status().await.unwrap().success());
+        assert!(Command::new("kill").args([name, &number]).status().await.unwrap().success());
     }
 
     /// Sends SIGKILL, so that the program cannot shut down cleanly.

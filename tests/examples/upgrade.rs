@@ -22,7 +22,7 @@ impl Cluster<'_> {
 
     async fn stop(&mut self, server: usize) {
         let mut program = self.servers[server].take().unwrap();
-        program.interrupt().await;
+        program.signal("-TERM").await;
         self.added += number_after(&program.line("has added").await, "added ");
         let exit = program.wait().await;
         assert_eq!(exit.code, Some(0), "{}{}", exit.out, exit.errors);

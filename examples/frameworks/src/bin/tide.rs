@@ -2,6 +2,9 @@
 //!
 //! `cargo run --bin tide`, then open `http://127.0.0.1:8080/ui/raft`.
 
+#[path = "../../../common/signals.rs"]
+mod signals;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -69,8 +72,10 @@ fn app(api: Arc<OperatorApi>) -> tide::Server<Arc<OperatorApi>> {
 
 #[async_std::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let (_node, api) = kontiki_frameworks::start(AsyncStd::new()).await?;
-    Ok(app(api).listen("127.0.0.1:8080").await?)
+    let mut shutdown = signals::Shutdown::new()?;
+    let (node, api) = kontiki_frameworks::start(AsyncStd::new()).await?;
+    shutdown.unless_requested(app(api).listen("127.0.0.1:8080")).await.transpose()?;
+    Ok(node.shutdown().await?)
 }
 
 #[cfg(test)]
