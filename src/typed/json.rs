@@ -5,9 +5,10 @@
 
 use std::cell::Cell;
 use std::io::{self, Write};
+use std::sync::{LazyLock, Once};
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Deserializer;
 use serde_path_to_error::{Error, Track};
 
@@ -63,6 +64,31 @@ pub(super) fn with_paths<T>(f: impl FnOnce() -> T) -> T {
     let _reset = Reset(WITH_PATHS.replace(true));
     f()
 }
+
+/// Logs a warning, once for each process, if this build cannot decode all numbers.
+pub(super) fn warn_about_features() {
+    static WARNING: Once = Once::new();
+    if has_arbitrary_precision() {
+        WARNING.call_once(|| tracing::warn!("{ARBITRARY_PRECISION}"));
+    }
+}
+
+/// Returns whether any crate of the program has enabled this feature of `serde_json`. See
+/// <https://github.com/serde-rs/json/issues/721>.
+pub(super) fn has_arbitrary_precision() -> bool {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Probe {
+        Number(#[expect(dead_code, reason = "only its decoding matters")] f64),
+    }
+    static FAILS: LazyLock<bool> = LazyLock::new(|| serde_json::from_str::<Probe>("1.5").is_err());
+    *FAILS
+}
+
+pub(super) const ARBITRARY_PRECISION: &str = "a dependency of this program enables \
+    `serde_json/arbitrary_precision`, with which floating-point numbers in JSON cannot be decoded \
+    inside of `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; find it with \
+    `cargo tree -e features -i serde_json`, and build the program without it";
 
 thread_local! {
     static WITH_PATHS: Cell<bool> = const { Cell::new(false) };

@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{Input, Shared, State, buffer, json};
+use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::error::panic_text;
 use crate::runtime::{ByteReader, Runtime, yield_now};
@@ -28,6 +29,7 @@ use crate::storage::SnapshotMeta;
 /// [`Node::builder`]: super::Node::builder
 #[must_use]
 pub fn machine<S: State>(initial: S) -> (Box<dyn StateMachine>, Shared<S>) {
+    json::warn_about_features();
     let shared = Shared::new(initial);
     let state = shared.clone();
     let machine = Machine { state, checked: None, runtime: None, has_panicked: false };
@@ -84,7 +86,7 @@ impl<S: State> Machine<S> {
         let result = self.state.write(|state| {
             while let Some(command) = commands.next() {
                 command.started();
-                let typed = decode_command::<S>(&command.data)?;
+                let typed = decode_command::<S>(&command.data, Origin::Stored)?;
                 respond(state.apply(command.log_id, typed));
                 self.state.progress().command_applied(command.log_id);
                 let count = total - commands.len();
@@ -142,7 +144,8 @@ impl<S: State> StateMachine for Machine<S> {
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
         self.checked = None;
-        let state = decode_state::<S, S>(self.runtime.as_deref(), from, |state| state).await?;
+        let runtime = self.runtime.as_deref();
+        let state = decode_state::<S, S>(runtime, from, Origin::Stored, |state| state).await?;
         self.checked = Some(state);
         Ok(())
     }
@@ -162,7 +165,7 @@ impl<S: State> StateMachine for Machine<S> {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
         let (state, at) = (self.state.clone(), meta.log_id);
         let decode = move |from: &mut dyn Read| {
-            replace(&state, S::decode(Input::Stream(BufReader::new(from)))?, at);
+            replace(&state, read_state(from, Origin::Stored)?, at);
             Ok(())
         };
         offload::read(self.runtime.as_deref(), from, decode).await?;
@@ -179,11 +182,11 @@ struct TypedDecoder<S> {
 #[async_trait]
 impl<S: State> Decoder for TypedDecoder<S> {
     fn check_command(&self, command: &[u8]) -> Result<(), BoxError> {
-        decode_command::<S>(command).map(drop)
+        decode_command::<S>(command, Origin::ThisProgram).map(drop)
     }
 
     async fn check_snapshot(&self, from: ByteReader) -> Result<(), BoxError> {
-        decode_state::<S, ()>(self.runtime.as_deref(), from, drop).await
+        decode_state::<S, ()>(self.runtime.as_deref(), from, Origin::ThisProgram, drop).await
     }
 }
 
@@ -197,12 +200,16 @@ impl<S> fmt::Debug for TypedDecoder<S> {
 async fn decode_state<S: State, T: Send + 'static>(
     runtime: Option<&dyn Runtime>,
     from: ByteReader,
+    origin: Origin,
     then: impl FnOnce(S) -> T + Send + 'static,
 ) -> Result<T, BoxError> {
-    let decode = |from: &mut dyn Read| {
-        json::with_paths(|| S::decode(Input::Stream(BufReader::new(from)))).map(then)
-    };
+    let decode = move |from: &mut dyn Read| json::with_paths(|| read_state(from, origin)).map(then);
     offload::read(runtime, from, decode).await
+}
+
+fn read_state<S: State>(from: &mut dyn Read, origin: Origin) -> Result<S, BoxError> {
+    let decoded = S::decode(Input::Stream(BufReader::new(from)));
+    decoded.map_err(|error| undecodable::<S>("the state", &error, origin))
 }
 
 /// Replaces the state by one that contains all commands up to `at`.
@@ -215,8 +222,29 @@ fn replace<S>(shared: &Shared<S>, new: S, at: LogId) {
     drop(old);
 }
 
-fn decode_command<S: State>(data: &[u8]) -> Result<S::Command, BoxError> {
-    S::decode(Input::Bytes(data)).map_err(|error| format!("it cannot be decoded: {error}").into())
+fn decode_command<S: State>(data: &[u8], origin: Origin) -> Result<S::Command, BoxError> {
+    S::decode(Input::Bytes(data)).map_err(|error| undecodable::<S::Command>("it", &error, origin))
+}
+
+/// The program that has encoded a value.
+#[derive(Clone, Copy)]
+pub(super) enum Origin {
+    /// Any release, on any server.
+    Stored,
+    ThisProgram,
+}
+
+/// Returns the error for a value that cannot be decoded as `T`, with the probable cause.
+fn undecodable<T>(what: &str, error: &BoxError, origin: Origin) -> BoxError {
+    let (name, error) = (type_name::<T>(), Chain(&**error));
+    let causes = causes(origin, json::has_arbitrary_precision());
+    format!("{what} cannot be decoded as {name}: {error}{causes}").into()
+}
+
+pub(super) fn causes(origin: Origin, has_arbitrary_precision: bool) -> String {
+    let feature = has_arbitrary_precision.then_some(json::ARBITRARY_PRECISION);
+    let change = matches!(origin, Origin::Stored).then_some(CHANGED_TYPE);
+    [feature, change].into_iter().flatten().flat_map(|cause| ["; ", cause]).collect()
 }
 
 /// Encodes a response. If that fails, returns the reason in a form that [`split_response`] detects:
@@ -242,6 +270,9 @@ pub(super) fn split_response(response: &[u8]) -> Result<&[u8], String> {
 /// The beginning of a response that could not be encoded. No JSON text begins like this, and other
 /// formats do so only if the application wants it.
 const NOT_ENCODED: &[u8] = b"\0kontiki: the response cannot be encoded: ";
+
+const CHANGED_TYPE: &str = "if this type has changed since the value was stored, add \
+    `#[serde(default)]` to new fields, and keep the old names and variants";
 
 /// The time for which commands are applied without a pause.
 const MAX_LOCK_TIME: Duration = Duration::from_millis(1);

@@ -11,7 +11,8 @@ use futures::channel::oneshot;
 use futures::io::{AllowStdIo, Cursor};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{Input, State, machine};
+use super::machine::{Origin, causes};
+use super::{Input, State, json, machine};
 use crate::common::id::LogId;
 use crate::runtime::{BoxFuture, Runtime, Smol, Timer};
 use crate::state::machine::{BoxError, Command, StateMachine};
@@ -260,4 +261,47 @@ fn checked_state_is_kept_until_the_next_command() {
         assert!(machine.check(Box::pin(Cursor::new(b"[]]"))).await.is_err());
         assert_eq!(state.read(Numbers::clone), Numbers(vec![7]));
     });
+}
+
+/// The previous release had no field `purged`.
+#[derive(Clone, Default, Deserialize, Serialize)]
+struct Queue {
+    purged: u64,
+}
+
+impl State for Queue {
+    type Command = Self;
+    type Response = ();
+    fn apply(&mut self, _: LogId, _: Self) {}
+}
+
+#[test]
+fn errors_of_stored_values_name_type_and_remedy() {
+    let (mut machine, _) = attached(Queue::default());
+    let old = || Box::pin(Cursor::new(b"{}"));
+    let command = Command { log_id: LogId::default(), data: "{}".into() };
+    let expected = "cannot be decoded as kontiki::typed::tests::Queue: missing field `purged`";
+    smol::block_on(async {
+        for error in [
+            machine.restore(&SnapshotMeta::default(), old()).await.unwrap_err(),
+            machine.check(old()).await.unwrap_err(),
+            machine.apply(vec![command]).await.unwrap_err(),
+        ] {
+            let text = error.to_string();
+            assert!(text.contains(expected) && text.contains("`#[serde(default)]`"), "{text}");
+        }
+    });
+    // The program itself has encoded a new command.
+    let text = machine.decoder().unwrap().check_command(b"{}").unwrap_err().to_string();
+    assert!(text.contains(expected) && !text.contains("has changed"), "{text}");
+}
+
+/// The feature would affect all tests, so this one cannot enable it.
+#[test]
+fn errors_name_arbitrary_precision() {
+    assert!(!json::has_arbitrary_precision());
+    for origin in [Origin::Stored, Origin::ThisProgram] {
+        assert!(causes(origin, true).contains("`serde_json/arbitrary_precision`"));
+        assert!(!causes(origin, false).contains("arbitrary_precision"));
+    }
 }
