@@ -172,8 +172,14 @@ async fn replicas_write_same_snapshot(fixture: Arc<dyn StateMachineFixture>) -> 
         apply_commands(&*fixture, &mut machine, 1..=COMMANDS, 50).await?;
         snapshots.push(capture(&mut machine).await?);
     }
-    let same = snapshots.iter().all(|snapshot| *snapshot == snapshots[0]);
-    ensure!(same, "replicas that applied the same commands wrote different snapshots");
+    for snapshot in &snapshots {
+        ensure!(
+            *snapshot == snapshots[0],
+            "replicas that applied the same commands wrote different snapshots: {}; \
+             {USUAL_REASONS}",
+            first_difference(snapshot, &snapshots[0])
+        );
+    }
     PASSED
 }
 
@@ -361,7 +367,9 @@ async fn compare_state(
         let (one, two) = (capture(found).await?, capture(wanted).await?);
         ensure!(
             one == two,
-            "{what} wrote a different snapshot than a replica that applied all commands"
+            "{what} wrote a different snapshot than a replica that applied all commands: {}; \
+             {USUAL_REASONS}",
+            first_difference(&one, &two)
         );
     }
     let next = 10_000..=10_000 + COMMANDS;
@@ -386,9 +394,20 @@ fn compare_responses(
     match different {
         None => Ok(()),
         Some((number, (found, wanted))) => Err(Violation::new(format!(
-            "{replica} returned {found:?} for command {number} instead of {wanted:?}"
+            "{replica} returned {found:?} for command {number} instead of {wanted:?}; \
+             {USUAL_REASONS}"
         ))),
     }
+}
+
+/// Describes the first difference of two snapshots, with the bytes around it.
+fn first_difference(found: &[u8], wanted: &[u8]) -> String {
+    let at = found.iter().zip(wanted).take_while(|(one, two)| one == two).count();
+    let around = |bytes: &[u8]| {
+        let part = &bytes[at.saturating_sub(CONTEXT_BYTES)..bytes.len().min(at + CONTEXT_BYTES)];
+        part.escape_ascii().to_string().replace("\\\"", "\"")
+    };
+    format!("around byte {at}, `{}` instead of `{}`", around(found), around(wanted))
 }
 
 /// Applies the commands with the given numbers in batches. Returns the responses.
@@ -502,3 +521,22 @@ impl AsyncWrite for Sink {
 }
 
 const COMMANDS: u64 = 300;
+/// The number of bytes that a message shows before and after a difference.
+const CONTEXT_BYTES: usize = 40;
+const USUAL_REASONS: &str = "usual reasons are the order of a `HashMap` or `HashSet` (use \
+    `BTreeMap` or `BTreeSet`), the clock or random numbers in `apply` (put them into the command), \
+    and fields that a snapshot omits";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_difference_shows_both_sides() {
+        let expected = r#"around byte 2, `{"b":2}` instead of `{"a":1}`"#;
+        assert_eq!(first_difference(br#"{"b":2}"#, br#"{"a":1}"#), expected);
+        assert_eq!(first_difference(b"", b"\xff"), r"around byte 0, `` instead of `\xff`");
+        let text = first_difference(&[b'x'; 1_000], &[b'x'; 500]);
+        assert!(text.starts_with("around byte 500, ") && text.len() < 200, "{text}");
+    }
+}

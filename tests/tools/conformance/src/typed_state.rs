@@ -19,6 +19,9 @@ use super::{Fixture, StateMachineFixture, Violation};
 /// example
 /// `Some(None)` in JSON, and the servers then have different states.
 ///
+/// If a type contains floating-point numbers, return some with a fraction. A new dependency can
+/// make them unreadable by enabling `serde_json/arbitrary_precision`.
+///
 /// ```
 /// #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 /// struct Sum(u64);
