@@ -19,6 +19,9 @@ use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Timer};
 /// The runtime must have timers and I/O enabled (`enable_all`), and the application must keep it
 /// running. The adapter can be used from any thread, including threads outside the runtime. It uses
 /// tokio's clock, so tests can pause the time.
+///
+/// Snapshots and the lookup of host names need a blocking thread for a moment. They wait without a
+/// message while the application occupies all of them (`max_blocking_threads`, 512 by default).
 #[derive(Clone, Debug)]
 pub struct Tokio(Handle);
 
