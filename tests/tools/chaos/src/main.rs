@@ -50,7 +50,8 @@ fn main() -> ExitCode {
         ["nomad-clients"] => nomad_clients::run(false),
         ["nomad-clients", "curl"] => nomad_clients::run(true),
         ["replace", ref options @ ..] => replace::run(options),
-        ["upgrade", old] => upgrade::run(old),
+        ["upgrade", old] => upgrade::run(old, false),
+        ["upgrade", old, "--same-version"] => upgrade::run(old, true),
         _ => Err("unknown command; use `cargo xtask`".to_owned()),
     };
     match done {

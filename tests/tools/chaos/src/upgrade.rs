@@ -1,5 +1,6 @@
 //! Upgrades the servers of a real cluster from an earlier release, one after another under load,
-//! and checks that no acknowledged write is lost. Afterwards, the earlier release must not start.
+//! and checks that no acknowledged write is lost. Afterwards, the earlier release must not start,
+//! unless it has the same version of the data.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::stores;
 use crate::wall::pause;
 
 /// `old` is the path of the earlier release of `kv`.
-pub(crate) fn run(old: &str) -> Result<(), String> {
+pub(crate) fn run(old: &str, has_same_version: bool) -> Result<(), String> {
     println!("== upgrade: from {old}");
     server::build()?;
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
@@ -29,7 +30,9 @@ pub(crate) fn run(old: &str) -> Result<(), String> {
     let (acknowledged, _) = load.stop()?;
     installed?;
     check(&mut cluster, &acknowledged)?;
-    reject_old_release(&mut cluster[0], old)?;
+    if !has_same_version {
+        reject_old_release(&mut cluster[0], old)?;
+    }
     for server in &mut cluster {
         server.kill();
     }
