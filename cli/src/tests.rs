@@ -2,10 +2,14 @@
 
 use super::*;
 
-/// `tests/tools/released/commands.txt` lists command lines of 0.1.0, with all options.
+/// The files list the command lines of the releases, with all options.
 #[test]
 fn released_commands_are_accepted() {
-    for line in include_str!("../../tests/tools/released/commands.txt").lines() {
+    let releases = [
+        include_str!("../../tests/tools/released/commands.txt"),
+        include_str!("../../tests/tools/released/276ef79/commands.txt"),
+    ];
+    for line in releases.into_iter().flat_map(str::lines) {
         let arguments = line.split(' ').map(Into::into);
         let arguments = go_flags::convert(arguments, &Options::command());
         if let Err(error) = Options::try_parse_from(arguments) {

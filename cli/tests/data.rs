@@ -58,7 +58,7 @@ fn fail(arguments: &[&str]) -> String {
 
 #[test]
 fn data_of_earlier_commits_is_inspected_and_recovered() {
-    for (commit, snapshot) in [("96d5771", "2:42"), ("a75416e", "2:5")] {
+    for (commit, snapshot) in [("276ef79", "2:139268"), ("96d5771", "2:42"), ("a75416e", "2:5")] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
         copy(commit, directory.path());
@@ -75,12 +75,29 @@ fn data_of_earlier_commits_is_inspected_and_recovered() {
 }
 
 #[test]
-fn backup_of_earlier_commit_is_restored() {
+fn backups_of_earlier_commits_are_restored() {
+    for commit in ["276ef79", "96d5771"] {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().to_str().unwrap();
+        run(&["restore", &format!("{RELEASED}/{commit}/backup.tgz"), path]);
+        let text = run(&["inspect", path]);
+        assert!(text.contains("bytes, valid"), "{text}");
+    }
+}
+
+#[test]
+fn groups_of_earlier_commit_are_inspected_and_recovered() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();
-    run(&["restore", &format!("{RELEASED}/96d5771/backup.tgz"), path]);
+    copy("276ef79-groups", directory.path());
     let text = run(&["inspect", path]);
-    assert!(text.contains("bytes, valid"), "{text}");
+    assert_eq!(text.matches("(shard), last entry ").count(), 8, "{text}");
+    for group in 1..=8 {
+        let text = run(&["inspect", path, "--group", &group.to_string()]);
+        assert!(text.contains("bytes, valid") && text.matches("voter").count() == 3, "{text}");
+    }
+    let text = run(&["recover", path, "--yes", "--skip-leader-check"]);
+    assert!(text.contains("data of 8 groups"), "{text}");
 }
 
 #[test]

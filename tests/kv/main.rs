@@ -12,6 +12,7 @@ mod backups;
 mod blocking;
 mod outcomes;
 mod released;
+mod released_groups;
 mod table;
 
 use std::sync::Arc;

@@ -17,7 +17,7 @@ use kontiki_transport_memory::Network;
 
 use crate::store::{Command, Hex, Store};
 
-const COMMITS: [&str; 2] = ["96d5771", "a75416e"];
+const COMMITS: [&str; 3] = ["276ef79", "96d5771", "a75416e"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn folder(commit: &str) -> PathBuf {
@@ -25,9 +25,9 @@ fn folder(commit: &str) -> PathBuf {
 }
 
 /// Copies the data directory of a server to a simulated disk.
-async fn copy(commit: &str, n: u64, process: &Arc<SimProcess>) {
+pub(crate) async fn copy(commit: &str, n: u64, process: &Arc<SimProcess>) {
     for store in ["log", "snapshots"] {
-        let files = process.files(store);
+        let files = process.files(&format!("data/{store}"));
         for entry in std::fs::read_dir(folder(commit).join(format!("{n}/{store}"))).unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_name().unwrap().to_str().unwrap();
@@ -71,8 +71,8 @@ fn start_all(sim: &Sim) -> Vec<Node<Store>> {
         let mut nodes = Vec::new();
         for (n, process) in processes {
             let segments = FileStoreConfig { segment_bytes: 16 << 10 };
-            let log = FileLogStore::open(process.files("log"), segments).await.unwrap();
-            let snapshots = FileSnapshotStore::open(process.files("snapshots")).await.unwrap();
+            let log = FileLogStore::open(process.files("data/log"), segments).await.unwrap();
+            let snapshots = FileSnapshotStore::open(process.files("data/snapshots")).await.unwrap();
             nodes.push(start(n, process, &network, Box::new(log), Arc::new(snapshots)).await);
         }
         for node in &nodes {
@@ -141,7 +141,7 @@ fn data_of_earlier_commits_is_complete() {
 /// ones.
 #[test]
 fn data_of_earlier_commits_survives_crashes() {
-    for (seed, commit) in (0..4).zip(COMMITS.into_iter().cycle()) {
+    for (seed, commit) in (0..6).zip(COMMITS.into_iter().cycle()) {
         let (sim, mut rng) = (Sim::new(seed), fastrand::Rng::with_seed(seed));
         let processes = [1, 2, 3].map(|n| (n, sim.process(n)));
         sim.run_until(TIMEOUT, async move {
@@ -173,7 +173,8 @@ fn data_of_earlier_commits_survives_crashes() {
             put(&nodes[0], next).await.unwrap();
             for node in &nodes {
                 node.read(|store| check(store, 6, next)).await.unwrap();
-                assert!(node.raft().status().snapshot.index > 42, "the old snapshot is replaced");
+                let old = if commit == "276ef79" { 139_268 } else { 42 };
+                assert!(node.raft().status().snapshot.index > old, "the old snapshot is replaced");
             }
         });
         checked.unwrap();
@@ -181,11 +182,16 @@ fn data_of_earlier_commits_survives_crashes() {
 }
 
 #[test]
-fn backup_of_earlier_commit_is_complete() {
+fn backups_of_earlier_commits_are_complete() {
+    check_backup("276ef79", 1);
+    check_backup("96d5771", 6);
+}
+
+fn check_backup(commit: &'static str, first: u64) {
     let sim = Sim::new(1);
     let process = sim.process(0);
     let restored = sim.run_until(TIMEOUT, async move {
-        let backup = std::fs::read(folder("96d5771").join("backup.tgz")).unwrap();
+        let backup = std::fs::read(folder(commit).join("backup.tgz")).unwrap();
         let (log, snapshots) = (MemoryLogStore::new(), Arc::new(MemorySnapshotStore::new()));
         let stores = (Box::new(log.clone()), snapshots.clone());
         let reader = Box::pin(Cursor::new(backup));
@@ -193,7 +199,7 @@ fn backup_of_earlier_commit_is_complete() {
         let network = Network::new(process.clone());
         let node = start(1, process, &network, Box::new(log), snapshots).await;
         node.raft().ready(TIMEOUT).await.unwrap();
-        node.read(|store| check(store, 6, 30)).await.unwrap();
+        node.read(|store| check(store, first, 30)).await.unwrap();
     });
     restored.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Checks that programs and servers of the first release keep working.
+//! Checks that programs and servers of the releases keep working.
 //!
 //! `tests/tools/released` contains the checks that are quick enough for CI.
 
@@ -8,54 +8,58 @@ use std::process::Command;
 
 use crate::steps::{cargo, cargo_command, output, packages, run};
 
-/// Compares the public API of each published library with that of the first release.
+/// Compares the public API of each published library with those of the releases.
 pub(crate) fn semver() -> Result<(), String> {
     if run(Command::new("cargo").args(["semver-checks", "--version"])).is_err() {
         cargo("install --locked cargo-semver-checks")?;
     }
     let packages = packages()?;
     let users = packages.iter().find(|package| package["name"] == "released");
-    // The programs in this package use all libraries, with all features of the first release.
+    // The programs in this package use all libraries, with all features of the releases.
     let libraries = users.and_then(|package| package["dependencies"].as_array());
     let libraries = libraries.ok_or("there is no package `released`")?;
     let mut failed = Vec::new();
-    for library in libraries.iter().filter(|dependency| dependency["path"].is_string()) {
+    let libraries = libraries.iter().filter(|dependency| dependency["path"].is_string());
+    for (library, release) in libraries.flat_map(|one| RELEASES.map(|release| (one, release))) {
         let name = library["name"].as_str().unwrap_or_default();
         // Additions and deprecated names are allowed in a minor release.
         let mut check =
             cargo_command("semver-checks --release-type minor --only-explicit-features");
-        check.args(["--baseline-rev", FIRST_RELEASE, "--package", name]);
+        check.args(["--baseline-rev", release, "--package", name]);
         let features = library["features"].as_array().into_iter().flatten();
         check.args(features.filter_map(|name| name.as_str()).flat_map(|name| ["--features", name]));
         if run(&mut check).is_err() {
-            failed.push(name);
+            failed.push(format!("{name} (since {release})"));
         }
     }
     if failed.is_empty() { Ok(()) } else { Err(format!("{} broke users", failed.join(", "))) }
 }
 
-/// Upgrades servers of the first release one after another under load.
+/// Upgrades servers of each release one after another under load.
 pub(crate) fn upgrade() -> Result<(), String> {
-    let servers = build("--example kv")?.join("debug/examples/kv");
-    run(cargo_command("run --quiet --package chaos -- upgrade").arg(servers))
+    RELEASES.into_iter().try_for_each(|release| {
+        let servers = build(release, "--example kv")?.join("debug/examples/kv");
+        let same = SAME_VERSION.contains(&release).then_some("--same-version");
+        run(cargo_command("run --quiet --package chaos -- upgrade").arg(servers).args(same))
+    })
 }
 
 /// Builds the benchmark of the first release, and prints its path. The current benchmark uses this
 /// command, and runs the program.
 pub(crate) fn benchmark() -> Result<(), String> {
-    let program = build("--profile bench --package bench-peers")?.join("release/bench-peers");
-    println!("{}", program.display());
+    let program = build(RELEASES[0], "--profile bench --package bench-peers")?;
+    println!("{}", program.join("release/bench-peers").display());
     Ok(())
 }
 
-/// Builds a part of the first release, and returns the folder with the programs.
-fn build(part: &str) -> Result<PathBuf, String> {
-    let folder =
-        std::env::current_dir().map_err(|error| error.to_string())?.join("target/released");
+/// Builds a part of a release, and returns the folder with the programs.
+fn build(release: &str, part: &str) -> Result<PathBuf, String> {
+    let root = std::env::current_dir().map_err(|error| error.to_string())?;
+    let folder = root.join("target/released").join(release);
     let (archive, sources) = (folder.join("sources.tar"), folder.join("sources"));
     fs::create_dir_all(&sources).map_err(|error| error.to_string())?;
     // The files get the time of the commit, so cargo does not build them again.
-    output(Command::new("git").args(["archive", FIRST_RELEASE, "--output"]).arg(&archive))?;
+    output(Command::new("git").args(["archive", release, "--output"]).arg(&archive))?;
     output(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&sources))?;
     let programs = folder.join("target");
     let mut build = cargo_command(&format!("build --quiet {part}"));
@@ -63,5 +67,7 @@ fn build(part: &str) -> Result<PathBuf, String> {
     Ok(programs)
 }
 
-/// Programs and data of this commit and all later ones count as released.
-const FIRST_RELEASE: &str = "96d5771";
+/// The commits whose programs and data count as released, the oldest first.
+const RELEASES: [&str; 2] = ["96d5771", "276ef79"];
+/// The releases with the current version of kontiki's data, which still start after an upgrade.
+const SAME_VERSION: [&str; 1] = ["276ef79"];
