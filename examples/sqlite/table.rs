@@ -2,10 +2,11 @@
 
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki::blocking::{BlockingStateMachine, WriteSnapshot};
-use kontiki::storage::SnapshotMeta;
+use kontiki::storage::{SnapshotMeta, StorageError};
 use kontiki::{BoxError, Command, LogId};
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
@@ -25,6 +26,27 @@ impl Table {
              CREATE TABLE IF NOT EXISTS applied (term INTEGER, position INTEGER);",
         )?;
         Ok(Self { path: path.to_owned(), database })
+    }
+
+    fn count(&mut self, commands: Vec<Command>) -> rusqlite::Result<Vec<Bytes>> {
+        let Some(last) = commands.last().map(|command| command.log_id) else {
+            return Ok(Vec::new());
+        };
+        let transaction = self.database.transaction()?;
+        let mut responses = Vec::new();
+        {
+            let mut write = transaction.prepare_cached(
+                "INSERT INTO writes VALUES (?1, 1)
+                 ON CONFLICT DO UPDATE SET count = count + 1 RETURNING count",
+            )?;
+            for command in commands {
+                let count: i64 = write.query_row([&command.data[..]], |row| row.get(0))?;
+                responses.push(count.to_string().into());
+            }
+        }
+        set_applied(&transaction, last)?;
+        transaction.commit()?;
+        Ok(responses)
     }
 }
 
@@ -47,24 +69,7 @@ impl BlockingStateMachine for Table {
     }
 
     fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        let Some(last) = commands.last().map(|command| command.log_id) else {
-            return Ok(Vec::new());
-        };
-        let transaction = self.database.transaction()?;
-        let mut responses = Vec::new();
-        {
-            let mut write = transaction.prepare_cached(
-                "INSERT INTO writes VALUES (?1, 1)
-                 ON CONFLICT DO UPDATE SET count = count + 1 RETURNING count",
-            )?;
-            for command in commands {
-                let count: i64 = write.query_row([&command.data[..]], |row| row.get(0))?;
-                responses.push(count.to_string().into());
-            }
-        }
-        set_applied(&transaction, last)?;
-        transaction.commit()?;
-        Ok(responses)
+        Ok(self.count(commands).map_err(storage_error)?)
     }
 
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError> {
@@ -104,10 +109,16 @@ impl BlockingStateMachine for Table {
     }
 }
 
-fn set_applied(transaction: &Transaction<'_>, at: LogId) -> Result<(), BoxError> {
+fn set_applied(transaction: &Transaction<'_>, at: LogId) -> rusqlite::Result<()> {
     transaction.execute("DELETE FROM applied", [])?;
     transaction.execute("INSERT INTO applied VALUES (?1, ?2)", [at.term, at.index])?;
     Ok(())
+}
+
+/// Marks an error as one of the database, for example a full disk. The node then stops without the
+/// advice to drop the command, and applies it after a restart.
+fn storage_error(error: rusqlite::Error) -> StorageError {
+    StorageError::Other(Arc::new(error))
 }
 
 fn read_number(from: &mut dyn Read) -> Result<u64, BoxError> {
