@@ -51,7 +51,8 @@ use kontiki::storage::FileStoreConfig;
 use kontiki::tls::Tls;
 use kontiki::transport::Bind;
 use kontiki::{
-    Chain, Config, EventKind, Events, JoinError, JoinPolicy, Member, Node, Raft, recovery,
+    Chain, Config, EventKind, Events, JoinError, JoinPolicy, Member, Node, Raft, StopReason,
+    recovery,
 };
 use kontiki_transport_http::Http;
 use kontiki_transport_quic::Quic;
@@ -178,10 +179,15 @@ async fn run<R: Runtime + Net + Clone>(runtime: R, mut options: Options) -> Resu
     Ok(())
 }
 
-/// Deletes the data of a server that autopilot has removed. The other servers have all commands.
+/// Deletes the data of a server that autopilot has removed. The other servers have all commands,
+/// unless this one has reported a loss.
 async fn delete_data(data: &Path) -> Result<(), Failure> {
     // If this process is killed, no incomplete data remains in use.
     let old = recovery::move_aside(data).await?;
+    if data.join(KEEP).exists() {
+        say(format_args!("{} may have commands that the others have lost", old.display()));
+        return Ok(std::fs::rename(data.join(KEEP), old.join(KEEP))?);
+    }
     Ok(std::fs::remove_dir_all(old)?)
 }
 
@@ -362,6 +368,9 @@ async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
     loop {
         let status = raft.status();
         if let Some(reason) = status.stop_reason {
+            if matches!(reason, StopReason::DataLoss(_)) {
+                std::fs::write(options.data.join(KEEP), reason.to_string())?;
+            }
             return Err(format!("the node has stopped: {}", Chain(&reason)).into());
         }
         served |= status.leader.is_some();
@@ -404,6 +413,8 @@ async fn report_failures(mut events: Events) {
 
 /// The time for which open requests may delay the end of the server.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The file in the data directory that prevents its deletion.
+const KEEP: &str = "keep";
 /// The file in the data directory with the id of the server, if it has formed the cluster. Later
 /// starts cannot tell it from the membership, because the address and the name may change.
 const FOUNDER: &str = "founder";
