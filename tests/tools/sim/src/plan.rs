@@ -147,6 +147,9 @@ pub enum Fault {
     BitFlip { server: u64 },
     /// Overwrites a sector on the disk of a server with another one, while it is down.
     Misdirected { server: u64 },
+    /// Lets another program use the files of a server's log whose names contain `part`, so that
+    /// they cannot be removed or renamed. The server crashes once during this time.
+    FilesInUse { server: u64, part: String, ms: u64 },
     /// Removes a file of a server while it is down.
     FileVanishes { server: u64 },
     /// Cuts the link between `a` and `c`. Both still reach the other servers.
@@ -278,11 +281,15 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
 /// Draws faults that concern only one use of a disk.
 fn draw_rare_disk_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::RareDiskFaults);
-    let count = if options.has(Kind::DiskFailure) { rng.u8(..4) } else { 0 };
+    let count = if options.has(Kind::DiskFailure) { rng.u8(..6) } else { 0 };
     let draw_one = |_| {
         let (at_ms, server) = (rng.u64(..options.faults_ms), any_server(options, &mut rng));
-        let fault = match rng.u8(..2) {
+        let fault = match rng.u8(..4) {
             0 => Fault::SnapshotDamaged,
+            1..=2 => {
+                let part = if rng.bool() { String::new() } else { format!("{}.seg", rng.u8(..10)) };
+                Fault::FilesInUse { server, part, ms: rng.u64(1_000..30_000) }
+            }
             _ => Fault::StateDiskFull { server, down_ms: draw_outage(&mut rng) },
         };
         Timed { at_ms, fault }
@@ -435,6 +442,7 @@ impl Fault {
                 | Self::DiskFull { .. }
                 | Self::DiskNearlyFull { .. }
                 | Self::BitFlip { .. }
+                | Self::FilesInUse { .. }
                 | Self::FileVanishes { .. }
                 | Self::Misdirected { .. }
                 | Self::ReadFails { .. }

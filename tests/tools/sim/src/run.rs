@@ -138,6 +138,7 @@ enum Action {
     },
     ResumeDisk(u64),
     FreeDisk(u64),
+    ReleaseFiles(u64),
     RestoreDiskSpeed(u64),
     Fault(Fault),
     Flap {

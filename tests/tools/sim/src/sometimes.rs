@@ -132,7 +132,7 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 127] = [
+const SOMETIMES: [Sometimes; 128] = [
     one("a backup could not be restored", Kinds(&[Restore])),
     one("a backup replaced the state", Kinds(&[Restore])),
     one("a bit was flipped on a disk", Kinds(&[BitFlip])),
@@ -242,6 +242,7 @@ const SOMETIMES: [Sometimes; 127] = [
     one("damage at the end looked like a torn write", Kinds(&[BitFlip])),
     one("delayed messages arrived at once", Kinds(&[Partition])),
     one("every server was down", Kinds(&[Crash])),
+    one("files of a log could not be removed", Kinds(&[DiskFailure])),
     one("leadership was transferred", Kinds(&[Transfer])),
     one("messages of one kind were lost", Kinds(&[Partition])),
     one("more than one entry was replaced", AnyFault),

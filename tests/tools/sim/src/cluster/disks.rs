@@ -21,6 +21,12 @@ impl Cluster {
         files.iter().for_each(|files| files.set_stalled(stalled));
     }
 
+    /// Prevents that the files of a server's log are removed or renamed, if their names contain
+    /// `part`.
+    pub(crate) fn set_files_in_use(&self, n: u64, part: Option<&str>) {
+        self.directories(n, &self.sim.process(n))[0].set_files_in_use(part);
+    }
+
     /// Makes the next write of a server's log fail.
     pub(crate) fn fail_sync(&self, n: u64) {
         if self.options.disk == DiskKind::Objects {

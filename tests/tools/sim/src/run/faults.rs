@@ -26,6 +26,7 @@ impl Run {
                 cluster.set_free_bytes(n, None);
                 cluster.checker.sometimes("a full disk had room again");
             }
+            Action::ReleaseFiles(n) => cluster.set_files_in_use(n, None),
             Action::RestoreDiskSpeed(n) => cluster.set_slowness(n, 1),
             Action::Fault(fault) => self.fault(fault, now),
             Action::Flap { a, b, period_ms, until_ms, cut } => {
@@ -86,6 +87,7 @@ impl Run {
             Fault::DiskFull { .. }
             | Fault::DiskNearlyFull { .. }
             | Fault::DiskStuck { .. }
+            | Fault::FilesInUse { .. }
             | Fault::ReadFails { .. }
             | Fault::SlowDisk { .. }
             | Fault::SnapshotDamaged
@@ -290,6 +292,14 @@ impl Run {
                 cluster.note_disk_failure(server);
                 cluster.set_free_bytes(server, Some(free_bytes));
                 self.schedule_at(now + ms, Action::FreeDisk(server));
+            }
+            // A new log needs a rename. Otherwise, this is no reason for a server to stop.
+            Fault::FilesInUse { server, ref part, ms } if cluster.raft(server).is_some() => {
+                cluster.checker.sometimes("files of a log could not be removed");
+                cluster.set_files_in_use(server, Some(part));
+                let crash = Fault::Crash { target: Target::Server(server), down_ms: 100 };
+                self.schedule_at(now + ms - ms / 4, Action::Fault(crash));
+                self.schedule_at(now + ms, Action::ReleaseFiles(server));
             }
             Fault::ReadFails { server, down_ms } if cluster.state(server) == State::Up => {
                 cluster.note_disk_failure(server);
