@@ -69,8 +69,11 @@ pub(crate) fn run(options: &Options) -> Result<(), Box<dyn Error>> {
                 // Clears the terminal.
                 output::print(format_args!("\x1b[2J\x1b[H"));
             }
-            if let Err(error) = print(options).await {
-                println!("{}", Chain(&*error));
+            match print(options).await {
+                // Programs read the output.
+                Err(error) if options.format.json => eprintln!("{}", Chain(&*error)),
+                Err(error) => println!("{}", Chain(&*error)),
+                Ok(()) => {}
             }
             if !output::end_paragraph() {
                 return Ok(());
