@@ -20,7 +20,7 @@ pub(crate) struct HostShare {
     pub(super) budget: Arc<Budget>,
     /// The number of snapshots that nodes may take at the same time.
     max_snapshots: usize,
-    /// The nodes whose snapshots count for this limit.
+    /// The nodes that take a snapshot.
     snapshots: Mutex<Vec<Weak<SharedNode>>>,
     /// Whether the groups keep their versions, because the cluster of the servers does.
     is_version_held: AtomicBool,
@@ -80,7 +80,7 @@ impl HostShare {
 
     /// Permits a node to take a snapshot, unless too many other nodes do so.
     ///
-    /// A snapshot no longer counts if its state machine has written nothing for some time.
+    /// A snapshot does not count while its state machine has written nothing for some time.
     /// Otherwise, a few that hang would prevent all others. One that waits for the disk still
     /// counts, because further ones would wait there too, each with a copy of its state.
     pub(super) fn begin_snapshot_of(
@@ -89,24 +89,29 @@ impl HostShare {
     ) -> Option<SnapshotPermit> {
         let timeout = STALL_TIMEOUTS * node.with_config(|config| config.election_timeout);
         let now = node.now();
-        lock(&self.snapshots).retain(|other| {
-            let idle_since = other.upgrade().and_then(|other| other.snapshot_idle_since());
-            idle_since.is_none_or(|since| now.saturating_duration_since(since) < timeout)
-        });
         // The time without progress begins now.
         node.note_store_call(false);
-        self.permit(Arc::downgrade(node))
+        self.permit(Arc::downgrade(node), |other| {
+            let idle_since = other.upgrade().and_then(|other| other.snapshot_idle_since());
+            idle_since.is_none_or(|since| now.saturating_duration_since(since) < timeout)
+        })
     }
 
     /// Takes a permit that never expires.
     #[cfg(all(test, feature = "storage-file", feature = "typed"))]
     pub(super) fn begin_snapshot(self: &Arc<Self>) -> Option<SnapshotPermit> {
-        self.permit(Weak::new())
+        self.permit(Weak::new(), |_| true)
     }
 
-    fn permit(self: &Arc<Self>, node: Weak<SharedNode>) -> Option<SnapshotPermit> {
+    fn permit(
+        self: &Arc<Self>,
+        node: Weak<SharedNode>,
+        is_active: impl Fn(&Weak<SharedNode>) -> bool,
+    ) -> Option<SnapshotPermit> {
         let mut snapshots = lock(&self.snapshots);
-        if snapshots.len() >= self.max_snapshots {
+        if snapshots.len() >= STALLED_FACTOR * self.max_snapshots
+            || snapshots.iter().filter(|other| is_active(other)).count() >= self.max_snapshots
+        {
             return None;
         }
         snapshots.push(Weak::clone(&node));
@@ -124,7 +129,6 @@ pub(super) struct SnapshotPermit {
 impl Drop for SnapshotPermit {
     fn drop(&mut self) {
         let mut snapshots = lock(&self.host.snapshots);
-        // It is missing if it has expired.
         if let Some(at) = snapshots.iter().position(|node| node.ptr_eq(&self.node)) {
             snapshots.swap_remove(at);
         }
@@ -133,6 +137,9 @@ impl Drop for SnapshotPermit {
 
 /// The number of election timeouts without progress after which a snapshot no longer counts.
 const STALL_TIMEOUTS: u32 = 5;
+/// The factor by which all snapshots may exceed the limit, with those that do not count. They may
+/// only be slow, and each has a copy of its state.
+const STALLED_FACTOR: usize = 8;
 
 #[cfg(all(test, feature = "storage-file", feature = "typed"))]
 mod tests {
@@ -146,6 +153,16 @@ mod tests {
         assert!(first.is_some() && share.begin_snapshot().is_none());
         drop(first);
         assert!(share.begin_snapshot().is_some());
+    }
+
+    #[test]
+    fn stalled_snapshots_are_limited_too() {
+        let share = HostShare::new(1, 2);
+        let mut permits: Vec<_> =
+            std::iter::from_fn(|| share.permit(Weak::new(), |_| false)).collect();
+        assert_eq!(permits.len(), 2 * STALLED_FACTOR);
+        permits.truncate(2);
+        assert!(share.begin_snapshot().is_none(), "they count again when they continue");
     }
 
     #[test]
