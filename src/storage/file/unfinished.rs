@@ -47,6 +47,8 @@ enum Stage {
     Committing,
     /// The content was removed, because the log needs the space.
     Discarded,
+    /// An abandoned file could not be removed, but has no content any more.
+    Emptied,
     Writing(FileId),
 }
 
@@ -87,10 +89,13 @@ impl Unfinished {
     /// Frees the space of all unfinished snapshots. Those that are being written fail then. Returns
     /// `false` if there are none.
     pub(super) async fn discard(&self) -> bool {
-        let before = self.abandoned();
+        let with_content = || {
+            lock(&self.stages).values().filter(|stage| matches!(stage, Stage::Abandoned)).count()
+        };
+        let before = with_content();
         // The next snapshot reports the error.
         let _ = self.remove_abandoned().await;
-        let has_removed = before.iter().any(|name| !lock(&self.stages).contains_key(name));
+        let has_removed = with_content() < before;
         let mut truncations = Vec::new();
         for stage in lock(&self.stages).values_mut() {
             if let Stage::Writing(file) = *stage {
@@ -111,12 +116,17 @@ impl Unfinished {
     async fn empty(&self, name: &str) {
         let Ok(id) = self.files.open(name, OpenMode::Write).await else { return };
         let file = OpenFile { files: Arc::clone(&self.files), id };
-        let _ = self.files.run(vec![FileOp::SetLen { file: file.id, len: 0 }]).await;
+        if self.files.run(vec![FileOp::SetLen { file: file.id, len: 0 }]).await.is_ok()
+            && let Some(stage) = lock(&self.stages).get_mut(name)
+        {
+            *stage = Stage::Emptied;
+        }
     }
 
     fn abandoned(&self) -> Vec<String> {
         let stages = lock(&self.stages);
-        let abandoned = stages.iter().filter(|(_, stage)| matches!(stage, Stage::Abandoned));
+        let abandoned =
+            stages.iter().filter(|(_, stage)| matches!(stage, Stage::Abandoned | Stage::Emptied));
         abandoned.map(|(name, _)| name.clone()).collect()
     }
 }
