@@ -47,6 +47,7 @@ impl Handler for Echo {
             (&Method::DELETE, _) => return Response::new(Body::from("unread")),
             _ => {}
         }
+        let is_transport = request.uri().path() == "/raft";
         let collected = request.into_body().collect(1 << 20).await;
         let mut response = Response::new(Body::from(match &collected {
             Ok(bytes) => bytes.len().to_string(),
@@ -54,6 +55,8 @@ impl Handler for Echo {
         }));
         if collected.is_err() {
             *response.status_mut() = StatusCode::BAD_REQUEST;
+        } else if is_transport {
+            response.headers_mut().insert("x-kontiki-peer", 1.into());
         }
         response
     }

@@ -168,14 +168,15 @@ impl Connections {
     }
 
     /// Returns a connection of the purpose that uses most of the reserve: one that is idle between
-    /// two requests, or else the oldest. Writes are completed, and have their own limit.
+    /// two requests, or else the oldest. Servers come last. Writes are completed, and have their own
+    /// limit.
     fn least_needed(&self) -> Option<u64> {
         let mut counts: BTreeMap<Purpose, usize> = BTreeMap::new();
         for connection in self.reserve.values().filter(|other| other.purpose != Purpose::Write) {
             *counts.entry(connection.purpose).or_default() += 1;
         }
-        // Of several maximums, this returns the last one, so servers are selected last.
-        let (most, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        let rank = |(purpose, count): &(Purpose, usize)| (*purpose != Purpose::KnownServer, *count);
+        let (most, _) = counts.into_iter().max_by_key(rank)?;
         let candidates = self.reserve.iter().filter(|(_, other)| other.purpose == most);
         let in_use =
             |other: &Connection| other.opened.is_some() || other.clock.idle_since().is_none();
@@ -233,6 +234,16 @@ mod tests {
         let mut connections = full(&sim);
         assert!(connections.begin(1, Purpose::Other).is_some());
         assert_eq!(open(&sim, &mut connections, 2), None);
+    }
+
+    #[test]
+    fn servers_are_replaced_last() {
+        let sim = Sim::new(1);
+        let limits = Limits { max_ordinary: 0, max_per_client: 0, max_reserved: 3 };
+        let mut connections = Connections::new(limits);
+        (1..=3).for_each(|number| _ = open(&sim, &mut connections, number));
+        (1..=2).for_each(|number| connections.confirm_server(number));
+        assert_eq!(open(&sim, &mut connections, 4).unwrap().evicted, Some(3));
     }
 
     #[test]

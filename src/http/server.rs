@@ -49,10 +49,12 @@ pub struct ServerConfig {
     ///
     /// They serve the HTTP transport and [`reserved_paths`](Self::reserved_paths). A quarter also
     /// serves methods that change something, such as `PUT`. Other requests get status 429 and have
-    /// no effect. So does a connection whose first header takes more than 5 seconds.
+    /// no effect. So does a connection whose first header takes more than 5 seconds. Writes that
+    /// wait, for example for a lock, can occupy this quarter: reserve the path that releases it.
     ///
     /// If the reserve is full, a new connection replaces one of the path that has the most, even
-    /// during a request. Slow backups therefore do not affect probes or other servers.
+    /// during a request. Slow backups therefore do not affect probes. Connections of other servers
+    /// are replaced last.
     pub max_reserved_connections: usize,
     /// The paths of probes and operators, which may use the
     /// [reserve](Self::max_reserved_connections). One that ends with `/` includes all paths that
@@ -60,7 +62,7 @@ pub struct ServerConfig {
     ///
     /// Defaults to `/health`, `/healthz`, `/live`, `/livez`, `/metrics`, `/ready`, `/readyz`, and
     /// the paths of the operator API. The HTTP transport needs no entry.
-    pub reserved_paths: Vec<String>,
+    pub reserved_paths: &'static [&'static str],
     /// Maximum size of the header of a request in bytes. Larger headers, or more than 100 header
     /// fields, get status 431. Defaults to 128 KiB. The minimum is 8 KiB.
     pub max_header_bytes: usize,
@@ -79,7 +81,7 @@ impl Default for ServerConfig {
             max_connections: 256,
             max_connections_per_client: 100,
             max_reserved_connections: 64,
-            reserved_paths: RESERVED_PATHS.map(str::to_owned).into(),
+            reserved_paths: &RESERVED_PATHS,
             max_header_bytes: 128 << 10,
             header_timeout: Duration::from_secs(10),
             stall_timeout: Duration::from_secs(30),
@@ -373,7 +375,8 @@ impl Shared {
                 return too_many_connections();
             };
             let mut response = shared.respond(request).await;
-            if purpose == Purpose::NewServer && response.status().is_success() {
+            // Any client can send the header, but only the transport responds with it.
+            if purpose == Purpose::NewServer && response.headers().contains_key(PEER_HEADER) {
                 lock(&shared.state).connections.confirm_server(number);
             }
             if purpose == Purpose::Write && is_reserved {
@@ -389,8 +392,8 @@ impl Shared {
         if !is_safe && (request.headers().contains_key(PEER_HEADER) || path == PEER_PATH) {
             return Purpose::NewServer;
         }
-        let matches = |reserved: &String| {
-            path == reserved || reserved.ends_with('/') && path.starts_with(reserved.as_str())
+        let matches = |reserved: &&str| {
+            path == *reserved || reserved.ends_with('/') && path.starts_with(reserved)
         };
         match self.config.reserved_paths.iter().position(matches) {
             Some(position) => Purpose::Path(position),
@@ -514,7 +517,8 @@ const RESERVED_PATHS: [&str; 14] = [
     "/v1/operator/",
     "/v1/status/",
 ];
-/// Marks the requests of the HTTP transport, whose path the application selects.
+/// Marks the requests of the HTTP transport, whose path the application selects, and its responses
+/// to servers that know the secret.
 const PEER_HEADER: &str = "x-kontiki-peer";
 /// The default path of the HTTP transport. Earlier releases do not send the header.
 const PEER_PATH: &str = "/raft";

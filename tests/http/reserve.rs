@@ -17,7 +17,7 @@ use crate::{Harness, get, pause, read_all, status, with_server};
 
 const PUT: &str = "PUT / HTTP/1.1\r\nConnection: close\r\nContent-Length: 1\r\n\r\nx";
 /// Requests that occupy their connections.
-const WAITING: [&str; 8] = [
+const WAITING: [&str; 9] = [
     "",
     "GET ",
     "GET /wait HTTP/1.1\r\n\r\n",
@@ -25,6 +25,7 @@ const WAITING: [&str; 8] = [
     "GET /v1/operator/snapshot HTTP/1.1\r\n\r\n",
     "PUT / HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
     "PUT /v1/operator/snapshot HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
+    "PUT / HTTP/1.1\r\nX-Kontiki-Peer: 1\r\n\r\n",
     "POST /raft HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
 ];
 
@@ -74,7 +75,7 @@ fn reserve_includes_the_whole_operator_api() {
 
 #[test]
 fn other_paths_can_be_reserved() {
-    let config = ServerConfig { reserved_paths: vec!["/a".into(), "/b/".into()], ..small() };
+    let config = ServerConfig { reserved_paths: &["/a", "/b/"], ..small() };
     with_server(config, |harness| async move {
         let _open = occupy(&harness, &get("/wait"), 4).await;
         for (path, expected) in [("/a", "200"), ("/b/c", "200"), ("/a/c", "429"), ("/live", "429")]

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::channel::mpsc;
-use http::{Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode};
 use kontiki::http::{Body, ClientAddress, Handler};
 use kontiki::runtime::{BoxStream, FailedStream, Listener, Runtime};
 
@@ -136,6 +136,10 @@ impl Handler for Peers {
         };
         let mut response = http::Response::new(body);
         *response.status_mut() = status;
+        if status.is_success() {
+            // `kontiki::http::Server` then protects the connection.
+            response.headers_mut().insert("x-kontiki-peer", HeaderValue::from_static("1"));
+        }
         response
     }
 }
