@@ -165,7 +165,9 @@ impl<S: State> StateMachine for Machine<S> {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
         let (state, at) = (self.state.clone(), meta.log_id);
         let decode = move |from: &mut dyn Read| {
-            replace(&state, read_state(from, Origin::Stored)?, at);
+            let restored = read_state(from, Origin::Stored);
+            let with_position = |error: BoxError| format!("snapshot {at}: {}", Chain(&*error));
+            replace(&state, restored.map_err(with_position)?, at);
             Ok(())
         };
         offload::read(self.runtime.as_deref(), from, decode).await?;

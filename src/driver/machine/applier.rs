@@ -33,7 +33,7 @@ use crate::error::StopReason;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::Runtime;
 use crate::state::batch::Batch;
-use crate::state::machine::{BoxError, Command, Snapshot, StateMachine};
+use crate::state::machine::{Command, Snapshot, StateMachine};
 use crate::state::sessions::{CommandId, decode_command};
 use crate::storage::{
     Entry, EntryKind, LogReader, SnapshotMeta, SnapshotStore, StorageError, copy_if_short,
@@ -515,7 +515,7 @@ impl Applier {
         self.state_tests.restored(meta.size_bytes);
         let restored = call_application(self.machine.lock().await.restore(&meta, reader)).await;
         restored.map_err(|error| {
-            let problem = not_restored(meta.log_id, &error);
+            let problem = Chain(&*error).to_string();
             match is_disk_failure(&*error) {
                 true => disk_failed(&problem),
                 false => StopReason::StateMachine(problem.into()),
@@ -533,10 +533,6 @@ fn name(failed: &[LogId]) -> String {
         [first, .., last] => format!("one of the commands {first} to {last}"),
         _ => format!("the command {}", failed.first().copied().unwrap_or_default()),
     }
-}
-
-fn not_restored(at: LogId, error: &BoxError) -> String {
-    format!("the snapshot {at} cannot be restored: {}", Chain(&**error))
 }
 
 /// The delay before the next attempt to read the log after file descriptors ran out.

@@ -20,7 +20,12 @@ pub(super) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
             // `source` would skip the error inside.
             || error.get_ref().is_some_and(|inner| is_disk_failure(inner));
     }
-    error.is::<StorageError>() || error.source().is_some_and(is_disk_failure)
+    // Transparent wrappers, such as `anyhow::Error`, show only the text of the error inside.
+    let text = error.to_string();
+    error.is::<StorageError>()
+        || text.contains("(os error ")
+        || text.starts_with("the store failed: ")
+        || error.source().is_some_and(is_disk_failure)
 }
 
 /// Returns the reason for the stop after such a failure. `problem` says what has failed, and why.
@@ -40,6 +45,10 @@ mod tests {
     #[error("the query failed")]
     struct Query(#[source] BoxError);
 
+    #[derive(Debug, thiserror::Error)]
+    #[error(transparent)]
+    struct Transparent<E>(E);
+
     #[test]
     fn failures_of_disks_are_found_in_all_causes() {
         let database = || StorageError::Other(Arc::from(BoxError::from("database is full")));
@@ -57,5 +66,8 @@ mod tests {
             assert_eq!(is_disk_failure(&io::Error::other(error())), expected, "{}", error());
         }
         assert!(is_disk_failure(&Query(database().into())));
+        assert!(is_disk_failure(&Transparent(database())));
+        assert!(is_disk_failure(&Transparent(io::Error::from_raw_os_error(28))));
+        assert!(!is_disk_failure(&Transparent(io::Error::from(io::ErrorKind::UnexpectedEof))));
     }
 }

@@ -18,7 +18,6 @@ use crate::driver::sessions::table::SessionTable;
 use crate::membership::Membership;
 use crate::results::operations::StartError;
 use crate::runtime::ByteReader;
-use crate::state::machine::BoxError;
 use crate::storage::{Recovered, SnapshotMeta, SnapshotStore, StorageError};
 
 /// The state with which a node starts.
@@ -123,17 +122,9 @@ async fn restore_from(
     let sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
     if meta.log_id.index > applied.index {
         let result = call_application(parts.state_machine.restore(meta, reader)).await;
-        let at = meta.log_id;
-        result.map_err(|source| StartError::state_machine(NotRestored { at, source }.into()))?;
+        result.map_err(StartError::state_machine)?;
     }
     Ok(sessions)
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("the snapshot {at} cannot be restored")]
-struct NotRestored {
-    at: LogId,
-    source: BoxError,
 }
 
 fn restored(
