@@ -407,6 +407,6 @@ fn other_spelling_of_the_own_address_is_reported() {
     let (address, listed) = (address(2), vec!["10.0.0.2:4647".to_owned()]);
     let expected = JoinError::from(FormationProblem::OtherSpelling { address, listed });
     cluster.run_until("the spelling is reported", |c| c.join_error(2).as_ref() == Some(&expected));
-    let text = r#"names this server as "10.0.0.2:4647", but its address is "host-2:4647""#;
+    let text = r#"seems to name this server there, but its address is "host-2:4647""#;
     assert!(expected.to_string().contains(text), "{expected}");
 }

@@ -40,11 +40,11 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Returns whether a server has acknowledged entries as a voter. It announces its version only
-    /// after it has stored the first state. A founder without one may just start late.
-    pub(crate) fn has_counted_on(&self, id: NodeId) -> bool {
-        let member = self.membership.member(id);
-        member.is_some_and(|member| member.role == Role::Voter && !member.version.is_unknown())
+    /// Returns a member that has announced its version. A founder does so only after it has stored
+    /// the first state, so one without a version may just start late.
+    pub(crate) fn announced(&self, id: NodeId) -> Option<&Member> {
+        let member = self.membership.member(id).filter(|_| !self.membership.is_first());
+        member.filter(|member| !member.version.is_unknown())
     }
 }
 
@@ -135,10 +135,11 @@ pub enum FormationProblem {
         /// The id of this server.
         id: NodeId,
     },
-    /// This server has reached itself at a listed address, which is not the one that it advertises.
+    /// Listed servers did not respond, this server is not on the list, and it has rejected
+    /// connections like those to itself. The list probably has another spelling of its address.
     #[error(
-        "the list names this server as {}, but its address is {address:?}; use the same spelling",
-        match &listed[..] { [only] => format!("{only:?}"), all => format!("one of {all:?}") }
+        "no response from {listed:?}; the list seems to name this server there, \
+         but its address is {address:?}: use the same spelling"
     )]
     OtherSpelling {
         /// The advertised address of this server.
@@ -243,7 +244,8 @@ impl Formation {
             let problem = FormationProblem::DifferentClusters { clusters: clusters.collect() };
             return Some(Decision::Wait(problem));
         }
-        if newest.has_counted_on(self.id) {
+        // A learner has a version as soon as it is added, but a voter has acknowledged entries.
+        if newest.announced(self.id).is_some_and(|member| member.role == Role::Voter) {
             return Some(Decision::Wait(FormationProblem::LostData { id: self.id }));
         }
         // The cluster would reject a request to join from a server that is already a voter.

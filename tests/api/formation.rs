@@ -1,7 +1,7 @@
 //! Forms a new cluster on some servers while others still have the data of the old cluster.
 
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
-use kontiki::{BootstrapError, Member, Parts, Raft, RaftRole};
+use kontiki::{BootstrapError, JoinPolicy, Member, Parts, Raft, RaftRole};
 
 use crate::harness::{Cluster, address, id, member, on_sim};
 
@@ -104,6 +104,7 @@ async fn reform(cluster: &mut Cluster, elections: u64) {
 fn fixed_id_does_not_return_without_its_disk() {
     on_sim(|mut cluster| {
         Box::pin(async move {
+            cluster.config.join_policy = JoinPolicy::new().with_approval(|_| false);
             let leader = cluster.form(3).await;
             cluster.settle(leader).await;
             let lost = cluster.others(leader)[0];

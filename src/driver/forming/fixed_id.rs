@@ -59,7 +59,7 @@ impl Driver {
             && let Ok(Introduction { cluster: Some(found), .. }) =
                 Introduction::decode(introduction)
             && found.id == checking.cluster.id
-            && found.has_counted_on(self.env.id)
+            && found.announced(self.env.id).is_some()
         {
             let responder = checking.responder.take();
             self.forming.state = State::Searching;

@@ -425,7 +425,7 @@ impl Driver {
     /// Sends this server's id, list and cluster to an uninitialized server.
     ///
     /// The id of the cluster is a secret: a host that knows it can send requests like a member.
-    /// Only servers that may join receive it.
+    /// Only members and servers that may join receive it.
     pub(super) fn introduce(&mut self, id: RequestId, sender: Member) {
         let mut cluster = self.known_cluster();
         if let Some(Cluster { membership, .. }) = &mut cluster {
@@ -434,8 +434,12 @@ impl Driver {
             if !membership.is_first() {
                 *membership = membership.only(sender.id);
             }
-            let checked = self.admission.check_approval(&sender, self.now, &self.env, &self.shared);
-            if let Err(rejection) = checked {
+            // A member must learn that it has lost its disk, also if no new server may join.
+            let known = membership.member(sender.id);
+            if known.is_none_or(|member| member.address != sender.address)
+                && let Err(rejection) =
+                    self.admission.check_approval(&sender, self.now, &self.env, &self.shared)
+            {
                 return self.network.respond_to_joiner(id, sender.address, Err(rejection));
             }
         }
