@@ -243,14 +243,13 @@ impl OperatorApi {
         // A slow client may have used the time of the request.
         let deadline = self.deadline();
         let membership = self.raft.status().membership;
-        let change = match request.change.resolve(&membership) {
-            Ok(change) => change,
-            Err(error) => {
-                return Err(rejected(
-                    &self.confirm_removals(deadline).await.err().unwrap_or(error),
-                ));
-            }
-        };
+        let change = request.change.resolve(&membership);
+        if let Err(MembershipError::NotFound { id }) = change
+            && membership.removal(id).is_some()
+        {
+            self.confirm_removals(deadline).await.map_err(|error| rejected(&error))?;
+        }
+        let change = change.map_err(|error| rejected(&error))?;
         let removed = match change {
             Change::Remove(id) | Change::Replace { old: id, .. } => Some(id),
             _ => None,

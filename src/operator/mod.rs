@@ -29,6 +29,7 @@ use self::call::{Call, Operation, Reply, Selector};
 use self::groups::Groups;
 use self::nomad::ApiError;
 use crate::common::id::NodeId;
+use crate::error::NoLeader;
 use crate::handle::Raft;
 use crate::http::{Body, Handler};
 use crate::membership::{Change, MembershipError};
@@ -285,6 +286,7 @@ impl OperatorApi {
         match self.with_deadline(deadline, repeated).await {
             Some(Ok(_) | Err(MembershipError::NotFound { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
+            None if self.raft.status().leader.is_none() => Err(NoLeader::default().into()),
             None => Err(MembershipError::Unconfirmed),
         }
     }
