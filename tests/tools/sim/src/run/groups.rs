@@ -186,6 +186,13 @@ impl Run {
             self.fault(Fault::RemoveGroup { group }, self.now_ms());
         }
         let max_bytes = MAX_SEGMENTS * self.cluster.options.segment_bytes + MAX_CATALOG_BYTES;
+        // The current segment has grown while the next one could not be renamed.
+        let has_grown = self
+            .cluster
+            .checker
+            .all_sometimes()
+            .contains_key("files of a log could not be removed");
+        let max_bytes = max_bytes + if has_grown { SEGMENT_GROWTH_BYTES } else { 0 };
         let rest = |run: &Self| {
             let servers = run.cluster.options.servers();
             let files: Vec<_> = servers.clone().map(|n| run.cluster.left_files(n)).collect();
@@ -231,3 +238,5 @@ const MAX_TIME_AWAKE: Duration = Duration::from_secs(10);
 /// catalog.
 const MAX_SEGMENTS: u64 = 8;
 const MAX_CATALOG_BYTES: u64 = 64 << 10;
+/// The step in which a segment grows if the log cannot begin another one.
+const SEGMENT_GROWTH_BYTES: u64 = 1 << 20;
