@@ -3,7 +3,7 @@
 //!
 //! The engine assumes that it never happens. A follower responds to entries before its commit index
 //! with "I have everything up to there", and the leader counts this as a copy of its own entries.
-//! Therefore, the follower compares the terms first, and its acknowledgements name a term.
+//! Therefore, the follower compares the terms first, and its responses name a term.
 
 use raft::ProgressState;
 
@@ -11,7 +11,7 @@ use super::Core;
 use super::inspect::Inspection;
 use crate::common::id::LogId;
 use crate::membership::Membership;
-use crate::transport::RaftMessage;
+use crate::transport::{RaftKind, RaftMessage};
 
 impl Core {
     /// Compares a valid append or snapshot with the entries that this server has committed.
@@ -32,7 +32,7 @@ impl Core {
         };
         if snapshot.is_none() && message.commit < conflict.index {
             // Nothing is lost yet if this server wins the next election.
-            return Inspection::Outdated;
+            return Inspection::UncommittedConflict(conflict.index);
         }
         Inspection::DataLoss(format!(
             "this server has commands that the others have lost: the leader of term {} has \
@@ -42,12 +42,35 @@ impl Core {
         ))
     }
 
-    /// Returns whether a follower acknowledges an entry that this leader does not have. Earlier
-    /// releases name no term.
-    pub(super) fn is_other_entry_acknowledged(&self, response: &RaftMessage) -> bool {
-        let id = response.log_id;
+    /// Logs once in each term that this server ignores the leader, which may then commit nothing.
+    pub(super) fn report_conflict(&mut self, term: u64, index: u64) {
+        if std::mem::replace(&mut self.conflict_term, term) != term {
+            tracing::warn!(
+                term,
+                index,
+                "the leader lacks commands that this server has committed; its entries are ignored"
+            );
+        }
+    }
+
+    /// Adds the term of the entry that a response acknowledges, or else of the last committed one.
+    pub(super) fn add_term(&self, message: &mut RaftMessage) {
+        let term = |index| self.raw.raft.raft_log.term(index).unwrap_or_default();
+        match (message.kind, message.reject) {
+            (RaftKind::AppendResponse, false) => message.log_id.term = term(message.log_id.index),
+            (RaftKind::AppendResponse, true) => message.commit_term = term(message.commit),
+            _ => {}
+        }
+    }
+
+    /// Returns the index of an entry that a follower has acknowledged or committed, and that this
+    /// leader does not have. Earlier releases name no terms.
+    pub(super) fn other_entry_in(&self, response: &RaftMessage) -> Option<u64> {
+        // After a rejection, the leader might go back until it replaces the log by a snapshot.
+        let committed = LogId { term: response.commit_term, index: response.commit };
+        let id = if response.reject { committed } else { response.log_id };
         let is_missing = id.index > self.raw.store().last();
-        !response.reject && id.term != 0 && (is_missing || self.has_other_entry(id))
+        (id.term != 0 && (is_missing || self.has_other_entry(id))).then_some(id.index)
     }
 
     /// Makes the next append to a follower begin after `index`, so that it finds the conflict.

@@ -21,8 +21,11 @@ pub(super) enum Inspection {
     Outdated,
     /// The message belongs to an earlier term and is dropped, but its commit index is still valid.
     Committed(LogId),
-    /// A follower has acknowledged another entry at this index. The message is dropped.
+    /// A follower has another entry at this index. The message is dropped.
     Conflict(u64),
+    /// The leader has another entry at this index than this node has committed, but has not
+    /// committed it. The message is dropped.
+    UncommittedConflict(u64),
     /// The message proves that this node or a majority has lost entries that it acknowledged.
     DataLoss(String),
     /// The cluster uses a version that this node does not support.
@@ -116,8 +119,8 @@ impl Core {
         if raft.state != StateRole::Leader || message.term != raft.term {
             return Inspection::Valid;
         }
-        if self.is_other_entry_acknowledged(message) {
-            return Inspection::Conflict(message.log_id.index);
+        if let Some(index) = self.other_entry_in(message) {
+            return Inspection::Conflict(index);
         }
         if message.log_id.index > raft.raft_log.last_index() {
             return Inspection::Malformed;

@@ -123,6 +123,8 @@ pub(crate) struct Core {
     probes: Probes,
     commit_index: CommitIndex,
     confirmations: Confirmations,
+    /// The last term whose leader had other entries than this node has committed.
+    conflict_term: u64,
     contacts: Contacts,
     promises: Promises,
     snapshot_sends: Vec<(u64, SnapshotMeta)>,
@@ -228,6 +230,7 @@ impl Core {
             Inspection::Outdated => {}
             Inspection::Committed(at) => node.learn_commit(at),
             Inspection::Conflict(index) => node.probe_at(from, index),
+            Inspection::UncommittedConflict(index) => node.report_conflict(message.term, index),
             Inspection::DataLoss(reason) => node.stop_reason = Some(StopReason::DataLoss(reason)),
             Inspection::UnsupportedVersion(error) => node.stop_reason = Some(error.into()),
         });

@@ -114,12 +114,8 @@ impl Core {
         if converted.kind == RaftKind::Append && !self.may_send_append(message.to, &converted) {
             return;
         }
-        if converted.kind == RaftKind::AppendResponse && !converted.reject {
-            // The leader compares it with its own entry (`conflicts.rs`).
-            let term = self.raw.raft.raft_log.term(converted.log_id.index);
-            converted.log_id.term = term.unwrap_or_default();
-        }
         self.limit_confirmation(&mut converted);
+        self.add_term(&mut converted);
         self.promises.add_promise(&mut converted);
         let outgoing = Outgoing { to: message.to, message: converted };
         if immediately {

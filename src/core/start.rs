@@ -120,6 +120,7 @@ impl Core {
             probes: Probes::new(&ticks),
             commit_index: CommitIndex::default(),
             confirmations: Confirmations::default(),
+            conflict_term: 0,
             contacts: Contacts::default(),
             promises: Promises::new(config, ticks),
             snapshot_sends: Vec::new(),

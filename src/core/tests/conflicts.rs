@@ -28,9 +28,9 @@ fn after_loss(config: &Config) -> (Cluster, u64) {
     (cluster, leader)
 }
 
-/// Takes a snapshot of the isolated server, and keeps this many commands.
-fn compact(cluster: &mut Cluster, keep: u64) {
-    let node = cluster.node(NEWEST);
+/// Takes a snapshot, and keeps this many commands.
+fn compact(cluster: &mut Cluster, id: u64, keep: u64) {
+    let node = cluster.node(id);
     let (log_id, system) = (node.applied(), node.membership().encode());
     node.handle_snapshot_taken(SnapshotMeta { log_id, system, size_bytes: 0 }, keep);
     cluster.settle();
@@ -45,7 +45,7 @@ fn append(term: u64, log_id: LogId, commit: u64, entries: &[LogId]) -> RaftMessa
 fn server_with_lost_commands_stops_and_is_not_counted() {
     for (commands, keep) in [(0, 100), (20, 100), (0, 0), (20, 0), (20, 5)] {
         let (mut cluster, leader) = after_loss(&Config::default());
-        compact(&mut cluster, keep);
+        compact(&mut cluster, NEWEST, keep);
         let before = cluster.server(NEWEST).disk.entries.clone();
         (0..commands).for_each(|_| _ = cluster.propose(leader, "new"));
         cluster.isolated.clear();
@@ -56,6 +56,21 @@ fn server_with_lost_commands_stops_and_is_not_counted() {
         assert_eq!(cluster.node(leader).progress(NEWEST).unwrap().0, 0);
         assert_eq!(cluster.server(NEWEST).disk.entries, before);
     }
+}
+
+/// The leader's log begins after the first conflict, and its snapshot is beyond the other log.
+#[test]
+fn lost_commands_are_not_replaced_by_a_snapshot() {
+    let (mut cluster, first) = after_loss(&Config::default());
+    (0..20).for_each(|_| _ = cluster.propose(first, "new"));
+    let leader = 3 - first;
+    cluster.node(first).handle_transfer(leader);
+    cluster.tick(4);
+    assert!(cluster.node(leader).can_serve());
+    compact(&mut cluster, leader, 15);
+    cluster.isolated.clear();
+    cluster.tick(20);
+    assert!(matches!(cluster.node(NEWEST).stop_reason(), Some(StopReason::DataLoss(_))));
 }
 
 /// The follower responds like this to entries before the conflict, or those that it has compacted.
@@ -87,9 +102,9 @@ fn conflict_is_ignored_until_the_leader_has_committed_it() {
     let inspect = |mut message| node.inspect(leader, &mut message);
     let is_loss = |inspection| matches!(inspection, Inspection::DataLoss(_));
     let entries = [id(old, 4), id(new, 5)];
-    assert_eq!(inspect(append(new, id(old, 3), 4, &entries)), Inspection::Outdated);
+    assert_eq!(inspect(append(new, id(old, 3), 4, &entries)), Inspection::UncommittedConflict(5));
     assert!(is_loss(inspect(append(new, id(old, 3), 5, &entries))), "an entry in the message");
-    assert_eq!(inspect(append(new, id(new, 5), 4, &[])), Inspection::Outdated);
+    assert_eq!(inspect(append(new, id(new, 5), 4, &[])), Inspection::UncommittedConflict(5));
     assert!(is_loss(inspect(append(new, id(new, 5), 5, &[]))), "the entry before the message");
     let system = node.membership().encode();
     let snapshot = Some(SnapshotMeta { log_id: id(new, 5), system, size_bytes: 0 });
@@ -108,7 +123,7 @@ fn late_copy_after_a_compaction_is_no_conflict() {
     let term = cluster.servers[&NEWEST].node.last().term;
     let appends = cluster.sent.iter().filter(is_append).filter(|(.., sent)| sent.term == term);
     let copies: Vec<RaftMessage> = appends.map(|(.., message)| message.clone()).collect();
-    compact(&mut cluster, 0);
+    compact(&mut cluster, NEWEST, 0);
     let node = cluster.node(NEWEST);
     assert!(!copies.is_empty());
     for copy in copies {
