@@ -28,7 +28,7 @@ impl Run {
         cluster.write_in_background(&raft);
         self.until(cluster.options.election_timeout(), |_| false);
         let before = cluster.checker.membership().autopilot().clone();
-        let other = AutopilotConfig { min_quorum: before.min_quorum + 1, ..before.clone() };
+        let other = AutopilotConfig { min_quorum: before.min_quorum + 1, ..before };
         let changes = async move {
             for config in [other, before] {
                 let change = Change::SetAutopilot(config);
