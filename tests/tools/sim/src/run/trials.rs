@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki::membership::AutopilotConfig;
+use kontiki::runtime::Runtime;
 use kontiki::{Change, Raft};
 
 use super::Run;
@@ -29,10 +30,13 @@ impl Run {
         self.until(cluster.options.election_timeout(), |_| false);
         let before = cluster.checker.membership().autopilot().clone();
         let other = AutopilotConfig { min_quorum: before.min_quorum + 1, ..before };
+        let (process, pause) = (cluster.sim.process(0), cluster.options.election_timeout());
         let changes = async move {
             for config in [other, before] {
                 let change = Change::SetAutopilot(config);
-                while raft.change_membership(change.clone()).await.is_err() {}
+                while raft.change_membership(change.clone()).await.is_err() {
+                    process.timer(process.now() + pause).await;
+                }
             }
         };
         let within = 50 * cluster.options.election_timeout();
