@@ -32,6 +32,8 @@ pub(crate) struct SnapshotTransfers {
     number: u64,
     /// The time at which the last transfer has failed.
     failed_at: Option<Instant>,
+    /// The last snapshot that a transfer could not read.
+    last_unreadable: Option<LogId>,
 }
 
 #[derive(Debug)]
@@ -40,7 +42,7 @@ struct Progress {
     sent: Arc<AtomicU64>,
     log_id: LogId,
     size_bytes: u64,
-    read_failure: Arc<OnceLock<String>>,
+    read_failure: Arc<OnceLock<ReadFailure>>,
     /// The last observed number of sent bytes, and since when it has been the same.
     last: (u64, Instant),
 }
@@ -54,6 +56,7 @@ impl SnapshotTransfers {
             progress: BTreeMap::new(),
             number: 0,
             failed_at: None,
+            last_unreadable: None,
         }
     }
 
@@ -97,11 +100,15 @@ impl SnapshotTransfers {
         transfer
     }
 
-    /// Returns the position of the snapshot and the reason, if the transfer to `peer` could not
-    /// read it.
-    pub(crate) fn read_failure(&self, peer: u64) -> Option<(LogId, String)> {
+    /// Returns the position of the snapshot and the reason, if the transfer to `peer` has shown
+    /// that it is unreadable. A failure that may be temporary must occur twice, because the
+    /// transfer of another snapshot starts at its first byte.
+    pub(crate) fn read_failure(&mut self, peer: u64) -> Option<(LogId, String)> {
         let progress = self.progress.get(&peer)?;
-        Some((progress.log_id, progress.read_failure.get()?.clone()))
+        let failure = progress.read_failure.get()?;
+        let is_repeated = self.last_unreadable.replace(progress.log_id) == Some(progress.log_id);
+        (is_repeated || !failure.may_be_temporary)
+            .then(|| (progress.log_id, failure.reason.clone()))
     }
 
     /// Records the end of a transfer. Returns `false` if it was cancelled before.
@@ -158,7 +165,15 @@ pub(crate) struct Transfer {
     is_cancelled: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
     /// The transport reports such a failure like one of its own.
-    read_failure: Arc<OnceLock<String>>,
+    read_failure: Arc<OnceLock<ReadFailure>>,
+}
+
+/// Why a transfer could not read its snapshot.
+#[derive(Debug)]
+struct ReadFailure {
+    reason: String,
+    /// The next attempt may succeed.
+    may_be_temporary: bool,
 }
 
 impl Transfer {
@@ -171,13 +186,14 @@ impl Transfer {
     ) -> Result<ByteReader, StorageError> {
         store.open(meta, from).await.inspect_err(|error| {
             if !error.is_out_of_files() {
-                self.read_failed(error);
+                self.read_failed(error, false);
             }
         })
     }
 
-    fn read_failed(&self, error: &(dyn std::error::Error + 'static)) {
-        self.read_failure.get_or_init(|| Chain(error).to_string());
+    fn read_failed(&self, error: &(dyn std::error::Error + 'static), may_be_temporary: bool) {
+        let reason = Chain(error).to_string();
+        self.read_failure.get_or_init(|| ReadFailure { reason, may_be_temporary });
     }
 
     /// Records that `len` bytes are sent. Returns a timer for the next ones, if they must wait.
@@ -215,7 +231,9 @@ impl AsyncRead for SentSnapshot {
             return Poll::Ready(Err(io::Error::other("another server leads")));
         }
         let read = ready!(self.body.as_mut().poll_read(cx, into));
-        let len = read.inspect_err(|error| self.transfer.read_failed(error))?;
+        let len = read.inspect_err(|error| {
+            self.transfer.read_failed(error, error.kind() != io::ErrorKind::InvalidData);
+        })?;
         self.pause = self.transfer.sent(len);
         Poll::Ready(Ok(len))
     }
@@ -320,5 +338,17 @@ mod tests {
         let part = ReceivedPart { bytes: 600, digest: Sha256::digest([7; 600]).into() };
         assert!(block_on(begins_with(&store, &meta, part, &transfer)));
         assert_eq!(transfers.progress(2), (600, 1_000));
+    }
+
+    #[test]
+    fn temporary_read_failure_counts_when_it_is_repeated() {
+        let (meta, runtime) = (SnapshotMeta::default(), Sim::new(1).process(1));
+        let now = runtime.now();
+        let mut transfers = SnapshotTransfers::new(0, now);
+        for is_repeated in [false, true] {
+            let transfer = transfers.start(2, &meta, runtime.clone(), now);
+            transfer.read_failed(&io::Error::other("the disk has failed"), true);
+            assert_eq!(transfers.read_failure(2).is_some(), is_repeated);
+        }
     }
 }
