@@ -79,10 +79,13 @@ impl Raft {
     /// The cluster then accepts no commands until enough of them return. If they never do, the data
     /// must be recovered with the program `kontiki`.
     ///
+    /// The call returns at the commit, and does not wait until the new voters know it. Repeat a
+    /// removal with [`change_membership`](Self::change_membership) before you delete the server.
+    ///
     /// # Errors
     ///
     /// The same errors as those of [`change_membership_from`](Self::change_membership_from), except
-    /// [`MembershipError::WouldLoseQuorum`].
+    /// [`MembershipError::WouldLoseQuorum`] and [`MembershipError::Unconfirmed`].
     pub async fn force_membership_change(
         &self,
         planned_on: u64,

@@ -27,7 +27,7 @@ struct PendingChange {
 #[derive(Debug)]
 enum Step {
     Commit {
-        changes_voters: bool,
+        needs_confirmation: bool,
     },
     /// A majority of the voters must confirm the membership. The caller then receives this result.
     Confirmation(Box<ChangeResult>),
@@ -39,9 +39,9 @@ impl MembershipChanges {
         &mut self,
         responder: Responder<ChangeResult>,
         deadline: Instant,
-        changes_voters: bool,
+        needs_confirmation: bool,
     ) {
-        let step = Step::Commit { changes_voters };
+        let step = Step::Commit { needs_confirmation };
         self.pending = Some(PendingChange { responder, deadline, step });
     }
 
@@ -66,13 +66,14 @@ impl MembershipChanges {
     /// confirm it first.
     pub(crate) fn complete(&mut self, outcome: ChangeOutcome) -> Option<Completion> {
         let change = self.pending.as_mut()?;
-        let Step::Commit { changes_voters } = change.step else { return None };
+        let Step::Commit { needs_confirmation } = change.step else { return None };
         let result = match outcome {
             ChangeOutcome::Done(membership) => Ok(*membership),
             ChangeOutcome::Superseded => Err(NoLeader::default().into()),
             ChangeOutcome::Unknown => Err(MembershipError::Unknown),
         };
-        if changes_voters && result.is_ok() && !matches!(change.responder, Responder::None) {
+        let has_caller = !matches!(change.responder, Responder::None);
+        if needs_confirmation && has_caller && result.is_ok() {
             change.step = Step::Confirmation(Box::new(result));
             return None;
         }

@@ -116,7 +116,9 @@ impl Driver {
                     }
                     _ => {}
                 }
-                return self.changes.start(responder, deadline, changes_voters);
+                // After a forced change, a majority may not respond for a long time.
+                let needs_confirmation = changes_voters && !options.is_forced;
+                return self.changes.start(responder, deadline, needs_confirmation);
             }
             // The change has no effect.
             Ok(None) => Ok(self.core.membership().clone()),
@@ -257,7 +259,8 @@ fn is_repeated_removal(request: &ChangeRequest, membership: &Membership) -> bool
     let (Change::Remove(id) | Change::Replace { old: id, .. }) = request.change else {
         return false;
     };
-    membership.removal(id).is_some() && !matches!(request.responder, Responder::None)
+    let has_caller = !matches!(request.responder, Responder::None);
+    has_caller && !request.options.is_forced && membership.removal(id).is_some()
 }
 
 /// Returns the member that already has the address or the name of another one.
