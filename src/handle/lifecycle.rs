@@ -118,10 +118,10 @@ impl Raft {
     /// chose the id of this server. It is required with a fixed [`Config::id`].
     ///
     /// A server with a fixed id first contacts the other members, for at most
-    /// [`Config::election_timeout`]. If one of them reports that it was a voter before, it has lost
-    /// its disk, and the call returns [`BootstrapError::LostData`]. This cannot be noticed while the
-    /// others are down, or if `members` contain
-    /// [versions](Member::version), so an id that the library chooses is safer.
+    /// [`Config::election_timeout`] or [`Config::request_timeout`], whichever is shorter. If one of
+    /// them reports that it was a voter before, it has lost its disk, and the call returns
+    /// [`BootstrapError::LostData`]. This cannot be noticed while the others are down, or if
+    /// `members` contain [versions](Member::version), so an id that the library chooses is safer.
     ///
     /// **Use a new token for every new formation.** Suppose the data of some servers is erased, and
     /// they form a cluster with the old members and the old token. The other servers are then

@@ -21,7 +21,8 @@ impl Driver {
         cluster: Cluster,
         responder: Responder<BootstrapResult>,
     ) {
-        let deadline = self.now + self.env.config.election_timeout;
+        let config = &self.env.config;
+        let deadline = self.now + config.election_timeout.min(config.request_timeout);
         self.forming.checks += 1;
         let (round, members) = (self.forming.checks, &cluster.membership);
         let mut pending = BTreeSet::new();
