@@ -168,8 +168,8 @@ impl Connections {
     }
 
     /// Returns a connection of the purpose that uses most of the reserve: one that is idle between
-    /// two requests, or else the oldest. Servers come last. Writes are completed, and have their own
-    /// limit.
+    /// two requests, or else the oldest. Servers come last. Writes are completed, and have their
+    /// own limit.
     fn least_needed(&self) -> Option<u64> {
         let mut counts: BTreeMap<Purpose, usize> = BTreeMap::new();
         for connection in self.reserve.values().filter(|other| other.purpose != Purpose::Write) {
