@@ -134,8 +134,8 @@ impl Checker {
         });
     }
 
-    /// Checks a removal after which an operator may delete the server. If it was a voter, a majority
-    /// of the remaining ones must remember the removal, so that they do not need its vote.
+    /// Checks a removal after which an operator may delete the server. If it was a voter, a
+    /// majority of the remaining ones must remember the removal, so that they do not need its vote.
     pub(crate) fn removal_reported(&self, id: NodeId) {
         let mut state = self.lock();
         let has = |membership: &Membership| {

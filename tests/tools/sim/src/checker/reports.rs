@@ -201,6 +201,8 @@ impl Reports {
         let fast = fast && keeps && options.bytes_per_second == 0;
         // A server with a short message queue loses some messages.
         let fast = fast && options.inbound_messages >= Options::default().inbound_messages;
+        // With one entry in each append, a follower falls behind while the clients are busy.
+        let fast = fast && options.append_bytes > 1;
         let is_undisturbed = lossless && fast && options.kinds.iter().all(is_undisturbed);
         Self { is_undisturbed, ..Self::default() }
     }
