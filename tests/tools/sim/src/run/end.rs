@@ -31,7 +31,9 @@ impl Run {
         let timeout = self.cluster.options.election_timeout();
         // The servers may have to look up each other first.
         let connecting = 2 * Duration::from_millis(self.cluster.options.lookup_ms);
-        if !self.until(40 * timeout + connecting, |run| run.cluster.leader().is_some()) {
+        // While a minority is down, the leader may need a follower that is far behind.
+        let has_leader = |run: &Self| run.cluster.leader().is_some();
+        if !self.until_progress_ends(40 * timeout + connecting, has_leader) {
             return self
                 .violated(Invariant::Progress, "there is no leader after all faults have ended");
         }
