@@ -320,9 +320,12 @@ impl State {
         if active.application != before.version().application && before.index() > 0 {
             self.sometimes("the active version has risen");
         }
+        let between = self.entry(before.index()) + 1..self.entry(membership.index());
+        let is_next = self.changes.range(between).next().is_none();
         let outdated = membership.members().find(|member| {
-            // An operator may add a server that has not started yet.
-            let may_be_unknown = active == FIRST || active == before.version();
+            // An operator may add a server that has not started yet, also right after a rise.
+            let is_added_later = !is_next && before.member(member.id).is_none();
+            let may_be_unknown = active == FIRST || active == before.version() || is_added_later;
             let unannounced = member.version.is_unknown() && may_be_unknown;
             !(member.version.includes(active) || unannounced)
         });
@@ -330,8 +333,6 @@ impl State {
         self.check(Invariant::KnownCommands, holds, || {
             format!("the active version changed to {active}, but {outdated:?} does not support it")
         });
-        let between = self.entry(before.index()) + 1..self.entry(membership.index());
-        let is_next = self.changes.range(between).next().is_none();
         let may_rise = !is_next || !before.is_version_held();
         self.check(Invariant::KnownCommands, may_rise || active == before.version(), || {
             format!("the active version changed to {active} although it was held")

@@ -73,15 +73,15 @@ impl Run {
         self.until_progress_ends(100 * self.cluster.options.election_timeout(), Self::agrees)
     }
 
-    /// Waits for a condition, up to ten times as long if the servers apply entries in the meantime.
+    /// Waits for a condition, up to ten times as long if the servers store or apply entries.
     fn until_progress_ends(&mut self, within: Duration, condition: impl Fn(&Self) -> bool) -> bool {
-        let mut applied = self.applied();
+        let mut progress = self.progress();
         for _ in 0..10 {
             if self.until(within, &condition) {
                 return true;
             }
-            let before = std::mem::replace(&mut applied, self.applied());
-            if applied == before {
+            let before = std::mem::replace(&mut progress, self.progress());
+            if progress == before {
                 return false;
             }
         }
@@ -113,9 +113,10 @@ impl Run {
         }
     }
 
-    fn applied(&self) -> u64 {
+    fn progress(&self) -> u64 {
         let up = self.cluster.numbers(|state| state == State::Up);
-        up.into_iter().filter_map(|n| self.cluster.raft(n)).map(|raft| raft.status().applied).sum()
+        let all = up.into_iter().filter_map(|n| self.cluster.raft(n)).map(|raft| raft.status());
+        all.map(|status| status.last.index + status.applied).sum()
     }
 
     pub(super) fn heal(&mut self) {
