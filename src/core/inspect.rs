@@ -63,6 +63,11 @@ impl Core {
             RaftKind::PreVoteResponse | RaftKind::VoteResponse if !self.is_log_durable() => {
                 Inspection::Outdated
             }
+            // A granted pre-vote names the next term. The engine also counts one for the current
+            // term, and the campaign would then depose a leader that the sender follows by now.
+            RaftKind::PreVoteResponse if !message.reject && message.term <= self.term() => {
+                Inspection::Outdated
+            }
             RaftKind::PreVoteResponse | RaftKind::VoteResponse => {
                 self.inspect_rejected_vote(message)
             }

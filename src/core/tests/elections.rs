@@ -201,6 +201,20 @@ fn late_rejection_updates_commit_and_costs_no_vote() {
     assert!(server.node.is_leader());
 }
 
+#[test]
+fn pre_vote_for_an_earlier_campaign_is_not_counted() {
+    let mut disk = Disk::bootstrapped(&Membership::first([voter(1), voter(2), voter(3)]));
+    disk.hard_state.term = 5;
+    let mut server = Server::new(1, disk, &Config::default());
+    while server.node.role() != RaftRole::Candidate {
+        server.node.handle_tick();
+    }
+    for term in [5, 6] {
+        server.node.handle_message(2, message(RaftKind::PreVoteResponse, term));
+        assert_eq!(server.node.term(), term);
+    }
+}
+
 /// The candidate has requested votes from members of the old configuration.
 #[test]
 fn membership_change_restarts_a_campaign() {
