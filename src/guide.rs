@@ -68,10 +68,10 @@ pub mod groups {}
 #[doc = include_str!("../docs/guide/testing.md")]
 pub mod testing {}
 
-#[doc = include_str!("../docs/writing-a-runtime.md")]
+#[doc = include_str!("../docs/guide/runtimes.md")]
 pub mod runtimes {}
 
-#[doc = include_str!("../docs/writing-a-transport.md")]
+#[doc = include_str!("../docs/guide/transports.md")]
 pub mod transports {}
 
 #[doc = include_str!("../docs/guide/from_openraft.md")]

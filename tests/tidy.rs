@@ -516,7 +516,7 @@ fn declarations_in_docs_match_the_source() {
     let source: Vec<&str> = sources.iter().map(|(_, text)| text.as_str()).collect();
     let source = source.join("\n");
     let pages = crate::sources(&["docs"], ".md").into_iter();
-    let pages = pages.filter(|(path, _)| path.to_string_lossy().contains("writing-a-"));
+    let pages = pages.filter(|(path, _)| path.ends_with("runtimes.md") || path.ends_with("transports.md"));
     each(pages.collect(), |_, text| {
         [stale_declarations(text, &source), missing_in_declarations(text, &source)].concat()
     });

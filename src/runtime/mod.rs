@@ -62,7 +62,7 @@ pub type BoxFuture<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 ///
 /// # Implementing
 ///
-/// Most runtimes need about 40 lines. `docs/writing-a-runtime.md` has an example, and the crate
+/// Most runtimes need about 40 lines. `docs/guide/runtimes.md` has an example, and the crate
 /// `kontiki-conformance` tests an implementation. No method may block, except the work passed to
 /// `spawn_blocking`. Every method may be called from any thread, including threads that do not
 /// belong to the runtime.

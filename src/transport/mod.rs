@@ -41,7 +41,7 @@ pub use crate::error::DecodeError;
 ///   checksum.
 /// - Deliver no messages from a server that [`Inbox::accepts`] rejects.
 ///
-/// `docs/writing-a-transport.md` explains each step. The crate `kontiki-conformance` tests an
+/// `docs/guide/transports.md` explains each step. The crate `kontiki-conformance` tests an
 /// implementation.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
