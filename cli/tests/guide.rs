@@ -14,7 +14,7 @@ use kontiki::typed::{self, State};
 use kontiki::{Config, GroupId, LogId, Member, Parts, Raft};
 use kontiki_transport_memory::Network;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/production.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/operating.md");
 const IDS: [&str; 3] = [
     "3f1c9a52-7d04-4e0b-9a6e-5b8f0c2d7e11",
     "8a40d7c6-12fb-4b57-8c3d-e95f6a1b0d22",
