@@ -1,0 +1,20 @@
+# In the root of the repository:
+#   docker build --file examples/flags/deploy/Dockerfile --tag flags .
+#   docker run --rm --publish 127.0.0.1:8080:8080 flags --single-server --listen=127.0.0.1:4647
+FROM rust:1-trixie AS build
+# On Alpine (rust:1-alpine, then alpine), run `apk add musl-dev` here. There, a project of your own
+# also needs kontiki-protoc: see docs/guide/installation.md.
+WORKDIR /src
+COPY . .
+RUN cargo build --release --locked --package flags
+
+FROM debian:trixie-slim
+COPY --from=build /src/target/release/flags /usr/local/bin/flags
+# A new volume gets the owner of this directory.
+RUN install -d -o 10001 -g 10001 /data
+VOLUME /data
+USER 10001:10001
+ENV FLAGS_DATA=/data FLAGS_HTTP=0.0.0.0:8080 FLAGS_LISTEN=0.0.0.0:4647
+EXPOSE 8080 4647
+# Without a shell, so that the program receives SIGTERM.
+ENTRYPOINT ["/usr/local/bin/flags"]
