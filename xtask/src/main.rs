@@ -1,10 +1,14 @@
 //! Commands for developers and CI. `cargo xtask check` runs all steps of CI.
 
+mod first_program;
 mod fuzz;
 mod instructions;
+mod minimal_versions;
 mod nightly;
 mod package;
 mod patches;
+mod project;
+mod protoc;
 mod released;
 mod sim;
 mod steps;
@@ -19,8 +23,11 @@ fn main() -> ExitCode {
         ["check"] => steps::check(),
         ["bench", ref options @ ..] => steps::bench(options),
         ["chaos", ref options @ ..] => steps::chaos(options),
+        ["clone"] => first_program::with_clone(),
         ["console"] => steps::console(),
         ["frameworks"] => steps::frameworks(),
+        ["image"] => steps::image(),
+        ["minimal-versions"] => minimal_versions::check(),
         ["nomad-clients", ref names @ ..] => steps::nomad_clients(names),
         ["monitoring"] => steps::monitoring(),
         ["crash", ref options @ ..] => steps::crash(options),
@@ -50,7 +57,7 @@ fn main() -> ExitCode {
 fn usage() -> String {
     let steps: Vec<&str> = steps::STEPS.iter().map(|(name, _)| *name).collect();
     let others = "check | nightly [PART …] | chaos [--seed N] … (Linux) | console | frameworks \
-                  | monitoring | nomad-clients [curl] \
+                  | clone | image | minimal-versions | monitoring | nomad-clients [curl] \
                   | bench [ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | bench charts \
                   | crash [--cycles N] [--seed N] [--groups N] | replace [--rounds N] \
                   | released-benchmark | semver \

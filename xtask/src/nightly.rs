@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 19] = [
+const PARTS: [(&str, Part); 22] = [
     ("sim", crate::sim::nightly),
     ("mutants", || crate::patches::find(&["--fresh"])),
     ("formation", crate::steps::formation),
@@ -18,6 +18,9 @@ const PARTS: [(&str, Part); 19] = [
     ("deny", || crate::steps::run_step("deny")),
     ("features", || crate::steps::run_step("features")),
     ("peers", || crate::steps::run_step("peers")),
+    ("minimal-versions", crate::minimal_versions::check),
+    ("clone", crate::first_program::with_clone),
+    ("image", crate::steps::image),
     ("console", crate::steps::console),
     ("frameworks", crate::steps::frameworks),
     ("monitoring", crate::steps::monitoring),

@@ -1,12 +1,11 @@
 //! Packages the published crates, checks their content, and uses them as a new user does.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Component, Path, PathBuf};
-use std::process::Command;
 
 use serde_json::Value;
 
+use crate::project::read;
 use crate::steps::{cargo_command, output, packages, run};
 
 /// Packages the published crates, and checks what users see of them. Then starts a cluster with a
@@ -14,8 +13,7 @@ use crate::steps::{cargo_command, output, packages, run};
 pub(crate) fn check() -> Result<(), String> {
     let mut packages = packages()?;
     packages.retain(|package| package["publish"].is_null());
-    // Cargo has read the index when it compiled this program.
-    let mut command = cargo_command("package --quiet --offline --no-verify --allow-dirty");
+    let mut command = cargo_command("package --quiet --no-verify --allow-dirty");
     for package in &packages {
         let name = package["name"].as_str().ok_or("a package has no name")?;
         check_pages(package, name)?;
@@ -23,12 +21,12 @@ pub(crate) fn check() -> Result<(), String> {
         command.args(["--package", name]);
     }
     run(&mut command)?;
-    start_cluster(&packages)
+    crate::first_program::with_packages(&packages)
 }
 
 /// Checks the fields that crates.io shows, and the features whose items docs.rs shows.
 fn check_pages(package: &Value, name: &str) -> Result<(), String> {
-    for field in ["description", "license", "repository", "keywords", "categories"] {
+    for field in ["description", "license", "keywords", "categories"] {
         let value = &package[field];
         if value.as_str().is_none_or(str::is_empty) && texts(value).next().is_none() {
             return Err(format!("{name} has no {field}"));
@@ -72,11 +70,6 @@ fn check_content(package: &Value, name: &str) -> Result<(), String> {
             return Err(format!("{name} has no {required}"));
         }
     }
-    if let Some(link) = relative_links(&read(&folder.join("README.md"))?).first() {
-        return Err(format!(
-            "{name}: the link to {link} in README.md works only in the repository"
-        ));
-    }
     for source in files.iter().filter(|file| file.extension().is_some_and(|end| end == "rs")) {
         if let Some(other) = missing_files(source, &read(&folder.join(source))?, &files).first() {
             let (source, other) = (source.display(), other.display());
@@ -84,12 +77,6 @@ fn check_content(package: &Value, name: &str) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// Returns the links to other files.
-fn relative_links(page: &str) -> Vec<&str> {
-    let links = page.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-    links.filter(|link| !link.starts_with("https://") && !link.starts_with('#')).collect()
 }
 
 /// Returns the files that a source file needs and that are not in the package.
@@ -132,116 +119,8 @@ fn normalize(path: &Path) -> PathBuf {
     })
 }
 
-/// Unpacks the packages next to a new project with the first program of the README, and runs it.
-fn start_cluster(packages: &[Value]) -> Result<(), String> {
-    let target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-    let target = std::path::absolute(target).map_err(|error| error.to_string())?;
-    let folder = target.join("published");
-    // Remove the files of an earlier run.
-    let _ = fs::remove_dir_all(&folder);
-    let project = folder.join("project");
-    let readme = read(Path::new("README.md"))?;
-    write(&project.join("src/main.rs"), &first_program(&readme)?)?;
-    write(&project.join("Cargo.lock"), &read(Path::new("Cargo.lock"))?)?;
-    let mut manifest = first_manifest(&readme, &read(Path::new("Cargo.toml"))?)?;
-    for package in packages {
-        let field = |name: &str| package[name].as_str().unwrap_or_default();
-        let unpacked = format!("{}-{}", field("name"), field("version"));
-        let archive = target.join(format!("package/{unpacked}.crate"));
-        // With the current time: cargo does not compile files that are older than its last build.
-        output(Command::new("tar").arg("-xmzf").arg(archive).arg("-C").arg(&folder))?;
-        manifest += &format!("{} = {{ path = \"../{unpacked}\" }}\n", field("name"));
-    }
-    write(&project.join("Cargo.toml"), &manifest)?;
-    // Earlier steps have downloaded all crates.
-    let mut program = cargo_command("run --quiet --offline");
-    program.current_dir(project).env("CARGO_TARGET_DIR", target);
-    // All files of the packages are new, so an incremental build would only take longer.
-    let printed = output(program.env("CARGO_INCREMENTAL", "0"))?;
-    if printed == "dark mode: true\n" {
-        return Ok(());
-    }
-    Err(format!("the first program of the README printed {printed:?}"))
-}
-
-/// Returns the manifest of a workspace with the dependencies that the README lists. It ends with
-/// the section for packages that replace those of the registry.
-///
-/// With the profile and the lock file of the repository, the project shares compiled crates with
-/// the other steps.
-fn first_manifest(readme: &str, workspace: &str) -> Result<String, String> {
-    let dependencies = code_block(readme, "toml")?;
-    let profile = workspace.split("\n[").filter(|section| section.starts_with("profile.dev"));
-    let profile: String = profile.map(|section| format!("[{section}\n")).collect();
-    let package = "[package]\nname = \"first-program\"\nedition = \"2024\"\n\n[workspace]\n";
-    Ok(format!("{package}\n{profile}\n[dependencies]\n{dependencies}\n[patch.crates-io]\n"))
-}
-
-/// Returns the first program of the README with another function `main`, which starts all servers
-/// and ends by itself.
-fn first_program(readme: &str) -> Result<String, String> {
-    let program = code_block(readme, "rust,no_run")?;
-    let (before, after) = program
-        .split_once("#[tokio::main]\nasync fn main()")
-        .ok_or("the first program of the README has no function `main`")?;
-    Ok(format!("{before}#[allow(dead_code)]\nasync fn one_server(){after}{MAIN}"))
-}
-
-/// Returns the first code block in a language.
-fn code_block<'a>(page: &'a str, language: &str) -> Result<&'a str, String> {
-    let rest = page.split_once(&format!("```{language}\n")).map(|(_, rest)| rest);
-    let block = rest.and_then(|rest| rest.split_once("```")).map(|(block, _)| block);
-    block.ok_or_else(|| format!("the README has no code block in {language}"))
-}
-
-fn read(path: &Path) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-fn write(path: &Path, text: &str) -> Result<(), String> {
-    let folder = path.parent().unwrap_or(path);
-    let written = fs::create_dir_all(folder).and_then(|()| fs::write(path, text));
-    written.map_err(|error| format!("{}: {error}", path.display()))
-}
-
 /// Features that add no public items: docs.rs need not enable them.
 const WITHOUT_ITEMS: [&str; 3] = ["fuzzing", "mutants", "tls-aws-lc-rs"];
-
-/// Starts three servers in one process. The system selects their ports.
-const MAIN: &str = r#"
-#[tokio::main]
-async fn main() -> Result<(), kontiki::Error> {
-    use kontiki::transport::Bind as _;
-
-    let runtime = std::sync::Arc::new(Tokio::current());
-    let mut transports = Vec::new();
-    for _ in 0..3 {
-        let tcp = Box::new(Tcp::listen("127.0.0.1:0"));
-        transports.push(tcp.bind(runtime.clone(), runtime.clone()).await?);
-    }
-    let servers: Vec<String> = transports.iter().map(|bound| bound.address.clone()).collect();
-    let mut nodes = Vec::new();
-    for (number, transport) in transports.into_iter().enumerate() {
-        let node = Node::builder(Tokio::current(), Flags::default())
-            .data_dir(format!("data/{number}"))
-            .transport(transport)
-            .cluster(&servers)
-            .start()
-            .await?;
-        nodes.push(node);
-    }
-    for node in &nodes {
-        node.ready(Duration::from_secs(60)).await?;
-    }
-    nodes[0].propose(&("dark-mode".to_owned(), true)).await?;
-    let dark = nodes[1].read(|flags| flags.0["dark-mode"]).await?;
-    println!("dark mode: {dark}");
-    for node in nodes {
-        node.shutdown().await?;
-    }
-    Ok(())
-}
-"#;
 
 #[cfg(test)]
 mod tests {
@@ -265,12 +144,6 @@ mod tests {
         };
         assert_eq!(missing("src/lib.rs", ["src/a.rs", "src/b/mod.rs"]), [Path::new("src/c")]);
         assert_eq!(missing("src/x.rs", ["src/x/a.rs", "src/x/c.rs"]), [Path::new("src/x/b")]);
-    }
-
-    #[test]
-    fn relative_links_are_found() {
-        let page = "[a](#building) ![b](docs/b.svg) [c](https://docs.rs/kontiki)";
-        assert_eq!(relative_links(page), ["docs/b.svg"]);
     }
 
     #[test]

@@ -280,7 +280,13 @@ impl Copy {
                 continue;
             }
             fs::create_dir_all(to.parent().unwrap_or(&copy.0)).map_err(failed)?;
-            fs::write(to, wanted).map_err(failed)?;
+            fs::write(&to, wanted).map_err(failed)?;
+            // With a new time, Cargo would build the engine again, and then all that depends on it.
+            if name.starts_with("protoc") {
+                let modified = from.join(name).metadata().and_then(|file| file.modified());
+                let file = fs::File::options().write(true).open(&to).map_err(failed)?;
+                file.set_modified(modified.map_err(failed)?).map_err(failed)?;
+            }
         }
         Ok(copy)
     }

@@ -16,6 +16,7 @@ pub(crate) const STEPS: &[(&str, Step)] = &[
     ("test", test),
     ("docs", docs),
     ("deny", deny),
+    ("protoc", crate::protoc::check),
     ("package", crate::package::check),
     ("instructions", crate::instructions::compare),
     ("mutants", || crate::patches::find(&[])),
@@ -88,7 +89,19 @@ pub(crate) fn frameworks() -> Result<(), String> {
     cargo(&format!("test --locked --target-dir target/frameworks {manifest}"))
 }
 
-/// Runs real servers under all kinds of faults; see docs/chaos.md.
+/// Builds the container image of the example `flags`, and starts its program. Without Docker, the
+/// tests of the example execute the same steps.
+pub(crate) fn image() -> Result<(), String> {
+    if output(Command::new("docker").arg("info")).is_err() {
+        println!("   skipped: requires a running Docker engine");
+        return Ok(());
+    }
+    let docker = |line: &str| run(Command::new("docker").args(line.split(' ')));
+    docker("build --file examples/flags/deploy/Dockerfile --tag kontiki-flags .")?;
+    docker("run --rm --network none kontiki-flags --help")
+}
+
+/// Runs real servers under all kinds of faults; see docs/testing.md.
 pub(crate) fn chaos(options: &[&str]) -> Result<(), String> {
     run(cargo_command("run --quiet --package chaos -- chaos").args(options))
 }
@@ -133,7 +146,7 @@ fn docs() -> Result<(), String> {
     run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// Runs the benchmarks; see docs/performance.md.
+/// Runs the benchmarks; see docs/performance-goals.md.
 pub(crate) fn bench(options: &[&str]) -> Result<(), String> {
     let command = "run --profile bench --target-dir target --manifest-path";
     run(cargo_command(command).args([BENCH_PEERS, "--"]).args(options))
@@ -159,7 +172,7 @@ pub(crate) fn packages() -> Result<Vec<serde_json::Value>, String> {
     Ok(metadata["packages"].as_array().ok_or("no packages")?.clone())
 }
 
-/// Checks that the library does not depend on a runtime by default.
+/// Checks that the library does not depend on a runtime without its features.
 fn tree() -> Result<(), String> {
     let mut command =
         cargo_command("tree -p kontiki -e normal --no-default-features --prefix none");

@@ -115,6 +115,10 @@ pub struct TcpConfig {
     pub unidentified_timeout: Duration,
 }
 
+/// Another name for [`TcpConfig`], which also configures the transports over
+/// QUIC, HTTP and messages.
+pub type TransportConfig = TcpConfig;
+
 impl Default for TcpConfig {
     fn default() -> Self {
         Self {
