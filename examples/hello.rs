@@ -12,13 +12,13 @@
 
 use std::{collections::BTreeMap, env, time::Duration};
 
-use kontiki::{LogId, Node, State, runtime::Tokio};
+use kontiki::{LogId, Node, runtime::Tokio};
 use kontiki_transport_tcp::Tcp;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Flags(BTreeMap<String, bool>);
 
-impl State for Flags {
+impl kontiki::State for Flags {
     type Command = (String, bool);
     type Response = Option<bool>;
 
@@ -40,7 +40,7 @@ async fn main() -> Result<(), kontiki::Error> {
         node.ready(Duration::from_secs(60)).await?; // waits for the other servers
         node.propose(&("dark-mode".to_owned(), true)).await?;
         println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
-        Err::<(), kontiki::Error>(node.raft().stopped().await.into()) // runs until it fails
+        Err::<(), kontiki::Error>(node.stopped().await.into()) // runs until it fails
     };
     #[cfg(unix)] // Docker and systemd send SIGTERM
     let mut term = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;

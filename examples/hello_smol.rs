@@ -5,13 +5,13 @@ mod signals;
 
 use std::{collections::BTreeMap, env, time::Duration};
 
-use kontiki::{LogId, Node, State, runtime::Smol};
+use kontiki::{LogId, Node, runtime::Smol};
 use kontiki_transport_tcp::Tcp;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Flags(BTreeMap<String, bool>);
 
-impl State for Flags {
+impl kontiki::State for Flags {
     type Command = (String, bool);
     type Response = Option<bool>;
 
@@ -36,7 +36,7 @@ async fn run() -> Result<(), kontiki::Error> {
         node.ready(Duration::from_secs(60)).await?; // waits for the other servers
         node.propose(&("dark-mode".to_owned(), true)).await?;
         println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
-        Err::<(), kontiki::Error>(node.raft().stopped().await.into()) // runs until it fails
+        Err::<(), kontiki::Error>(node.stopped().await.into()) // runs until it fails
     };
     signals::Shutdown::new()?.unless_requested(work).await.transpose()?; // Ctrl-C or SIGTERM
     Ok(node.shutdown().await?) // transfers leadership first

@@ -6,6 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+#[path = "tidy/links.rs"]
+mod links;
+#[path = "tidy/troubleshooting.rs"]
+mod troubleshooting;
+
 const LINES_PER_FILE: usize = 800;
 const LINES_PER_FUNCTION: usize = 70;
 const COLUMNS: usize = 100;
@@ -28,7 +33,7 @@ fn sources(under: &[&str], ending: &str) -> Vec<(PathBuf, String)> {
 }
 
 fn rust() -> Vec<(PathBuf, String)> {
-    sources(&["src", "transports", "examples", "tests", "xtask"], ".rs")
+    sources(&["cli", "examples", "protoc", "src", "tests", "transports", "xtask"], ".rs")
         .into_iter()
         .filter(|(path, _)| !path.to_string_lossy().contains("/target/"))
         .collect()
@@ -176,7 +181,9 @@ fn upward_imports(module: &str, text: &str) -> Vec<String> {
     let position = |name: &str| LAYERS.iter().position(|layer| *layer == name);
     let Some(own) = position(module) else { return vec![format!("{module} has no layer")] };
     let code = text.split("\nmod tests {").next().unwrap_or_default();
-    let names = code.split("crate::").skip(1).map(|rest| {
+    // Documentation may link to everything.
+    let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let names = lines.flat_map(|line| line.split("crate::").skip(1)).map(|rest| {
         let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
         &rest[..end.unwrap_or(rest.len())]
     });
@@ -334,10 +341,12 @@ fn runtime_adapters_and_the_readme_are_short() {
         assert!(text.lines().count() < 150, "{name}");
     }
     let (_, readme) = &sources(&["README.md"], "README.md")[0];
-    assert!(readme.lines().count() <= 150);
+    assert!(readme.lines().count() < 150);
     let (_, hello) = &sources(&["examples/hello.rs"], ".rs")[0];
     let program = hello.split_once("\nuse ").unwrap().1;
     assert!(readme.contains(program), "the program in the README differs from examples/hello.rs");
+    let (_, front_page) = &sources(&["docs/guide/README.md"], ".md")[0];
+    assert!(front_page.contains(program), "the front page differs from examples/hello.rs");
     for name in ["hello", "hello_async_std", "hello_smol"] {
         let (_, text) = &sources(&["examples"], &format!("examples/{name}.rs"))[0];
         let (imports, rest) =
@@ -413,34 +422,6 @@ fn bad_pitfalls(page: &str, tested: &BTreeSet<usize>) -> Vec<String> {
     problems
 }
 
-/// Returns the links to files of the repository and to pages of the guide that do not exist.
-fn broken_links(text: &str, exists: impl Fn(&str) -> bool) -> Vec<String> {
-    let links =
-        |site| text.split(site).skip(1).filter_map(|rest| rest.split([')', '#', '?']).next());
-    let repository = "https://github.com/kontiki-rs/kontiki/";
-    let files = links(repository).filter_map(|link| link.split_once("/main/"));
-    let files = files.map(|(_, path)| path.to_owned());
-    let pages = links("https://docs.rs/kontiki/latest/kontiki/guide/");
-    let pages = pages.filter_map(|link| link.strip_suffix("/index.html"));
-    let pages = pages.map(|page| format!("guide::{}", page.replace('/', "::")));
-    files.chain(pages).filter(|target| !exists(target)).collect()
-}
-
-#[test]
-fn links_to_the_repository_and_the_guide_work() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let guide = std::fs::read_to_string(root.join("src/guide.rs")).unwrap();
-    let exists = |target: &str| match target.strip_prefix("guide::") {
-        Some(page) => page.split("::").all(|name| guide.contains(&format!("pub mod {name} {{"))),
-        None => root.join(target).exists(),
-    };
-    let readmes = ["README.md", "cli/README.md", "tests/tools/conformance/README.md", "transports"];
-    each(sources(&readmes, "README.md"), |_, text| broken_links(text, exists));
-    let text = "[a](https://github.com/kontiki-rs/kontiki/blob/main/docs/nowhere.md) \
-                [b](https://docs.rs/kontiki/latest/kontiki/guide/nothing/index.html)";
-    assert_eq!(broken_links(text, exists), ["docs/nowhere.md", "guide::nothing"]);
-}
-
 #[test]
 fn each_pitfall_has_a_test_or_a_reason() {
     let code = sources(&["cli", "src", "tests", "transports"], ".rs");
@@ -458,81 +439,11 @@ fn each_pitfall_has_a_test_or_a_reason() {
     assert_eq!(bad_pitfalls(page, &named), expected);
 }
 
-/// Removes white space, comments and attributes, so that formatting does not matter.
-fn normalize(code: &str) -> String {
-    let lines = code.lines().map(|line| line.split("//").next().unwrap_or_default().trim());
-    let words: String = lines.filter(|line| !line.starts_with("#[")).collect();
-    words.replace(char::is_whitespace, "").replace(",)", ")").replace(",}", "}")
-}
-
-/// Returns the declarations in the code blocks of a page that are not in the source.
-fn stale_declarations(page: &str, source: &str) -> Vec<String> {
-    let source = normalize(source);
-    let blocks = page.split("```rust,no_run\n").skip(1);
-    let blocks = blocks.map(|block| normalize(block.split("```").next().unwrap_or_default()));
-    // Split, so that each part is a signature without its body.
-    let parts = blocks
-        .flat_map(|block| block.split([';', '{', '}']).map(str::to_owned).collect::<Vec<_>>());
-    parts.filter(|part| !part.starts_with("use") && !source.contains(part.as_str())).collect()
-}
-
-/// Returns the names of the methods, fields or variants of a trait, struct or enum.
-fn names_in(declaration: &str, text: &str) -> Option<Vec<String>> {
-    let head =
-        |line: &&str| line.split([':', '{']).next().unwrap_or_default().trim() == declaration;
-    let mut lines = text.lines().skip_while(|line| !head(line));
-    if lines.next()?.ends_with('}') {
-        return Some(Vec::new());
-    }
-    let inside = lines.take_while(|line| *line != "}").filter_map(|line| line.strip_prefix("    "));
-    let names = inside.map(|line| {
-        let words = ["pub ", "async ", "fn "];
-        let line = words.iter().fold(line, |line, word| line.strip_prefix(word).unwrap_or(line));
-        line.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>()
-    });
-    Some(names.filter(|name| !name.is_empty()).collect())
-}
-
-/// Returns the methods, fields and variants that are missing in the declarations on a page.
-fn missing_in_declarations(page: &str, source: &str) -> Vec<String> {
-    let blocks = page.split("```rust,no_run\n").skip(1);
-    let blocks: String =
-        blocks.map(|block| block.split("```").next().unwrap_or_default()).collect();
-    let kinds = ["pub trait ", "pub struct ", "pub enum "];
-    let heads = blocks.lines().filter(|line| kinds.iter().any(|kind| line.starts_with(kind)));
-    let heads = heads.map(|line| line.split([':', '{', ';']).next().unwrap_or_default().trim());
-    let missing = heads.flat_map(|head| {
-        let documented = names_in(head, &blocks).unwrap_or_default();
-        let all = names_in(head, source).unwrap_or_default();
-        let missing = all.into_iter().filter(move |name| !documented.contains(name));
-        missing.map(move |name| format!("{head} lacks {name}"))
-    });
-    missing.collect()
-}
-
-#[test]
-fn declarations_in_docs_match_the_source() {
-    let sources = sources(&["src/runtime", "src/transport"], ".rs");
-    let source: Vec<&str> = sources.iter().map(|(_, text)| text.as_str()).collect();
-    let source = source.join("\n");
-    let pages = crate::sources(&["docs"], ".md").into_iter();
-    let pages = pages.filter(|(path, _)| path.ends_with("runtimes.md") || path.ends_with("transports.md"));
-    each(pages.collect(), |_, text| {
-        [stale_declarations(text, &source), missing_in_declarations(text, &source)].concat()
-    });
-    let page = "```rust,no_run\npub trait Net {\n    fn dial(&self, port: u16);\n}\n```";
-    assert_eq!(stale_declarations(page, "pub trait Net { fn dial(&self, port: u16); }"), [""; 0]);
-    let stale = stale_declarations(page, "pub trait Net { fn dial(&self, address: &str); }");
-    assert_eq!(stale, ["fndial(&self,port:u16)"]);
-    let more = "pub trait Net: Send {\n    async fn listen(\n    ) -> u16;\n\n    fn dial();\n}";
-    assert_eq!(missing_in_declarations(page, more), ["pub trait Net lacks listen"]);
-}
-
 #[test]
 fn repository_contains_no_machine_paths() {
     let machine_paths = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/tmp", "/kw")];
     let mut files = rust();
-    files.extend(sources(&["docs", "README.md", "CHANGELOG.md", "tests/tools/README.md"], ".md"));
+    files.extend(links::pages());
     files.extend(sources(&["Cargo.toml", "deny.toml", "clippy.toml"], ".toml"));
     each(files, |_, text| {
         let found = machine_paths.iter().filter(|path| text.contains(**path));

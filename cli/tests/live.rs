@@ -64,8 +64,6 @@ fn commands_of_nomad_work() {
         let server = Server::bind(shared.clone(), shared, "127.0.0.1:0", api, config);
         let server = server.await.unwrap();
         let address = server.local_address();
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("backup.snap").display().to_string();
 
         let denied = run(address, "operator raft list-peers").await;
         let text = "kontiki: Failed to retrieve raft configuration: \
@@ -95,18 +93,7 @@ fn commands_of_nomad_work() {
         let status: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(status["Ready"], true);
 
-        let autopilot = "operator autopilot";
-        let set = format!(
-            "{autopilot} set-config -token=secret -min-quorum=3 -cleanup-dead-servers=true"
-        );
-        assert_eq!(run(address, &set).await, (0, "Configuration updated!\n".to_owned()));
-        let (code, text) = run(address, &format!("{autopilot} get-config -token=secret")).await;
-        let first = "CleanupDeadServers = true\nLastContactThreshold = 200ms\n\
-                     MaxTrailingLogs = 250\nMinQuorum = 3\n";
-        assert!(code == 0 && text.starts_with(first), "{text}");
-        let (code, text) = run(address, &format!("{autopilot} health -token=secret")).await;
-        assert!(code == 0 && text.starts_with("Healthy: true\nFailureTolerance: 0\n"), "{text}");
-        assert!(text.lines().last().unwrap().starts_with(&id), "{text}");
+        check_autopilot(address, &id).await;
         for command in [
             "server members",
             "operator raft list-peers",
@@ -120,15 +107,7 @@ fn commands_of_nomad_work() {
         let (code, text) = run(address, "completions bash").await;
         assert!(code == 0 && text.contains("transfer-leadership"), "{text}");
 
-        node.propose(&4).await.unwrap();
-        let (code, text) =
-            run(address, &format!("operator snapshot save -token=secret {file}")).await;
-        assert_eq!((code, text), (0, format!("State file written to {file}\n")));
-        node.propose(&5).await.unwrap();
-        let restore =
-            run(address, &format!("operator snapshot restore -token=secret {file}")).await;
-        assert_eq!(restore, (0, "Snapshot Restored\n".to_owned()));
-        assert_eq!(node.read(|sum| sum.0).await.unwrap(), 4);
+        check_backups(address, &node).await;
 
         let remove = format!("operator raft remove-peer -token=secret -peer-id={id}");
         let (code, text) = run(address, &remove).await;
@@ -136,6 +115,32 @@ fn commands_of_nomad_work() {
         server.shutdown().await;
         node.shutdown().await.unwrap();
     });
+}
+
+async fn check_autopilot(address: &str, id: &str) {
+    let autopilot = "operator autopilot";
+    let set =
+        format!("{autopilot} set-config -token=secret -min-quorum=3 -cleanup-dead-servers=true");
+    assert_eq!(run(address, &set).await, (0, "Configuration updated!\n".to_owned()));
+    let (code, text) = run(address, &format!("{autopilot} get-config -token=secret")).await;
+    let first = "CleanupDeadServers = true\nLastContactThreshold = 200ms\n\
+                     MaxTrailingLogs = 250\nMinQuorum = 3\n";
+    assert!(code == 0 && text.starts_with(first), "{text}");
+    let (code, text) = run(address, &format!("{autopilot} health -token=secret")).await;
+    assert!(code == 0 && text.starts_with("Healthy: true\nFailureTolerance: 0\n"), "{text}");
+    assert!(text.lines().last().unwrap().starts_with(id), "{text}");
+}
+
+async fn check_backups(address: &str, node: &Node<Sum>) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("backup.snap").display().to_string();
+    node.propose(&4).await.unwrap();
+    let (code, text) = run(address, &format!("operator snapshot save -token=secret {file}")).await;
+    assert_eq!((code, text), (0, format!("State file written to {file}\n")));
+    node.propose(&5).await.unwrap();
+    let restore = run(address, &format!("operator snapshot restore -token=secret {file}")).await;
+    assert_eq!(restore, (0, "Snapshot Restored\n".to_owned()));
+    assert_eq!(node.read(|sum| sum.0).await.unwrap(), 4);
 }
 
 /// The tool trusts the authorities of the system if it gets no others.

@@ -1,0 +1,155 @@
+//! Checks the links in all Markdown files. The documentation of the API checks its own.
+
+use std::path::{Component, Path, PathBuf};
+
+use crate::{each, fail_with, sources};
+
+/// Returns all Markdown files.
+pub(crate) fn pages() -> Vec<(PathBuf, String)> {
+    let folders = ["cli", "docs", "examples", "protoc", "tests", "transports"];
+    sources(&[&folders[..], &["CHANGELOG.md", "README.md"]].concat(), ".md")
+}
+
+/// Returns the lines outside of code blocks.
+fn prose(page: &str) -> impl Iterator<Item = &str> {
+    let mut is_code = false;
+    page.lines().filter(move |line| {
+        let is_fence = line.trim_start().starts_with("```");
+        is_code ^= is_fence;
+        !is_code && !is_fence
+    })
+}
+
+/// Returns the labels and the targets of the lines `[label]: target`.
+fn definitions(page: &str) -> impl Iterator<Item = (&str, &str)> {
+    prose(page).filter_map(|line| line.strip_prefix('[')?.split_once("]: "))
+}
+
+/// Returns the texts between `open` and `close`.
+fn between<'a>(page: &'a str, open: &'a str, close: char) -> impl Iterator<Item = &'a str> {
+    let after = prose(page).flat_map(move |line| line.split(open).skip(1));
+    after.filter_map(move |rest| Some(rest.split_once(close)?.0))
+}
+
+fn targets(page: &str) -> impl Iterator<Item = &str> {
+    between(page, "](", ')').chain(definitions(page).map(|(_, target)| target))
+}
+
+fn has_anchor(page: &str, anchor: &str) -> bool {
+    let titles = prose(page).filter(|line| line.starts_with('#'));
+    titles.map(|line| line.trim_start_matches('#').trim().to_lowercase()).any(|title| {
+        let kept = title.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+        kept.collect::<String>().replace(' ', "-") == anchor
+    })
+}
+
+/// Returns the path of a link in the repository.
+fn resolve(page: &Path, link: &str) -> PathBuf {
+    page.with_file_name(link).components().fold(PathBuf::new(), |mut path, part| {
+        match part {
+            Component::ParentDir if path.file_name().is_some() => _ = path.pop(),
+            part => path.push(part),
+        }
+        path
+    })
+}
+
+/// Returns the relative links whose file or heading does not exist, and labels without a target.
+fn broken_links(path: &Path, page: &str) -> Vec<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let works = |link: &str| match link.split_once('#') {
+        Some(("", anchor)) => has_anchor(page, anchor),
+        Some((file, anchor)) => std::fs::read_to_string(root.join(resolve(path, file)))
+            .is_ok_and(|other| has_anchor(&other, anchor)),
+        None => root.join(resolve(path, link)).exists(),
+    };
+    let is_for_rustdoc = |link: &str| link.starts_with("crate") && is_in_the_guide(path);
+    let links = targets(page).filter(|link| !link.starts_with("https://") && !is_for_rustdoc(link));
+    let labels = between(page, "][", ']');
+    let undefined = labels.filter(|label| definitions(page).all(|(known, _)| known != *label));
+    links.filter(|link| !works(link)).chain(undefined).map(str::to_owned).collect()
+}
+
+fn is_in_the_guide(path: &Path) -> bool {
+    path.starts_with("docs/guide") || path == Path::new("docs/operator-api.md")
+}
+
+#[test]
+fn relative_links_work() {
+    each(pages(), broken_links);
+    let page = "# A title\n[a](#a-title) [b](#other) [c](../README.md#limitations) [d](no.md) \
+                [e](../README.md#no) [f][g] [h][i] [j](crate::Node)\n\n[g]: guide/no.md\n";
+    let broken = ["#other", "no.md", "../README.md#no", "crate::Node", "guide/no.md", "i"];
+    assert_eq!(broken_links(Path::new("docs/page.md"), page), broken);
+}
+
+/// Returns the file of a page, for a label such as `tasks::add_server#anchor`.
+fn file_of(label: &str) -> Option<PathBuf> {
+    let name = label.split('#').next()?.trim_start_matches("tasks::");
+    let guide = include_str!("../../src/guide.rs");
+    let file = guide.split_once(&format!(" {name} => \""))?.1.split('"').next()?;
+    Some(resolve(Path::new("docs/guide/README.md"), file))
+}
+
+#[test]
+fn links_between_pages_work_in_the_repository_and_in_rustdoc() {
+    let for_rustdoc = include_str!("../../src/guide/links.md");
+    let guide: Vec<_> = pages().into_iter().filter(|(path, _)| is_in_the_guide(path)).collect();
+    let is_unused = |label: &&str| guide.iter().all(|(_, page)| !page.contains(*label));
+    let unused = definitions(for_rustdoc).map(|(label, _)| label).filter(is_unused);
+    fail_with(unused.map(|label| format!("no page uses the link {label}")).collect());
+    each(guide, |path, page| {
+        let inline = between(page, "](", ')');
+        let inline = inline.filter(|link| link.starts_with("crate::guide") || link.contains(".md"));
+        let inline = inline.filter(|link| !link.starts_with("https://"));
+        let mut problems: Vec<_> =
+            inline.map(|link| format!("{link} needs a label; see src/guide.rs")).collect();
+        for (label, target) in definitions(page) {
+            let line = format!("[{label}]: crate::guide::{label}\n");
+            if !for_rustdoc.contains(&line) {
+                problems.push(format!("src/guide/links.md lacks {line}"));
+            }
+            if file_of(label) != target.split('#').next().map(|file| resolve(path, file)) {
+                problems.push(format!("{target} is not the page {label}"));
+            }
+        }
+        problems
+    });
+}
+
+/// The address of the repository stands only in the manifest of the workspace.
+#[test]
+fn no_file_needs_a_public_address() {
+    let addresses = [concat!("docs.rs/", "kontiki"), concat!("github.com/", "kontiki")];
+    each([pages(), crate::rust()].concat(), |_, text| {
+        let found = addresses.into_iter().filter(|address| text.contains(address));
+        found.map(str::to_owned).collect()
+    });
+}
+
+/// Returns the questions of the table "I want to …", with the pages of the guide that they link.
+fn map(path: &str) -> Vec<(String, Vec<PathBuf>)> {
+    let (path, page) = &sources(&[path], ".md")[0];
+    let rows = page.lines().skip_while(|line| !line.starts_with("| I want to"));
+    let row = |line: &str| {
+        let inline = between(line, "](", ')').map(|link| resolve(path, link));
+        let files = inline.chain(between(line, "][", ']').filter_map(file_of));
+        let files = files.filter(|file| is_in_the_guide(file));
+        (line.split('|').nth(1).unwrap().to_owned(), files.collect())
+    };
+    rows.take_while(|line| line.starts_with('|')).map(row).collect()
+}
+
+#[test]
+fn readme_and_front_page_lead_to_every_page() {
+    let in_readme = map("README.md");
+    assert_eq!(in_readme, map("docs/guide/README.md"));
+    let (_, operating) = &sources(&["docs/guide/operating.md"], ".md")[0];
+    let tasks = definitions(operating).filter_map(|(label, _)| file_of(label));
+    let mut linked: Vec<_> = in_readme.into_iter().flat_map(|(_, files)| files).collect();
+    linked.extend(tasks.chain([PathBuf::from("docs/guide/README.md")]));
+    each(sources(&["docs/guide"], ".md"), |path, _| {
+        let is_linked = linked.iter().any(|file| file == path);
+        if is_linked { Vec::new() } else { vec!["the README does not lead here".to_owned()] }
+    });
+}
