@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use http::{Method, Request, Response, StatusCode};
 use kontiki::http::{Body, BodyError, Handler};
 use kontiki::operator::OperatorApi;
-use kontiki::{Chain, Freshness, Node, ProposeError, ReadError};
+use kontiki::{Chain, Freshness, Node, Outcome, ProposeError, ReadError};
 use percent_encoding::NON_ALPHANUMERIC;
 use serde_json::json;
 
@@ -130,28 +130,23 @@ impl Service {
 }
 
 fn read_error(error: &ReadError) -> Response<Body> {
-    node_error(StatusCode::SERVICE_UNAVAILABLE, error, true)
+    node_error(error.http_status(), error, Outcome::NotApplied)
 }
 
 fn propose_error(error: &ProposeError) -> Response<Body> {
-    let status = match error {
-        ProposeError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-        ProposeError::Unknown => StatusCode::GATEWAY_TIMEOUT,
-        // Another server would return the same error.
-        ProposeError::Encoding { .. }
-        | ProposeError::Response { .. }
-        | ProposeError::StateMachine { .. } => StatusCode::INTERNAL_SERVER_ERROR,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    node_error(status, error, error.is_not_applied())
+    node_error(error.http_status(), error, error.outcome())
 }
 
 fn node_error(
     status: StatusCode,
     error: &(dyn Error + 'static),
-    not_applied: bool,
+    outcome: Outcome,
 ) -> Response<Body> {
-    let outcome = if not_applied { "not_applied" } else { "unknown" };
+    let outcome = match outcome {
+        Outcome::Applied => "applied",
+        Outcome::NotApplied => "not_applied",
+        Outcome::Unknown => "unknown",
+    };
     reply(status, &json!({ "error": Chain(error).to_string(), "outcome": outcome }))
 }
 
