@@ -8,12 +8,9 @@
 #[path = "custom_transport/local_network.rs"]
 mod local_network;
 
-use std::sync::Arc;
+use std::time::Duration;
 
-use kontiki::runtime::Smol;
-use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
-use kontiki::typed::{self, Node, State};
-use kontiki::{Config, GroupId, LogId, Member, Parts, Raft};
+use kontiki::{LogId, Node, State, runtime::Smol, transport::Bound};
 
 use self::local_network::LocalNetwork;
 
@@ -32,24 +29,14 @@ impl State for Count {
 
 async fn run() -> Result<(), kontiki::Error> {
     let network = LocalNetwork::new();
-    let member = |n: u64| Member::voter(n.into(), format!("node-{n}"));
+    let addresses = ["node-1", "node-2", "node-3"];
     let mut nodes = Vec::new();
-    for n in 1..=3_u64 {
-        let (state_machine, count) = typed::machine(Count::default());
-        let address = format!("node-{n}");
-        let parts = Parts {
-            group: GroupId::default(),
-            runtime: Arc::new(Smol::new()),
-            transport: network.transport(&address),
-            log: Box::new(MemoryLogStore::new()),
-            snapshots: Arc::new(MemorySnapshotStore::new()),
-            state_machine,
-            config: Config { id: Some(n.into()), address, ..Config::default() },
-        };
-        let node = Node::new(Raft::start(parts).await?, count);
-        node.raft().bootstrap((1..=3).map(member).collect(), "example").await?;
-        nodes.push(node);
+    for address in addresses {
+        let transport = Bound::new(network.transport(address), address);
+        let node = Node::builder(Smol::new(), Count::default()).in_memory().transport(transport);
+        nodes.push(node.cluster(addresses).start().await?);
     }
+    nodes[0].ready(Duration::from_secs(60)).await?;
     println!("{} command was applied", nodes[0].propose(&()).await?);
     Ok(())
 }

@@ -2,14 +2,12 @@
 //! each runtime.
 //!
 //! `cargo run --example runtimes` prints the elected leader of each cluster. The program depends
-//! only on the trait `Runtime`. `main` selects a runtime by passing it.
+//! only on the traits `Runtime` and `Net`. `main` selects a runtime by passing it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use kontiki::runtime::{AsyncStd, Runtime, Smol, Tokio};
-use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
-use kontiki::typed::{self, Node, State};
-use kontiki::{Config, GroupId, LogId, Member, Parts, Raft};
+use kontiki::runtime::{AsyncStd, Net, Runtime, Smol, Tokio};
+use kontiki::{LogId, Node, State, transport::Bound};
 use kontiki_transport_memory::Network;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -25,32 +23,30 @@ impl State for Count {
     }
 }
 
+/// A runtime with its sockets, for a program that selects one when it runs.
+trait AnyRuntime: Runtime + Net {}
+
+impl<R: Runtime + Net> AnyRuntime for R {}
+
 /// Runs a cluster of three nodes on the given runtimes.
-async fn run_cluster(name: &str, runtimes: [Arc<dyn Runtime>; 3]) -> Result<(), kontiki::Error> {
-    let network = Network::new(Arc::clone(&runtimes[0]));
-    let member = |n: u64| Member::voter(n.into(), format!("node-{n}"));
+async fn run_cluster(
+    name: &str,
+    runtimes: [&Arc<dyn AnyRuntime>; 3],
+) -> Result<(), kontiki::Error> {
+    let network = Network::new(Arc::clone(runtimes[0]));
+    let addresses = ["node-1", "node-2", "node-3"];
     let mut nodes = Vec::new();
-    for (n, runtime) in (1..).zip(runtimes) {
-        let (state_machine, count) = typed::machine(Count::default());
-        let (id, address) = (Some(u64::into(n)), format!("node-{n}"));
-        let parts = Parts {
-            group: GroupId::default(),
-            runtime,
-            transport: network.endpoint(&address),
-            log: Box::new(MemoryLogStore::new()),
-            snapshots: Arc::new(MemorySnapshotStore::new()),
-            state_machine,
-            config: Config { id, address, ..Config::default() },
-        };
-        let node = Node::new(Raft::start(parts).await?, count);
-        node.raft().bootstrap((1..=3).map(member).collect(), "example").await?;
-        nodes.push(node);
+    for (address, runtime) in addresses.into_iter().zip(runtimes) {
+        let transport = Bound::new(network.endpoint(address), address);
+        let node = Node::builder(Arc::clone(runtime), Count::default()).in_memory();
+        nodes.push(node.transport(transport).cluster(addresses).start().await?);
     }
     let mut sum = 0;
     for node in &nodes {
+        node.ready(Duration::from_secs(60)).await?;
         sum = node.propose(&14).await?;
     }
-    let leader = nodes.iter().position(|node| node.raft().status().can_serve);
+    let leader = nodes.iter().position(|node| node.status().can_serve);
     let leader = leader.ok_or("the cluster has no leader")? + 1;
     println!("{name}: node {leader} was elected, and the count is {sum}");
     for node in nodes {
@@ -60,16 +56,15 @@ async fn run_cluster(name: &str, runtimes: [Arc<dyn Runtime>; 3]) -> Result<(), 
 }
 
 fn main() -> Result<(), kontiki::Error> {
-    let smol: Arc<dyn Runtime> = Arc::new(Smol::new());
-    smol::block_on(run_cluster("smol", std::array::from_fn(|_| Arc::clone(&smol))))?;
+    let smol: Arc<dyn AnyRuntime> = Arc::new(Smol::new());
+    smol::block_on(run_cluster("smol", [&smol; 3]))?;
 
-    let async_std: Arc<dyn Runtime> = Arc::new(AsyncStd::new());
-    let all = std::array::from_fn(|_| Arc::clone(&async_std));
-    async_std::task::block_on(run_cluster("async-std", all))?;
+    let async_std: Arc<dyn AnyRuntime> = Arc::new(AsyncStd::new());
+    async_std::task::block_on(run_cluster("async-std", [&async_std; 3]))?;
 
     let owner = tokio::runtime::Runtime::new()?;
-    let tokio: Arc<dyn Runtime> = Arc::new(Tokio::new(owner.handle().clone()));
-    owner.block_on(run_cluster("tokio", std::array::from_fn(|_| Arc::clone(&tokio))))?;
+    let tokio: Arc<dyn AnyRuntime> = Arc::new(Tokio::new(owner.handle().clone()));
+    owner.block_on(run_cluster("tokio", [&tokio; 3]))?;
 
-    smol::block_on(run_cluster("one node on each", [smol, async_std, tokio]))
+    smol::block_on(run_cluster("one node on each", [&smol, &async_std, &tokio]))
 }

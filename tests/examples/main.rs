@@ -7,7 +7,9 @@ mod bad_starts;
 #[path = "../../cli/src/certificates.rs"]
 mod certificates;
 mod hello;
+mod in_process;
 mod kv;
+mod leader_election;
 mod ports;
 mod shards;
 mod sigterm;
