@@ -15,8 +15,11 @@ use crate::storage::StorageError;
 ///
 /// A panic of the state machine, a store or the engine also stops only the node. This requires
 /// unwinding: with `panic = "abort"` in the Cargo profile, every panic ends the process.
+///
+/// `==` compares only the variants: any two errors of the disk are equal.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
+#[doc(alias("Fatal"))]
 pub enum StopReason {
     /// This server has lost data that it had acknowledged, or it has commands that a majority has
     /// lost. The text says which. The node deletes nothing.
@@ -109,7 +112,7 @@ const UNINITIALIZED: &str = "; this server is not part of a cluster: \
 /// The end of the message of a lasting [`NoLeader`].
 const LASTING: &str = "; there has been none for a minute. \
                        If a majority of the voters is lost, see \
-                       https://docs.rs/kontiki/latest/kontiki/guide/tasks/recover/index.html";
+                       kontiki::guide::tasks::recover";
 
 /// This server was removed from the cluster and rejects all requests. The request had no effect.
 ///

@@ -1,13 +1,6 @@
-//! Replicated, fault-tolerant state for services that already have an async stack, on any runtime,
-//! transport and store.
-//!
-//! Implement [`State`] and start a [`Node`] with it. [`Node::builder`] has a complete example, and
-//! the [`guide`] has one page for each task. [`Node::raft`] returns the [`Raft`] handle for
-//! everything that does not depend on the type of the state: [membership](Raft::change_membership),
-//! [leadership](Raft::transfer_leadership) and the [`Status`].
-//!
-//! A state in a database is a [`blocking::BlockingStateMachine`]. [`StateMachine`] is the interface
-//! below both. The [`Builder`] accepts your own transport and stores, and [`Parts`] any component.
+// Only for documentation, so that a change of a page does not compile the library again.
+#![cfg_attr(any(doc, doctest), doc = include_str!("guide/links.md"))]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../docs/guide/README.md"))]
 //!
 //! # Features
 //!
@@ -21,7 +14,7 @@
 //!   was discontinued in 2025.
 //! - `runtime-sim`: deterministic simulation of machines, disks and a network, for tests.
 //! - `transport-stream`: message framing for transports over byte streams.
-//! - `http`: the trait for HTTP handlers.
+//! - `http`: the trait for HTTP handlers, and an HTTP status for each error.
 //! - `http-client`: an HTTP/1.1 client for every runtime, which shares code with the server.
 //! - `http-server`: an HTTP/1.1 server for every runtime.
 //! - `tls`: TLS 1.3 between servers, and TLS 1.2 or 1.3 for HTTPS.
@@ -31,16 +24,12 @@
 //! - `metrics`: metrics through the crate `metrics`, for Prometheus and other systems.
 //! - `mutants`: deprecated, without effect.
 //! - `backup`: backups in the archive format of HashiCorp Nomad.
-//! - `operator`: Nomad's Raft operator HTTP API, and a web console.
+//! - `operator`: Nomad's Raft operator HTTP API, a web console, and routes for probes and metrics.
 //! - `fuzzing`: internal items for the fuzz targets of this repository, which may change at any
 //!   time.
-//!
-//! # Limits
-//!
-//! Every queue and buffer has a limit; see [`Config`]. When a limit is reached, requests fail with
-//! a typed error, and messages between servers are dropped and sent again later.
 
 #![forbid(unsafe_code)]
+#![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(doctest)]
@@ -101,7 +90,7 @@ pub use self::host::Host;
 pub use self::membership::{Change, FormationProblem, Member, Membership, MembershipError, Role};
 pub use self::results::event::{Event, EventKind, JoinRejection, StepDownReason};
 pub use self::results::operations::{
-    Applied, BootstrapError, Freshness, JoinError, ProposeError, ReadError, SnapshotError,
+    Applied, BootstrapError, Freshness, JoinError, Outcome, ProposeError, ReadError, SnapshotError,
     StartError, TransferError,
 };
 pub use self::results::status::{Counters, Health, Progress, RaftRole, Status, WaitError};

@@ -12,6 +12,8 @@ mod https;
 mod remains;
 #[path = "http/reserve.rs"]
 mod reserve;
+#[path = "http/statuses.rs"]
+mod statuses;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -14,6 +14,7 @@ use std::fmt;
 /// let error = StorageError::io("writing the log")(full);
 /// assert_eq!(Chain(&error).to_string(), "writing the log failed: no space left on device");
 /// ```
+#[derive(Debug)]
 #[expect(clippy::exhaustive_structs, reason = "callers build it by literal")]
 pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 

@@ -28,7 +28,9 @@ use crate::storage::Entry;
 /// use kontiki::Config;
 ///
 /// // Always end with the defaults, because later versions add fields.
-/// let config = Config { election_timeout: Duration::from_secs(3), ..Config::default() };
+/// let config = Config { request_timeout: Duration::from_secs(30), ..Config::default() };
+/// // This also adjusts `tick` and `heartbeat_interval`, which must fit the timeout.
+/// let config = config.with_election_timeout(Duration::from_secs(3));
 /// ```
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::exhaustive_structs, reason = "users set fields with the update syntax")]

@@ -11,6 +11,8 @@ use crate::config::ConfigError;
 use crate::error::{Removed, StopReason};
 use crate::membership::MembershipError;
 use crate::recovery::{RecoveryError, SkipError};
+#[cfg(all(feature = "storage-file", feature = "typed"))]
+use crate::results::group::GroupError;
 use crate::results::operations::{
     BootstrapError, JoinError, ProposeError, ReadError, SnapshotError, StartError, TransferError,
 };
@@ -42,6 +44,8 @@ pub enum Error {
     Backup(#[from] BackupError),
     Bootstrap(#[from] BootstrapError),
     Stopped(#[from] StopReason),
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    Group(#[from] GroupError),
     Io(#[from] Arc<io::Error>),
     Join(#[from] JoinError),
     Membership(#[from] MembershipError),

@@ -36,6 +36,12 @@ pub struct Builder<H> {
     wrap: Box<dyn FnOnce(Parts) -> Parts + Send>,
 }
 
+impl<H> std::fmt::Debug for Builder<H> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Builder").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
 impl Raft {
     /// Returns a builder for a node with any [`StateMachine`]. For a typed state, use
     /// [`Node::builder`](crate::Node::builder).
@@ -120,6 +126,7 @@ impl<H> Builder<H> {
 
     /// Sets the addresses of the servers that form the cluster; see [`Config::cluster`].
     #[must_use]
+    #[doc(alias("BootstrapCluster", "initialize"))]
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.config.cluster = addresses.into_iter().map(Into::into).collect();
         self
@@ -240,6 +247,7 @@ impl<H> Builder<H> {
     /// # Errors
     ///
     /// See [`StartError`].
+    #[doc(alias("NewRaft"))]
     pub async fn start(self) -> Result<H, StartError> {
         let transport =
             self.transport.ok_or(ConfigError { field: "transport", rule: "must be set" })?;

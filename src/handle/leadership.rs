@@ -20,6 +20,7 @@ impl Raft {
     /// # Errors
     ///
     /// See [`TransferError`].
+    #[doc(alias("LeadershipTransfer", "RequestLeaderTransfer", "transfer_leader"))]
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), TransferError> {
         let deadline = self.deadline();
         let mut watch = self.watch();

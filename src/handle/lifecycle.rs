@@ -44,6 +44,15 @@ pub struct Parts {
     pub state_machine: Box<dyn StateMachine>,
 }
 
+impl std::fmt::Debug for Parts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Parts")
+            .field("config", &self.config)
+            .field("group", &self.group)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Raft {
     /// Starts a node from the data in its stores.
     ///
@@ -103,6 +112,7 @@ impl Raft {
     /// # Errors
     ///
     /// Returns an error if the result would be invalid. The settings are then unchanged.
+    #[doc(alias("ReloadConfig"))]
     pub fn configure(&self, change: impl FnOnce(&mut Settings)) -> Result<(), ConfigError> {
         self.shared().configure(change)
     }
@@ -188,6 +198,7 @@ impl Raft {
     /// # Errors
     ///
     /// See [`SnapshotError`].
+    #[doc(alias("SyncRequestSnapshot", "purge_log"))]
     pub async fn snapshot(&self) -> Result<SnapshotMeta, SnapshotError> {
         if self.shared().applying.is_on_this_thread() {
             let reason = "a snapshot cannot be taken inside `apply`".to_owned();

@@ -20,6 +20,8 @@ impl Raft {
     /// [`MembershipError::Unconfirmed`]. Other errors are based on a membership that is at least as
     /// recent as the call. The call ends within
     /// [`Config::request_timeout`](crate::Config::request_timeout) and one tick.
+    #[doc(alias("AddNonvoter", "AddVoter", "DemoteVoter", "RemoveServer", "add_learner"))]
+    #[doc(alias("SyncRequestAddReplica", "SyncRequestDeleteReplica"))]
     pub async fn change_membership(&self, change: Change) -> Result<Membership, MembershipError> {
         self.change(change, ChangeOptions::default()).await
     }
@@ -32,6 +34,7 @@ impl Raft {
     ///
     /// Returns [`MembershipError::Superseded`] if the membership has changed, and the errors of
     /// [`change_membership`](Self::change_membership).
+    #[doc(alias("change_membership_if"))]
     pub async fn change_membership_from(
         &self,
         planned_on: u64,

@@ -108,6 +108,7 @@ impl Raft {
 
     /// Returns a watch that waits for changes of the status.
     #[must_use]
+    #[doc(alias("RegisterObserver", "data_metrics", "server_metrics"))]
     pub fn watch(&self) -> StatusWatch {
         StatusWatch::new(Arc::clone(&self.shared().status))
     }

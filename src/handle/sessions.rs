@@ -33,6 +33,7 @@ impl Raft {
     /// # Errors
     ///
     /// See [`ProposeError`]. A retry is always safe.
+    #[doc(alias("SyncGetSession"))]
     pub async fn register_session(&self) -> Result<SessionId, ProposeError> {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());

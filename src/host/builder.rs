@@ -38,6 +38,15 @@ pub struct HostBuilder {
     on_deleted: OnDeleted,
 }
 
+impl std::fmt::Debug for HostBuilder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HostBuilder")
+            .field("config", self.catalog.config())
+            .field("kinds", &self.kinds)
+            .finish_non_exhaustive()
+    }
+}
+
 enum Place {
     Directory(PathBuf),
     Memory,
@@ -111,6 +120,13 @@ impl HostBuilder {
     #[must_use]
     pub fn name(self, name: impl Into<String>) -> Self {
         self.with(|catalog| catalog.name(name))
+    }
+
+    /// Lets `propose` of each group retry a command until its outcome is known; see
+    /// [`Builder::exactly_once`].
+    #[must_use]
+    pub fn exactly_once(self) -> Self {
+        self.with(Builder::exactly_once)
     }
 
     /// Sets the time without a leader before an election; see [`Builder::election_timeout`].

@@ -1,13 +1,13 @@
 //! Many Raft groups in one process.
 //!
-//! One group is enough for almost every service; the page about groups in the guide explains when
+//! One group is enough for almost every service; the [guide](crate::guide::groups) explains when
 //! several are useful. A [`Host`] runs them on the same connections, log files and limits. Groups
 //! without traffic sleep and cost almost nothing.
 //!
 //! The servers form one ordinary cluster, [`Host::raft`]. Its state is the catalog: which groups
 //! exist, and which servers have a replica of each. Every server compares the catalog with its own
-//! replicas (`reconcile.rs`) and opens or deletes some of them, until both agree. Creations, moves
-//! and removals therefore continue after a restart.
+//! replicas and opens or deletes some of them, until both agree. Creations, moves and removals
+//! therefore continue after a restart.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use std::time::Duration;
 mod backup;
 mod builder;
 mod catalog;
-mod error;
 #[cfg(feature = "metrics")]
 mod gauges;
 mod kind;
@@ -40,7 +39,6 @@ mod waiting;
 #[cfg(feature = "backup")]
 pub use self::backup::GroupResults;
 pub use self::builder::HostBuilder;
-pub use self::error::GroupError;
 pub use self::kind::Kind;
 use self::shared::Shared;
 pub use self::status::{GroupStatus, ReplicaState};
@@ -48,6 +46,7 @@ pub use self::stopped::{StoppedGroup, StoppedHost};
 use crate::common::id::GroupId;
 use crate::error::StopReason;
 use crate::handle::Raft;
+pub use crate::results::group::GroupError;
 use crate::results::operations::JoinError;
 use crate::results::status::{Health, WaitError};
 use crate::runtime::{LONGEST, Net, Runtime};
@@ -81,6 +80,7 @@ use crate::typed::{Node, State};
 /// # }
 /// ```
 #[derive(Clone)]
+#[doc(alias("NodeHost", "multi-raft", "shard"))]
 pub struct Host {
     handle: Arc<Handle>,
 }
@@ -194,6 +194,12 @@ impl Host {
             StopReason::Shutdown => Ok(()),
             reason => Err(reason),
         }
+    }
+
+    /// Returns whether this server has tried to open all of its replicas since its start.
+    #[cfg(feature = "operator")]
+    pub(crate) fn has_opened(&self) -> bool {
+        self.shared().has_opened()
     }
 
     fn shared(&self) -> &Arc<Shared> {

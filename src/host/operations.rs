@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 
 use super::Host;
 use super::catalog::{Catalog, Command, Rejection, Replica};
-use super::error::GroupError;
 use super::placement;
 use super::shared::Shared;
 use super::waiting::Goal;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
+use crate::results::group::GroupError;
 
 impl Host {
     /// Creates a group of the kind `kind`, on the servers that have the fewest replicas. Returns
@@ -27,6 +27,7 @@ impl Host {
     ///
     /// After [`GroupError::Pending`], the group exists, but does not have a leader yet, for example
     /// because a majority of its servers is off. See [`GroupError`] for the other errors.
+    #[doc(alias("StartReplica"))]
     pub async fn create(&self, group: GroupId, kind: &str) -> Result<(), GroupError> {
         let shared = self.shared();
         let (size, mut members) = (size(shared, kind)?, shared.member_ids());

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use futures::future::{self, FutureExt as _};
 
 use super::catalog::{Catalog, Group};
-use super::error::GroupError;
 use super::kind::Kind;
 use super::link::Link;
 use super::signal::Signal;
@@ -23,6 +22,7 @@ use crate::driver::HostShare;
 use crate::error::StopReason;
 use crate::handle::Raft;
 use crate::membership::Member;
+use crate::results::group::GroupError;
 use crate::runtime::Runtime;
 use crate::typed::Node;
 
@@ -39,6 +39,9 @@ pub(super) struct Shared {
     pub(super) limits: Arc<HostShare>,
     /// Whether the catalog was up to date since the start.
     pub(super) is_current: AtomicBool,
+    /// Whether a probe has found all replicas open.
+    #[cfg(feature = "operator")]
+    pub(super) was_open: AtomicBool,
     /// Wakes the task that compares the catalog with the replicas.
     pub(super) work: Signal,
     /// The replicas of this server, by their id.
@@ -127,6 +130,8 @@ impl Shared {
             link: Mutex::new(Some(link)),
             limits,
             is_current: AtomicBool::new(false),
+            #[cfg(feature = "operator")]
+            was_open: AtomicBool::new(false),
             work: Signal::default(),
             replicas: Mutex::default(),
             settling: Mutex::default(),

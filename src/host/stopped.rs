@@ -63,6 +63,12 @@ pub struct StoppedGroup {
     pub last: Option<LogId>,
 }
 
+impl std::fmt::Debug for StoppedHost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StoppedHost").finish_non_exhaustive()
+    }
+}
+
 impl StoppedHost {
     /// Opens the data directory of a host that is not running. Repairs an incomplete last write, as
     /// a start would. If an administrator calls this, new files belong to the owner of the

@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::catalog::Group;
-use super::error::GroupError;
 use super::shared::{Shared, State};
 use crate::common::id::GroupId;
 use crate::common::lock::lock;
 use crate::common::oneshot;
 use crate::error::StopReason;
+use crate::results::group::GroupError;
 use crate::results::operations::{Freshness, ReadError};
 
 /// What a caller waits for.
@@ -114,6 +114,18 @@ impl Shared {
             }
             self.runtime.timer(now + self.config.tick).await;
         }
+    }
+
+    /// Returns whether this server knows the groups, and has tried to open all of its replicas. The
+    /// result stays true afterwards, or each new group would take its servers out of service.
+    #[cfg(feature = "operator")]
+    pub(super) fn has_opened(&self) -> bool {
+        if !self.was_open.load(Ordering::Relaxed) && self.is_current.load(Ordering::Acquire) {
+            let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
+            let is_open = !groups.values().any(|group| self.is_opening(group));
+            self.was_open.fetch_or(is_open, Ordering::Relaxed);
+        }
+        self.was_open.load(Ordering::Relaxed)
     }
 
     /// Returns whether this server has a replica of a group, but has not tried to open it yet.

@@ -25,6 +25,7 @@ mod request_clock;
 mod server;
 #[cfg(feature = "http-server")]
 mod stall_timeout;
+mod status;
 #[cfg(feature = "tower")]
 mod tower;
 

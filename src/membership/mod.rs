@@ -1,8 +1,8 @@
-//! The members of a cluster. This module has no clock, I/O or tasks.
-//!
-//! The consensus engine knows only numeric ids. All other data about members is part of the
-//! configuration entries and of the snapshot metadata, so each index of the log has exactly one
-//! membership.
+//! The members of a cluster, and their changes.
+
+// This module has no clock, I/O or tasks. The consensus engine knows only numeric ids. All other
+// data about members is part of the configuration entries and of the snapshot metadata, so each
+// index of the log has exactly one membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -115,6 +115,7 @@ pub(crate) enum Reply {
     },
     /// Metrics in the text format of Prometheus.
     Prometheus(String),
+    Text(&'static str),
 }
 
 impl Reply {

@@ -83,6 +83,11 @@ impl Groups {
         self.0.group(group).map_err(|error| rejected(&error))
     }
 
+    /// Returns whether this server has opened its replicas since its start.
+    pub(super) fn have_opened(&self) -> bool {
+        self.0.has_opened()
+    }
+
     /// Returns all groups, those with problems first, and the servers.
     pub(super) fn list(&self, membership: &Membership, contacts: &Contacts) -> Reply {
         let groups = self.0.groups();

@@ -1,9 +1,11 @@
 //! The HTTP API for operators, and a web console.
 //!
-//! The API is compatible with that of HashiCorp Nomad. `docs/operator-api.md` lists the differences
-//! and their reasons. `nomad` turns each request into a call, and the result into a response.
-//! The API calls [`Raft`] directly, because its tests use a simulated cluster, which is as fast as
-//! a stub.
+//! The API is compatible with that of HashiCorp Nomad, and also serves
+//! [`/live`, `/ready` and `/metrics`](OperatorApi::PROBE_PATHS). The
+//! [guide](crate::guide::operator_api) lists the routes, and the differences from Nomad.
+
+// `nomad` turns each request into a call, and the result into a response. The API calls `Raft`
+// directly, because its tests use a simulated cluster, which is as fast as a stub.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ mod console;
 #[cfg_attr(not(all(feature = "storage-file", feature = "typed")), path = "no_groups.rs")]
 mod groups;
 mod nomad;
+mod probes;
 mod selection;
 
 pub use self::auth::{AllowAll, Authorizer, Permission, TokenList};
@@ -81,8 +84,8 @@ impl OperatorApi {
         Self { raft, groups: None, servers: None, authorizer, config, prometheus: None }
     }
 
-    /// Serves the result of `render` at `/v1/metrics?format=prometheus`. Without this, the API
-    /// returns only the metrics in the format of Nomad.
+    /// Serves the result of `render` at `/metrics` and at `/v1/metrics?format=prometheus`. Without
+    /// this, the API returns only the metrics in the format of Nomad.
     ///
     /// `render` returns the metrics that the exporter of the application has collected. See the
     /// feature `metrics`. The API omits the gauges of other servers that have no value any more.
@@ -92,13 +95,16 @@ impl OperatorApi {
     }
 
     /// Returns whether this API handles a path. Use it to route requests when other handlers share
-    /// the server.
+    /// the server. It returns false for the [`PROBE_PATHS`](Self::PROBE_PATHS).
     #[must_use]
     pub fn handles_path(path: &str) -> bool {
         nomad::handles_path(path)
     }
 
     async fn respond(&self, head: &Parts, body: Body) -> Result<Reply, ApiError> {
+        if let Some(result) = self.probe(head) {
+            return result;
+        }
         if auth::is_forged(head) {
             let text = "requests from pages of other sites are rejected";
             return Err(ApiError::new(StatusCode::FORBIDDEN, text));

@@ -17,6 +17,10 @@ impl Groups {
         match *self {}
     }
 
+    pub(super) fn have_opened(&self) -> bool {
+        match *self {}
+    }
+
     pub(super) fn list(&self, _: &Membership, _: &Contacts) -> Reply {
         match *self {}
     }

@@ -191,20 +191,42 @@ pub enum JoinError {
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Applied<R = Bytes> {
-    /// The position in the log. With its index, a read with [`Freshness::AtIndex`] contains the
-    /// command at any server.
+    /// The [position](Self::position) in the log, and the term of the leader that accepted it.
     pub log_id: LogId,
     /// The response of the state machine.
     pub response: R,
 }
 
+impl<R> Applied<R> {
+    /// Returns the position of the command. A read with [`Freshness::AtIndex`] of this position
+    /// contains the command at any server.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.log_id.index
+    }
+}
+
+/// Whether a command has changed the state, although its call has returned an error; see
+/// [`ProposeError::outcome`].
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+#[expect(clippy::exhaustive_enums, reason = "a command has no other outcome")]
+pub enum Outcome {
+    /// The command was applied. Only its response is missing, so do not propose it again.
+    Applied,
+    /// The command had no effect and never will.
+    NotApplied,
+    /// The command was applied, will be applied, or is lost.
+    Unknown,
+}
+
 /// The error of [`Raft::propose`](crate::Raft::propose) and of [`Node::propose`].
 ///
-/// The command had no effect if [`is_not_applied`](Self::is_not_applied) returns true.
+/// [`outcome`](Self::outcome) returns whether the command had an effect.
 ///
 /// [`Node::propose`]: crate::Node::propose
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
+#[doc(alias("ClientWriteError", "ErrLeadershipLost", "ErrNotLeader", "ForwardToLeader"))]
 pub enum ProposeError {
     /// The command of a [session](crate::Raft::propose_once) was applied before, but its response
     /// is not stored any more.
@@ -315,17 +337,32 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// Returns whether the command had no effect and never will.
+    /// Returns whether the command was applied.
+    #[must_use]
+    pub fn outcome(&self) -> Outcome {
+        match self {
+            Self::AlreadyApplied | Self::Response { .. } => Outcome::Applied,
+            Self::SessionExpired | Self::StateMachine { .. } | Self::Unknown => Outcome::Unknown,
+            Self::Encoding { .. }
+            | Self::InsideApply
+            | Self::LogFull { .. }
+            | Self::NoLeader(_)
+            | Self::NotYet { .. }
+            | Self::Overloaded { .. }
+            | Self::Removed(_)
+            | Self::Skipped { .. }
+            | Self::StateReplaced
+            | Self::Stopped(_)
+            | Self::StorageFull
+            | Self::Superseded
+            | Self::TooLarge { .. } => Outcome::NotApplied,
+        }
+    }
+
+    /// Returns whether the [outcome](Self::outcome) is [`Outcome::NotApplied`].
     #[must_use]
     pub fn is_not_applied(&self) -> bool {
-        !matches!(
-            self,
-            Self::AlreadyApplied
-                | Self::Response { .. }
-                | Self::SessionExpired
-                | Self::StateMachine { .. }
-                | Self::Unknown
-        )
+        self.outcome() == Outcome::NotApplied
     }
 
     /// Returns whether the same command may succeed later. A retry cannot apply it twice.
@@ -357,9 +394,8 @@ impl ProposeError {
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum Freshness {
-    /// The state contains the log entry at this index, for example that of
-    /// [`Applied::log_id`](crate::Applied::log_id). With it, a client can read its own writes at
-    /// every server, and never reads an older state.
+    /// The state contains the log entry at this index, for example [`Applied::position`]. With it,
+    /// a client can read its own writes at every server, and never reads an older state.
     AtIndex(u64),
     /// The state contains every command that was acknowledged before the call (a linearizable
     /// read).

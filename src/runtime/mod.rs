@@ -62,10 +62,11 @@ pub type BoxFuture<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 ///
 /// # Implementing
 ///
-/// Most runtimes need about 40 lines. `docs/guide/runtimes.md` has an example, and the crate
+/// Most runtimes need about 40 lines. The [guide](crate::guide::runtimes) has an example. The crate
 /// `kontiki-conformance` tests an implementation. No method may block, except the work passed to
 /// `spawn_blocking`. Every method may be called from any thread, including threads that do not
 /// belong to the runtime.
+#[doc(alias("AsyncRuntime"))]
 pub trait Runtime: Debug + Send + Sync + 'static {
     /// Runs `task` to completion in the background. Must not poll the task within this call, and
     /// must not cancel it while the runtime exists.

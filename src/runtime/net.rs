@@ -20,8 +20,9 @@ use futures::io::{AsyncRead, AsyncWrite};
 /// `dial` and `listen` are sufficient. The other methods are the steps of `dial`, for a
 /// [`Connector`](super::Connector), which limits the time of each step. Implement `lookup` and
 /// `connect` if an address can be a name that stands for several others, and `handshake` if the
-/// sockets encrypt the connections of other sockets. `docs/guide/runtimes.md` has more.
+/// sockets encrypt the connections of other sockets. The [guide](crate::guide::runtimes) has more.
 #[async_trait]
+#[doc(alias("StreamLayer"))]
 pub trait Net: Debug + Send + Sync + 'static {
     /// Connects to `address`. The connection must not delay small writes (`TCP_NODELAY`).
     async fn dial(&self, address: &str) -> io::Result<BoxStream>;

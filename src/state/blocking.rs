@@ -25,6 +25,7 @@ use crate::storage::SnapshotMeta;
 ///
 /// [`StateMachine`] describes the requirements, including those for a state on disk.
 /// `examples/sqlite` in kontiki's repository implements this trait with SQLite.
+#[doc(alias("IOnDiskStateMachine"))]
 pub trait BlockingStateMachine: Send + 'static {
     /// Returns the position of the last command in the stored state.
     ///

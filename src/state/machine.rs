@@ -36,6 +36,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// [`applied`](Self::applied) returns in one transaction. The changes need not be durable when
 /// `apply` returns: after a restart, the node applies all later commands again.
 #[async_trait]
+#[doc(alias("BatchingFSM", "IConcurrentStateMachine", "RaftStateMachine"))]
 pub trait StateMachine: Send + 'static {
     /// Receives the runtime of the node before any other call. The default implementation ignores
     /// it.
@@ -137,6 +138,7 @@ pub trait Decoder: Debug + Send + Sync {
 
 /// A captured state of a state machine.
 #[async_trait]
+#[doc(alias("FSMSnapshot", "RaftSnapshotBuilder"))]
 pub trait Snapshot: Send {
     /// Writes the state to `sink`. This may take long.
     async fn write_to(

@@ -41,6 +41,7 @@ pub use self::memory::{MemoryLogStore, MemorySnapshotStore};
 /// futures must not block the executor. A store that uses files runs file operations on another
 /// thread.
 #[async_trait]
+#[doc(alias("ILogDB", "RaftLogReader", "RaftLogStorage", "StableStore"))]
 pub trait LogStore: Send + 'static {
     /// Returns the stored state. Called once, before any other method.
     async fn recover(&mut self) -> Result<Recovered, StorageError>;

@@ -41,9 +41,10 @@ pub use crate::error::DecodeError;
 ///   checksum.
 /// - Deliver no messages from a server that [`Inbox::accepts`] rejects.
 ///
-/// `docs/guide/transports.md` explains each step. The crate `kontiki-conformance` tests an
+/// The [guide](crate::guide::transports) explains each step. `kontiki-conformance` tests an
 /// implementation.
 #[async_trait]
+#[doc(alias("ITransport", "NetworkTransport", "RaftNetwork", "RaftNetworkFactory"))]
 pub trait Transport: Send + Sync + 'static {
     /// Checks, before a node starts, that the node can use this transport: other servers must be
     /// able to reach `address`, the advertised address (possibly empty), and messages of
@@ -149,6 +150,15 @@ pub struct Bound {
     pub address: String,
     /// The name that this server proves to others, if its connections are authenticated.
     pub name: Option<String>,
+}
+
+impl std::fmt::Debug for Bound {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Bound")
+            .field("address", &self.address)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Bound {

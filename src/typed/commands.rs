@@ -44,6 +44,7 @@ impl<S: State> Node<S> {
     /// [`Raft::propose_many`](crate::Raft::propose_many) explains the guarantees, the limits and
     /// the errors.
     #[must_use = "each command has its own result"]
+    #[doc(alias("client_write_many"))]
     pub async fn propose_many(
         &self,
         commands: &[S::Command],

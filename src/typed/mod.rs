@@ -29,6 +29,7 @@
 //! # drop(machine);
 //! ```
 
+use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
 
 use serde::Serialize;
@@ -69,6 +70,7 @@ use crate::state::machine::StateMachine;
 /// Some values can be encoded, but not decoded. In JSON, this applies to NaN and infinity, to more
 /// than 127 nested levels, and to a few combinations of enums and maps. A command with such a value
 /// is rejected before it is proposed. The crate `kontiki-conformance` finds them in tests.
+#[doc(alias("FSM", "IStateMachine", "RaftTypeConfig", "declare_raft_types"))]
 pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A change of the state.
     type Command: Serialize + DeserializeOwned + Send;
@@ -117,6 +119,14 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     }
 }
 
+/// No state, for a cluster that only [elects a leader](Node::lead).
+impl State for () {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _at: LogId, _command: ()) {}
+}
+
 /// The bytes of an encoded value, for [`State::decode`].
 ///
 /// It implements [`Read`] and [`BufRead`]. Commands and responses are in memory, which many formats
@@ -127,6 +137,15 @@ pub enum Input<'a> {
     Bytes(&'a [u8]),
     /// A stream that ends after the value.
     Stream(BufReader<&'a mut dyn Read>),
+}
+
+impl fmt::Debug for Input<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bytes(bytes) => f.debug_tuple("Bytes").field(bytes).finish(),
+            Self::Stream(_) => f.debug_tuple("Stream").finish_non_exhaustive(),
+        }
+    }
 }
 
 impl Read for Input<'_> {

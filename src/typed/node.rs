@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::machine::split_response;
 use super::{Input, Shared, State, buffer};
 use crate::error::StopReason;
-use crate::handle::Raft;
 #[cfg(feature = "storage-file")]
 use crate::handle::builder::Builder;
+use crate::handle::{Leadership, Raft};
 use crate::results::operations::{Applied, Freshness, ProposeError, ReadError};
-use crate::results::status::WaitError;
+use crate::results::status::{Status, WaitError};
 #[cfg(feature = "storage-file")]
 use crate::runtime::{Net, Runtime};
 use crate::state::sessions::CommandId;
@@ -19,7 +19,7 @@ use crate::state::sessions::CommandId;
 /// A running node with a typed [`State`]. Clones refer to the same node.
 ///
 /// [`raft`](Self::raft) returns the handle for everything that does not depend on the type of the
-/// state, such as membership changes and the status.
+/// state, such as membership changes and backups.
 ///
 /// # Examples
 ///
@@ -68,7 +68,8 @@ impl<S> Clone for Node<S> {
 }
 
 impl<S: State> Node<S> {
-    /// Returns a builder for a node with the state `initial`.
+    /// Returns a builder for a node with the state `initial`. This is the recommended way to start
+    /// a node; [`Node`] has an example.
     ///
     /// After a restart, the node restores the last state from its data directory. A server that
     /// joins a cluster receives the state of the cluster. Servers that form a cluster together must
@@ -97,6 +98,7 @@ impl<S: State> Node<S> {
     /// # Errors
     ///
     /// See [`ProposeError`], which states for each error whether the command may have been applied.
+    #[doc(alias("apply", "client_write", "SyncPropose"))]
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ProposeError> {
         let command = self.encode(command).await?;
         Ok(decode::<S>(self.raft.propose(command).await?)?.response)
@@ -126,6 +128,7 @@ impl<S: State> Node<S> {
     /// # Errors
     ///
     /// See [`ReadError`]. A retry is always safe.
+    #[doc(alias("Barrier", "ReadIndex", "SyncRead", "VerifyLeader"))]
     pub async fn read<T>(&self, f: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
         self.read_with(Freshness::Current, f).await
     }
@@ -166,6 +169,7 @@ impl<S: State> Node<S> {
     /// # Panics
     ///
     /// Panics inside [`State::apply`], because the call would wait for itself.
+    #[doc(alias("StaleRead"))]
     pub fn read_stale<T>(&self, f: impl FnOnce(&S) -> T) -> T {
         self.state.read(f)
     }
@@ -179,7 +183,30 @@ impl<S: State> Node<S> {
         self.raft.ready(timeout).await
     }
 
-    /// Returns the handle for membership changes, leadership and the status.
+    /// Returns the current status of this server, with its [health](Status::health).
+    #[must_use]
+    #[doc(alias("GetLeaderID", "LeaderWithID", "Stats", "current_leader", "health"))]
+    pub fn status(&self) -> Status {
+        self.raft.status()
+    }
+
+    /// Runs `task` while this server leads the cluster. Returns when the node stops.
+    ///
+    /// **Two servers may run their tasks at the same time for a moment**; see [`Raft::lead`].
+    #[doc(alias("LeaderCh", "NotifyCh", "leader election", "on_leader_change"))]
+    pub async fn lead<F: Future<Output = ()>>(
+        &self,
+        task: impl FnMut(Leadership) -> F,
+    ) -> StopReason {
+        self.raft.lead(task).await
+    }
+
+    /// Waits until the node has stopped, and returns the reason; see [`Raft::stopped`].
+    pub async fn stopped(&self) -> StopReason {
+        self.raft.stopped().await
+    }
+
+    /// Returns the handle for everything that does not depend on the type of the state.
     #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt as _;
+use kontiki::http::{Body, Handler as _};
+use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore, SnapshotMeta};
 use kontiki::typed::{self, Node, State};
@@ -270,6 +272,9 @@ pub(crate) async fn leader_stays_if_all_servers_hang(mut cluster: Cluster) {
     let term = servers[0].status().term;
     cluster.pause(10_000).await;
     assert_eq!((servers[0].status().can_serve, servers[0].status().term), (true, term));
+    let api = OperatorApi::new(servers[0].clone(), Arc::new(AllowAll::new()), ApiConfig::default());
+    let live = api.handle(http::Request::get("/live").body(Body::empty()).unwrap()).await;
+    assert_eq!(live.status(), 503, "a restart may help");
     // It would wait for the command.
     servers[0].backup(&mut Vec::new()).await.unwrap_err();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki::runtime::sim::Sim;
 use kontiki::storage::{LogStore as _, MemoryLogStore, MemorySnapshotStore, SnapshotStore as _};
 use kontiki::transport::Bound;
-use kontiki::{Builder, Node, Role, StartError, Status};
+use kontiki::{Builder, Node, Role, StartError, Status, StopReason};
 use kontiki_transport_memory::Network;
 
 use crate::harness::{Journal, address};
@@ -114,3 +114,33 @@ fn contradictory_settings_are_rejected() {
         }
     });
 }
+
+#[test]
+fn node_without_a_state_leads_until_it_stops() {
+    run(|sim, network| async move {
+        let transport = Bound::new(network.endpoint(address(1)), address(1));
+        let node = Node::builder(sim.process(1), ()).transport(transport);
+        let node = node.in_memory().single_server().start().await.unwrap();
+        let (sender, terms) = std::sync::mpsc::channel();
+        let leading = node.lead(|leadership| {
+            sender.send(leadership.term).unwrap();
+            std::future::pending()
+        });
+        let working = async {
+            let applied = node.propose_with_position(&()).await.unwrap();
+            assert_eq!(node.read_with_position(|()| ()).await.unwrap().1, applied.position());
+            node.clone().shutdown().await.unwrap();
+        };
+        let (reason, ()) = futures::future::join(leading, working).await;
+        assert_eq!([reason, node.stopped().await], [const { StopReason::Shutdown }; 2]);
+        assert_eq!(terms.try_iter().collect::<Vec<_>>(), [node.status().term]);
+    });
+}
+
+/// Web frameworks require this of the state of their handlers.
+const _: () = {
+    const fn is_handle<T: Clone + std::fmt::Debug + Send + Sync + 'static>() {}
+    is_handle::<kontiki::Host>();
+    is_handle::<kontiki::Raft>();
+    is_handle::<Node<()>>();
+};

@@ -391,3 +391,19 @@ fn directories_of_a_host_and_of_one_group_are_not_mixed_up() {
         machines.builder(4).cluster([""; 0]).single_server().start().await.unwrap();
     });
 }
+
+/// Without the setting, the outcome of this command would be unknown.
+#[test]
+fn command_is_applied_once_although_its_leader_fails() {
+    run(|machines| async move {
+        let hosts = (1..=3).map(|n| machines.builder(n).exactly_once().start());
+        let hosts = try_join_all(hosts).await.unwrap();
+        try_join_all(hosts.iter().map(|host| host.ready(LIMIT))).await.unwrap();
+        let servers: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
+        hosts[1].create_on(GroupId(1), "journal", &servers).await.unwrap();
+        machines.until(|| status(&hosts[1], 1).leader == Some(servers[0])).await;
+        assert_eq!(write(&hosts[1], 1, "first").await, 1);
+        machines.sim.kill(1);
+        assert_eq!(write(&hosts[1], 1, "second").await, 2);
+    });
+}

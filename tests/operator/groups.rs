@@ -1,15 +1,20 @@
 //! The groups of a host, and those that a request selects.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::select;
 use http::Request;
-use kontiki::Status;
 use kontiki::host::{Host, Kind};
 use kontiki::http::Body;
 use kontiki::operator::{AllowAll, ApiConfig, Authorizer, OperatorApi, Permission, TokenList};
-use kontiki::runtime::Runtime as _;
-use kontiki::runtime::sim::Sim;
+use kontiki::runtime::sim::{Sim, SimProcess};
+use kontiki::runtime::{ByteReader, Runtime as _};
+use kontiki::storage::{FileStoreConfig, SnapshotMeta};
+use kontiki::{BoxError, Command, GroupId, Snapshot, StateMachine, Status, typed};
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde_json::{Value, json};
@@ -306,4 +311,68 @@ fn groups_share_their_metrics() {
     };
     assert!(has("raft_commitTime_count{", "group=\"all\""), "{text}");
     assert!(!has("raft_isReady{", "group=\"all\"") && !has("raft_", "group=\"7\""), "{text}");
+}
+
+#[test]
+fn host_stays_ready_while_it_opens_a_new_group() {
+    with_servers(|servers| async move {
+        let (api, host) = (servers.api(1, acls()), &servers.hosts[0]);
+        let (process, own) = (servers.sim.process(1), [host.raft().id()]);
+        let probing = async {
+            loop {
+                assert_eq!(response(&api, get("/ready")).await.status, 200);
+                process.timer(process.now() + Duration::from_micros(100)).await;
+            }
+        };
+        select(pin!(probing), pin!(host.create_on(GroupId(8), "empty", &own))).await;
+        host.clone().shutdown().await.unwrap();
+        assert_eq!(response(&api, get("/live")).await.status, 503);
+    });
+}
+
+struct SlowToLoad(Arc<SimProcess>);
+
+#[async_trait]
+impl StateMachine for SlowToLoad {
+    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        Ok(vec![Bytes::new(); commands.len()])
+    }
+
+    async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
+        typed::machine(Nothing).0.snapshot().await
+    }
+
+    async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
+        self.0.timer(self.0.now() + Duration::from_secs(10)).await;
+        Ok(())
+    }
+}
+
+/// Otherwise, a rolling restart would stop the next server too early.
+#[test]
+fn host_is_ready_only_after_it_has_opened_its_groups() {
+    let sim = Sim::new(5);
+    let machines = sim.clone();
+    let test = async move {
+        let start = || {
+            let builder = Host::builder(machines.process(1)).data_dir("data").single_server();
+            let builder = builder.store_config(FileStoreConfig { segment_bytes: 1 << 20 });
+            let process = machines.process(1);
+            let open = move |_, _| Box::new(SlowToLoad(process.clone())) as Box<dyn StateMachine>;
+            let kind = Kind::state_machine("empty", open).replicas(1);
+            builder.transport(Tcp::listen(address(1))).kind(kind).start()
+        };
+        let killed = start().await.unwrap();
+        killed.ready(Duration::from_secs(60)).await.unwrap();
+        killed.create(GroupId(7), "empty").await.unwrap();
+        machines.kill(1);
+        let host = start().await.unwrap();
+        let api = OperatorApi::for_host(host.clone(), acls(), ApiConfig::default());
+        host.raft().ready(Duration::from_secs(60)).await.unwrap();
+        let early = response(&api, get("/ready")).await;
+        assert_eq!((early.status, &*early.body), (503, "opening the groups of this server\n"));
+        host.raft().wait_until(Duration::from_secs(20), |_| false).await.unwrap_err();
+        assert_eq!(response(&api, get("/ready")).await.status, 200);
+    };
+    sim.run_until(Duration::from_secs(600), test).unwrap();
 }

@@ -24,6 +24,7 @@ mod gaps;
 mod groups;
 mod metrics;
 mod presentation;
+mod probes;
 mod wire;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]

@@ -90,8 +90,8 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
     if !lost.is_empty() {
         println!("It has no data of {} groups:", lost.len());
         lost.iter().for_each(|group| println!("  {}", describe(group, &members)));
-        println!("If another server still has its disk, save these groups before you reset it:");
-        println!("https://docs.rs/kontiki/latest/kontiki/guide/tasks/recover/index.html");
+        println!("If another server still has its disk, save these groups before you reset it.");
+        println!("The page kontiki::guide::tasks::recover of the documentation explains how.");
     }
     if options.yes {
         host.recover(new_cluster()).await?;

@@ -43,6 +43,7 @@ pub(crate) fn render(head: &Parts, result: Result<Reply, ApiError>) -> Response<
             (Some("application/json"), json)
         }
         Ok(Reply::Prometheus(text)) => (Some("text/plain; version=0.0.4"), text),
+        Ok(Reply::Text(text)) => (Some("text/plain; charset=utf-8"), text.to_owned()),
         Err(error) => {
             *response.status_mut() = error.status;
             if let Some(location) = error.location.and_then(|to| HeaderValue::try_from(to).ok()) {

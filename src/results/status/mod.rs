@@ -16,6 +16,7 @@ use crate::results::operations::JoinError;
 /// A snapshot of a node's state.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[doc(alias("GetConfiguration", "RaftMetrics"))]
 pub struct Status {
     /// The id of this server.
     pub id: NodeId,

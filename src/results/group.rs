@@ -1,12 +1,10 @@
 //! The error of operations on groups.
 
 use crate::common::id::{GroupId, NodeId};
-use crate::handle::any_error::Error;
 use crate::membership::Member;
 use crate::results::operations::{ProposeError, ReadError};
-use crate::state::machine::BoxError;
 
-/// The error of an operation of a [`Host`](super::Host) on a group.
+/// The error of an operation of a [`Host`](crate::Host) on a group.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {
@@ -55,10 +53,10 @@ pub enum GroupError {
         /// The group.
         group: GroupId,
     },
-    /// The catalog could not be read.
+    /// The catalog could not be read. A creation or a move may have begun before.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// No kind with this name was passed to [`HostBuilder::kind`](super::HostBuilder::kind).
+    /// No kind with this name was passed to [`HostBuilder::kind`](crate::host::HostBuilder::kind).
     #[error("there is no kind of groups with the name {kind:?}")]
     UnknownKind {
         /// The name.
@@ -76,12 +74,6 @@ pub enum GroupError {
         /// The group.
         group: GroupId,
     },
-}
-
-impl From<GroupError> for Error {
-    fn from(error: GroupError) -> Self {
-        BoxError::from(error).into()
-    }
 }
 
 fn names(servers: &[Member]) -> String {

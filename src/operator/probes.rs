@@ -1,0 +1,70 @@
+//! The paths that supervisors, load balancers and Prometheus request. Nomad has none of them.
+
+use http::request::Parts;
+use http::{Method, StatusCode};
+
+use super::OperatorApi;
+use super::call::Reply;
+use super::nomad::ApiError;
+use crate::results::status::Health;
+
+impl OperatorApi {
+    /// The paths for supervisors, load balancers and Prometheus. They need no token and no leader.
+    ///
+    /// - `/live` returns 503 if the process needs a restart, because the node has stopped or its
+    ///   state machine hangs.
+    /// - `/ready` returns 200 only if the server can serve requests. A host must also have opened
+    ///   its replicas after the start. A single group that fails does not affect either path.
+    /// - `/metrics` returns the text of [`with_prometheus`](Self::with_prometheus).
+    ///
+    /// [`handles_path`](Self::handles_path) omits them, because a program may have its own routes
+    /// with these paths. Pass the API all requests that the program does not handle, or route these
+    /// paths to it.
+    pub const PROBE_PATHS: [&str; 3] = [LIVE, READY, METRICS];
+
+    /// Responds to a request for one of these paths. Returns `None` for other requests.
+    pub(super) fn probe(&self, head: &Parts) -> Option<Result<Reply, ApiError>> {
+        let respond = match head.uri.path() {
+            LIVE => Self::live,
+            METRICS => Self::scrape,
+            READY => Self::ready,
+            _ => return None,
+        };
+        Some(match head.method {
+            Method::GET | Method::HEAD => respond(self),
+            _ => Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "Invalid method")),
+        })
+    }
+
+    fn live(&self) -> Result<Reply, ApiError> {
+        match self.raft.with_status(|status| status.health()) {
+            health @ (Health::StateMachineStalled { .. } | Health::Stopped(_)) => {
+                Err(unavailable(health))
+            }
+            _ => Ok(Reply::Text("live\n")),
+        }
+    }
+
+    fn ready(&self) -> Result<Reply, ApiError> {
+        match self.raft.with_status(|status| status.health()) {
+            Health::Ready if self.groups.as_ref().is_none_or(|groups| groups.have_opened()) => {
+                Ok(Reply::Text("ready\n"))
+            }
+            Health::Ready => Err(unavailable("opening the groups of this server")),
+            health => Err(unavailable(health)),
+        }
+    }
+
+    fn scrape(&self) -> Result<Reply, ApiError> {
+        let text = "metrics are not enabled: call OperatorApi::with_prometheus\n";
+        self.prometheus().map_err(|_| ApiError::new(StatusCode::NOT_FOUND, text))
+    }
+}
+
+fn unavailable(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
+}
+
+const LIVE: &str = "/live";
+const METRICS: &str = "/metrics";
+const READY: &str = "/ready";
