@@ -22,6 +22,7 @@ mod restore;
 mod skip;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 mod state;
+mod stores;
 #[cfg(test)]
 mod tests;
 
@@ -109,6 +110,15 @@ pub enum RecoveryError {
     /// The data directory belongs to a host, and contains several groups.
     #[error("the data contains several groups, so a single one must be selected")]
     SeveralGroups,
+}
+
+impl std::fmt::Debug for StoppedServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StoppedServer")
+            .field("id", &self.id())
+            .field("last", &self.last())
+            .finish_non_exhaustive()
+    }
 }
 
 impl StoppedServer {
@@ -269,6 +279,7 @@ impl StoppedServer {
     ///
     /// Returns an error if this server is not a member, if a group of a host
     /// [needs no recovery](Self::ensure_majority_lost), or if the write fails.
+    #[doc(alias("ImportSnapshot", "RecoverCluster"))]
     pub async fn recover(self, cluster: ClusterId) -> Result<(), RecoveryError> {
         self.ensure_majority_lost()?;
         let cluster = if self.servers.is_some() { self.identity.cluster } else { cluster };
