@@ -7,7 +7,7 @@ use crate::{each, fail_with, sources};
 /// Returns all Markdown files.
 pub(crate) fn pages() -> Vec<(PathBuf, String)> {
     let folders = ["cli", "docs", "examples", "protoc", "tests", "transports"];
-    sources(&[&folders[..], &["CHANGELOG.md", "README.md"]].concat(), ".md")
+    sources(&[&folders[..], &["CHANGELOG.md", "CONTRIBUTING.md", "README.md"]].concat(), ".md")
 }
 
 /// Returns the lines outside of code blocks.
