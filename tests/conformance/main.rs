@@ -5,6 +5,7 @@
 
 mod defects;
 mod machines;
+mod rehearsal;
 mod runtimes;
 mod stores;
 mod tls;

@@ -4,6 +4,9 @@
 //! and a macro that creates a `#[test]` for each. A fixture creates the implementation under test.
 //! All implementations in kontiki pass these suites.
 //!
+//! Most programs need two of its parts: [`typed_state()`] tests their [`State`](kontiki::State),
+//! and a [`Rehearsal`] tests whether a new release applies stored commands like the old one.
+//!
 //! ```
 //! use std::sync::Arc;
 //!
@@ -103,10 +106,12 @@ macro_rules! suite {
     };
 }
 
+mod difference;
 pub mod disk;
 pub mod files;
 pub mod log_store;
 pub mod net;
+mod rehearsal;
 pub mod runtime;
 pub mod snapshot_store;
 pub mod state_machine;
@@ -117,6 +122,7 @@ pub use self::disk::Disk;
 pub use self::files::FilesFixture;
 pub use self::log_store::{LogOnDisk, LogStoreFixture};
 pub use self::net::NetFixture;
+pub use self::rehearsal::{Place, Rehearsal, RehearsalError, Rehearsed};
 pub use self::runtime::RuntimeFixture;
 pub use self::snapshot_store::{SnapshotStoreFixture, SnapshotsOnDisk};
 pub use self::state_machine::StateMachineFixture;

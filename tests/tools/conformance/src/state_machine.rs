@@ -12,6 +12,7 @@ use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxError, Command, StateMachine};
 
+use super::difference::first_difference;
 use super::{CaseResult, Fixture, PASSED, Violation, not_applicable};
 
 /// Creates the state machines under test, and commands for them.
@@ -400,16 +401,6 @@ fn compare_responses(
     }
 }
 
-/// Describes the first difference of two snapshots, with the bytes around it.
-fn first_difference(found: &[u8], wanted: &[u8]) -> String {
-    let at = found.iter().zip(wanted).take_while(|(one, two)| one == two).count();
-    let around = |bytes: &[u8]| {
-        let part = &bytes[at.saturating_sub(CONTEXT_BYTES)..bytes.len().min(at + CONTEXT_BYTES)];
-        part.escape_ascii().to_string().replace("\\\"", "\"")
-    };
-    format!("around byte {at}, `{}` instead of `{}`", around(found), around(wanted))
-}
-
 /// Applies the commands with the given numbers in batches. Returns the responses.
 async fn apply_commands(
     fixture: &dyn StateMachineFixture,
@@ -521,22 +512,6 @@ impl AsyncWrite for Sink {
 }
 
 const COMMANDS: u64 = 300;
-/// The number of bytes that a message shows before and after a difference.
-const CONTEXT_BYTES: usize = 40;
 const USUAL_REASONS: &str = "usual reasons are the order of a `HashMap` or `HashSet` (use \
     `BTreeMap` or `BTreeSet`), the clock or random numbers in `apply` (put them into the command), \
     and fields that a snapshot omits";
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn first_difference_shows_both_sides() {
-        let expected = r#"around byte 2, `{"b":2}` instead of `{"a":1}`"#;
-        assert_eq!(first_difference(br#"{"b":2}"#, br#"{"a":1}"#), expected);
-        assert_eq!(first_difference(b"", b"\xff"), r"around byte 0, `` instead of `\xff`");
-        let text = first_difference(&[b'x'; 1_000], &[b'x'; 500]);
-        assert!(text.starts_with("around byte 500, ") && text.len() < 200, "{text}");
-    }
-}

@@ -1,0 +1,257 @@
+//! The state machine that the node of a rehearsal uses. It passes one command at a time to the
+//! real one, and records or compares the result.
+
+use std::any::Any;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::io::Cursor;
+use futures::lock::Mutex;
+use kontiki::runtime::{ByteReader, Runtime};
+use kontiki::storage::SnapshotMeta;
+use kontiki::{BoxError, Chain, Command, GroupId, LogId, Snapshot, StateMachine};
+
+use super::recording::{Kind, Reader, Step, Writer};
+use super::release::Release;
+use super::{Place, RehearsalError, Rehearsed};
+use crate::difference::{excerpt, of_bytes};
+
+pub(super) enum Mode {
+    Compare(Reader),
+    Record(Writer),
+}
+
+/// Observes the groups of a rehearsal, one after another. Clones share their state.
+#[derive(Clone)]
+pub(super) struct Observer(Arc<Mutex<Progress>>);
+
+struct Progress {
+    mode: Mode,
+    release: Release,
+    runtime: Arc<dyn Runtime>,
+    /// The state machine of the current group, once it has restored a snapshot.
+    machine: Option<Box<dyn StateMachine>>,
+    /// The last position that the state machine has reached.
+    at: Place,
+    /// The last committed position. A single voter commits later ones when it starts, but the
+    /// result must not depend on how far it gets.
+    end: u64,
+    /// The number of commands since the last recorded state, and the last of them.
+    unchecked: (u64, Bytes),
+    total: Rehearsed,
+    /// The reason why the node was stopped.
+    error: Option<RehearsalError>,
+}
+
+impl Observer {
+    pub(super) fn new(mode: Mode, release: Release, runtime: Arc<dyn Runtime>) -> Self {
+        let (at, unchecked, total) = Default::default();
+        let (machine, error) = (None, None);
+        let progress =
+            Progress { mode, release, runtime, machine, at, end: 0, unchecked, total, error };
+        Self(Arc::new(Mutex::new(progress)))
+    }
+
+    /// Begins a group whose last committed position is `end`.
+    pub(super) async fn begin_group(&self, group: Option<GroupId>, end: u64) {
+        let mut progress = self.0.lock().await;
+        (progress.at, progress.end) = (Place { group, log_id: LogId::default() }, end);
+        progress.total.groups += 1;
+    }
+
+    /// Ends a group with the result of its node, which knows less about the reason of a failure.
+    pub(super) async fn end_group(
+        &self,
+        result: Result<(), RehearsalError>,
+    ) -> Result<(), RehearsalError> {
+        let mut progress = self.0.lock().await;
+        progress.error.take().map_or(result, Err)?;
+        progress.check_last_state().await?;
+        progress.machine = None;
+        Ok(())
+    }
+
+    pub(super) async fn finish(self) -> Result<Rehearsed, RehearsalError> {
+        let mut progress = self.0.lock().await;
+        if progress.total.commands == 0 {
+            return Err(RehearsalError::NothingToCompare);
+        }
+        progress.handle(Step::default()).await?;
+        Ok(progress.total)
+    }
+}
+
+#[async_trait]
+impl StateMachine for Observer {
+    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        let mut progress = self.0.lock().await;
+        let mut responses = Vec::with_capacity(commands.len());
+        for command in commands {
+            let result = progress.apply(command).await;
+            responses.push(progress.stop_at_error(result)?);
+        }
+        Ok(responses)
+    }
+
+    async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
+        Err("a rehearsal takes no snapshots".into())
+    }
+
+    async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
+        let mut progress = self.0.lock().await;
+        let result = progress.restore(meta, from).await;
+        progress.stop_at_error(result)
+    }
+}
+
+impl Progress {
+    async fn apply(&mut self, command: Command) -> Result<Bytes, RehearsalError> {
+        if command.log_id.index > self.end {
+            return Ok(Bytes::new());
+        }
+        self.at.log_id = command.log_id;
+        let (at, data) = (self.at, command.data.clone());
+        let failed = |reason| RehearsalError::Command { at, command: excerpt(&data), reason };
+        let machine = self.machine.as_mut().expect("a node begins with a snapshot");
+        let responses = call(machine.apply(vec![command])).await.map_err(failed)?;
+        let [response] = <[Bytes; 1]>::try_from(responses)
+            .map_err(|all| failed(format!("`apply` returned {} responses", all.len())))?;
+        self.total.commands += 1;
+        self.unchecked = (self.unchecked.0 + 1, data.clone());
+        let (kind, state) = (Kind::Command, None);
+        self.handle(Step { kind, at, command: data, response: response.clone(), state }).await?;
+        Ok(response)
+    }
+
+    async fn restore(
+        &mut self,
+        meta: &SnapshotMeta,
+        from: ByteReader,
+    ) -> Result<(), RehearsalError> {
+        if self.machine.is_some() && meta.log_id.index > self.end {
+            return Ok(());
+        }
+        // A backup would hide earlier differences.
+        self.check_last_state().await?;
+        self.at.log_id = meta.log_id;
+        let mut machine = match self.machine.take() {
+            Some(machine) => machine,
+            None => self.open().await?,
+        };
+        call(machine.restore(meta, from)).await.map_err(failed("restore", self.at))?;
+        self.machine = Some(machine);
+        self.handle(Step { kind: Kind::Restored, at: self.at, ..Step::default() }).await
+    }
+
+    async fn check_last_state(&mut self) -> Result<(), RehearsalError> {
+        if self.machine.is_none() {
+            return Ok(());
+        }
+        self.handle(Step { kind: Kind::LastState, at: self.at, ..Step::default() }).await
+    }
+
+    /// Writes a step to the file, or compares it with the next one in the file.
+    async fn handle(&mut self, mut step: Step) -> Result<(), RehearsalError> {
+        let old = match &mut self.mode {
+            Mode::Compare(reader) => reader.read()?,
+            Mode::Record(writer) => {
+                let is_due = match step.kind {
+                    Kind::Command => writer.is_state_due(self.unchecked.0),
+                    Kind::End => false,
+                    Kind::LastState => self.unchecked.0 > 0,
+                    Kind::Restored => true,
+                };
+                if let Some(machine) = self.machine.as_deref_mut().filter(|_| is_due) {
+                    step.state = Some(capture(machine, step.at).await?);
+                    (self.unchecked, self.total.states) =
+                        (Default::default(), self.total.states + 1);
+                }
+                return writer.write(&step);
+            }
+        };
+        if !step.matches(&old) {
+            let (recorded, found) = (old.to_string(), step.to_string());
+            return Err(RehearsalError::OtherData { recorded, found });
+        }
+        // A different state is more important, and may be the reason for a different response.
+        if let Some(state) = old.state {
+            self.compare_state(state).await?;
+        }
+        if !self.release.compares_responses || step.response == old.response {
+            return Ok(());
+        }
+        let difference = (self.release.responses)(&step.response, &old.response)
+            .unwrap_or_else(|error| Some(format!("it cannot be decoded: {}", Chain(&*error))));
+        let Some(difference) = difference else { return Ok(()) };
+        let command = excerpt(&step.command);
+        Err(RehearsalError::DifferentResponse { at: step.at, command, difference })
+    }
+
+    async fn compare_state(&mut self, old: Bytes) -> Result<(), RehearsalError> {
+        let (at, (commands, last)) = (self.at, std::mem::take(&mut self.unchecked));
+        let Some(machine) = self.machine.as_deref_mut() else { return Ok(()) };
+        let new = capture(machine, at).await?;
+        self.total.states += 1;
+        if new == old {
+            return Ok(());
+        }
+        let difference = match self.release.states {
+            Some(compare) => {
+                call(async { compare(&new, &old) }).await.map_err(failed("restore", at))?
+            }
+            None => of_bytes(&new, &self.encode_again(old).await?),
+        };
+        let Some(difference) = difference else { return Ok(()) };
+        Err(RehearsalError::DifferentState { at, commands, command: excerpt(&last), difference })
+    }
+
+    /// Converts a snapshot of the old release to the encoding of this one.
+    async fn encode_again(&mut self, old: Bytes) -> Result<Bytes, RehearsalError> {
+        let mut other = self.open().await?;
+        let meta = SnapshotMeta { log_id: self.at.log_id, ..SnapshotMeta::default() };
+        let restored = call(other.restore(&meta, Box::pin(Cursor::new(old)))).await;
+        restored.map_err(failed("restore", self.at))?;
+        capture(&mut *other, self.at).await
+    }
+
+    async fn open(&mut self) -> Result<Box<dyn StateMachine>, RehearsalError> {
+        let mut machine = (self.release.open)();
+        machine.attach(Arc::clone(&self.runtime));
+        match call(machine.applied()).await.map_err(failed("restore", self.at))? {
+            applied if applied == LogId::default() => Ok(machine),
+            applied => Err(RehearsalError::NotEmpty { applied }),
+        }
+    }
+
+    /// Keeps an error, and returns one that stops the node.
+    fn stop_at_error<T>(&mut self, result: Result<T, RehearsalError>) -> Result<T, BoxError> {
+        result.map_err(|error| self.error.get_or_insert(error).to_string().into())
+    }
+}
+
+async fn capture(machine: &mut dyn StateMachine, at: Place) -> Result<Bytes, RehearsalError> {
+    let mut bytes = Vec::new();
+    let write = async { machine.snapshot().await?.write_to(&mut bytes).await };
+    call(write).await.map_err(failed("write", at))?;
+    Ok(bytes.into())
+}
+
+/// Runs code of the application. Returns its error or its panic as text.
+async fn call<T>(code: impl Future<Output = Result<T, BoxError>>) -> Result<T, String> {
+    match AssertUnwindSafe(code).catch_unwind().await {
+        Ok(result) => result.map_err(|error| Chain(&*error).to_string()),
+        Err(panic) => Err(format!("it panicked: {}", panic_text(&*panic))),
+    }
+}
+
+fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+}
+
+fn failed(action: &'static str, at: Place) -> impl FnOnce(String) -> RehearsalError {
+    move |reason| RehearsalError::State { action, at, reason }
+}
