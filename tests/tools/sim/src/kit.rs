@@ -1,5 +1,6 @@
-//! Tests your own state machine: runs whole clusters in virtual time with faults, and compares all
-//! replicas with each other. `examples/own_state_machine.rs` has a complete example.
+//! Tests your own [`StateMachine`] with the long runs that test kontiki itself, and compares the
+//! responses of all replicas. `examples/own_state_machine.rs` has a complete example. For a typed
+//! state, [`Simulation`](crate::Simulation) is faster, and also compares the states.
 
 use std::fmt;
 

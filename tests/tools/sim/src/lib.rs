@@ -1,35 +1,33 @@
-//! Runs whole kontiki clusters in virtual time, injects faults, and checks invariants at every
-//! event.
+//! Runs your replicated state on whole kontiki clusters in virtual time, while servers crash, lose
+//! their power and are cut off from each other. A seed determines all events, so that a failure can
+//! be repeated.
 //!
-//! One seed determines a run: the number of servers and their configuration ([`Options`]), the
-//! faults and their times ([`Plan`]), the requests of clients, and the order in which tasks run.
-//! The servers run production code: core, driver, stores, transports and HTTP server. Wrappers
-//! around the stores, the transport and the state machine report to a checker what is written, sent
-//! and applied. It checks the [`Invariant`]s at each event, not only the final result.
-//!
-//! The faults never destroy synced data on a quorum, because no cluster survives that; only
-//! [`Trial::OldImages`] checks that it is noticed. Servers run
-//! different releases of the application, but the same release of kontiki, which can support an
-//! earlier version of its data. Clients call the library directly, so there are no faults between
-//! clients and servers.
-//!
-//! ```
-//! use kontiki_sim::{Options, Plan, run};
-//!
-//! let options = Options::from_seed(7);
-//! let plan = Plan::from_options(&options);
-//! let report = run(&options, &plan);
-//! assert_eq!(report.violation, None);
-//! ```
-//!
-//! A plan is data. You can print it as JSON, edit it and run it again. [`shrink()`] makes it
-//! smaller. To test your own state machine, see [`kit`].
-//!
-//! [`Options::for_groups`] selects another kind of run: each server is a
-//! [`Host`](kontiki::host::Host) with ten groups. All invariants apply to each group, and to the
-//! cluster that the servers form.
+//! [`Simulation`] tests a typed [`State`](kontiki::State), and [`kit`] any
+//! [`StateMachine`](kontiki::StateMachine). The page `simulator` of kontiki's guide explains both.
+
+// The hidden items test kontiki itself, and are not part of the API.
+//
+// One seed determines a run: the number of servers and their configuration (`Options`), the faults
+// and their times (`Plan`), the requests of clients, and the order in which tasks run. The servers
+// run production code: core, driver, stores, transports and HTTP server. Wrappers around the
+// stores, the transport and the state machine report to a checker what is written, sent and
+// applied. It checks each `Invariant` at each event, not only the final result.
+//
+// The faults never destroy synced data on a quorum, because no cluster survives that; only
+// `Trial::OldImages` checks that it is noticed. Servers run different releases of the application,
+// but the same release of kontiki, which can support an earlier version of its data. Clients call
+// the library directly, so there are no faults between clients and servers.
+//
+// A plan is data. It can be printed as JSON, edited and run again, and `shrink` makes it smaller.
+//
+// `Options::for_groups` selects another kind of run: each server is a `Host` with ten groups. All
+// invariants apply to each group, and to the cluster that the servers form.
 
 #![forbid(unsafe_code)]
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 mod application;
 mod bandwidth;
@@ -40,9 +38,11 @@ mod cluster;
 mod dropped_calls;
 mod failing_disk;
 mod groups;
+#[doc(hidden)]
 pub mod history;
 mod kinds;
 pub mod kit;
+#[doc(hidden)]
 pub mod linearizable;
 mod log;
 mod machine;
@@ -57,9 +57,9 @@ mod responses;
 mod run;
 mod sessions;
 mod shrink;
+mod simulation;
 mod snapshots;
 mod sometimes;
-#[path = "../../stateless.rs"]
 mod stateless;
 mod steps;
 mod trials;
@@ -67,13 +67,21 @@ mod units;
 mod unknown_peers;
 mod wire;
 
+/// The source of randomness for commands, from the crate `fastrand`.
+pub use fastrand::Rng;
+
 pub use self::checker::{Counts, Invariant, Violation};
-pub use self::options::{DiskKind, Kind, NetworkKind, Options};
-pub use self::pairs::Pair;
-pub use self::plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed};
-pub use self::run::{Report, run, run_traced, run_with_events};
-pub use self::sessions::SessionOptions;
-pub use self::shrink::{Case, shrink};
-pub use self::sometimes::{Cause, Sometimes};
-pub use self::steps::{Step, steps};
-pub use self::trials::Trial;
+pub use self::run::Report;
+pub use self::simulation::{Simulation, SimulationError, Summary};
+#[doc(hidden)]
+pub use self::{
+    options::{DiskKind, Kind, NetworkKind, Options},
+    pairs::Pair,
+    plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},
+    run::{run, run_traced, run_with_events},
+    sessions::SessionOptions,
+    shrink::{Case, shrink},
+    sometimes::{Cause, Sometimes},
+    steps::{Step, steps},
+    trials::Trial,
+};

@@ -82,8 +82,18 @@ pub(crate) fn run_workload(
     run_cluster(&Cluster::new(options.clone(), workload), plan)
 }
 
+/// Runs a plan without the long checks of the healed cluster, which only concern the library.
+pub(crate) fn run_briefly(options: &Options, plan: &Plan, workload: Arc<dyn Workload>) -> Report {
+    let cluster = Cluster::new(options.clone(), Some(workload));
+    execute(Run { is_brief: true, ..Run::new(cluster) }, plan)
+}
+
 fn run_cluster(cluster: &Arc<Cluster>, plan: &Plan) -> Report {
-    let mut run = Run::new(Arc::clone(cluster));
+    execute(Run::new(Arc::clone(cluster)), plan)
+}
+
+fn execute(mut run: Run, plan: &Plan) -> Report {
+    let cluster = Arc::clone(&run.cluster);
     let executed = catch_unwind(AssertUnwindSafe(|| run.execute_plan(plan)));
     if let Err(panic) = executed {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -127,6 +137,8 @@ struct Run {
     /// Data that was read while a server was down, and the number of the server.
     stopped: Option<(u64, StoppedServer)>,
     stop: Arc<AtomicBool>,
+    /// The run ends as soon as the healed cluster serves and agrees.
+    is_brief: bool,
 }
 
 enum Action {
@@ -166,6 +178,7 @@ impl Run {
             moving: None,
             stopped: None,
             stop: Arc::default(),
+            is_brief: false,
         }
     }
 
@@ -217,6 +230,7 @@ impl Run {
         }
         match options.groups {
             _ if self.has_violation() => {}
+            0 if self.is_brief => self.finish_briefly(),
             0 => self.finish(),
             _ => self.finish_groups(),
         }
@@ -230,8 +244,8 @@ impl Run {
         }
         let next = self.schedule.first_key_value().map_or(u64::MAX, |((ms, _), _)| *ms);
         let observe_every_ms = match self.cluster.options.groups {
-            0 => OBSERVE_EVERY_MS,
-            _ => OBSERVE_GROUPS_EVERY_MS,
+            0 if !self.is_brief => OBSERVE_EVERY_MS,
+            _ => OBSERVE_RARELY_EVERY_MS,
         };
         let until = next.min(end_ms).min(now + observe_every_ms).max(now + 1);
         self.cluster.sim.run_for(Duration::from_millis(until - now));
@@ -417,8 +431,8 @@ impl Cluster {
 
 /// The interval in which the status of all servers is checked, in milliseconds.
 const OBSERVE_EVERY_MS: u64 = 25;
-/// The same, if each server has many groups.
-const OBSERVE_GROUPS_EVERY_MS: u64 = 100;
+/// The same, if each server has many groups, or if the run is brief.
+const OBSERVE_RARELY_EVERY_MS: u64 = 100;
 /// The maximum duration of a run, in milliseconds of virtual time.
 const MAX_RUN_MS: u64 = 10_000_000;
 /// The maximum number of messages in a run.

@@ -67,6 +67,17 @@ impl Run {
         }
     }
 
+    /// Ends all faults, and waits until all servers have applied all commands.
+    pub(super) fn finish_briefly(&mut self) {
+        self.heal();
+        self.stop.store(true, Ordering::Relaxed);
+        if !self.serves(&[]) {
+            self.violated(Invariant::Progress, "the healed cluster does not serve");
+        } else if !self.reaches_agreement() {
+            self.violated(Invariant::Progress, "the servers of the healed cluster do not agree");
+        }
+    }
+
     /// Waits until all servers agree. On slow links a follower may need a long time, but it must
     /// make progress.
     pub(super) fn reaches_agreement(&mut self) -> bool {

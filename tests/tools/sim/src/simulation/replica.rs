@@ -1,0 +1,257 @@
+//! The state machines of a simulation. The first one that applies a command stores its result, and
+//! all others must have the same one.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::io::{AsyncWrite, AsyncWriteExt as _};
+use kontiki::runtime::ByteReader;
+use kontiki::storage::SnapshotMeta;
+use kontiki::typed::{self, Input, Shared};
+use kontiki::{BoxError, Chain, Command, LogId, Snapshot, State, StateMachine};
+
+use super::Simulation;
+use crate::kit::Workload;
+
+/// Creates and compares the state machines of one run. Clones share their results.
+#[derive(Clone)]
+pub(super) struct Replicas<S: State> {
+    simulation: Simulation<S>,
+    results: Arc<Mutex<Results<S>>>,
+}
+
+struct Results<S> {
+    /// The state after each command and its response, by index.
+    applied: BTreeMap<u64, (S, Bytes)>,
+    record: Record,
+}
+
+/// What has happened in a run.
+#[derive(Default)]
+pub(super) struct Record {
+    /// The first defect.
+    pub(super) problem: Option<String>,
+    /// The commands up to this defect.
+    pub(super) commands: Vec<String>,
+    pub(super) restored_snapshots: u64,
+}
+
+impl<S> Replicas<S>
+where
+    S: State + Debug + PartialEq,
+    S::Response: Debug + PartialEq,
+{
+    pub(super) fn new(simulation: Simulation<S>) -> Self {
+        let results = Results { applied: BTreeMap::new(), record: Record::default() };
+        let replicas = Self { simulation, results: Arc::new(Mutex::new(results)) };
+        let initial = replicas.check_invariants(&replicas.simulation.initial, "at the start");
+        replicas.lock().record.problem = initial.err();
+        replicas
+    }
+
+    pub(super) fn take_record(&self) -> Record {
+        std::mem::take(&mut self.lock().record)
+    }
+
+    /// Lists a command, unless another server has begun to apply it.
+    fn begin(&self, command: &Command) {
+        let mut results = self.lock();
+        if results.record.problem.is_none() && !results.applied.contains_key(&command.log_id.index)
+        {
+            let text = command.data.escape_ascii().to_string().replace("\\\"", "\"");
+            results.record.commands.push(format!("{} {text}", command.log_id));
+        }
+    }
+
+    fn check_applied(&self, at: LogId, state: &S, response: &Bytes) -> Result<(), String> {
+        let mut results = self.lock();
+        let Some((first, first_response)) = results.applied.get(&at.index) else {
+            results.applied.insert(at.index, (state.clone(), response.clone()));
+            self.check_invariants(state, &format!("after command {at}"))?;
+            return decode::<S>(at, response).map(drop);
+        };
+        let difference = if state != first {
+            format!("states after command {at}: {}", difference(state, first))
+        } else if response == first_response {
+            return Ok(());
+        } else {
+            let (own, first) = (decode::<S>(at, response)?, decode::<S>(at, first_response)?);
+            if own == first {
+                return Ok(());
+            }
+            format!("responses to command {at}: {}", difference(&own, &first))
+        };
+        results.end_commands_at(at);
+        Err(format!("two servers have different {difference}; {NOT_DETERMINISTIC}"))
+    }
+
+    fn check_restored(&self, at: LogId, state: &S) -> Result<(), String> {
+        let mut results = self.lock();
+        let last = results.applied.range(..=at.index).next_back().map(|(_, (state, _))| state);
+        let (has_commands, saved) = (last.is_some(), last.unwrap_or(&self.simulation.initial));
+        if state != saved {
+            let difference = difference(state, saved);
+            results.end_commands_at(at);
+            return Err(format!(
+                "the state changes when it is restored from snapshot {at}: {difference}; \
+                 {NOT_SAVED}"
+            ));
+        }
+        results.record.restored_snapshots += u64::from(has_commands);
+        Ok(())
+    }
+
+    fn check_invariants(&self, state: &S, when: &str) -> Result<(), String> {
+        let violated = self.simulation.invariants.iter().find(|(_, holds)| !holds(state));
+        let Some((name, _)) = violated else { return Ok(()) };
+        let state = excerpt(&format!("{state:?}"), 0);
+        Err(format!("the invariant \"{name}\" is violated {when}: {state}"))
+    }
+
+    /// Runs code of the application. If it fails or panics, records the reason, and returns an
+    /// error that stops the node, and with it the run.
+    async fn watch<T>(
+        &self,
+        what: impl FnOnce() -> String,
+        code: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, BoxError> {
+        let result = AssertUnwindSafe(code).catch_unwind().await.unwrap_or_else(|panic| {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+            Err(format!("{} panicked: {}", what(), text.unwrap_or("no message")))
+        });
+        result.map_err(|problem| self.lock().record.problem.get_or_insert(problem).clone().into())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Results<S>> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S> Results<S> {
+    /// Drops the commands after the first defect, which other servers may have applied already.
+    fn end_commands_at(&mut self, at: LogId) {
+        if self.record.problem.is_none() {
+            self.record.commands.truncate(self.applied.range(..=at.index).count());
+        }
+    }
+}
+
+impl<S> Workload for Replicas<S>
+where
+    S: State + Debug + PartialEq,
+    S::Response: Debug + PartialEq,
+{
+    fn machine(&self) -> Box<dyn StateMachine> {
+        let (inner, state) = typed::machine(self.simulation.initial.clone());
+        Box::new(Replica { inner, state, all: self.clone() })
+    }
+
+    fn command(&self, rng: &mut fastrand::Rng) -> Bytes {
+        let mut bytes = Vec::new();
+        if let Err(error) = S::encode(&(self.simulation.command)(rng), &mut bytes) {
+            let problem = format!("a command cannot be encoded: {}", Chain(&*error));
+            self.lock().record.problem.get_or_insert(problem);
+        }
+        bytes.into()
+    }
+}
+
+/// The state machine of one server. It has no decoder, because the commands in the log begin with a
+/// number of the simulator.
+struct Replica<S: State> {
+    inner: Box<dyn StateMachine>,
+    state: Shared<S>,
+    all: Replicas<S>,
+}
+
+#[async_trait]
+impl<S> StateMachine for Replica<S>
+where
+    S: State + Debug + PartialEq,
+    S::Response: Debug + PartialEq,
+{
+    /// Returns the response of the first server, because the simulator compares their bytes, and
+    /// equal responses may have different encodings.
+    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        let Self { inner, state, all } = self;
+        let mut responses = Vec::with_capacity(commands.len());
+        for command in commands {
+            let at = command.log_id;
+            all.begin(&command);
+            let apply = async {
+                let applied = inner.apply(vec![command]).await;
+                let applied =
+                    applied.map_err(|error| format!("command {at} failed: {}", Chain(&*error)))?;
+                state.read(|state| all.check_applied(at, state, &applied[0]))
+            };
+            all.watch(|| format!("command {at}"), apply).await?;
+            responses.push(all.lock().applied[&at.index].1.clone());
+        }
+        Ok(responses)
+    }
+
+    /// Encodes the state at once, because a node only logs a snapshot that fails.
+    async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
+        let (Self { inner, all, .. }, mut bytes) = (self, Vec::new());
+        let write = async { inner.snapshot().await?.write_to(&mut bytes).await };
+        let write = write.map(|result| result.map_err(|error| Chain(&*error).to_string()));
+        all.watch(|| "encoding the state".to_owned(), write).await?;
+        Ok(Box::new(Encoded(bytes)))
+    }
+
+    async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
+        let Self { inner, state, all } = self;
+        let restore = async {
+            inner.restore(meta, from).await.map_err(|error| Chain(&*error).to_string())?;
+            state.read(|state| all.check_restored(meta.log_id, state))
+        };
+        all.watch(|| "decoding the state".to_owned(), restore).await
+    }
+}
+
+struct Encoded(Vec<u8>);
+
+#[async_trait]
+impl Snapshot for Encoded {
+    async fn write_to(
+        self: Box<Self>,
+        sink: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<(), BoxError> {
+        Ok(sink.write_all(&self.0).await?)
+    }
+}
+
+/// Returns the part of a text that begins at the character `from`, if it is long.
+pub(super) fn excerpt(text: &str, from: usize) -> String {
+    let mut rest = text.chars().skip(from);
+    let part: String = rest.by_ref().take(EXCERPT_CHARS).collect();
+    let dots = |is_cut| if is_cut { "..." } else { "" };
+    format!("{}{part}{}", dots(from > 0), dots(rest.next().is_some()))
+}
+
+/// Shows two values around their first difference.
+fn difference(own: &impl Debug, first: &impl Debug) -> String {
+    let (own, first) = (format!("{own:?}"), format!("{first:?}"));
+    let same = own.chars().zip(first.chars()).take_while(|(one, two)| one == two).count();
+    let from = same.saturating_sub(EXCERPT_CHARS / 2);
+    format!("`{}` instead of `{}`", excerpt(&own, from), excerpt(&first, from))
+}
+
+fn decode<S: State>(at: LogId, response: &[u8]) -> Result<S::Response, String> {
+    S::decode(Input::Bytes(response)).map_err(|error| {
+        let response = excerpt(&String::from_utf8_lossy(response).replace('\0', ""), 0);
+        format!("the response to command {at}, `{response}`, cannot be decoded: {}", Chain(&*error))
+    })
+}
+
+const EXCERPT_CHARS: usize = 200;
+const NOT_DETERMINISTIC: &str = "`apply` must not depend on the clock, on random numbers, on the \
+    order of a `HashMap` or `HashSet`, or on fields that a snapshot omits";
+const NOT_SAVED: &str =
+    "usual reasons are `#[serde(skip)]`, and values that change in JSON, such as `Some(None)`";
