@@ -45,7 +45,7 @@ fn tokens(code: &str) -> Vec<Token> {
                 let (word, after) =
                     rest.split_at(rest.find(|c| !is_in_word(c)).unwrap_or(rest.len()));
                 let raw = raw_literal(after).filter(|_| matches!(word, "r" | "br"));
-                let (token, after) = raw.unwrap_or((Token::Word(word.to_owned()), after));
+                let (token, after) = raw.unwrap_or_else(|| (Token::Word(word.to_owned()), after));
                 found.push(token);
                 after
             }

@@ -7,6 +7,7 @@ mod minimal_versions;
 mod nightly;
 mod package;
 mod patches;
+mod porcupine;
 mod project;
 mod protoc;
 mod released;
@@ -34,6 +35,7 @@ fn main() -> ExitCode {
         ["fuzz", ref options @ ..] if !options.is_empty() => fuzz::forward(options),
         ["mutants", ref options @ ..] if !options.is_empty() => patches::find(options),
         ["nightly", ref names @ ..] => nightly::run(names),
+        ["porcupine", count] => porcupine::check(count),
         ["released-benchmark"] => released::benchmark(),
         ["replace", ref options @ ..] => steps::replace(options),
         ["semver"] => released::semver(),
@@ -60,7 +62,7 @@ fn usage() -> String {
                   | clone | image | minimal-versions | monitoring | nomad-clients [curl] \
                   | bench [ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | bench charts \
                   | crash [--cycles N] [--seed N] [--groups N] | replace [--rounds N] \
-                  | released-benchmark | semver \
+                  | porcupine SEEDS | released-benchmark | semver \
                   | soak [SCENARIO …] | upgrade | weak-tests [--count N] [PATH …]";
     let sim = "sim seeds|replay|show|shrink … | mutants [--fresh|--record] [--only NAME]";
     let fuzz = "fuzz [--seconds N] [--inputs N] [--seed N] [--target NAME] | fuzz replay|seeds …";

@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 22] = [
+const PARTS: [(&str, Part); 23] = [
     ("sim", crate::sim::nightly),
     ("mutants", || crate::patches::find(&["--fresh"])),
+    ("porcupine", || crate::porcupine::check("1000")),
     ("formation", crate::steps::formation),
     ("fuzz", || {
         crate::fuzz::forward(&["--inputs", "5000000", "--seed", &crate::sim::first_seed_of_today()])

@@ -78,7 +78,7 @@ pub use self::{
     options::{DiskKind, Kind, NetworkKind, Options},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},
-    run::{run, run_traced, run_with_events},
+    run::{run, run_traced, run_with_events, run_with_histories},
     sessions::SessionOptions,
     shrink::{Case, shrink},
     sometimes::{Cause, Sometimes},

@@ -15,6 +15,7 @@ use serde::Serialize;
 use crate::checker::{Counts, Invariant, Violation};
 use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, State};
+use crate::history::History;
 use crate::kit::Workload;
 use crate::options::{DiskKind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
@@ -72,6 +73,16 @@ pub fn run_with_events(options: &Options, plan: &Plan) -> (Report, Vec<String>) 
     cluster.sim.keep_trace();
     let report = run_cluster(&cluster, plan);
     (report, cluster.sim.trace())
+}
+
+/// Runs a plan and also returns the histories of its clients, for another checker: that of the
+/// cluster, and one for each group.
+#[must_use]
+pub fn run_with_histories(options: &Options, plan: &Plan) -> (Report, Vec<History>) {
+    let cluster = Cluster::new(options.clone(), None);
+    let report = run_cluster(&cluster, plan);
+    let groups = cluster.groups.all().into_iter().map(|group| group.cluster);
+    (report, [cluster].into_iter().chain(groups).map(|one| one.checked_history()).collect())
 }
 
 pub(crate) fn run_workload(

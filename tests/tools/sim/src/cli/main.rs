@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use kontiki_sim::{Case, Options, Plan, Report, run, run_traced, run_with_events, shrink};
+use kontiki_sim::{
+    Case, Options, Plan, Report, run, run_traced, run_with_events, run_with_histories, shrink,
+};
 
 use crate::seeds::{Overrides, Seeds};
 use crate::steps::Steps;
@@ -40,6 +42,13 @@ enum Command {
     Hashes {
         /// The seeds.
         seeds: Vec<u64>,
+        #[command(flatten)]
+        overrides: Overrides,
+    },
+    /// Print the histories of the clients of these runs, one in each line, for another checker.
+    Histories {
+        /// Seeds, or files.
+        runs: Vec<String>,
         #[command(flatten)]
         overrides: Overrides,
     },
@@ -86,6 +95,9 @@ fn main() -> ExitCode {
         Command::Hashes { seeds, overrides } => {
             seeds.iter().for_each(|&seed| println!("{seed} {:016x}", overrides.hash(seed)));
             Ok(())
+        }
+        Command::Histories { runs, overrides } => {
+            runs.iter().try_for_each(|what| print_histories(what, &overrides))
         }
         Command::Seeds(seeds) => seeds.run(),
         Command::Steps(steps) => steps.run(),
@@ -177,6 +189,15 @@ fn cases(folder: &Path) -> Result<(), Failed> {
         }
     }
     println!("{} cases in {} violate no invariant", paths.len(), folder.display());
+    Ok(())
+}
+
+fn print_histories(what: &str, overrides: &Overrides) -> Result<(), Failed> {
+    let case = case(what, overrides)?;
+    for (number, history) in run_with_histories(&case.options, &case.plan).1.iter().enumerate() {
+        let name = format!("history {number} of {what}");
+        println!("{}", serde_json::json!({ "name": name, "operations": history }));
+    }
     Ok(())
 }
 

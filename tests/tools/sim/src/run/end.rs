@@ -14,6 +14,7 @@ use super::{Action, Run};
 use crate::checker::Invariant;
 use crate::client::Client;
 use crate::cluster::{Cluster, State};
+use crate::history::History;
 use crate::linearizable::{Budget, CheckResult, check, check_log_order};
 use crate::options::IDLE_TIMEOUT;
 use crate::random::{Stream, stream};
@@ -363,11 +364,15 @@ impl Cluster {
         up.find(|&other| self.workload.is_none() && !is_same(other)).map(|other| (first, other))
     }
 
+    /// Returns the history until a backup has replaced the state. Afterwards, clients miss the
+    /// values that it has removed.
+    pub(super) fn checked_history(&self) -> History {
+        self.history().until(self.checker.state_replaced_at().unwrap_or(Duration::MAX))
+    }
+
     /// Checks that the requests of the clients are linearizable.
     pub(crate) fn check_history(&self) {
-        // Afterwards, clients miss the values that a backup has removed.
-        let end = self.checker.state_replaced_at().unwrap_or(Duration::MAX);
-        let history = self.history().until(end);
+        let history = self.checked_history();
         let in_log_order = check_log_order(&history);
         let result = check(&history, Budget::default());
         match (in_log_order, result) {
