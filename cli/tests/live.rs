@@ -94,16 +94,7 @@ fn commands_of_nomad_work() {
         assert_eq!(status["Ready"], true);
 
         check_autopilot(address, &id).await;
-        for command in [
-            "server members",
-            "operator raft list-peers",
-            "operator autopilot health",
-            "operator autopilot get-config",
-        ] {
-            let (code, text) = run(address, &format!("{command} -token=secret -json")).await;
-            let json: Result<serde_json::Value, _> = serde_json::from_str(&text);
-            assert!(code == 0 && json.is_ok(), "{command}: {text}");
-        }
+        check_json(address).await;
         let (code, text) = run(address, "completions bash").await;
         assert!(code == 0 && text.contains("transfer-leadership"), "{text}");
 
@@ -115,6 +106,19 @@ fn commands_of_nomad_work() {
         server.shutdown().await;
         node.shutdown().await.unwrap();
     });
+}
+
+async fn check_json(address: &str) {
+    for command in [
+        "server members",
+        "operator raft list-peers",
+        "operator autopilot health",
+        "operator autopilot get-config",
+    ] {
+        let (code, text) = run(address, &format!("{command} -token=secret -json")).await;
+        let json: Result<serde_json::Value, _> = serde_json::from_str(&text);
+        assert!(code == 0 && json.is_ok(), "{command}: {text}");
+    }
 }
 
 async fn check_autopilot(address: &str, id: &str) {
