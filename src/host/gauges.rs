@@ -1,4 +1,4 @@
-//! Publishes how many groups are in which state. `docs/monitoring/README.md` explains the gauges.
+//! Publishes how many groups are in which state. `docs/guide/monitoring.md` explains the gauges.
 
 use std::sync::Weak;
 use std::time::Duration;
