@@ -1,6 +1,8 @@
 //! Small types and functions that every folder uses.
 
 pub(crate) mod error_chain;
+#[cfg(test)]
+pub(crate) mod fixture;
 pub(crate) mod id;
 #[cfg(test)]
 pub(crate) mod interleavings;

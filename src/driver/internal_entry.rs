@@ -125,10 +125,45 @@ pub(crate) const EFFECTIVE: Bytes = Bytes::from_static(&[1]);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::fixture;
 
     #[test]
     fn skipped_command_ends_an_upload() {
         let decoded = InternalEntry::decode(InternalEntry::skipped());
         assert_eq!(decoded, Some(InternalEntry::Cancel { upload: None }));
+    }
+
+    #[test]
+    fn encoding_does_not_change() {
+        let limits = SessionLimits {
+            timeout: Duration::from_millis(1),
+            max_sessions: 2,
+            max_response_bytes: 3,
+        };
+        let entries = [
+            InternalEntry::Begin { upload: 9 },
+            InternalEntry::Part { upload: 9, data: "ab".into() },
+            InternalEntry::Replace { upload: 9 },
+            InternalEntry::Cancel { upload: Some(9) },
+            InternalEntry::Cancel { upload: None },
+            InternalEntry::RegisterSession { session: SessionId::from_bytes([7; 16]), limits },
+            InternalEntry::AdvanceTime { step: Duration::from_millis(4) },
+            InternalEntry::CompareStates,
+            InternalEntry::ReportState { server: 5, at: 6, digest: [8; 32] },
+            InternalEntry::Check { upload: 9 },
+        ];
+        let fixtures = "
+            00 0900000000000000;
+            01 0900000000000000 6162;
+            02 0900000000000000;
+            03 0900000000000000;
+            03 0000000000000000;
+            04 07070707070707070707070707070707 0100000000000000 02000000 0300000000000000;
+            05 0400000000000000;
+            06;
+            07 0500000000000000 0600000000000000
+               0808080808080808080808080808080808080808080808080808080808080808;
+            08 0900000000000000;";
+        fixture::check(fixtures, &entries, InternalEntry::encode, InternalEntry::decode);
     }
 }

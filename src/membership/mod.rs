@@ -17,6 +17,8 @@ mod encoding;
 mod error;
 mod formation;
 mod target;
+#[cfg(test)]
+mod tests;
 
 #[cfg(feature = "operator")]
 pub(crate) use self::autopilot::MIN_DEAD_SERVER_TIMEOUT;

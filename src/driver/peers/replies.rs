@@ -244,6 +244,7 @@ const MIN_DETAIL_BYTES: usize = 40;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::fixture;
     use crate::error::Removed;
 
     /// Returns the code of an error in messages, or 0 if all operations have this error.
@@ -315,5 +316,45 @@ mod tests {
         assert_eq!(change_error(&short), MembershipError::InProgress);
         let short = Rejection::Operation { code: 5, detail: Bytes::new() };
         assert_eq!(change_error(&short), MembershipError::Unknown);
+    }
+
+    #[test]
+    fn encoding_of_versions_does_not_change() {
+        let versions = UnsupportedVersion {
+            active: Version { kontiki: 2, application: 3 },
+            supported: Version { kontiki: 1, application: 4 },
+        };
+        let encode = |error: &MembershipError| match change_rejection(error.clone()) {
+            Rejection::Operation { detail, .. } => detail,
+            other => panic!("{other:?}"),
+        };
+        let decode = |detail| Some(change_error(&Rejection::Operation { code: 12, detail }));
+        let fixtures = "
+            00000000000000000000000000000000 0000000000000000 02000000 03000000 01000000 04000000;";
+        fixture::check(fixtures, &[versions.into()], encode, decode);
+    }
+
+    #[test]
+    fn encoding_of_progress_does_not_change() {
+        let peer = |recently_active: bool, health| Progress {
+            id: 7.into(),
+            recently_active,
+            snapshot: !recently_active,
+            health,
+            silent_for: Duration::from_millis(1),
+            unchanged_for: Duration::from_millis(2),
+            matched: 3,
+            matched_term: 4,
+            sent_bytes: 5,
+            snapshot_bytes: 6,
+        };
+        let peers = vec![peer(true, ServerHealth::Silent), peer(false, ServerHealth::Behind)];
+        let decode = |progress| progress_result(Ok(Reply::Progress { progress })).ok();
+        let fixtures = "
+            00000000000000070000000000000000 01 00 02 0100000000000000 0200000000000000
+            0300000000000000 0400000000000000 0500000000000000 0600000000000000
+            00000000000000070000000000000000 00 01 00 0100000000000000 0200000000000000
+            0300000000000000 0400000000000000 0500000000000000 0600000000000000;";
+        fixture::check(fixtures, &[peers], |peers| encode_progress(peers), decode);
     }
 }

@@ -79,6 +79,7 @@ const RESPONSE: u8 = 6;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::fixture;
 
     #[test]
     fn incomplete_messages_are_ignored() {
@@ -97,5 +98,19 @@ mod tests {
             let other = Bytes::from_static(other);
             assert!(!SleepMessage::is_in(&other) && SleepMessage::decode(other).is_none());
         }
+    }
+
+    #[test]
+    fn encoding_does_not_change() {
+        let last = LogId { term: 3, index: 9 };
+        let messages = [
+            SleepMessage::Request { number: 7, last, failed: vec![1.into(), 2.into()] },
+            SleepMessage::Response { number: 7, agrees: true },
+        ];
+        let fixtures = "
+            05 0700000000000000 0300000000000000 0900000000000000
+               00000000000000010000000000000000 00000000000000020000000000000000;
+            06 0700000000000000 01;";
+        fixture::check(fixtures, &messages, SleepMessage::encode, SleepMessage::decode);
     }
 }

@@ -1,0 +1,105 @@
+//! The encodings of memberships, changes and introductions. Other releases read these bytes.
+
+use std::time::Duration;
+
+use super::*;
+use crate::common::fixture;
+use crate::common::id::ClusterId;
+
+#[test]
+fn encoding_of_memberships_does_not_change() {
+    let batches = Membership {
+        version: Version { kontiki: 2, application: 1 },
+        index: 9,
+        batches_after: Some(7),
+        ..first()
+    };
+    let memberships = [first(), batches, complete()];
+    fixture::check(part(0), &memberships, Membership::encode, |at| Membership::decode(at).ok());
+}
+
+#[test]
+fn encoding_of_changes_does_not_change() {
+    let changes = [
+        Change::Add(learner()),
+        Change::Demote(1.into()),
+        Change::Promote(2.into()),
+        Change::Update(learner()),
+        Change::Remove(3.into()),
+        Change::Replace { old: 1.into(), new: learner() },
+        Change::HoldVersion(true),
+        Change::RaiseVersion,
+        Change::SetTarget(vec![learner(), Member::voter(5.into(), "a5")]),
+        Change::ReachTarget,
+        Change::SetAutopilot(autopilot()),
+    ];
+    fixture::check(part(1), &changes, Change::encode, |bytes| Change::decode(bytes).ok());
+}
+
+#[test]
+fn encoding_of_records_does_not_change() {
+    let kinds = [StepKind::Learner, StepKind::Remove, StepKind::Voter];
+    let steps = kinds.into_iter().zip(4..).map(|(kind, id)| change::Step { kind, id }).collect();
+    let after = Membership { index: 0, ..first() };
+    let decode = |bytes| ChangeRecord::decode(bytes).ok();
+    fixture::check(part(2), &[ChangeRecord { steps, after }], ChangeRecord::encode, decode);
+}
+
+#[test]
+fn encoding_of_introductions_does_not_change() {
+    let cluster = Cluster { id: ClusterId::from_random(1, 2), membership: first() };
+    let introductions = [None, Some(cluster)].map(|cluster| Introduction {
+        id: 1.into(),
+        addresses: vec!["a1".into(), "a2".into()],
+        cluster,
+    });
+    let decode = |bytes| Introduction::decode(bytes).ok();
+    fixture::check(part(3), &introductions, Introduction::encode, decode);
+}
+
+/// Returns a paragraph of the file with the fixtures.
+fn part(number: usize) -> &'static str {
+    include_str!("tests/encodings.txt").split('#').nth(number + 1).map_or("", |part| {
+        let (_title, values) = part.split_once('\n').unwrap();
+        values
+    })
+}
+
+fn first() -> Membership {
+    Membership::first([Member::voter(1.into(), "a1"), Member::voter(2.into(), "a2")])
+}
+
+fn complete() -> Membership {
+    let removed = |id, by_autopilot| Tombstone { id, index: id + 1, by_autopilot };
+    Membership {
+        index: 20,
+        is_version_held: true,
+        outgoing: first().members,
+        staging: [4.into(), 5.into()].into(),
+        leaving: [(1.into(), Leaving::Cluster), (2.into(), Leaving::Voters)].into(),
+        tombstones: vec![removed(7, true), removed(6, false)],
+        autopilot: autopilot(),
+        autopilot_index: 12,
+        ..Membership::first([Member::voter(1.into(), "a1"), learner()])
+    }
+}
+
+fn learner() -> Member {
+    let metadata = [("rack".into(), "r1".into()), ("zone".into(), "z1".into())].into();
+    let version = Version { kontiki: 2, application: 3 };
+    Member { metadata, priority: -1, version, ..Member::learner(4.into(), "a4").with_name("n4") }
+}
+
+fn autopilot() -> AutopilotConfig {
+    AutopilotConfig {
+        cleanup_dead_servers: true,
+        dead_server_timeout: Duration::from_secs(6),
+        last_contact_threshold: Duration::from_nanos(2),
+        max_trailing_logs: 3,
+        min_quorum: 4,
+        server_stabilization_time: Duration::from_nanos(5),
+        enable_redundancy_zones: false,
+        disable_upgrade_migration: true,
+        enable_custom_upgrades: false,
+    }
+}
