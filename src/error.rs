@@ -4,8 +4,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::TryGetError;
-
+pub use crate::common::codec::DecodeError;
 use crate::common::version::UnsupportedVersion;
 use crate::storage::StorageError;
 
@@ -137,38 +136,5 @@ impl Removed {
     #[must_use]
     pub fn new(index: u64, by_autopilot: bool) -> Self {
         Self { index, by_autopilot }
-    }
-}
-
-/// The error of decoding a message.
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DecodeError {
-    /// A field has an invalid value.
-    #[error("{field} has an invalid value")]
-    Invalid {
-        /// The name of the field.
-        field: &'static str,
-    },
-    /// The message is followed by additional bytes.
-    #[error("{bytes} bytes after the end of the message")]
-    TrailingBytes {
-        /// The number of additional bytes.
-        bytes: usize,
-    },
-    /// The message is incomplete.
-    #[error("the message is truncated")]
-    Truncated,
-    /// The message has an unknown format version.
-    #[error("unknown format version {found}")]
-    Version {
-        /// The version.
-        found: u8,
-    },
-}
-
-impl From<TryGetError> for DecodeError {
-    fn from(_: TryGetError) -> Self {
-        Self::Truncated
     }
 }

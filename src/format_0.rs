@@ -10,14 +10,13 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::io::{AsyncReadExt as _, Cursor};
 
-use crate::common::id::{ClusterId, LogId};
+use crate::common::codec::{Encoder, read, read_version};
+use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::lock::lock;
-use crate::membership::{
-    ChangeRecord, Member, Membership, Role, Tombstone, put_count, put_text, read_id, read_text,
-};
+use crate::membership::{ChangeRecord, Member, Membership, Tombstone};
 use crate::runtime::ByteReader;
 use crate::storage::{
     Entry, LogReader, LogStore, Recovered, SnapshotMeta, SnapshotSink, SnapshotStore, StorageError,
@@ -195,56 +194,34 @@ fn convert_membership(membership: &Bytes) -> Option<Bytes> {
 }
 
 fn decode(mut bytes: Bytes) -> Option<Membership> {
-    if bytes.try_get_u8().ok()? != MARK {
-        return None;
-    }
-    let index = bytes.try_get_u64_le().ok()?;
-    let mut membership = Membership { index, ..Membership::first([]) };
+    read_version(&mut bytes, MARK).ok()?;
+    let mut membership = Membership { index: read(&mut bytes).ok()?, ..Membership::first([]) };
     for group in [&mut membership.members, &mut membership.outgoing] {
-        for _ in 0..bytes.try_get_u32_le().ok()? {
-            let member = decode_member(&mut bytes)?;
-            group.insert(member.id, member);
+        for _ in 0..read::<u32>(&mut bytes).ok()? {
+            let (id, role) = read(&mut bytes).ok()?;
+            let (name, address): (String, String) = read(&mut bytes).ok()?;
+            group.insert(id, Member { role, ..Member::voter(id, address).with_name(name) });
         }
     }
-    for _ in 0..bytes.try_get_u32_le().ok()? {
-        membership.staging.insert(read_id(&mut bytes).ok()?);
-    }
-    for _ in 0..bytes.try_get_u32_le().ok()? {
-        let id = bytes.try_get_u64_le().ok()?;
-        membership.tombstones.push(Tombstone { id, index: UNKNOWN_INDEX, by_autopilot: false });
-    }
+    let (staging, removed): (Vec<NodeId>, Vec<u64>) = read(&mut bytes).ok()?;
+    let tombstone = |id| Tombstone { id, index: UNKNOWN_INDEX, by_autopilot: false };
+    membership.staging.extend(staging);
+    membership.tombstones.extend(removed.into_iter().map(tombstone));
     (bytes.is_empty() && membership.is_valid()).then_some(membership)
 }
 
-fn decode_member(bytes: &mut Bytes) -> Option<Member> {
-    let id = read_id(bytes).ok()?;
-    let role = match bytes.try_get_u8().ok()? {
-        0 => Role::Learner,
-        1 => Role::Voter,
-        _ => return None,
-    };
-    let (name, address) = (read_text(bytes).ok()?, read_text(bytes).ok()?);
-    Some(Member { role, ..Member::voter(id, address).with_name(name) })
-}
-
 fn encode(membership: &Membership) -> Bytes {
-    let mut out = BytesMut::new();
-    out.put_u8(MARK);
-    out.put_u64_le(membership.index);
+    let mut out = Encoder::default();
+    out.put(&MARK).put(&membership.index);
     for group in [&membership.members, &membership.outgoing] {
-        put_count(&mut out, group.len());
+        out.count(group.len());
         for member in group.values() {
-            out.put_slice(&member.id.to_bytes());
-            out.put_u8(u8::from(member.role == Role::Voter));
-            put_text(&mut out, &member.name);
-            put_text(&mut out, &member.address);
+            out.put(&member.id).put(&member.role).put(&member.name).put(&member.address);
         }
     }
-    put_count(&mut out, membership.staging.len());
-    membership.staging.iter().for_each(|id| out.put_slice(&id.to_bytes()));
-    put_count(&mut out, membership.tombstones.len());
-    membership.tombstones.iter().for_each(|removed| out.put_u64_le(removed.id));
-    out.freeze()
+    out.list(membership.staging.iter());
+    out.list(membership.tombstones.iter().map(|removed| &removed.id));
+    out.into_bytes()
 }
 
 /// The first byte of a membership, in both versions.
@@ -259,7 +236,6 @@ const UNKNOWN_INDEX: u64 = u64::MAX;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::id::NodeId;
     use crate::membership::Change;
 
     /// Encodes the record of a change in version 0.

@@ -1,5 +1,6 @@
 //! Small types and functions that every folder uses.
 
+pub(crate) mod codec;
 pub(crate) mod error_chain;
 #[cfg(test)]
 pub(crate) mod fixture;

@@ -9,8 +9,6 @@
 
 use std::fmt;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
-
 /// The versions of the data that the servers of a cluster replicate.
 ///
 /// Every server announces the newest versions that its program supports
@@ -60,15 +58,6 @@ impl Version {
             kontiki: self.kontiki.max(other.kontiki),
             application: self.application.max(other.application),
         }
-    }
-
-    pub(crate) fn write(self, out: &mut BytesMut) {
-        out.put_u32_le(self.kontiki);
-        out.put_u32_le(self.application);
-    }
-
-    pub(crate) fn read(bytes: &mut Bytes) -> Result<Self, TryGetError> {
-        Ok(Self { kontiki: bytes.try_get_u32_le()?, application: bytes.try_get_u32_le()? })
     }
 }
 

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::messages::StateDigest;
+use crate::common::codec::{Encoder, Field, Rest, conversions, encode, read, variants};
 use crate::common::id::SessionId;
-use crate::state::sessions::{SessionLimits, read_session};
+use crate::error::DecodeError;
+use crate::state::sessions::SessionLimits;
 
 /// The content of an internal log entry, except for [batches](crate::state::batch). Each upload has
 /// a random number.
@@ -54,23 +56,7 @@ pub(crate) enum InternalEntry {
 
 impl InternalEntry {
     pub(crate) fn encode(&self) -> Bytes {
-        match self {
-            Self::Begin { upload } => encoded(0, &[*upload], &[]),
-            Self::Part { upload, data } => encoded(1, &[*upload], data),
-            Self::Replace { upload } => encoded(2, &[*upload], &[]),
-            Self::Cancel { upload } => encoded(3, &[upload.unwrap_or_default()], &[]),
-            Self::RegisterSession { session, limits } => {
-                let mut content = BytesMut::from(&session.to_bytes()[..]);
-                limits.write(&mut content);
-                encoded(4, &[], &content)
-            }
-            Self::AdvanceTime { step } => {
-                encoded(5, &[u64::try_from(step.as_millis()).unwrap_or(u64::MAX)], &[])
-            }
-            Self::CompareStates => encoded(6, &[], &[]),
-            Self::ReportState { server, at, digest } => encoded(7, &[*server, *at], digest),
-            Self::Check { upload } => encoded(8, &[*upload], &[]),
-        }
+        encode(self)
     }
 
     /// Returns the content of the entry that takes the place of a skipped command.
@@ -82,40 +68,32 @@ impl InternalEntry {
 
     /// Returns `None` for an invalid entry, which has no effect on any server.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
-        match bytes.try_get_u8().ok()? {
-            0 => Some(Self::Begin { upload: bytes.try_get_u64_le().ok()? }),
-            1 => Some(Self::Part { upload: bytes.try_get_u64_le().ok()?, data: bytes }),
-            2 => Some(Self::Replace { upload: bytes.try_get_u64_le().ok()? }),
-            3 => {
-                let upload = bytes.try_get_u64_le().ok()?;
-                Some(Self::Cancel { upload: (upload > 0).then_some(upload) })
-            }
-            4 => {
-                let session = read_session(&mut bytes).ok()?;
-                let limits = SessionLimits::read(&mut bytes).ok()?;
-                Some(Self::RegisterSession { session, limits })
-            }
-            5 => Some(Self::AdvanceTime {
-                step: Duration::from_millis(bytes.try_get_u64_le().ok()?),
-            }),
-            6 => Some(Self::CompareStates),
-            7 => {
-                let (server, at) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
-                Some(Self::ReportState { server, at, digest: bytes[..].try_into().ok()? })
-            }
-            8 => Some(Self::Check { upload: bytes.try_get_u64_le().ok()? }),
-            _ => None,
-        }
+        let entry = read(&mut bytes).ok()?;
+        // Further bytes would belong to the digest. Other entries ignore them.
+        (bytes.is_empty() || !matches!(entry, Self::ReportState { .. })).then_some(entry)
     }
 }
 
-/// Encodes the kind of an entry, its numbers, and the rest of its content.
-fn encoded(kind: u8, numbers: &[u64], rest: &[u8]) -> Bytes {
-    let mut out = BytesMut::new();
-    out.put_u8(kind);
-    numbers.iter().for_each(|number| out.put_u64_le(*number));
-    out.put_slice(rest);
-    out.freeze()
+variants! { InternalEntry, "internal entry" {
+    [0, upload] => Self::Begin { upload },
+    [1, upload, data as Rest] => Self::Part { upload, data },
+    [2, upload] => Self::Replace { upload },
+    [3, upload as ZeroIsNone] => Self::Cancel { upload },
+    [4, session, limits] => Self::RegisterSession { session, limits },
+    [5, step] => Self::AdvanceTime { step },
+    [6] => Self::CompareStates,
+    [7, server, at, digest] => Self::ReportState { server, at, digest },
+    [8, upload] => Self::Check { upload },
+}}
+
+/// The layout of an optional number without a flag.
+struct ZeroIsNone;
+
+conversions! {
+    Option<u64> as ZeroIsNone => u64 {
+        |number| number.unwrap_or_default(),
+        |number| Ok((number > 0).then_some(number)),
+    }
 }
 
 /// The response to a part of a state that was not cancelled, and to the entry that has replaced the

@@ -1,50 +1,43 @@
-//! Encodes and decodes members and memberships, as `docs/formats.md` describes.
+//! Encodes and decodes members, memberships and changes, as `docs/formats.md` describes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
-use super::{AutopilotConfig, Leaving, Member, Membership, Role, Tombstone};
+use super::change::Step;
+use super::{
+    AutopilotConfig, Change, Leaving, Member, Membership, Role, ServerHealth, StepKind, Tombstone,
+};
+use crate::common::codec::{
+    Encoder, Field, Rest, conversions, encode, fields, invalid, read, read_version, variants,
+};
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::error::DecodeError;
 
 impl Membership {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_u8(VERSION);
-        out.put_u64_le(self.index);
-        self.version.write(&mut out);
-        out.put_u8(u8::from(self.is_version_held));
-        for group in [&self.members, &self.outgoing] {
-            put_count(&mut out, group.len());
-            group.values().for_each(|member| member.write(&mut out));
-        }
-        put_count(&mut out, self.staging.len());
-        self.staging.iter().for_each(|id| out.put_slice(&id.to_bytes()));
-        put_count(&mut out, self.leaving.len());
-        for (id, leaving) in &self.leaving {
-            out.put_slice(&id.to_bytes());
-            out.put_u8(*leaving as u8);
-        }
-        put_count(&mut out, self.tombstones.len());
-        for removed in &self.tombstones {
-            out.put_u64_le(removed.id);
-            out.put_u64_le(removed.index);
-        }
+        let mut out = Encoder::default();
+        out.put(&VERSION).put(&self.index).put(&self.version).put(&self.is_version_held);
+        out.list(self.members.values());
+        out.list(self.outgoing.values());
+        out.list(self.staging.iter());
+        out.put(&self.leaving).put(&self.tombstones);
         let batches_after = self.batches_after.filter(|after| *after < self.index);
         let is_first = self.has_first_autopilot();
         if !is_first || batches_after.is_some() {
             // Earlier releases expect these settings before other fields, but not with their first
             // index.
-            out.put_u64_le(if is_first { 0 } else { self.autopilot_index });
-            self.autopilot.write(&mut out);
-            self.tombstones.iter().for_each(|removed| out.put_u8(removed.by_autopilot.into()));
+            out.put(&if is_first { 0 } else { self.autopilot_index }).put(&self.autopilot);
+            for removed in &self.tombstones {
+                out.put(&removed.by_autopilot);
+            }
         }
         if let Some(after) = batches_after {
-            out.put_u64_le(after);
+            out.put(&after);
         }
-        out.freeze()
+        out.into_bytes()
     }
 
     /// Decodes a membership. Empty bytes are the membership of an uninitialized server.
@@ -63,48 +56,30 @@ impl Membership {
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let version = bytes.try_get_u8()?;
-        if version != VERSION {
-            return Err(DecodeError::Version { found: version });
-        }
-        let mut membership = Self { index: bytes.try_get_u64_le()?, ..Self::default() };
-        membership.version = Version::read(bytes)?;
-        membership.is_version_held = read_flag(bytes, "version")?;
+        read_version(bytes, VERSION)?;
+        let mut membership = Self { index: read(bytes)?, ..Self::default() };
+        (membership.version, membership.is_version_held) = read(bytes)?;
         for group in [&mut membership.members, &mut membership.outgoing] {
-            for _ in 0..bytes.try_get_u32_le()? {
-                let member = Member::decode(bytes)?;
-                in_order(group.last_key_value().map(|(last, _)| *last), member.id)?;
+            for _ in 0..read::<u32>(bytes)? {
+                let member: Member = read(bytes)?;
+                in_order(group.keys().next_back(), &member.id)?;
                 group.insert(member.id, member);
             }
         }
-        for _ in 0..bytes.try_get_u32_le()? {
-            let id = read_id(bytes)?;
-            in_order(membership.staging.last().copied(), id)?;
+        for _ in 0..read::<u32>(bytes)? {
+            let id = read(bytes)?;
+            in_order(membership.staging.last(), &id)?;
             membership.staging.insert(id);
         }
-        for _ in 0..bytes.try_get_u32_le()? {
-            let id = read_id(bytes)?;
-            in_order(membership.leaving.last_key_value().map(|(last, _)| *last), id)?;
-            let leaving = match bytes.try_get_u8()? {
-                0 => Leaving::Cluster,
-                1 => Leaving::Voters,
-                _ => return Err(DecodeError::Invalid { field: "target" }),
-            };
-            membership.leaving.insert(id, leaving);
-        }
-        for _ in 0..bytes.try_get_u32_le()? {
-            let (id, index) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
-            membership.tombstones.push(Tombstone { id, index, by_autopilot: false });
-        }
+        (membership.leaving, membership.tombstones) = read(bytes)?;
         membership.autopilot_index = Self::FIRST_INDEX;
         if !bytes.is_empty() {
-            membership.autopilot_index = bytes.try_get_u64_le()?;
-            membership.autopilot = AutopilotConfig::read(bytes)?;
+            (membership.autopilot_index, membership.autopilot) = read(bytes)?;
             if membership.has_first_autopilot() {
-                return Err(DecodeError::Invalid { field: "autopilot" });
+                return Err(invalid("autopilot"));
             }
             for removed in &mut membership.tombstones {
-                removed.by_autopilot = read_flag(bytes, "removed server")?;
+                removed.by_autopilot = read(bytes)?;
             }
         }
         if membership.version.kontiki >= Version::BATCHES && membership.index > 0 {
@@ -119,9 +94,9 @@ impl Membership {
             self.batches_after = Some(self.index);
             return Ok(());
         }
-        let after = bytes.try_get_u64_le()?;
+        let after = read(bytes)?;
         if after >= self.index {
-            return Err(DecodeError::Invalid { field: "beginning of batches" });
+            return Err(invalid("beginning of batches"));
         }
         self.batches_after = Some(after);
         if self.autopilot_index == 0 && self.autopilot == AutopilotConfig::default() {
@@ -133,81 +108,93 @@ impl Membership {
 
 impl Member {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        self.write(&mut out);
-        out.freeze()
-    }
-
-    pub(crate) fn write(&self, out: &mut BytesMut) {
-        out.put_slice(&self.id.to_bytes());
-        out.put_u8(u8::from(self.role == Role::Voter));
-        put_text(out, &self.name);
-        put_text(out, &self.address);
-        put_count(out, self.metadata.len());
-        for (key, value) in &self.metadata {
-            put_text(out, key);
-            put_text(out, value);
-        }
-        out.put_i32_le(self.priority);
-        self.version.write(out);
-    }
-
-    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let id = read_id(bytes)?;
-        let role = match bytes.try_get_u8()? {
-            0 => Role::Learner,
-            1 => Role::Voter,
-            _ => return Err(DecodeError::Invalid { field: "role" }),
-        };
-        let (name, address) = (read_text(bytes)?, read_text(bytes)?);
-        let mut metadata = BTreeMap::new();
-        for _ in 0..bytes.try_get_u32_le()? {
-            let key = read_text(bytes)?;
-            in_order(metadata.last_key_value().map(|(last, _)| last), &key)?;
-            metadata.insert(key, read_text(bytes)?);
-        }
-        let (priority, version) = (bytes.try_get_i32_le()?, Version::read(bytes)?);
-        Ok(Self { id, name, address, role, metadata, priority, version })
+        encode(self)
     }
 }
 
-pub(super) fn read_flag(bytes: &mut Bytes, field: &'static str) -> Result<bool, DecodeError> {
-    match bytes.try_get_u8()? {
-        flag @ (0 | 1) => Ok(flag == 1),
-        _ => Err(DecodeError::Invalid { field }),
+fields! { Member { id, role, name, address, metadata, priority, version } }
+fields! { Step { kind, id } }
+fields! { AutopilotConfig {
+    cleanup_dead_servers, enable_redundancy_zones, disable_upgrade_migration,
+    enable_custom_upgrades, dead_server_timeout as Nanos, last_contact_threshold as Nanos,
+    server_stabilization_time as Nanos, max_trailing_logs, min_quorum,
+}}
+
+variants! { Role, "role" { [0] => Self::Learner, [1] => Self::Voter } }
+variants! { Leaving, "target" { [0] => Self::Cluster, [1] => Self::Voters } }
+variants! { ServerHealth, "health" {
+    [0] => Self::Behind, [1] => Self::Healthy, [2] => Self::Silent,
+}}
+variants! { StepKind, "step of a change" {
+    [0] => Self::Learner, [1] => Self::Remove, [2] => Self::Voter,
+}}
+variants! { Change, "change" {
+    [0, member as AfterId] => Self::Add(member),
+    [1, id] => Self::Demote(id),
+    [2, id] => Self::Promote(id),
+    [3, member as AfterId] => Self::Update(member),
+    [4, id] => Self::Remove(id),
+    [5, old, new] => Self::Replace { old, new },
+    [6, held] => Self::HoldVersion(held),
+    [7] => Self::RaiseVersion,
+    [8, members as Rest] => Self::SetTarget(members),
+    [9] => Self::ReachTarget,
+    [10, config] => Self::SetAutopilot(config),
+}}
+
+/// The layout of a time in nanoseconds.
+struct Nanos;
+
+conversions! {
+    Duration as Nanos => u64 {
+        |time| time.as_nanos().try_into().unwrap_or(u64::MAX),
+        |nanos| Ok(Self::from_nanos(nanos)),
+    }
+    // The flags follow later in a membership.
+    Tombstone => (u64, u64) {
+        |removed| (removed.id, removed.index),
+        |(id, index)| Ok(Self { id, index, by_autopilot: false }),
+    }
+}
+
+/// The layout of a member after a copy of its id.
+struct AfterId;
+
+impl Field<AfterId> for Member {
+    fn write(&self, out: &mut Encoder) {
+        out.put(&self.id).put(self);
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        let (id, member): (NodeId, Self) = read(bytes)?;
+        if member.id == id { Ok(member) } else { Err(invalid("id of a member")) }
+    }
+}
+
+impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
+    fn write(&self, out: &mut Encoder) {
+        out.count(self.len());
+        self.iter().for_each(|(key, value)| value.write(out.put(key)));
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        let mut map = Self::new();
+        for _ in 0..read::<u32>(bytes)? {
+            let key = read(bytes)?;
+            in_order(map.keys().next_back(), &key)?;
+            map.insert(key, read(bytes)?);
+        }
+        Ok(map)
     }
 }
 
 pub(crate) fn read_id(bytes: &mut Bytes) -> Result<NodeId, DecodeError> {
-    let mut id = [0; 16];
-    bytes.try_copy_to_slice(&mut id)?;
-    NodeId::from_bytes(id).map_err(|_| DecodeError::Invalid { field: "id of a member" })
+    read(bytes)
 }
 
 /// Checks that items are sorted and unique, so that each membership has exactly one encoding.
-fn in_order<T: Ord>(last: Option<T>, next: T) -> Result<(), DecodeError> {
-    match last.is_none_or(|last| last < next) {
-        true => Ok(()),
-        false => Err(DecodeError::Invalid { field: "order of members" }),
-    }
-}
-
-pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
-    put_count(out, text.len());
-    out.put_slice(text.as_bytes());
-}
-
-pub(crate) fn read_text(bytes: &mut Bytes) -> Result<String, DecodeError> {
-    let len = bytes.try_get_u32_le()? as usize;
-    if len > bytes.len() {
-        return Err(DecodeError::Truncated);
-    }
-    let text = bytes.split_to(len);
-    String::from_utf8(text.into()).map_err(|_| DecodeError::Invalid { field: "text" })
-}
-
-pub(crate) fn put_count(out: &mut BytesMut, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("names and members are limited far below 4 GiB"));
+fn in_order<T: Ord>(last: Option<&T>, next: &T) -> Result<(), DecodeError> {
+    if last.is_none_or(|last| last < next) { Ok(()) } else { Err(invalid("order of members")) }
 }
 
 const VERSION: u8 = 1;

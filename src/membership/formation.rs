@@ -15,9 +15,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
-use super::{Member, Membership, Role, put_count, put_text, read_id, read_text};
+use super::{Member, Membership, Role};
+use crate::common::codec::{Encoder, invalid, read};
 use crate::common::id::{ClusterId, NodeId};
 use crate::error::DecodeError;
 
@@ -50,32 +51,24 @@ impl Cluster {
 
 impl Introduction {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_slice(&self.id.to_bytes());
-        put_count(&mut out, self.addresses.len());
-        self.addresses.iter().for_each(|address| put_text(&mut out, address));
+        let mut out = Encoder::default();
+        out.put(&self.id).put(&self.addresses);
         if let Some(cluster) = &self.cluster {
-            out.put_slice(&cluster.id.to_bytes());
-            out.put_slice(&cluster.membership.encode());
+            out.put(&cluster.id).raw(&cluster.membership.encode());
         }
-        out.freeze()
+        out.into_bytes()
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let id = read_id(&mut bytes)?;
-        let count = bytes.try_get_u32_le()?;
-        let addresses = (0..count).map(|_| read_text(&mut bytes)).collect::<Result<_, _>>()?;
+        let (id, addresses) = read(&mut bytes)?;
         if bytes.is_empty() {
             return Ok(Self { id, addresses, cluster: None });
         }
-        let mut cluster = [0; 16];
-        bytes.try_copy_to_slice(&mut cluster)?;
-        let cluster =
-            Cluster { id: ClusterId::from_bytes(cluster), membership: Membership::decode(bytes)? };
+        let cluster = Cluster { id: read(&mut bytes)?, membership: Membership::decode(bytes)? };
         // The receiver may store this membership and start from it.
         let is_valid = !cluster.membership.is_first() || cluster.membership.is_valid();
         if cluster.id.is_nil() || !is_valid {
-            return Err(DecodeError::Invalid { field: "cluster" });
+            return Err(invalid("cluster"));
         }
         Ok(Self { id, addresses, cluster: Some(cluster) })
     }

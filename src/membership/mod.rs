@@ -26,7 +26,7 @@ pub use self::autopilot::{AutopilotConfig, ServerHealth};
 pub(crate) use self::autopilot::{Observation, Observations};
 pub use self::change::Change;
 pub(crate) use self::change::{ChangeOptions, ChangeRecord, StepKind};
-pub(crate) use self::encoding::{put_count, put_text, read_id, read_text};
+pub(crate) use self::encoding::read_id;
 pub use self::error::MembershipError;
 pub use self::formation::FormationProblem;
 pub(crate) use self::formation::{Cluster, Decision, Formation, Introduction, lost_data};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 
+use crate::common::codec::{Encoder, Field, encode, fields, read};
 use crate::common::id::SessionId;
 use crate::error::DecodeError;
 
@@ -26,7 +27,7 @@ impl CommandId {
     }
 
     pub(crate) fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok(Self { session: read_session(bytes)?, number: bytes.try_get_u64_le()? })
+        Ok(Self { session: read(bytes)?, number: read(bytes)? })
     }
 }
 
@@ -59,17 +60,11 @@ impl Default for SessionLimits {
 
 impl SessionLimits {
     pub(crate) fn write(&self, out: &mut BytesMut) {
-        out.put_u64_le(u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX));
-        out.put_u32_le(self.max_sessions);
-        out.put_u64_le(self.max_response_bytes);
+        out.put_slice(&encode(self));
     }
 
     pub(crate) fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok(Self {
-            timeout: Duration::from_millis(bytes.try_get_u64_le()?),
-            max_sessions: bytes.try_get_u32_le()?,
-            max_response_bytes: bytes.try_get_u64_le()?,
-        })
+        read(bytes)
     }
 
     /// Returns the interval at which the leader advances the log time.
@@ -77,6 +72,8 @@ impl SessionLimits {
         self.timeout / 10
     }
 }
+
+fields! { SessionLimits { timeout, max_sessions, max_response_bytes } }
 
 pub(crate) fn encode_command(id: CommandId, command: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(COMMAND_HEAD_BYTES + command.len());
@@ -119,9 +116,7 @@ impl Outcome {
 }
 
 pub(crate) fn read_session(bytes: &mut Bytes) -> Result<SessionId, DecodeError> {
-    let mut id = [0; 16];
-    bytes.try_copy_to_slice(&mut id)?;
-    Ok(SessionId::from_bytes(id))
+    read(bytes)
 }
 
 /// The length of the id before a command.

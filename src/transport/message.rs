@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::codec::{Reader, Writer};
 use super::request::{Request, Response};
+use crate::common::codec::{Encoder, decode};
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::error::DecodeError;
 use crate::storage::{Entry, SnapshotMeta};
@@ -57,9 +57,11 @@ impl Message {
     /// Encodes the message as a list of parts. Long payloads are shared, not copied.
     #[must_use]
     pub fn encode(&self) -> Frame {
-        let mut writer = Writer::default();
-        writer.message(self);
-        writer.finish()
+        let mut out = Encoder::default();
+        out.put(self);
+        let (mut parts, last) = out.into_parts();
+        parts.extend((!last.is_empty()).then_some(last));
+        Frame { parts }
     }
 
     /// Decodes a message. Payloads of 4 KiB or more share the memory of `frame`.
@@ -68,12 +70,7 @@ impl Message {
     ///
     /// Returns a [`DecodeError`] for invalid input. Never panics.
     pub fn decode(frame: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader(frame);
-        let message = reader.message()?;
-        if !reader.0.is_empty() {
-            return Err(DecodeError::TrailingBytes { bytes: reader.0.len() });
-        }
-        Ok(message)
+        decode(frame)
     }
 
     /// Creates a message that contains only `payload`, for tests of transports. Nodes drop it.

@@ -1,14 +1,13 @@
 //! Converts the results of operations to replies for other servers, and back.
 
-use std::time::Duration;
+use bytes::Bytes;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-
+use crate::common::codec::{Encoder, Field, Rest, conversions, fields, read};
 use crate::common::id::NodeId;
-use crate::common::version::{UnsupportedVersion, Version};
+use crate::common::version::UnsupportedVersion;
 use crate::driver::messages::{ChangeResult, ProgressResult, ReadResult, TransferResult};
-use crate::error::NoLeader;
-use crate::membership::{Membership, MembershipError, Role, ServerHealth, read_id};
+use crate::error::{DecodeError, NoLeader};
+use crate::membership::{Membership, MembershipError, Role};
 use crate::results::operations::{ProposeError, ReadError, TransferError};
 use crate::results::status::Progress;
 use crate::transport::{Rejection, Reply};
@@ -81,43 +80,28 @@ pub(crate) fn transfer_result(reply: Result<Reply, Rejection>) -> TransferResult
 }
 
 pub(crate) fn encode_progress(progress: &[Progress]) -> Bytes {
-    let mut bytes = BytesMut::new();
-    for peer in progress {
-        bytes.put_slice(&peer.id.to_bytes());
-        let flags = [u8::from(peer.recently_active), u8::from(peer.snapshot), peer.health as u8];
-        bytes.put_slice(&flags);
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let times = [peer.silent_for, peer.unchanged_for].map(ms);
-        let numbers = [peer.matched, peer.matched_term, peer.sent_bytes, peer.snapshot_bytes];
-        times.iter().chain(&numbers).for_each(|number| bytes.put_u64_le(*number));
-    }
-    bytes.freeze()
+    let mut out = Encoder::default();
+    progress.iter().for_each(|peer| peer.write(&mut out));
+    out.into_bytes()
 }
 
 pub(crate) fn progress_result(reply: Result<Reply, Rejection>) -> ProgressResult {
     let Ok(Reply::Progress { progress: mut bytes }) = reply else {
         return Err(NoLeader::default());
     };
-    let mut progress = Vec::new();
-    while !bytes.is_empty() {
-        let mut next = || {
-            Some(Progress {
-                id: read_id(&mut bytes).ok()?,
-                recently_active: bytes.try_get_u8().ok()? == 1,
-                snapshot: bytes.try_get_u8().ok()? == 1,
-                health: ServerHealth::from_u8(bytes.try_get_u8().ok()?)?,
-                silent_for: Duration::from_millis(bytes.try_get_u64_le().ok()?),
-                unchanged_for: Duration::from_millis(bytes.try_get_u64_le().ok()?),
-                matched: bytes.try_get_u64_le().ok()?,
-                matched_term: bytes.try_get_u64_le().ok()?,
-                sent_bytes: bytes.try_get_u64_le().ok()?,
-                snapshot_bytes: bytes.try_get_u64_le().ok()?,
-            })
-        };
-        progress.push(next().ok_or_else(NoLeader::default)?);
-    }
-    Ok(progress)
+    Field::<Rest>::read(&mut bytes).map_err(|_| NoLeader::default())
 }
+
+fields! { Progress {
+    id, recently_active as IsOne, snapshot as IsOne, health, silent_for, unchanged_for, matched,
+    matched_term, sent_bytes, snapshot_bytes,
+}}
+fields! { UnsupportedVersion { active, supported } }
+
+/// The layout of a flag that only the byte 1 sets.
+struct IsOne;
+
+conversions! { bool as IsOne => u8 { |flag| u8::from(*flag), |byte| Ok(byte == 1) } }
 
 /// Creates the functions that convert the errors of an operation to rejections, and back.
 ///
@@ -206,14 +190,12 @@ struct Detail {
 
 impl Detail {
     fn encode(self) -> Bytes {
-        let mut bytes = BytesMut::new();
-        bytes.put_slice(&self.server.map_or([0; 16], NodeId::to_bytes));
         let role = self.current_role.map(|role| role as u64);
-        bytes.put_u64_le(self.number.or(role).unwrap_or_default());
-        let versions = self.versions.map(|error| [error.active, error.supported]);
-        versions.unwrap_or_default().iter().for_each(|version| version.write(&mut bytes));
-        bytes.put_slice(self.text.unwrap_or_default().as_bytes());
-        bytes.freeze()
+        let versions = self.versions.map(|error| (error.active, error.supported));
+        let mut out = Encoder::default();
+        out.put(&self.server).put(&self.number.or(role).unwrap_or_default());
+        out.put(&versions.unwrap_or_default()).raw(self.text.unwrap_or_default().as_bytes());
+        out.into_bytes()
     }
 
     /// Decodes the values. If some are missing, all are zero, because the code alone identifies the
@@ -222,12 +204,7 @@ impl Detail {
         if bytes.len() < MIN_DETAIL_BYTES {
             bytes = Bytes::from_static(&[0; MIN_DETAIL_BYTES]);
         }
-        let mut id = [0; 16];
-        bytes.copy_to_slice(&mut id);
-        let number = bytes.get_u64_le();
-        let mut version =
-            || Version { kontiki: bytes.get_u32_le(), application: bytes.get_u32_le() };
-        let versions = UnsupportedVersion { active: version(), supported: version() };
+        let (id, (number, versions)) = read(&mut bytes).expect("the length was checked");
         Self {
             server: NodeId::from_bytes(id).ok(),
             number: Some(number),
@@ -243,9 +220,13 @@ const MIN_DETAIL_BYTES: usize = 40;
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::common::fixture;
+    use crate::common::version::Version;
     use crate::error::Removed;
+    use crate::membership::ServerHealth;
 
     /// Returns the code of an error in messages, or 0 if all operations have this error.
     fn code(rejection: &Rejection) -> u8 {

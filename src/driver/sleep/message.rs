@@ -1,9 +1,10 @@
 //! The probes with which the members of a group agree to sleep.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
+use crate::common::codec::{Encoder, Field, Rest, conversions, encode, read, variants};
 use crate::common::id::{LogId, NodeId};
-use crate::membership::read_id;
+use crate::error::DecodeError;
 
 /// The content of a probe between members that run in a [`Host`](crate::Host).
 #[derive(Debug, PartialEq)]
@@ -31,46 +32,24 @@ impl SleepMessage {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        match self {
-            Self::Request { number, last, failed } => {
-                out.put_u8(REQUEST);
-                out.put_u64_le(*number);
-                out.put_u64_le(last.term);
-                out.put_u64_le(last.index);
-                failed.iter().for_each(|id| out.put_slice(&id.to_bytes()));
-            }
-            Self::Response { number, agrees } => {
-                out.put_u8(RESPONSE);
-                out.put_u64_le(*number);
-                out.put_u8(u8::from(*agrees));
-            }
-        }
-        out.freeze()
+        encode(self)
     }
 
     /// Decodes a probe. Returns `None` if it has another format.
     pub(crate) fn decode(mut content: Bytes) -> Option<Self> {
-        let kind = content.try_get_u8().ok()?;
-        let number = content.try_get_u64_le().ok()?;
-        match kind {
-            REQUEST => {
-                let term = content.try_get_u64_le().ok()?;
-                let last = LogId { term, index: content.try_get_u64_le().ok()? };
-                let mut failed = Vec::new();
-                while content.has_remaining() {
-                    failed.push(read_id(&mut content).ok()?);
-                }
-                Some(Self::Request { number, last, failed })
-            }
-            RESPONSE => {
-                let agrees = content.try_get_u8().ok()? != 0;
-                Some(Self::Response { number, agrees })
-            }
-            _ => None,
-        }
+        read(&mut content).ok()
     }
 }
+
+variants! { SleepMessage, "probe" {
+    [REQUEST, number, last, failed as Rest] => Self::Request { number, last, failed },
+    [RESPONSE, number, agrees as NotZero] => Self::Response { number, agrees },
+}}
+
+/// The layout of a flag that is set by every byte except 0.
+struct NotZero;
+
+conversions! { bool as NotZero => u8 { |flag| u8::from(*flag), |byte| Ok(byte != 0) } }
 
 /// The first byte. `peers/probes.rs` has the smaller numbers.
 const REQUEST: u8 = 5;

@@ -7,12 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-
-use super::encoding::read_flag;
 use super::{Change, Member, Membership, Role};
 use crate::common::id::NodeId;
-use crate::error::DecodeError;
 
 /// How the leader judges and maintains the servers of the cluster. All servers store these
 /// settings. Change them with [`Change::SetAutopilot`].
@@ -81,42 +77,6 @@ impl AutopilotConfig {
             ..self.clone()
         }
     }
-
-    pub(super) fn write(&self, out: &mut BytesMut) {
-        for flag in [
-            self.cleanup_dead_servers,
-            self.enable_redundancy_zones,
-            self.disable_upgrade_migration,
-            self.enable_custom_upgrades,
-        ] {
-            out.put_u8(u8::from(flag));
-        }
-        for time in
-            [self.dead_server_timeout, self.last_contact_threshold, self.server_stabilization_time]
-        {
-            out.put_u64_le(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-        }
-        out.put_u64_le(self.max_trailing_logs);
-        out.put_u64_le(self.min_quorum);
-    }
-
-    pub(super) fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut flag = || read_flag(bytes, "autopilot");
-        let [cleanup_dead_servers, enable_redundancy_zones] = [flag()?, flag()?];
-        let [disable_upgrade_migration, enable_custom_upgrades] = [flag()?, flag()?];
-        let mut time = || Ok::<_, DecodeError>(Duration::from_nanos(bytes.try_get_u64_le()?));
-        Ok(Self {
-            cleanup_dead_servers,
-            dead_server_timeout: time()?,
-            last_contact_threshold: time()?,
-            server_stabilization_time: time()?,
-            max_trailing_logs: bytes.try_get_u64_le()?,
-            min_quorum: bytes.try_get_u64_le()?,
-            enable_redundancy_zones,
-            disable_upgrade_migration,
-            enable_custom_upgrades,
-        })
-    }
 }
 
 impl Membership {
@@ -154,12 +114,6 @@ pub enum ServerHealth {
     Healthy = 1,
     /// The server has not responded for longer than allowed.
     Silent = 2,
-}
-
-impl ServerHealth {
-    pub(crate) fn from_u8(number: u8) -> Option<Self> {
-        [Self::Behind, Self::Healthy, Self::Silent].get(usize::from(number)).copied()
-    }
 }
 
 impl fmt::Display for ServerHealth {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::{
     AutopilotConfig, Leaving, MAX_MEMBERSHIP_BYTES, Member, Membership, MembershipError, Role,
-    Tombstone, put_count, read_id,
+    Tombstone,
 };
+use crate::common::codec::{Encoder, decode, encode, invalid, read};
 use crate::common::id::NodeId;
 use crate::common::version::{UnsupportedVersion, Version};
 use crate::error::DecodeError;
@@ -97,94 +98,18 @@ impl Change {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        let (tag, id) = match self {
-            Self::Add(member) => (0, member.id),
-            Self::Demote(id) => (1, *id),
-            Self::Promote(id) => (2, *id),
-            Self::Update(member) => (3, member.id),
-            Self::Remove(id) => (4, *id),
-            Self::Replace { old, .. } => (5, *old),
-            Self::HoldVersion(held) => {
-                out.put_slice(&[6, u8::from(*held)]);
-                return out.freeze();
-            }
-            Self::RaiseVersion => {
-                out.put_u8(7);
-                return out.freeze();
-            }
-            Self::SetTarget(members) => {
-                out.put_u8(8);
-                members.iter().for_each(|member| member.write(&mut out));
-                return out.freeze();
-            }
-            Self::ReachTarget => {
-                out.put_u8(9);
-                return out.freeze();
-            }
-            Self::SetAutopilot(config) => {
-                out.put_u8(10);
-                config.write(&mut out);
-                return out.freeze();
-            }
-        };
-        out.put_u8(tag);
-        out.put_slice(&id.to_bytes());
-        match self {
-            Self::Add(member) | Self::Replace { new: member, .. } | Self::Update(member) => {
-                member.write(&mut out);
-            }
-            _ => {}
-        }
-        out.freeze()
+        encode(self)
     }
 
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        if bytes.len() > MAX_MEMBERSHIP_BYTES {
-            return Err(DecodeError::Invalid { field: "length of a change" });
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        match bytes[..] {
+            _ if bytes.len() > MAX_MEMBERSHIP_BYTES => Err(invalid("length of a change")),
+            // These changes have a fixed length.
+            [6] | [6, 2..=255] | [6, _, _, ..] | [7 | 9, _, ..] => Err(invalid("change")),
+            // An unknown change is expected to begin with an id.
+            [11..=255, ..] if bytes.len() <= size_of::<NodeId>() => Err(DecodeError::Truncated),
+            _ => decode(bytes),
         }
-        let tag = bytes.try_get_u8()?;
-        match (tag, &bytes[..]) {
-            (6, &[held @ (0 | 1)]) => return Ok(Self::HoldVersion(held == 1)),
-            (7, &[]) => return Ok(Self::RaiseVersion),
-            (8, _) => {
-                let mut members = Vec::new();
-                while !bytes.is_empty() {
-                    members.push(Member::decode(&mut bytes)?);
-                }
-                return Ok(Self::SetTarget(members));
-            }
-            (9, &[]) => return Ok(Self::ReachTarget),
-            (10, _) => {
-                let config = AutopilotConfig::read(&mut bytes)?;
-                return finished(bytes, Self::SetAutopilot(config));
-            }
-            (6 | 7 | 9, _) => return Err(DecodeError::Invalid { field: "change" }),
-            _ => {}
-        }
-        let id = read_id(&mut bytes)?;
-        let same_member = |bytes: &mut Bytes| match Member::decode(bytes)? {
-            member if member.id == id => Ok(member),
-            _ => Err(DecodeError::Invalid { field: "id of a member" }),
-        };
-        let change = match tag {
-            0 => Self::Add(same_member(&mut bytes)?),
-            1 => Self::Demote(id),
-            2 => Self::Promote(id),
-            3 => Self::Update(same_member(&mut bytes)?),
-            4 => Self::Remove(id),
-            5 => Self::Replace { old: id, new: Member::decode(&mut bytes)? },
-            _ => return Err(DecodeError::Invalid { field: "change" }),
-        };
-        finished(bytes, change)
-    }
-}
-
-/// Returns a decoded change if no bytes follow it.
-fn finished(rest: Bytes, change: Change) -> Result<Change, DecodeError> {
-    match rest.len() {
-        0 => Ok(change),
-        bytes => Err(DecodeError::TrailingBytes { bytes }),
     }
 }
 
@@ -230,33 +155,19 @@ pub(crate) enum StepKind {
 
 impl ChangeRecord {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        put_count(&mut out, self.steps.len());
-        for step in &self.steps {
-            out.put_u8(step.kind as u8);
-            out.put_u64_le(step.id);
-        }
-        out.put_slice(&self.after.encode());
-        out.freeze()
+        let mut out = Encoder::default();
+        out.put(&self.steps).raw(&self.after.encode());
+        out.into_bytes()
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut steps = Vec::new();
-        for _ in 0..bytes.try_get_u32_le()? {
-            let kind = match bytes.try_get_u8()? {
-                0 => StepKind::Learner,
-                1 => StepKind::Remove,
-                2 => StepKind::Voter,
-                _ => return Err(DecodeError::Invalid { field: "step of a change" }),
-            };
-            steps.push(Step { kind, id: bytes.try_get_u64_le()? });
-        }
+        let steps = read(&mut bytes)?;
         if bytes.is_empty() {
             return Err(DecodeError::Truncated);
         }
         let after = Membership::decode(bytes)?;
         if after.index != 0 || !after.outgoing.is_empty() {
-            return Err(DecodeError::Invalid { field: "members of a change" });
+            return Err(invalid("members of a change"));
         }
         Ok(Self { steps, after })
     }

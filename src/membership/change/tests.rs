@@ -343,8 +343,8 @@ fn beginning_of_batches_stays_the_same() {
     assert_eq!(left.removal(2.into()).map(|removed| removed.index), Some(position));
     // Earlier releases find the settings of autopilot where they expect them.
     let mut end = left.encode().split_off(left.encode().len() - 61);
-    assert_eq!(end.get_u64_le(), 0, "they were never changed");
-    assert_eq!(AutopilotConfig::read(&mut end), Ok(AutopilotConfig::default()));
+    assert_eq!(read(&mut end), Ok(0_u64), "they were never changed");
+    assert_eq!(read(&mut end), Ok(AutopilotConfig::default()));
     assert_eq!(end, [&[0_u8][..], &7_u64.to_le_bytes()].concat());
     let wrong = [&left.encode()[..left.encode().len() - 8], &9_u64.to_le_bytes()].concat();
     assert!(Membership::decode(wrong.into()).is_err(), "a missing field has this meaning");

@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
+use crate::common::codec::{self, DecodeError, Encoder, Field, fields};
 use crate::storage::{Base, Entry, HardState, Identity, WriteBatch};
 
 /// The payload of a record. It has several parts, so that large entries are not copied.
@@ -12,58 +12,15 @@ pub(crate) struct Payload {
 }
 
 impl Payload {
+    pub(crate) fn new(out: Encoder) -> Self {
+        let len = out.len();
+        let (mut parts, last) = out.into_parts();
+        parts.push(last);
+        Self { parts, len }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.len
-    }
-}
-
-/// Builds a payload.
-#[derive(Default)]
-pub(crate) struct PayloadBuilder {
-    parts: Vec<Bytes>,
-    /// The total length of `parts`.
-    parts_len: usize,
-    /// The next part.
-    next: BytesMut,
-}
-
-impl PayloadBuilder {
-    pub(crate) fn len(&self) -> usize {
-        self.parts_len + self.next.len()
-    }
-
-    /// Returns a buffer for short fields that follow the previous content.
-    pub(crate) fn fields(&mut self) -> &mut BytesMut {
-        &mut self.next
-    }
-
-    /// Adds a batch that [`fits`].
-    pub(crate) fn put_batch(&mut self, batch: &WriteBatch) {
-        put_head(&mut self.next, batch);
-        for entry in &batch.entries {
-            let bytes = entry.head();
-            let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes), entry.payload());
-            self.next.put_u32_le(to_u32(entry.encoded_len()));
-            self.next.put_u32_le(checksum);
-            self.next.put_slice(&bytes);
-            if entry.payload().len() < COPY_BELOW {
-                self.next.put_slice(entry.payload());
-            } else {
-                self.end_part();
-                self.parts_len += entry.payload().len();
-                self.parts.push(entry.payload().clone());
-            }
-        }
-    }
-
-    pub(crate) fn build(mut self) -> Payload {
-        self.end_part();
-        Payload { parts: self.parts, len: self.parts_len }
-    }
-
-    fn end_part(&mut self) {
-        self.parts_len += self.next.len();
-        self.parts.push(self.next.split().freeze());
     }
 }
 
@@ -82,13 +39,13 @@ pub(crate) fn max_len(batch: &WriteBatch) -> u64 {
 
 /// Encodes a batch that [`fits`].
 pub(crate) fn encode(batch: &WriteBatch) -> Payload {
-    let mut payload = PayloadBuilder::default();
-    payload.put_batch(batch);
-    payload.build()
+    let mut out = Encoder::default();
+    put_batch(&mut out, batch);
+    Payload::new(out)
 }
 
-/// Encodes everything before the first entry.
-fn put_head(head: &mut BytesMut, batch: &WriteBatch) {
+/// Adds a batch that [`fits`] to a payload.
+pub(crate) fn put_batch(out: &mut Encoder, batch: &WriteBatch) {
     let flags = [
         (batch.identity.is_some(), HAS_IDENTITY),
         (batch.reset_to.is_some(), HAS_RESET),
@@ -96,23 +53,23 @@ fn put_head(head: &mut BytesMut, batch: &WriteBatch) {
         (batch.hard_state.is_some(), HAS_HARD_STATE),
     ];
     let flags = flags.iter().filter(|(has, _)| *has).fold(0, |flags, (_, flag)| flags | flag);
-    head.put_u8(flags);
-    if let Some(identity) = &batch.identity {
-        head.put_slice(&identity.cluster.to_bytes());
-        head.put_slice(&identity.node.to_bytes());
-        head.put_u64_le(identity.group.0);
-    }
+    out.put(&flags);
+    batch.identity.iter().for_each(|identity| identity.write(out));
     for base in [&batch.reset_to, &batch.compact_to].into_iter().flatten() {
-        head.put_u64_le(base.log_id.term);
-        head.put_u64_le(base.log_id.index);
-        head.put_u32_le(to_u32(base.system.len()));
-        head.put_slice(&base.system);
+        out.put(&base.log_id).put(&base.system);
     }
     if let Some(hard_state) = &batch.hard_state {
-        head.put_slice(&hard_state.encode());
+        out.put(&hard_state.encode());
     }
-    head.put_u32_le(to_u32(batch.entries.len()));
+    out.count(batch.entries.len());
+    for entry in &batch.entries {
+        let head = entry.head();
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), entry.payload());
+        out.count(entry.encoded_len()).put(&checksum).put(&head).share(entry.payload(), COPY_BELOW);
+    }
 }
+
+fields! { Identity { cluster, node, group } }
 
 /// Decodes a batch. Returns `None` if the bytes are not a valid batch.
 pub(super) fn decode(mut bytes: Bytes) -> Option<WriteBatch> {
@@ -128,10 +85,7 @@ pub(crate) fn take_batch(bytes: &mut Bytes) -> Option<WriteBatch> {
     }
     let mut batch = WriteBatch { sync: true, ..WriteBatch::default() };
     if flags & HAS_IDENTITY != 0 {
-        let cluster = ClusterId::from_bytes(take_id(bytes)?);
-        let node = NodeId::from_bytes(take_id(bytes)?).ok()?;
-        let group = GroupId(bytes.try_get_u64_le().ok()?);
-        batch.identity = Some(Identity { cluster, node, group });
+        batch.identity = Some(codec::read(bytes).ok()?);
     }
     if flags & HAS_RESET != 0 {
         batch.reset_to = Some(take_base(bytes)?);
@@ -140,13 +94,13 @@ pub(crate) fn take_batch(bytes: &mut Bytes) -> Option<WriteBatch> {
         batch.compact_to = Some(take_base(bytes)?);
     }
     if flags & HAS_HARD_STATE != 0 {
-        let state = take(bytes, HardState::LEN)?;
+        let state: [u8; HardState::LEN] = codec::read(bytes).ok()?;
         batch.hard_state = Some(HardState::decode(&state).ok()?);
     }
     for _ in 0..bytes.try_get_u32_le().ok()? {
         let len = usize::try_from((&bytes[..]).try_get_u32_le().ok()?).ok()?;
-        let framed = take(bytes, len.checked_add(ENTRY_HEAD)?)?;
-        batch.entries.push(entry(framed)?);
+        let len = len.checked_add(ENTRY_HEAD).filter(|len| *len <= bytes.len())?;
+        batch.entries.push(entry(bytes.split_to(len))?);
     }
     Some(batch)
 }
@@ -183,7 +137,7 @@ pub(crate) fn entry_offsets(
 
 /// Encodes a record of the segment `segment`: length, checksum, sequence number, payload, padding.
 pub(crate) fn frame(payload: &Payload, segment: u64, sequence: u64) -> Vec<Bytes> {
-    let len = to_u32(payload.len);
+    let len = u32::try_from(payload.len).expect("the length of the batch was checked");
     let checksum = checksum(len, segment, sequence, payload.parts.iter().map(|part| &part[..]));
     let mut head = BytesMut::with_capacity(RECORD_HEAD);
     head.put_u32_le(len);
@@ -263,8 +217,7 @@ pub(super) fn watermark(sequence: u64) -> Bytes {
 }
 
 pub(super) fn read_watermark(mut bytes: Bytes) -> Option<u64> {
-    let sequence = bytes.try_get_u64_le().ok()?;
-    let checksum = bytes.try_get_u32_le().ok()?;
+    let (sequence, checksum): (u64, u32) = codec::read(&mut bytes).ok()?;
     (checksum == crc32c::crc32c(&sequence.to_le_bytes())).then_some(sequence)
 }
 
@@ -280,28 +233,11 @@ fn checksum<'a>(
     parts.fold(sum, crc32c::crc32c_append)
 }
 
-fn take(bytes: &mut Bytes, len: usize) -> Option<Bytes> {
-    (len <= bytes.len()).then(|| bytes.split_to(len))
-}
-
-pub(crate) fn take_id(bytes: &mut Bytes) -> Option<[u8; 16]> {
-    let mut id = [0; 16];
-    bytes.try_copy_to_slice(&mut id).ok()?;
-    Some(id)
-}
-
 fn take_base(bytes: &mut Bytes) -> Option<Base> {
-    let term = bytes.try_get_u64_le().ok()?;
-    let index = bytes.try_get_u64_le().ok()?;
-    let len = usize::try_from(bytes.try_get_u32_le().ok()?).ok()?;
+    let (log_id, system): (_, Bytes) = codec::read(bytes).ok()?;
     // Copied, because it is kept for a long time and would otherwise keep the whole segment in
     // memory.
-    let system = Bytes::copy_from_slice(&take(bytes, len)?);
-    Some(Base { log_id: LogId { term, index }, system })
-}
-
-fn to_u32(number: usize) -> u32 {
-    u32::try_from(number).expect("the length of the batch was checked")
+    Some(Base { log_id, system: Bytes::copy_from_slice(&system) })
 }
 
 pub(crate) const RECORD_HEAD: usize = 16;

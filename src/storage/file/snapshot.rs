@@ -16,6 +16,7 @@ use futures::stream;
 
 use super::lock_directory;
 use super::unfinished::{Unfinished, UnfinishedFile};
+use crate::common::codec::{self, Encoder};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::runtime::{BoxFuture, ByteReader, FileId, FileOp, Files, OpenMode};
@@ -399,27 +400,17 @@ fn name(at: LogId) -> String {
 }
 
 fn footer(meta: &SnapshotMeta) -> Bytes {
-    let mut bytes = BytesMut::new();
-    bytes.put_u8(VERSION);
-    bytes.put_u64_le(meta.log_id.term);
-    bytes.put_u64_le(meta.log_id.index);
-    bytes.put_u64_le(meta.size_bytes);
-    bytes.put_slice(&meta.system);
-    let (len, checksum) = (bytes.len(), crc32c::crc32c(&bytes));
-    bytes.put_u32_le(u32::try_from(len).expect("a membership is far below 4 GiB"));
-    bytes.put_u32_le(checksum);
-    bytes.put_slice(MAGIC);
-    bytes.put_u8(VERSION);
-    bytes.freeze()
+    let mut out = Encoder::default();
+    out.put(&VERSION).put(&meta.log_id).put(&meta.size_bytes).raw(&meta.system);
+    let (len, checksum) = (out.len(), crc32c::crc32c(&out.open));
+    out.count(len).put(&checksum).put(MAGIC).put(&VERSION);
+    out.into_bytes()
 }
 
 fn parse_footer(mut bytes: Bytes) -> Option<SnapshotMeta> {
-    if bytes.try_get_u8().ok()? != VERSION {
-        return None;
-    }
-    let (term, index) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
-    let size_bytes = bytes.try_get_u64_le().ok()?;
-    Some(SnapshotMeta { log_id: LogId { term, index }, system: bytes, size_bytes })
+    codec::read_version(&mut bytes, VERSION).ok()?;
+    let (log_id, size_bytes) = codec::read(&mut bytes).ok()?;
+    Some(SnapshotMeta { log_id, system: bytes, size_bytes })
 }
 
 const VERSION: u8 = 1;

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 
 use super::LogKey;
 use super::logs::{Change, Log, LogState};
+use crate::common::codec::{Encoder, read};
 use crate::storage::MAX_INDEX;
 use crate::storage::file::Metadata;
 use crate::storage::file::index::{EntryLocation, Index};
-use crate::storage::file::record::{self, Payload, PayloadBuilder};
+use crate::storage::file::record::{self, Payload};
 
 /// The content of the first record of a segment.
 #[derive(Default)]
@@ -32,43 +33,40 @@ pub(super) fn encode_first<'a>(
     ends: impl Iterator<Item = (u64, u64)>,
     logs: impl Iterator<Item = &'a Log>,
 ) -> Payload {
-    let mut payload = PayloadBuilder::default();
-    put_pairs(&mut payload, ends.collect());
+    let mut out = Encoder::default();
+    out.put(&ends.collect::<Vec<_>>());
     for log in logs {
-        payload.fields().put_slice(&log.key.to_bytes());
         log.read_state(|metadata, index| {
-            payload.put_batch(&metadata.batch());
-            put_pairs(&mut payload, runs(index));
+            record::put_batch(out.put(&log.key), &metadata.batch());
+            out.put(&runs(index));
         });
     }
-    payload.build()
+    Payload::new(out)
 }
 
 pub(super) fn decode_first(mut bytes: Bytes) -> Option<FirstRecord> {
-    let ends = take_pairs(&mut bytes)?.into_iter().collect();
+    let ends = read::<Vec<(u64, u64)>>(&mut bytes).ok()?.into_iter().collect();
     let mut logs = BTreeMap::new();
     while !bytes.is_empty() {
-        let key = take_key(&mut bytes)?;
+        let key = read(&mut bytes).ok()?;
         let mut metadata = Metadata::default();
         metadata.apply(&record::take_batch(&mut bytes)?);
-        let index = index(metadata.base.log_id.index, take_pairs(&mut bytes)?)?;
+        let index = index(metadata.base.log_id.index, read(&mut bytes).ok()?)?;
         logs.insert(key, LogState { metadata, index });
     }
     Some(FirstRecord { ends, logs })
 }
 
 /// Adds an item to a payload. Returns the offset of its batch.
-pub(super) fn put(payload: &mut PayloadBuilder, key: LogKey, change: &Change) -> u64 {
+pub(super) fn put(payload: &mut Encoder, key: LogKey, change: &Change) -> u64 {
     let (kind, batch) = match change {
         Change::Batch(batch) => (BATCH, Some(batch)),
         Change::Copy(entries) => (COPY, Some(entries)),
         Change::Removal => (REMOVAL, None),
     };
-    payload.fields().put_slice(&key.to_bytes());
-    payload.fields().put_u8(kind);
-    let batch_at = payload.len() as u64;
+    let batch_at = payload.put(&key).put(&kind).len() as u64;
     if let Some(batch) = batch {
-        payload.put_batch(batch);
+        record::put_batch(payload, batch);
     }
     batch_at
 }
@@ -78,8 +76,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Vec<Item>> {
     let len = bytes.len();
     let mut items = Vec::new();
     while !bytes.is_empty() {
-        let key = take_key(&mut bytes)?;
-        let kind = bytes.try_get_u8().ok()?;
+        let (key, kind) = read(&mut bytes).ok()?;
         let batch_at = (len - bytes.len()) as u64;
         let change = match kind {
             BATCH => Change::Batch(record::take_batch(&mut bytes)?),
@@ -90,24 +87,6 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Vec<Item>> {
         items.push(Item { key, change, batch_at });
     }
     Some(items)
-}
-
-fn take_key(bytes: &mut Bytes) -> Option<LogKey> {
-    record::take_id(bytes).map(LogKey::from_bytes)
-}
-
-fn put_pairs(payload: &mut PayloadBuilder, pairs: Vec<(u64, u64)>) {
-    let fields = payload.fields();
-    fields.put_u32_le(u32::try_from(pairs.len()).expect("there are far fewer segments"));
-    for (a, b) in pairs {
-        fields.put_u64_le(a);
-        fields.put_u64_le(b);
-    }
-}
-
-fn take_pairs(bytes: &mut Bytes) -> Option<Vec<(u64, u64)>> {
-    let count = bytes.try_get_u32_le().ok()?;
-    (0..count).map(|_| Some((bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?))).collect()
 }
 
 /// Returns the segment of each sequence of entries, and the index of the last one.

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use bytes::Bytes;
+
+use crate::common::codec::{DecodeError, Encoder, Field, conversions};
 use crate::common::id::NodeId;
 
 /// The id under which the data of a replica is stored. The catalog has the id zero.
@@ -12,14 +15,6 @@ impl LogKey {
     /// The replica that stores which groups exist.
     pub(crate) const CATALOG: Self = Self([0; 16]);
 
-    pub(super) fn from_bytes(bytes: [u8; 16]) -> Self {
-        Self(bytes)
-    }
-
-    pub(super) fn to_bytes(self) -> [u8; 16] {
-        self.0
-    }
-
     /// Parses the form in which keys are printed.
     #[cfg(test)]
     pub(super) fn parse(text: &str) -> Option<Self> {
@@ -27,6 +22,8 @@ impl LogKey {
         (key.to_string() == text).then_some(key)
     }
 }
+
+conversions! { LogKey => [u8; 16] { |key| key.0, |key| Ok(Self(key)) } }
 
 impl From<NodeId> for LogKey {
     fn from(id: NodeId) -> Self {

@@ -11,9 +11,10 @@ use futures::{FutureExt as _, StreamExt as _};
 use super::logs::{Change, Log, Logs};
 use super::usage::Usage;
 use super::{LogKey, format};
+use crate::common::codec::Encoder;
 use crate::common::error_chain::Chain;
 use crate::common::oneshot;
-use crate::storage::file::record::{self, PayloadBuilder};
+use crate::storage::file::record::{self, Payload};
 use crate::storage::file::writer::SegmentWriter;
 use crate::storage::{LogReader as _, StorageError, WriteBatch};
 
@@ -40,7 +41,7 @@ pub(super) struct Writer {
 /// Changes that are written together, with the offset of the batch of each.
 #[derive(Default)]
 struct Record {
-    payload: PayloadBuilder,
+    payload: Encoder,
     changes: Vec<(Arc<Log>, Change, u64)>,
 }
 
@@ -128,7 +129,7 @@ impl Writer {
         if record.changes.is_empty() {
             return Ok(0);
         }
-        let payload = record.payload.build();
+        let payload = Payload::new(record.payload);
         if !self.segments.fits(payload.len()) {
             self.begin_segment(payload.len()).await?;
         }

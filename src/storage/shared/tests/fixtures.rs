@@ -1,10 +1,11 @@
 //! The files of each version of the format. Later releases must still read them.
 
 use super::{append, compaction, in_sim, key, open, read};
-use crate::common::id::{ClusterId, GroupId};
+use crate::common::codec::Encoder;
+use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::runtime::Files as _;
 use crate::runtime::sim::Sim;
-use crate::storage::file::record::{self, PayloadBuilder};
+use crate::storage::file::record::{self, Payload};
 use crate::storage::file::tests::damage::{read_files, write_files};
 use crate::storage::file::tests::fixtures::{from_hex, hex};
 use crate::storage::file::tests::{entries, entry};
@@ -72,10 +73,10 @@ fn changes_have_the_documented_encoding() {
     let len = record::encode(&batch()).len();
     let changes = [(0, Change::Batch(batch())), (1, Change::Copy(batch())), (2, Change::Removal)];
     for (kind, change) in changes {
-        let mut payload = PayloadBuilder::default();
+        let mut payload = Encoder::default();
         assert_eq!(format::put(&mut payload, key(7), &change), 17);
-        let bytes = record::frame(&payload.build(), 1, 1).concat();
-        assert_eq!(bytes[head..head + 17], [&key(7).to_bytes()[..], &[kind]].concat());
+        let bytes = record::frame(&Payload::new(payload), 1, 1).concat();
+        assert_eq!(bytes[head..head + 17], [&NodeId::from(7).to_bytes()[..], &[kind]].concat());
         let rest = if kind == 2 { &[][..] } else { &encoded[head..head + len] };
         assert_eq!(bytes[head + 17..head + 17 + rest.len()], *rest);
     }
