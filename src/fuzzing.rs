@@ -1,5 +1,5 @@
 //! Exposes internals to the fuzz targets: the core, entries with several commands, sessions, and
-//! the encoding of memberships. Also exposes the log of a host to a benchmark.
+//! the encoding of memberships.
 //!
 //! All functions only call internal ones, so that the fuzz targets test the production code. This
 //! module may change with any commit.
@@ -18,15 +18,9 @@ use crate::driver::SessionTable;
 use crate::error::StopReason;
 use crate::membership::{Change, ChangeOptions, ChangeRecord, Member, Membership, MembershipError};
 use crate::results::operations::ProposeError;
-#[cfg(feature = "storage-file")]
-use crate::runtime::{Files, Runtime};
 use crate::state::batch::Batch;
 use crate::state::sessions::{CommandId, Outcome, SessionLimits};
-#[cfg(feature = "storage-file")]
-use crate::storage::shared::{LogKey, SharedLog};
 use crate::storage::{Entry, EntryKind, Recovered, SnapshotMeta, WriteBatch};
-#[cfg(feature = "storage-file")]
-use crate::storage::{FileStoreConfig, LogStore, StorageError};
 use crate::transport::{DecodeError, Message, MessageBody};
 
 /// The consensus core without a driver.
@@ -415,36 +409,4 @@ pub fn rewrite_record(bytes: Bytes) -> Result<Bytes, DecodeError> {
 /// Returns the first error.
 pub fn rewrite_change(bytes: Bytes) -> Result<Bytes, DecodeError> {
     Change::decode(bytes).map(|change| change.encode())
-}
-
-/// The log that all groups of a host share.
-#[cfg(feature = "storage-file")]
-#[derive(Debug)]
-pub struct HostLog(SharedLog);
-
-#[cfg(feature = "storage-file")]
-impl HostLog {
-    /// Opens the log in a directory.
-    ///
-    /// # Errors
-    ///
-    /// The same as those of [`FileLogStore::open`](crate::storage::FileLogStore::open).
-    pub async fn open(
-        files: Arc<dyn Files>,
-        config: FileStoreConfig,
-        runtime: Arc<dyn Runtime>,
-    ) -> Result<Self, StorageError> {
-        SharedLog::open(files, config, runtime).await.map(Self)
-    }
-
-    /// Returns the store of a replica.
-    #[must_use]
-    pub fn store(&self, replica: NodeId) -> Box<dyn LogStore> {
-        self.0.log(LogKey::from(replica))
-    }
-
-    /// Closes the log. All stores must have been dropped.
-    pub async fn close(self) {
-        self.0.close().await;
-    }
 }

@@ -28,8 +28,7 @@ pub(crate) const STEPS: &[(&str, Step)] = &[
 /// nightly run has the first four.
 const OMITTED: [&str; 5] = ["deny", "features", "fuzz", "peers", "instructions"];
 
-/// The comparisons with other libraries, which are workspaces of their own.
-const BENCH_LOG: &str = "tests/tools/bench-log/Cargo.toml";
+/// The comparisons with other libraries, which are a workspace of their own.
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
 
 #[expect(clippy::disallowed_methods, reason = "measures real time for its user")]
@@ -118,7 +117,6 @@ pub(crate) fn replace(options: &[&str]) -> Result<(), String> {
 
 fn fmt() -> Result<(), String> {
     cargo("fmt --all --check")?;
-    cargo(&format!("fmt --check --manifest-path {BENCH_LOG}"))?;
     cargo(&format!("fmt --check --manifest-path {BENCH_PEERS}"))
 }
 
@@ -128,11 +126,7 @@ fn clippy() -> Result<(), String> {
 
 /// Checks the benchmarks, which are a separate workspace with many more dependencies.
 fn peers() -> Result<(), String> {
-    let check = |manifest: &str| {
-        cargo(&format!("clippy --manifest-path {manifest} --target-dir target -- -D warnings"))
-    };
-    check(BENCH_LOG)?;
-    check(BENCH_PEERS)
+    cargo(&format!("clippy --manifest-path {BENCH_PEERS} --target-dir target -- -D warnings"))
 }
 
 fn test() -> Result<(), String> {
