@@ -69,22 +69,17 @@ impl Core {
     }
 
     /// Handles a message of the engine. Ignores others.
-    pub fn message(&mut self, message: Message) {
+    pub fn handle_message(&mut self, message: Message) {
         if let MessageBody::Raft(raft) = message.body {
             self.node.handle_message(message.from.raft_id(), raft);
         }
     }
 
     /// Handles the header of a stored snapshot.
-    pub fn snapshot(&mut self, message: Message) {
+    pub fn handle_snapshot(&mut self, message: Message) {
         if let MessageBody::Raft(raft) = message.body {
             self.node.handle_snapshot(message.from.raft_id(), raft);
         }
-    }
-
-    /// Handles a tick.
-    pub fn tick(&mut self) {
-        self.node.handle_tick();
     }
 
     /// Proposes commands, and returns their positions. Returns `None` if this core cannot propose.
@@ -93,12 +88,6 @@ impl Core {
     pub fn propose(&mut self, commands: Vec<Bytes>) -> Option<Vec<LogId>> {
         let runs = self.node.handle_commands(EntryKind::Application, commands)?;
         Some(runs.into_iter().flat_map(Run::positions).collect())
-    }
-
-    /// Returns whether the positions of new commands are not known yet.
-    #[must_use]
-    pub fn awaits_batches(&self) -> bool {
-        self.node.awaits_batches()
     }
 
     /// Proposes a membership change. Returns `Ok(None)` if the change has no effect.
@@ -116,41 +105,6 @@ impl Core {
         self.node.handle_read(1, round)
     }
 
-    /// Starts a leadership transfer.
-    pub fn transfer(&mut self, to: u64) {
-        self.node.handle_transfer(to);
-    }
-
-    /// Reports that a peer may have missed messages.
-    pub fn unreachable(&mut self, peer: u64) {
-        self.node.handle_unreachable(peer);
-    }
-
-    /// Reports whether a snapshot was sent successfully.
-    pub fn snapshot_sent(&mut self, peer: u64, arrived: bool) {
-        self.node.handle_snapshot_sent(peer, arrived);
-    }
-
-    /// Reports that a snapshot taken by this server is durable.
-    pub fn snapshot_taken(&mut self, meta: SnapshotMeta, keep: u64) {
-        self.node.handle_snapshot_taken(meta, keep);
-    }
-
-    /// Reports that a write is durable.
-    pub fn persisted(&mut self, number: u64) {
-        self.node.handle_persisted(number);
-    }
-
-    /// Reports that a write that installs a snapshot is durable.
-    pub fn installed(&mut self, number: u64) {
-        self.node.handle_installed(number);
-    }
-
-    /// Reports that all entries up to `log_id` are applied.
-    pub fn applied(&mut self, log_id: LogId) {
-        self.node.handle_applied(log_id);
-    }
-
     /// Executes the pending reads of the engine.
     pub fn fetch(&mut self, read: impl Fn(Range<u64>, u64) -> Vec<Entry>) {
         for fetch in self.node.take_fetches() {
@@ -163,11 +117,6 @@ impl Core {
     pub fn take_sends(&mut self) -> Vec<Sent> {
         let sends = self.node.take_sends();
         sends.into_iter().map(|outgoing| self.sent(outgoing)).collect()
-    }
-
-    /// Returns the peers that need a snapshot.
-    pub fn take_snapshot_sends(&mut self) -> Vec<(u64, SnapshotMeta)> {
-        self.node.take_snapshot_sends()
     }
 
     /// Returns the next write. The previous one must be durable.
@@ -191,48 +140,6 @@ impl Core {
         self.node.take_wants_snapshot();
     }
 
-    /// Returns the reason why the core has stopped.
-    #[must_use]
-    pub fn fatal(&self) -> Option<&StopReason> {
-        self.node.stop_reason()
-    }
-
-    /// Returns whether this core is the leader.
-    #[must_use]
-    pub fn is_leader(&self) -> bool {
-        self.node.is_leader()
-    }
-
-    /// Returns whether this core leads and has committed an entry of its term.
-    #[must_use]
-    pub fn can_serve(&self) -> bool {
-        self.node.can_serve()
-    }
-
-    /// Returns the current term.
-    #[must_use]
-    pub fn term(&self) -> u64 {
-        self.node.term()
-    }
-
-    /// Returns the commit index.
-    #[must_use]
-    pub fn commit(&self) -> u64 {
-        self.node.commit()
-    }
-
-    /// Returns the position of the last applied entry.
-    #[must_use]
-    pub fn applied_to(&self) -> LogId {
-        self.node.applied()
-    }
-
-    /// Returns the position of the last entry.
-    #[must_use]
-    pub fn last(&self) -> LogId {
-        self.node.last()
-    }
-
     /// Returns the entry of a position.
     #[must_use]
     pub fn entry(&self, position: u64) -> u64 {
@@ -252,30 +159,6 @@ impl Core {
         Some(Batch::of(entry, self.node.positions())?.into_commands().collect())
     }
 
-    /// Returns whether a snapshot is being installed.
-    #[must_use]
-    pub fn is_installing(&self) -> bool {
-        self.node.is_installing()
-    }
-
-    /// Returns the current membership.
-    #[must_use]
-    pub fn membership(&self) -> &Membership {
-        self.node.membership()
-    }
-
-    /// Returns the membership at a log index.
-    #[must_use]
-    pub fn membership_at(&self, index: u64) -> &Membership {
-        self.node.membership_at(index)
-    }
-
-    /// Returns the newest snapshot.
-    #[must_use]
-    pub fn newest_snapshot(&self) -> Option<&SnapshotMeta> {
-        self.node.snapshot()
-    }
-
     fn sent(&self, outgoing: Outgoing) -> Sent {
         let message = Message {
             cluster: ClusterId::NIL,
@@ -287,6 +170,43 @@ impl Core {
         };
         (outgoing.to, message)
     }
+}
+
+/// Offers methods of the core under their own names. `src/core` documents them.
+macro_rules! forward {
+    ($receiver:ty { $($name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)+ }) => {$(
+        pub fn $name(self: $receiver, $($argument: $type),*) $(-> $result)? {
+            self.node.$name($($argument),*)
+        }
+    )+};
+}
+
+impl Core {
+    forward! { &mut Self {
+        handle_tick();
+        handle_transfer(to: u64);
+        handle_unreachable(peer: u64);
+        handle_snapshot_sent(peer: u64, arrived: bool);
+        handle_snapshot_taken(meta: SnapshotMeta, keep: u64);
+        handle_persisted(number: u64);
+        handle_installed(number: u64);
+        handle_applied(log_id: LogId);
+        take_snapshot_sends() -> Vec<(u64, SnapshotMeta)>;
+    }}
+    forward! { &Self {
+        awaits_batches() -> bool;
+        stop_reason() -> Option<&StopReason>;
+        is_leader() -> bool;
+        can_serve() -> bool;
+        term() -> u64;
+        commit() -> u64;
+        applied() -> LogId;
+        last() -> LogId;
+        is_installing() -> bool;
+        membership() -> &Membership;
+        membership_at(index: u64) -> &Membership;
+        snapshot() -> Option<&SnapshotMeta>;
+    }}
 }
 
 impl std::fmt::Debug for Core {

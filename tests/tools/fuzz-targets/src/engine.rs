@@ -25,12 +25,12 @@ fn run(bytes: &[u8]) {
             step(&mut server, &mut input);
             steps += 1;
             server.turn();
-            if server.core.fatal().is_some() {
+            if server.core.stop_reason().is_some() {
                 return;
             }
         }
         server.run_until_idle();
-        if server.core.fatal().is_none() {
+        if server.core.stop_reason().is_none() {
             server.crash(true);
         }
     });
@@ -64,7 +64,7 @@ fn step(server: &mut Server, input: &mut Input<'_>) {
             let (from, raft) = (peer(input), message(server, input));
             server.message(from, raft);
         }
-        16..=17 => (0..1 + input.below(40)).for_each(|_| server.core.tick()),
+        16..=17 => (0..1 + input.below(40)).for_each(|_| server.core.handle_tick()),
         18..=20 => server.finish_write(),
         21 => drop(server.begin_write()),
         22..=23 => drop(server.apply()),
@@ -108,11 +108,11 @@ fn other(server: &mut Server, input: &mut Input<'_>) {
     let peer = peer(input);
     match input.below(4) {
         0 => drop(server.core.read(input.number())),
-        1 => server.core.transfer(peer),
-        2 => server.core.unreachable(peer),
+        1 => server.core.handle_transfer(peer),
+        2 => server.core.handle_unreachable(peer),
         _ => {
             server.snapshot_sends.clear();
-            server.core.snapshot_sent(peer, input.flag());
+            server.core.handle_snapshot_sent(peer, input.flag());
         }
     }
 }
@@ -121,11 +121,11 @@ fn other(server: &mut Server, input: &mut Input<'_>) {
 /// only one of them, grant their vote and accept the first entries of the leader.
 fn elect(server: &mut Server, all: bool) {
     for _ in 0..60 {
-        let has_failed = server.core.fatal().is_some();
+        let has_failed = server.core.stop_reason().is_some();
         if has_failed || server.core.can_serve() && server.raise_version() {
             return;
         }
-        server.core.tick();
+        server.core.handle_tick();
         server.run_until_idle();
         for (to, message) in std::mem::take(&mut server.sent) {
             let response = accept(&message).filter(|_| all || to == 2);
@@ -337,8 +337,8 @@ fn edge(server: &Server, input: &mut Input<'_>) -> u64 {
     let positions = [
         core.last().index,
         core.commit(),
-        core.applied_to().index,
-        core.newest_snapshot().map_or(0, |meta| meta.log_id.index),
+        core.applied().index,
+        core.snapshot().map_or(0, |meta| meta.log_id.index),
         core.membership().index(),
     ];
     let near = positions.map(|position| core.entry(position));

@@ -58,7 +58,7 @@ fn wait_until_leader(server: &mut Server) -> bool {
         if server.core.can_serve() {
             return true;
         }
-        server.core.tick();
+        server.core.handle_tick();
         follow(server);
     }
     let voters: Vec<_> = server.core.membership().voters().map(|voter| voter.id).collect();
@@ -76,7 +76,7 @@ fn follow(server: &mut Server) {
             return;
         }
         for (to, _) in snapshots {
-            server.core.snapshot_sent(to, true);
+            server.core.handle_snapshot_sent(to, true);
         }
         for (to, message) in sent {
             if let Some(response) = accept(&message) {

@@ -101,7 +101,7 @@ impl Server {
             return;
         }
         let Some(positions) = self.core.propose(commands.clone()) else { return };
-        if self.core.fatal().is_some() {
+        if self.core.stop_reason().is_some() {
             return;
         }
         assert_eq!(positions.len(), commands.len(), "each command has a position");
@@ -121,7 +121,7 @@ impl Server {
             self.proposed.clear();
         }
         if let Some(message) = self.read(from, raft) {
-            self.core.message(message);
+            self.core.handle_message(message);
         }
     }
 
@@ -134,7 +134,7 @@ impl Server {
         if let Some(message) = self.read(from, raft).filter(fuzzing::is_valid_snapshot) {
             self.snapshots.push(meta);
             self.proposed.clear();
-            self.core.snapshot(message);
+            self.core.handle_snapshot(message);
         }
     }
 
@@ -170,14 +170,14 @@ impl Server {
         block_on(self.log.write(write.batch)).expect("the in-memory store does not fail");
         match write.installs {
             Some(at) => {
-                self.core.installed(write.number);
+                self.core.handle_installed(write.number);
                 self.last_commands = 0;
                 // The engine may have stopped.
-                if self.core.fatal().is_none() {
-                    self.core.applied(at);
+                if self.core.stop_reason().is_none() {
+                    self.core.handle_applied(at);
                 }
             }
-            None => self.core.persisted(write.number),
+            None => self.core.handle_persisted(write.number),
         }
         self.sent.extend(write.then_send);
         self.turn();
@@ -196,7 +196,7 @@ impl Server {
         entries.iter().for_each(|entry| self.follow(&mut next, entry));
         let end = self.core.entry(last.index) + 1;
         assert_eq!(next, end, "the last applied entry is that of the job");
-        self.core.applied(last);
+        self.core.handle_applied(last);
         self.turn();
         true
     }
@@ -222,7 +222,7 @@ impl Server {
         self.turn();
         while self.begin_write() || self.apply() {
             self.finish_write();
-            if self.core.fatal().is_some() {
+            if self.core.stop_reason().is_some() {
                 return;
             }
         }
@@ -230,15 +230,15 @@ impl Server {
 
     /// Takes a local snapshot and keeps `keep` entries before it.
     pub(crate) fn take_snapshot(&mut self, keep: u64) {
-        let log_id = self.core.applied_to();
-        let newest = self.core.newest_snapshot().map_or(0, |meta| meta.log_id.index);
+        let log_id = self.core.applied();
+        let newest = self.core.snapshot().map_or(0, |meta| meta.log_id.index);
         if newest == 0 || log_id.index <= newest {
             return;
         }
         let system = fuzzing::encode_membership(self.core.membership_at(log_id.index));
         let meta = SnapshotMeta { log_id, system, size_bytes: 0 };
         self.snapshots.push(meta.clone());
-        self.core.snapshot_taken(meta, keep);
+        self.core.handle_snapshot_taken(meta, keep);
     }
 
     /// Simulates a crash and a restart of the process. `written` is whether the current write was
@@ -250,7 +250,7 @@ impl Server {
     /// Like [`crash`](Self::crash), but the state is on the disk, without the last `missing`
     /// commands. It contains at least the beginning of the last applied entry.
     pub(crate) fn crash_with_state(&mut self, written: bool, missing: u64) {
-        let mut log_id = self.core.applied_to();
+        let mut log_id = self.core.applied();
         let system = fuzzing::encode_membership(self.core.membership_at(log_id.index));
         log_id.index -= missing.min(self.last_commands.saturating_sub(1));
         self.restart(written, Some(SnapshotMeta { log_id, system, size_bytes: 0 }));
@@ -276,7 +276,7 @@ impl Server {
     /// Checks the invariants that must always hold. A peer may report a loss of data, which stops
     /// the node in an orderly way. A panic of the engine is always an error.
     pub(crate) fn check(&mut self) {
-        if let Some(StopReason::Engine(reason)) = self.core.fatal() {
+        if let Some(StopReason::Engine(reason)) = self.core.stop_reason() {
             panic!("the engine received invalid input: {reason}");
         }
         let core = &self.core;
@@ -317,7 +317,7 @@ fn start(
 
 /// Returns the term, the last committed entry and the last applied one.
 fn progress(core: &Core) -> (u64, u64, u64) {
-    (core.term(), core.entry(core.commit()), core.entry(core.applied_to().index))
+    (core.term(), core.entry(core.commit()), core.entry(core.applied().index))
 }
 
 /// Returns the response of a peer that accepts every request, or `None` if the message requires
