@@ -30,7 +30,7 @@ pub(crate) fn adapt(
     snapshots: Arc<dyn SnapshotStore>,
 ) -> (Box<dyn LogStore>, Arc<dyn SnapshotStore>) {
     let is_old = convert(recovered);
-    (if is_old { Box::new(Log(log)) } else { log }, adapt_snapshots(snapshots))
+    (if is_old { Box::new(ConvertedLog(log)) } else { log }, adapt_snapshots(snapshots))
 }
 
 /// Converts the data that a log has recovered. Returns whether any of it had version 0.
@@ -65,10 +65,10 @@ pub(crate) fn cluster_of(members: Vec<Member>) -> ClusterId {
 }
 
 /// A log that contains membership changes of version 0.
-struct Log(Box<dyn LogStore>);
+struct ConvertedLog(Box<dyn LogStore>);
 
 #[async_trait]
-impl LogStore for Log {
+impl LogStore for ConvertedLog {
     async fn recover(&mut self) -> Result<Recovered, StorageError> {
         self.0.recover().await
     }

@@ -33,7 +33,8 @@ pub(crate) async fn write(
     let description = Description::new(meta.log_id, &membership, size, now);
     let mut text = serde_json::to_vec(&description)?;
     text.push(b'\n');
-    let mut writer = Writer { gzip: GzEncoder::new(Vec::new(), Compression::fast()), to, now };
+    let mut writer =
+        ArchiveWriter { gzip: GzEncoder::new(Vec::new(), Compression::fast()), to, now };
     let mut sums = writer.file(META, &text).await?;
 
     writer.header(STATE, size).await?;
@@ -59,18 +60,18 @@ pub(crate) async fn write(
     sums += &sum_line(hash, STATE);
     writer.file(SUMS, sums.as_bytes()).await?;
     writer.write(&[0; 2 * BLOCK]).await?;
-    let Writer { gzip, to, .. } = writer;
+    let ArchiveWriter { gzip, to, .. } = writer;
     to.write_all(&gzip.finish()?).await?;
     to.flush().await
 }
 
-struct Writer<'a> {
+struct ArchiveWriter<'a> {
     gzip: GzEncoder<Vec<u8>>,
     to: &'a mut (dyn AsyncWrite + Send + Unpin),
     now: SystemTime,
 }
 
-impl Writer<'_> {
+impl ArchiveWriter<'_> {
     async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.gzip.write_all(bytes)?;
         let compressed = std::mem::take(self.gzip.get_mut());
@@ -103,8 +104,8 @@ impl Writer<'_> {
 }
 
 /// A backup that is being read.
-pub(crate) struct Reader {
-    input: Input,
+pub(crate) struct ArchiveReader {
+    input: Decompressor,
     description: Description,
     /// The line of `SHA256SUMS` for `meta.json`.
     meta_sum: String,
@@ -114,10 +115,10 @@ pub(crate) struct Reader {
     rest: u64,
 }
 
-impl Reader {
+impl ArchiveReader {
     /// Reads the beginning of a backup.
     pub(crate) async fn new(from: ByteReader) -> Result<Self, ArchiveError> {
-        let mut input = Input { from, gzip: GzDecoder::new(Vec::new()), bytes: Vec::new() };
+        let mut input = Decompressor { from, gzip: GzDecoder::new(Vec::new()), bytes: Vec::new() };
         let text = input.file(META).await?;
         let meta_sum = sum_line(Sha256::new_with_prefix(&text), META);
         let description: Description = serde_json::from_slice(&text)
@@ -181,14 +182,14 @@ impl Reader {
 }
 
 /// Decompresses an archive.
-struct Input {
+struct Decompressor {
     from: ByteReader,
     gzip: GzDecoder<Vec<u8>>,
     /// Decompressed bytes that were not used yet.
     bytes: Vec<u8>,
 }
 
-impl Input {
+impl Decompressor {
     /// Reads a short file.
     async fn file(&mut self, name: &str) -> Result<Vec<u8>, ArchiveError> {
         let len = self.header(name).await?;

@@ -13,14 +13,14 @@ use super::lock::lock;
 
 /// Sends the value. The receiver gets an error if the sender is dropped instead.
 #[derive(Debug)]
-pub(crate) struct Sender<T>(Option<Arc<Mutex<State<T>>>>);
+pub(crate) struct Sender<T>(Option<Arc<Mutex<ChannelState<T>>>>);
 
 /// Waits for the value.
 #[derive(Debug)]
-pub(crate) struct Receiver<T>(Arc<Mutex<State<T>>>);
+pub(crate) struct Receiver<T>(Arc<Mutex<ChannelState<T>>>);
 
 #[derive(Debug)]
-enum State<T> {
+enum ChannelState<T> {
     /// The value, or `None` if it was received, or if the sender or the receiver was dropped.
     Ended(Option<T>),
     /// Before the first poll of the receiver, the waker does nothing.
@@ -28,7 +28,7 @@ enum State<T> {
 }
 
 pub(crate) fn channel<T>() -> (Sender<T>, Receiver<T>) {
-    let state = Arc::new(Mutex::new(State::Waiting(Waker::noop().clone())));
+    let state = Arc::new(Mutex::new(ChannelState::Waiting(Waker::noop().clone())));
     (Sender(Some(Arc::clone(&state))), Receiver(state))
 }
 
@@ -40,10 +40,10 @@ impl<T> Sender<T> {
 
     fn end(&mut self, value: Option<T>) {
         let Some(state) = self.0.take() else { return };
-        let before = std::mem::replace(&mut *lock(&state), State::Ended(value));
+        let before = std::mem::replace(&mut *lock(&state), ChannelState::Ended(value));
         // Before the wake-up, so that the receiver finds no sender any more.
         drop(state);
-        if let State::Waiting(waker) = before {
+        if let ChannelState::Waiting(waker) = before {
             waker.wake();
         }
     }
@@ -61,9 +61,9 @@ impl<T> Future for Receiver<T> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut state = lock(&self.0);
         let old = match &mut *state {
-            State::Ended(value) => return Poll::Ready(value.take().ok_or(Canceled)),
-            State::Waiting(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
-            State::Waiting(waker) => std::mem::replace(waker, cx.waker().clone()),
+            ChannelState::Ended(value) => return Poll::Ready(value.take().ok_or(Canceled)),
+            ChannelState::Waiting(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
+            ChannelState::Waiting(waker) => std::mem::replace(waker, cx.waker().clone()),
         };
         drop(state);
         // Dropped without the lock, because a waker is foreign code.
@@ -77,7 +77,7 @@ impl<T> Drop for Receiver<T> {
         // After the response, the sender does not exist any more, and the lock is not needed.
         if Arc::strong_count(&self.0) > 1 {
             // The sender must not wake a task that does not wait for it.
-            let old = std::mem::replace(&mut *lock(&self.0), State::Ended(None));
+            let old = std::mem::replace(&mut *lock(&self.0), ChannelState::Ended(None));
             drop(old);
         }
     }

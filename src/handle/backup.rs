@@ -82,7 +82,7 @@ impl Raft {
     ///
     /// See [`RestoreError`]. The old state stays, unless the error is [`ProposeError::Unknown`].
     pub async fn restore(&self, backup: ByteReader) -> Result<LogId, RestoreError> {
-        let backup = archive::Reader::new(backup).await?;
+        let backup = archive::ArchiveReader::new(backup).await?;
         self.ensure_versions(backup.version()?).await?;
         let upload = self.runtime().random() | 1;
         let replaced = self.replace_state(upload, backup).await;
@@ -100,7 +100,7 @@ impl Raft {
     async fn replace_state(
         &self,
         upload: u64,
-        mut backup: archive::Reader,
+        mut backup: archive::ArchiveReader,
     ) -> Result<LogId, RestoreError> {
         self.propose_long(&InternalEntry::Begin { upload }).await?;
         while let Some(bytes) = self.keep_alive(upload, backup.next()).await?? {

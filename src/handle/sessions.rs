@@ -118,7 +118,7 @@ impl Raft {
 
     /// Proposes entries as one unit until their outcome is known or `deadline` has passed. They
     /// must have no further effect if they are repeated.
-    async fn retry(&self, kind: EntryKind, entries: &[Bytes], deadline: Instant) -> Attempts {
+    async fn retry(&self, kind: EntryKind, entries: &[Bytes], deadline: Instant) -> UnitAttempts {
         let (mut results, mut may_be_applied) = (Results::new(), false);
         let mut pause = self.handle.tick;
         loop {
@@ -129,13 +129,13 @@ impl Raft {
             results.extend(attempt.into_iter().map(|result| outcome_of(kind, result)));
             let applied = count_applied(&results);
             let Some(Err(error)) = results.get(applied) else {
-                return Attempts { results, may_be_applied };
+                return UnitAttempts { results, may_be_applied };
             };
             may_be_applied |= results.contains(&Err(ProposeError::Unknown));
             let may_retry = error.is_retriable() || *error == ProposeError::Unknown;
             let next = self.runtime().now() + pause;
             if !may_retry || next >= deadline || self.status().stop_reason.is_some() {
-                return Attempts { results, may_be_applied };
+                return UnitAttempts { results, may_be_applied };
             }
             // Each attempt contains all entries after those that were applied. Otherwise, a late
             // attempt could apply a later entry before an earlier one.
@@ -151,14 +151,14 @@ impl Raft {
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The results of the attempts to propose a unit.
-struct Attempts {
+struct UnitAttempts {
     /// The last result of each entry.
     results: Results,
     /// The outcome of an attempt is unknown.
     may_be_applied: bool,
 }
 
-impl Attempts {
+impl UnitAttempts {
     /// Returns how many of the first entries are or may be in the log. The others never will be.
     fn count_proposed(&self) -> usize {
         let applied = count_applied(&self.results);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::catalog::Catalog;
-use super::link::{BeatTimings, Link};
-use super::shared::{EndGuard, OnDeleted, Parts, Shared};
+use super::link::{BeatTimings, HostLink};
+use super::shared::{EndGuard, HostParts, OnDeleted, SharedHost};
 use super::stores::Stores;
 use super::{Host, Kind, reconcile};
 use crate::common::id::NodeId;
@@ -31,7 +31,7 @@ use crate::typed::Node;
 pub struct HostBuilder {
     runtime: Arc<dyn Runtime>,
     catalog: Builder<Node<Catalog>>,
-    place: Option<Place>,
+    place: Option<DataPlace>,
     store_config: FileStoreConfig,
     transport: Option<Box<dyn Bind>>,
     kinds: Vec<Kind>,
@@ -47,7 +47,7 @@ impl std::fmt::Debug for HostBuilder {
     }
 }
 
-enum Place {
+enum DataPlace {
     Directory(PathBuf),
     Memory,
 }
@@ -70,14 +70,14 @@ impl HostBuilder {
     /// directory of a single group.
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.place = Some(Place::Directory(path.into()));
+        self.place = Some(DataPlace::Directory(path.into()));
         self
     }
 
     /// Stores the data in memory, for tests; see [`Builder::in_memory`].
     #[must_use]
     pub fn in_memory(mut self) -> Self {
-        self.place = Some(Place::Memory);
+        self.place = Some(DataPlace::Memory);
         self
     }
 
@@ -171,14 +171,14 @@ impl HostBuilder {
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
         let directory = match &self.place {
-            Some(Place::Directory(path)) => Some(path.clone()),
+            Some(DataPlace::Directory(path)) => Some(path.clone()),
             _ => None,
         };
         let stores = match self.place.ok_or_else(|| missing("data_dir"))? {
-            Place::Directory(path) => {
+            DataPlace::Directory(path) => {
                 Stores::in_directory(&self.runtime, path, self.store_config).await?
             }
-            Place::Memory => Stores::in_memory(),
+            DataPlace::Memory => Stores::in_memory(),
         };
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
@@ -197,7 +197,7 @@ impl HostBuilder {
         limits.set_name(catalog.raft().name());
         let link = Arc::clone(link.get().expect("the node has opened its transport"));
         let runtime = Arc::clone(&self.runtime);
-        let parts = Parts {
+        let parts = HostParts {
             runtime: self.runtime,
             catalog,
             kinds,
@@ -207,7 +207,7 @@ impl HostBuilder {
             limits,
             on_deleted: self.on_deleted,
         };
-        let shared = Arc::new(Shared::new(parts));
+        let shared = Arc::new(SharedHost::new(parts));
         let groups = Arc::downgrade(&shared);
         runtime.spawn(link.watch(move |_| {
             if let Some(groups) = groups.upgrade() {
@@ -250,7 +250,7 @@ struct Linked {
     transport: Box<dyn Bind>,
     limits: Arc<HostShare>,
     election_timeout: Duration,
-    link: Arc<OnceLock<Arc<Link>>>,
+    link: Arc<OnceLock<Arc<HostLink>>>,
 }
 
 #[async_trait]
@@ -263,7 +263,7 @@ impl Bind for Linked {
         let bound = self.transport.bind(Arc::clone(&runtime), net).await?;
         let timeout = self.election_timeout;
         let timings = BeatTimings { interval: timeout / 5, timeout };
-        let link = Link::new(bound.transport, runtime, self.limits, timings);
+        let link = HostLink::new(bound.transport, runtime, self.limits, timings);
         let transport = link.for_catalog();
         let _ = self.link.set(link);
         Ok(Bound { transport, ..bound })

@@ -26,9 +26,9 @@ pub(super) mod tests;
 pub(crate) struct Catalog {
     /// The groups, by number. Clones of the catalog share them.
     #[serde(serialize_with = "encoding::write_groups", deserialize_with = "encoding::read_groups")]
-    pub(crate) groups: BTreeMap<u64, Arc<Group>>,
+    pub(crate) groups: BTreeMap<u64, Arc<GroupPlan>>,
     /// Replicas that no group has any more. Their servers must delete the data.
-    pub(crate) discarded: Vec<Replica>,
+    pub(crate) discarded: Vec<PlannedReplica>,
     /// The [`raft_id`](NodeId::raft_id) of the replicas that were deleted last, oldest first.
     deleted: VecDeque<u64>,
     /// The position of the last command that was not rejected.
@@ -37,17 +37,17 @@ pub(crate) struct Catalog {
 
 /// A group, as it should be.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(crate) struct Group {
+pub(crate) struct GroupPlan {
     /// The name of the kind, which determines the state machine.
     pub(crate) kind: String,
     /// Random. Distinguishes this group from an earlier one with the same number.
     pub(crate) token: String,
     /// The first members. They never change, because the id of the cluster follows from them.
-    pub(crate) founders: Vec<Replica>,
+    pub(crate) founders: Vec<PlannedReplica>,
     /// The members that the group should have. The first one is the preferred leader.
-    pub(crate) replicas: Vec<Replica>,
+    pub(crate) replicas: Vec<PlannedReplica>,
     /// Other replicas, which may still be members.
-    pub(crate) leaving: Vec<Replica>,
+    pub(crate) leaving: Vec<PlannedReplica>,
     /// The number of replicas that the group should have. There are fewer in a small cluster.
     pub(crate) size: usize,
     /// Whether the group has ever been settled, and therefore has data.
@@ -60,7 +60,7 @@ pub(crate) struct Group {
 
 /// A member of a group.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(crate) struct Replica {
+pub(crate) struct PlannedReplica {
     /// The random id of the node. No other replica ever has it.
     #[serde(serialize_with = "encoding::write_id", deserialize_with = "encoding::read_id")]
     pub(crate) id: NodeId,
@@ -71,9 +71,9 @@ pub(crate) struct Replica {
 
 /// A change of the catalog.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(crate) enum Command {
+pub(crate) enum CatalogCommand {
     /// Creates a group.
-    Create { group: u64, kind: String, token: String, replicas: Vec<Replica>, size: usize },
+    Create { group: u64, kind: String, token: String, replicas: Vec<PlannedReplica>, size: usize },
     /// The data of these discarded replicas was deleted, or their servers have left the cluster.
     Deleted {
         #[serde(serialize_with = "encoding::write_ids", deserialize_with = "encoding::read_ids")]
@@ -81,7 +81,7 @@ pub(crate) enum Command {
     },
     /// Sets the members that the group should have. A server that already has a replica keeps it
     /// with its present id.
-    Place { group: u64, token: String, replicas: Vec<Replica>, size: usize },
+    Place { group: u64, token: String, replicas: Vec<PlannedReplica>, size: usize },
     /// Removes a group.
     Remove { group: u64, token: String },
     /// The members of the group are those that the catalog requires since the command at
@@ -91,7 +91,7 @@ pub(crate) enum Command {
 
 /// The reason why a command has no effect.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(crate) enum Rejection {
+pub(crate) enum CatalogRejection {
     /// There is another group with this number.
     Exists,
     /// The command contradicts the catalog or itself, for this reason.
@@ -101,13 +101,13 @@ pub(crate) enum Rejection {
 }
 
 impl State for Catalog {
-    type Command = Command;
-    type Response = Result<(), Rejection>;
+    type Command = CatalogCommand;
+    type Response = Result<(), CatalogRejection>;
 
-    fn apply(&mut self, at: LogId, command: Command) -> Self::Response {
+    fn apply(&mut self, at: LogId, command: CatalogCommand) -> Self::Response {
         match command {
-            Command::Create { group, kind, token, replicas, size } => {
-                let new = Group {
+            CatalogCommand::Create { group, kind, token, replicas, size } => {
+                let new = GroupPlan {
                     kind,
                     token,
                     founders: replicas.clone(),
@@ -120,17 +120,17 @@ impl State for Catalog {
                 };
                 self.create(group, new)?;
             }
-            Command::Deleted { replicas } => self.forget(replicas),
-            Command::Place { group, token, replicas, size } => {
+            CatalogCommand::Deleted { replicas } => self.forget(replicas),
+            CatalogCommand::Place { group, token, replicas, size } => {
                 let placed = self.find(group, &token)?.placed(replicas, size, at.index);
                 self.replace(group, placed)?;
             }
-            Command::Remove { group, token } => {
+            CatalogCommand::Remove { group, token } => {
                 let removed = self.find(group, &token)?;
                 self.groups.remove(&group);
                 self.discarded.extend(removed.members());
             }
-            Command::Settled { group, token, placed_at } => {
+            CatalogCommand::Settled { group, token, placed_at } => {
                 let mut settled = self.find(group, &token)?;
                 if settled.placed_at == placed_at {
                     (settled.is_formed, settled.is_settled) = (true, true);
@@ -146,7 +146,7 @@ impl State for Catalog {
 
 impl Catalog {
     /// Returns the first members of a group, which are the same on all servers.
-    pub(crate) fn first_members(group: &Group) -> Vec<Member> {
+    pub(crate) fn first_members(group: &GroupPlan) -> Vec<Member> {
         // All releases with this catalog support it. Otherwise, each member would announce it with
         // a change of its own.
         let version = Version { kontiki: Version::BATCHES, application: 1 };
@@ -158,9 +158,9 @@ impl Catalog {
         members.collect()
     }
 
-    fn create(&mut self, number: u64, new: Group) -> Result<(), Rejection> {
+    fn create(&mut self, number: u64, new: GroupPlan) -> Result<(), CatalogRejection> {
         if let Some(known) = self.groups.get(&number) {
-            return if known.token == new.token { Ok(()) } else { Err(Rejection::Exists) };
+            return if known.token == new.token { Ok(()) } else { Err(CatalogRejection::Exists) };
         }
         if number == 0 {
             return invalid("the servers themselves are group 0".to_owned());
@@ -169,7 +169,7 @@ impl Catalog {
     }
 
     /// Inserts a group, or a new version of it, if it is valid.
-    fn replace(&mut self, number: u64, new: Group) -> Result<(), Rejection> {
+    fn replace(&mut self, number: u64, new: GroupPlan) -> Result<(), CatalogRejection> {
         new.check()?;
         let known = self.groups.get(&number).map(|group| &group.replicas[..]);
         self.check_ids(&missing(&new.replicas, known.unwrap_or_default()))?;
@@ -182,11 +182,11 @@ impl Catalog {
     /// The servers store data under the id. The data of another replica would be taken for that of
     /// the new one, or be deleted with it. A returning id would belong to a node that has forgotten
     /// its votes.
-    fn check_ids(&self, new: &[Replica]) -> Result<(), Rejection> {
+    fn check_ids(&self, new: &[PlannedReplica]) -> Result<(), CatalogRejection> {
         if new.is_empty() {
             return Ok(());
         }
-        let raft_id = |replica: &Replica| replica.id.raft_id();
+        let raft_id = |replica: &PlannedReplica| replica.id.raft_id();
         let ids: BTreeSet<u64> = new.iter().map(raft_id).collect();
         let members = self.groups.values().flat_map(|group| group.members());
         let known = members.chain(&self.discarded).map(raft_id);
@@ -207,20 +207,20 @@ impl Catalog {
     }
 
     /// Returns a copy of a group.
-    fn find(&self, number: u64, token: &str) -> Result<Group, Rejection> {
+    fn find(&self, number: u64, token: &str) -> Result<GroupPlan, CatalogRejection> {
         let found = self.groups.get(&number).filter(|group| group.token == token);
-        found.map(|group| Group::clone(group)).ok_or(Rejection::NotFound)
+        found.map(|group| GroupPlan::clone(group)).ok_or(CatalogRejection::NotFound)
     }
 }
 
-impl Group {
+impl GroupPlan {
     /// Returns all replicas that may be members.
-    pub(crate) fn members(&self) -> impl Iterator<Item = &Replica> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = &PlannedReplica> {
         self.replicas.iter().chain(&self.leaving)
     }
 
     /// Returns this group with other replicas.
-    fn placed(mut self, wanted: Vec<Replica>, size: usize, at: u64) -> Self {
+    fn placed(mut self, wanted: Vec<PlannedReplica>, size: usize, at: u64) -> Self {
         let old = mem::replace(&mut self.replicas, wanted);
         for replica in &mut self.replicas {
             if let Some(known) = old.iter().find(|known| known.server == replica.server) {
@@ -238,7 +238,7 @@ impl Group {
     }
 
     /// Checks the properties that do not depend on other groups.
-    fn check(&self) -> Result<(), Rejection> {
+    fn check(&self) -> Result<(), CatalogRejection> {
         let (count, size) = (self.replicas.len(), self.size);
         if count == 0 || count > size || size > MAX_REPLICAS {
             let limits = format!("a group has 1 to {MAX_REPLICAS} replicas");
@@ -252,7 +252,7 @@ impl Group {
         let mut servers = BTreeSet::new();
         match self.members().find(|replica| !servers.insert(replica.server)) {
             None => Ok(()),
-            Some(Replica { server, .. }) => invalid(format!(
+            Some(PlannedReplica { server, .. }) => invalid(format!(
                 "server {server} cannot have two replicas of a group, and one may still be leaving"
             )),
         }
@@ -260,12 +260,12 @@ impl Group {
 }
 
 /// Returns the replicas that are only in the first list.
-fn missing(first: &[Replica], second: &[Replica]) -> Vec<Replica> {
+fn missing(first: &[PlannedReplica], second: &[PlannedReplica]) -> Vec<PlannedReplica> {
     first.iter().filter(|replica| !second.contains(replica)).copied().collect()
 }
 
-fn invalid(reason: String) -> Result<(), Rejection> {
-    Err(Rejection::Invalid(reason))
+fn invalid(reason: String) -> Result<(), CatalogRejection> {
+    Err(CatalogRejection::Invalid(reason))
 }
 
 /// The maximum number of replicas of a group. While a group moves, its membership contains the old

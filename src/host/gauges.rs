@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use metrics::gauge;
 
-use super::shared::{Shared, State};
+use super::shared::{HostState, SharedHost};
 use crate::results::status::Health;
 
 /// Publishes the gauges of a host until it stops.
-pub(super) async fn publish(shared: Weak<Shared>) {
+pub(super) async fn publish(shared: Weak<SharedHost>) {
     while let Some(host) = shared.upgrade().filter(|host| !host.is_stopping()) {
         host.publish_gauges();
         let timer = host.runtime.timer(host.runtime.now() + INTERVAL);
@@ -18,16 +18,16 @@ pub(super) async fn publish(shared: Weak<Shared>) {
     }
 }
 
-impl Shared {
+impl SharedHost {
     fn publish_gauges(&self) {
         let [mut all, mut asleep, mut failed, mut led, mut unavailable, mut without_snapshot] =
             [0_u32; 6];
         for replica in self.replicas().values() {
             all += 1;
             match &replica.state {
-                State::Deleted | State::Deleting | State::Opening => {}
-                State::Failed(_) => failed += 1,
-                State::Running(running) => running.raft.with_status(|status| {
+                HostState::Deleted | HostState::Deleting | HostState::Opening => {}
+                HostState::Failed(_) => failed += 1,
+                HostState::Running(running) => running.raft.with_status(|status| {
                     let is_open = matches!(status.health(), Health::Joining(_) | Health::Ready);
                     asleep += u32::from(status.is_asleep);
                     led += u32::from(status.leader == Some(status.id));

@@ -40,7 +40,7 @@ mod waiting;
 pub use self::backup::GroupResults;
 pub use self::builder::HostBuilder;
 pub use self::kind::Kind;
-use self::shared::Shared;
+use self::shared::SharedHost;
 pub use self::status::{GroupStatus, ReplicaState};
 pub use self::stopped::{StoppedGroup, StoppedHost};
 use crate::common::id::GroupId;
@@ -82,15 +82,15 @@ use crate::typed::{Node, State};
 #[derive(Clone)]
 #[doc(alias("NodeHost", "multi-raft", "shard"))]
 pub struct Host {
-    handle: Arc<Handle>,
+    handle: Arc<HostHandle>,
 }
 
 /// Stops the host when the last handle is dropped.
-struct Handle {
-    shared: Arc<Shared>,
+struct HostHandle {
+    shared: Arc<SharedHost>,
 }
 
-impl Drop for Handle {
+impl Drop for HostHandle {
     fn drop(&mut self) {
         self.shared.begin_stop();
     }
@@ -108,8 +108,8 @@ impl Host {
         HostBuilder::new(runtime)
     }
 
-    fn new(shared: Arc<Shared>) -> Self {
-        Self { handle: Arc::new(Handle { shared }) }
+    fn new(shared: Arc<SharedHost>) -> Self {
+        Self { handle: Arc::new(HostHandle { shared }) }
     }
 
     /// Returns the handle of the cluster that all servers form. Use it to list the servers, to
@@ -202,7 +202,7 @@ impl Host {
         self.shared().has_opened()
     }
 
-    fn shared(&self) -> &Arc<Shared> {
+    fn shared(&self) -> &Arc<SharedHost> {
         &self.handle.shared
     }
 }

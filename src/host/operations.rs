@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use super::Host;
-use super::catalog::{Catalog, Command, Rejection, Replica};
+use super::catalog::{Catalog, CatalogCommand, CatalogRejection, PlannedReplica};
 use super::placement;
-use super::shared::Shared;
+use super::shared::SharedHost;
 use super::waiting::Goal;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
@@ -85,9 +85,11 @@ impl Host {
         let known = shared.find(group).ok_or(GroupError::NotFound { group })?;
         let replica = |server: &NodeId| {
             let stays = known.replicas.iter().find(|replica| replica.server == *server);
-            stays.copied().unwrap_or_else(|| Replica { id: shared.new_id(), server: *server })
+            stays
+                .copied()
+                .unwrap_or_else(|| PlannedReplica { id: shared.new_id(), server: *server })
         };
-        let command = Command::Place {
+        let command = CatalogCommand::Place {
             group: group.0,
             token: known.token.clone(),
             replicas: servers.iter().map(replica).collect(),
@@ -108,13 +110,13 @@ impl Host {
         shared.catalog.raft().ensure_linearizable().await?;
         let known = shared.find(group).ok_or(GroupError::NotFound { group })?;
         let token = known.token.clone();
-        shared.propose(group, Command::Remove { group: group.0, token }).await
+        shared.propose(group, CatalogCommand::Remove { group: group.0, token }).await
     }
 }
 
 /// A group that is being created. Others should get other servers.
 struct Creation<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedHost,
     number: u64,
 }
 
@@ -124,7 +126,7 @@ impl Drop for Creation<'_> {
     }
 }
 
-impl Shared {
+impl SharedHost {
     async fn create(
         &self,
         group: GroupId,
@@ -133,9 +135,10 @@ impl Shared {
         size: usize,
     ) -> Result<(), GroupError> {
         self.check_servers(&servers)?;
-        let replicas = servers.into_iter().map(|server| Replica { id: self.new_id(), server });
+        let replicas =
+            servers.into_iter().map(|server| PlannedReplica { id: self.new_id(), server });
         let token = format!("{:016x}{:016x}", self.runtime.random(), self.runtime.random());
-        let command = Command::Create {
+        let command = CatalogCommand::Create {
             group: group.0,
             kind: kind.to_owned(),
             token,
@@ -166,17 +169,17 @@ impl Shared {
         Ok(())
     }
 
-    async fn propose(&self, group: GroupId, command: Command) -> Result<(), GroupError> {
+    async fn propose(&self, group: GroupId, command: CatalogCommand) -> Result<(), GroupError> {
         self.catalog.propose(&command).await?.map_err(|rejection| match rejection {
-            Rejection::Exists => GroupError::Exists { group },
-            Rejection::Invalid(reason) => GroupError::Invalid { reason },
-            Rejection::NotFound => GroupError::NotFound { group },
+            CatalogRejection::Exists => GroupError::Exists { group },
+            CatalogRejection::Invalid(reason) => GroupError::Invalid { reason },
+            CatalogRejection::NotFound => GroupError::NotFound { group },
         })
     }
 }
 
 /// Returns the number of replicas of a new group.
-fn size(shared: &Shared, kind: &str) -> Result<usize, GroupError> {
+fn size(shared: &SharedHost, kind: &str) -> Result<usize, GroupError> {
     let known = shared.kinds.get(kind).map(super::Kind::size);
     known.ok_or_else(|| GroupError::UnknownKind { kind: kind.to_owned() })
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use futures::{StreamExt as _, stream};
 
-use super::catalog::{Catalog, Command};
+use super::catalog::{Catalog, CatalogCommand};
 use super::placement;
 use super::replica::priority;
-use super::shared::{EndGuard, Replica, Running, Shared, State};
+use super::shared::{EndGuard, HostState, OpenReplica, Running, SharedHost};
 use crate::common::id::{GroupId, NodeId};
 use crate::error::StopReason;
 use crate::handle::Raft;
@@ -54,7 +54,7 @@ pub(super) async fn run(guard: EndGuard) {
 }
 
 /// Wakes the reconciliation after each change of the catalog or of its members.
-async fn watch_catalog(shared: Arc<Shared>) {
+async fn watch_catalog(shared: Arc<SharedHost>) {
     let status = async {
         let mut watch = shared.catalog.raft().watch();
         while shared.catalog.raft().with_status(|status| status.stop_reason.is_none()) {
@@ -79,7 +79,7 @@ async fn watch_catalog(shared: Arc<Shared>) {
 }
 
 /// Stops all nodes, and releases the directory.
-async fn stop(shared: &Arc<Shared>) {
+async fn stop(shared: &Arc<SharedHost>) {
     // Replicas that are being opened or deleted use the stores.
     while shared.replicas().values().any(|replica| replica.state.is_busy()) {
         shared.work.wait().await;
@@ -106,23 +106,23 @@ async fn stop(shared: &Arc<Shared>) {
     shared.end(reason);
 }
 
-impl State {
+impl HostState {
     /// Returns whether a task uses the stores of the replica.
     fn is_busy(&self) -> bool {
         matches!(self, Self::Deleting | Self::Opening)
     }
 }
 
-impl Replica {
+impl OpenReplica {
     fn running(&self) -> Option<&Running> {
         match &self.state {
-            State::Running(running) => Some(running),
+            HostState::Running(running) => Some(running),
             _ => None,
         }
     }
 }
 
-impl Shared {
+impl SharedHost {
     /// Returns whether the host cannot continue, because all groups use what has failed.
     fn has_failed(&self) -> bool {
         let catalog_has = self.catalog.raft().with_status(|status| status.stop_reason.is_some());
@@ -149,14 +149,14 @@ impl Shared {
         let stored = (!is_current).then(|| self.stores.keys());
         let may_open = |id| stored.as_ref().is_none_or(|keys| keys.contains(&LogKey::from(id)));
         let mut replicas = self.replicas();
-        let is_opening = |replica: &&Replica| matches!(replica.state, State::Opening);
+        let is_opening = |replica: &&OpenReplica| matches!(replica.state, HostState::Opening);
         let mut opening = replicas.values().filter(is_opening).count();
         for (number, group) in &catalog.groups {
             let own = group.members().filter(|replica| replica.server == own);
             for replica in own.filter(|replica| may_open(replica.id)) {
                 let attempts = match replicas.get(&replica.id).map(|known| &known.state) {
                     None => 0,
-                    Some(State::Failed(failure)) if failure.retry_at <= now => failure.attempts,
+                    Some(HostState::Failed(failure)) if failure.retry_at <= now => failure.attempts,
                     Some(_) => continue,
                 };
                 if opening >= MAX_OPENING {
@@ -165,8 +165,8 @@ impl Shared {
                 }
                 opening += 1;
                 let group_id = GroupId(*number);
-                let state = State::Opening;
-                replicas.insert(replica.id, Replica { group: group_id, state });
+                let state = HostState::Opening;
+                replicas.insert(replica.id, OpenReplica { group: group_id, state });
                 let shared = Arc::clone(self);
                 let task = shared.run_replica(group_id, Arc::clone(group), *replica, attempts);
                 self.runtime.spawn(Box::pin(task));
@@ -180,17 +180,17 @@ impl Shared {
         for replica in catalog.discarded.iter().filter(|replica| replica.server == own) {
             let mut replicas = self.replicas();
             let state = replicas.get(&replica.id).map(|known| &known.state);
-            if state.is_some_and(|state| state.is_busy() || matches!(state, State::Deleted)) {
+            if state.is_some_and(|state| state.is_busy() || matches!(state, HostState::Deleted)) {
                 continue;
             }
             let is_deleting =
-                |one: &&Replica| matches!(one.state, State::Deleted | State::Deleting);
+                |one: &&OpenReplica| matches!(one.state, HostState::Deleted | HostState::Deleting);
             let deleting = replicas.values().filter(is_deleting);
             if deleting.count() >= MAX_OPENING {
                 return;
             }
             // A replica that was never opened here may still have data of an earlier start.
-            let deleting = Replica { group: GroupId::default(), state: State::Deleting };
+            let deleting = OpenReplica { group: GroupId::default(), state: HostState::Deleting };
             let before = replicas.insert(replica.id, deleting);
             drop(replicas);
             let raft = before.and_then(|before| Some(before.running()?.raft.clone()));
@@ -205,7 +205,7 @@ impl Shared {
             catalog.discarded.iter().map(|replica| replica.id).collect();
         let mut deleted = Vec::new();
         self.replicas().retain(|id, replica| {
-            let is_deleted = matches!(replica.state, State::Deleted);
+            let is_deleted = matches!(replica.state, HostState::Deleted);
             let is_known = discarded.contains(id);
             deleted.extend((is_deleted && is_known).then_some(*id));
             !is_deleted || is_known
@@ -215,7 +215,8 @@ impl Shared {
         }
         let shared = Arc::clone(self);
         self.runtime.spawn(Box::pin(async move {
-            let reported = shared.catalog.propose(&Command::Deleted { replicas: deleted }).await;
+            let reported =
+                shared.catalog.propose(&CatalogCommand::Deleted { replicas: deleted }).await;
             shared.is_reporting.store(false, Ordering::Release);
             shared.work_after(if reported.is_ok() { Duration::ZERO } else { REPORT_PAUSE });
         }));
@@ -225,7 +226,7 @@ impl Shared {
     fn update_priorities(&self, catalog: &Catalog) {
         let mut changed = Vec::new();
         for (id, replica) in &mut *self.replicas() {
-            let State::Running(running) = &mut replica.state else { continue };
+            let HostState::Running(running) = &mut replica.state else { continue };
             let Some(group) = catalog.groups.get(&replica.group.0) else { continue };
             let wanted = priority(group, *id);
             if running.priority != wanted {
@@ -282,7 +283,7 @@ impl Shared {
     }
 
     /// Executes a plan. The next one contains what has failed.
-    async fn execute(self: Arc<Self>, commands: Vec<Command>) {
+    async fn execute(self: Arc<Self>, commands: Vec<CatalogCommand>) {
         let proposed = join_all(commands.iter().map(|command| self.catalog.propose(command))).await;
         if proposed.iter().any(Result::is_err) {
             self.runtime.timer(self.runtime.now() + self.config.election_timeout).await;

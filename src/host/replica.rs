@@ -5,8 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::catalog::{self, Catalog, Group};
-use super::shared::{Failure, Replica, Running, Shared, State};
+use super::catalog::{self, Catalog, GroupPlan};
+use super::shared::{Failure, HostState, OpenReplica, Running, SharedHost};
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::common::oneshot;
@@ -21,13 +21,13 @@ use crate::storage::Identity;
 use crate::storage::shared::LogKey;
 use crate::transport::Local;
 
-impl Shared {
+impl SharedHost {
     /// Opens a replica, and waits until its node has stopped.
     pub(super) async fn run_replica(
         self: Arc<Self>,
         number: GroupId,
-        group: Arc<Group>,
-        replica: catalog::Replica,
+        group: Arc<GroupPlan>,
+        replica: catalog::PlannedReplica,
         attempts: u32,
     ) {
         // The box is freed when the replica is open. This task exists as long as the replica.
@@ -40,9 +40,9 @@ impl Shared {
             }
         };
         let (raft, opened_at) = (running.raft.clone(), self.runtime.now());
-        self.set_state(replica.id, State::Running(running));
+        self.set_state(replica.id, HostState::Running(running));
         let reason = self.watch_replica(number, &raft).await;
-        let is_running = |found: &Replica| matches!(found.state, State::Running(_));
+        let is_running = |found: &OpenReplica| matches!(found.state, HostState::Running(_));
         if self.is_stopping() || !self.replicas().get(&replica.id).is_some_and(is_running) {
             // It was stopped to end the host, or to be deleted.
             return;
@@ -64,7 +64,7 @@ impl Shared {
         let pause = MIN_PAUSE * 2_u32.saturating_pow(attempts);
         let pause = pause.min(MAX_PAUSE);
         let (attempts, retry_at) = (attempts.saturating_add(1), self.runtime.now() + pause);
-        self.set_state(replica, State::Failed(Failure { reason, attempts, retry_at }));
+        self.set_state(replica, HostState::Failed(Failure { reason, attempts, retry_at }));
         self.work_after(pause);
     }
 
@@ -82,7 +82,7 @@ impl Shared {
         }
     }
 
-    fn set_state(&self, replica: NodeId, state: State) {
+    fn set_state(&self, replica: NodeId, state: HostState) {
         if let Some(found) = self.replicas().get_mut(&replica) {
             found.state = state;
         }
@@ -92,8 +92,8 @@ impl Shared {
     async fn open(
         &self,
         number: GroupId,
-        group: &Group,
-        replica: &catalog::Replica,
+        group: &GroupPlan,
+        replica: &catalog::PlannedReplica,
     ) -> Result<Running, String> {
         let kind = self.kinds.get(&group.kind);
         let kind = kind.ok_or_else(|| format!("this program has no kind {:?}", group.kind))?;
@@ -152,7 +152,7 @@ impl Shared {
         }
         match self.erase(replica).await {
             // The host can stop from now on. After its next start, it does this again.
-            Ok(()) => self.set_state(replica, State::Deleted),
+            Ok(()) => self.set_state(replica, HostState::Deleted),
             Err(error) => {
                 tracing::warn!(%replica, %error, "old data cannot be deleted yet");
                 self.replicas().remove(&replica);
@@ -176,7 +176,7 @@ impl Shared {
 }
 
 /// Returns the priority of a replica as leader. The first one of a group should lead it.
-pub(super) fn priority(group: &Group, replica: NodeId) -> i32 {
+pub(super) fn priority(group: &GroupPlan, replica: NodeId) -> i32 {
     i32::from(group.replicas.first().is_some_and(|first| first.id == replica))
 }
 

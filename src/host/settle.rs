@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::catalog::{Command, Group, Replica};
-use super::shared::Shared;
+use super::catalog::{CatalogCommand, GroupPlan, PlannedReplica};
+use super::shared::SharedHost;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
 use crate::handle::Raft;
@@ -12,7 +12,7 @@ use crate::results::status::Status;
 
 /// The next step of a leader.
 #[derive(Debug, PartialEq)]
-enum Step {
+enum NextStep {
     Change(Vec<Member>),
     /// Reports to the catalog that the members are as it requires it.
     Report,
@@ -20,10 +20,15 @@ enum Step {
     Transfer(NodeId),
 }
 
-impl Shared {
+impl SharedHost {
     /// Changes the members of a group if this server leads it, and if they are not as the catalog
     /// requires it.
-    pub(super) fn begin_settling(self: &Arc<Self>, number: GroupId, group: &Group, raft: &Raft) {
+    pub(super) fn begin_settling(
+        self: &Arc<Self>,
+        number: GroupId,
+        group: &GroupPlan,
+        raft: &Raft,
+    ) {
         let is_removed = self.is_removed();
         let must_settle = raft.with_status(|status| {
             status.can_serve && next_step(status, group, is_removed).is_some()
@@ -43,13 +48,13 @@ impl Shared {
             let Some(step) = next_step(&status, &group, self.is_removed()) else { break };
             // After an error, the next attempt begins with the current state.
             let is_done = match step {
-                Step::Change(_) => self.change_members(number, &raft, &status).await,
-                Step::Report => {
+                NextStep::Change(_) => self.change_members(number, &raft, &status).await,
+                NextStep::Report => {
                     let (token, placed_at) = (group.token.clone(), group.placed_at);
-                    let settled = Command::Settled { group: number.0, token, placed_at };
+                    let settled = CatalogCommand::Settled { group: number.0, token, placed_at };
                     self.catalog.propose(&settled).await.is_ok()
                 }
-                Step::Transfer(to) => raft.transfer_leadership(to).await.is_ok(),
+                NextStep::Transfer(to) => raft.transfer_leadership(to).await.is_ok(),
             };
             if !is_done {
                 let pause = self.config.election_timeout / 4;
@@ -71,7 +76,7 @@ impl Shared {
             return false;
         }
         let Some(group) = self.find(number) else { return true };
-        let Some(Step::Change(members)) = next_step(status, &group, false) else { return true };
+        let Some(NextStep::Change(members)) = next_step(status, &group, false) else { return true };
         if members.iter().any(|member| status.membership.removal(member.id).is_some()) {
             return self.give_up_removed(number, &group, &status.membership).await;
         }
@@ -81,7 +86,12 @@ impl Shared {
 
     /// Takes replicas out of the catalog that a recovery has removed from their group, because
     /// their ids cannot return. When the group is settled, it gets new ones.
-    async fn give_up_removed(&self, number: GroupId, group: &Group, members: &Membership) -> bool {
+    async fn give_up_removed(
+        &self,
+        number: GroupId,
+        group: &GroupPlan,
+        members: &Membership,
+    ) -> bool {
         let mut replicas = group.replicas.clone();
         replicas.retain(|replica| members.removal(replica.id).is_none());
         if replicas.is_empty() {
@@ -91,10 +101,10 @@ impl Shared {
             let is_used = |server: &NodeId| group.members().any(|one| one.server == *server);
             servers.retain(|server| !is_used(server) && !failed.contains(server));
             let Some(&server) = servers.first() else { return false };
-            replicas.push(Replica { id: self.new_id(), server });
+            replicas.push(PlannedReplica { id: self.new_id(), server });
         }
         let (token, size) = (group.token.clone(), group.size);
-        let place = Command::Place { group: number.0, token, replicas, size };
+        let place = CatalogCommand::Place { group: number.0, token, replicas, size };
         matches!(self.catalog.propose(&place).await, Ok(Ok(())))
     }
 
@@ -105,7 +115,7 @@ impl Shared {
 }
 
 /// Returns what the leader of `group` does next, or `None` if the members are as they should be.
-fn next_step(status: &Status, group: &Group, is_removed: bool) -> Option<Step> {
+fn next_step(status: &Status, group: &GroupPlan, is_removed: bool) -> Option<NextStep> {
     let membership = &status.membership;
     if !group.members().any(|replica| replica.id == status.id) {
         // The node belongs to an earlier group with this number, and is about to be deleted.
@@ -116,27 +126,27 @@ fn next_step(status: &Status, group: &Group, is_removed: bool) -> Option<Step> {
             status.progress.iter().any(|known| known.id == voter.id && known.recently_active)
         };
         let others = membership.voters().filter(|voter| voter.id != status.id);
-        return others.max_by_key(is_active).map(|other| Step::Transfer(other.id));
+        return others.max_by_key(is_active).map(|other| NextStep::Transfer(other.id));
     }
     let is_changing =
         membership.is_joint() || !membership.staging.is_empty() || !membership.leaving.is_empty();
     if is_wanted(membership, group) && !is_changing {
-        return (!group.is_settled).then_some(Step::Report);
+        return (!group.is_settled).then_some(NextStep::Report);
     }
     // Otherwise, the new members are catching up.
     let must_change = !is_wanted(&membership.target(), group);
-    must_change.then(|| Step::Change(wanted_members(membership, group)))
+    must_change.then(|| NextStep::Change(wanted_members(membership, group)))
 }
 
 /// Returns whether a membership consists of the replicas that the catalog requires.
-fn is_wanted(membership: &Membership, group: &Group) -> bool {
+fn is_wanted(membership: &Membership, group: &GroupPlan) -> bool {
     let is_wanted = |id: NodeId| group.replicas.iter().any(|replica| replica.id == id);
     membership.members().count() == group.replicas.len()
         && membership.members().all(|member| is_wanted(member.id))
 }
 
 /// Returns the members that the catalog requires. Existing members stay as they are.
-fn wanted_members(membership: &Membership, group: &Group) -> Vec<Member> {
+fn wanted_members(membership: &Membership, group: &GroupPlan) -> Vec<Member> {
     let wanted = group.replicas.iter().map(|replica| {
         let known = membership.member(replica.id).cloned();
         let new = || Member::voter(replica.id, replica.server.to_string());

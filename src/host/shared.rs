@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::{self, FutureExt as _};
 
-use super::catalog::{Catalog, Group};
+use super::catalog::{Catalog, GroupPlan};
 use super::kind::Kind;
-use super::link::Link;
+use super::link::HostLink;
 use super::signal::Signal;
 use super::stores::Stores;
 use super::waiting::Waiting;
@@ -26,7 +26,7 @@ use crate::results::group::GroupError;
 use crate::runtime::Runtime;
 use crate::typed::Node;
 
-pub(super) struct Shared {
+pub(super) struct SharedHost {
     pub(super) runtime: Arc<dyn Runtime>,
     /// The cluster of the servers, whose state is the catalog.
     pub(super) catalog: Node<Catalog>,
@@ -35,7 +35,7 @@ pub(super) struct Shared {
     pub(super) config: Config,
     pub(super) stores: Stores,
     /// `None` after the host has stopped. It owns the transport.
-    link: Mutex<Option<Arc<Link>>>,
+    link: Mutex<Option<Arc<HostLink>>>,
     pub(super) limits: Arc<HostShare>,
     /// Whether the catalog was up to date since the start.
     pub(super) is_current: AtomicBool,
@@ -45,7 +45,7 @@ pub(super) struct Shared {
     /// Wakes the task that compares the catalog with the replicas.
     pub(super) work: Signal,
     /// The replicas of this server, by their id.
-    replicas: Mutex<BTreeMap<NodeId, Replica>>,
+    replicas: Mutex<BTreeMap<NodeId, OpenReplica>>,
     /// The replicas on this server that are changing the members of their groups.
     pub(super) settling: Mutex<BTreeSet<NodeId>>,
     /// The servers of groups that this server is creating, by the number of the call.
@@ -69,26 +69,26 @@ pub(super) struct Shared {
 pub(super) type OnDeleted = Arc<dyn Fn(NodeId) + Send + Sync>;
 
 /// The components of a host, which the builder creates.
-pub(super) struct Parts {
+pub(super) struct HostParts {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) catalog: Node<Catalog>,
     pub(super) kinds: BTreeMap<String, Kind>,
     pub(super) config: Config,
     pub(super) stores: Stores,
-    pub(super) link: Arc<Link>,
+    pub(super) link: Arc<HostLink>,
     pub(super) limits: Arc<HostShare>,
     pub(super) on_deleted: OnDeleted,
 }
 
 /// A replica of this server.
 #[derive(Debug)]
-pub(super) struct Replica {
+pub(super) struct OpenReplica {
     pub(super) group: GroupId,
-    pub(super) state: State,
+    pub(super) state: HostState,
 }
 
 #[derive(Debug)]
-pub(super) enum State {
+pub(super) enum HostState {
     /// The data was deleted, but the catalog does not know it yet.
     Deleted,
     /// The data is being deleted.
@@ -117,9 +117,9 @@ pub(super) struct Running {
     pub(super) priority: i32,
 }
 
-impl Shared {
-    pub(super) fn new(parts: Parts) -> Self {
-        let Parts { runtime, catalog, kinds, config, stores, link, limits, on_deleted } = parts;
+impl SharedHost {
+    pub(super) fn new(parts: HostParts) -> Self {
+        let HostParts { runtime, catalog, kinds, config, stores, link, limits, on_deleted } = parts;
         let (end, ended) = oneshot::channel();
         Self {
             runtime,
@@ -153,12 +153,12 @@ impl Shared {
         self.catalog.raft().id()
     }
 
-    pub(super) fn replicas(&self) -> MutexGuard<'_, BTreeMap<NodeId, Replica>> {
+    pub(super) fn replicas(&self) -> MutexGuard<'_, BTreeMap<NodeId, OpenReplica>> {
         lock(&self.replicas)
     }
 
     /// Returns a group of the catalog, as far as this server knows it.
-    pub(super) fn find(&self, group: GroupId) -> Option<Arc<Group>> {
+    pub(super) fn find(&self, group: GroupId) -> Option<Arc<GroupPlan>> {
         self.catalog.read_stale(|catalog| catalog.groups.get(&group.0).cloned())
     }
 
@@ -179,10 +179,12 @@ impl Shared {
             return Err(GroupError::Elsewhere { group, servers: servers.collect() });
         };
         let reason = match self.replicas().get(&own.id).map(|replica| &replica.state) {
-            Some(State::Running(running)) => return Ok(running.clone()),
-            Some(State::Failed(failure)) => failure.reason.clone(),
-            Some(State::Deleted | State::Deleting) => "its data is being deleted".to_owned(),
-            Some(State::Opening) | None => "it is being opened".to_owned(),
+            Some(HostState::Running(running)) => return Ok(running.clone()),
+            Some(HostState::Failed(failure)) => failure.reason.clone(),
+            Some(HostState::Deleted | HostState::Deleting) => {
+                "its data is being deleted".to_owned()
+            }
+            Some(HostState::Opening) | None => "it is being opened".to_owned(),
         };
         Err(GroupError::NotOpen { group, reason })
     }
@@ -217,7 +219,7 @@ impl Shared {
     /// Wakes all sleeping nodes, because another server has failed or returned, for example.
     pub(super) fn wake_groups(&self) {
         for replica in self.replicas().values() {
-            if let State::Running(running) = &replica.state {
+            if let HostState::Running(running) = &replica.state {
                 running.raft.wake();
             }
         }
@@ -236,7 +238,7 @@ impl Shared {
         }));
     }
 
-    pub(super) fn link(&self) -> Option<Arc<Link>> {
+    pub(super) fn link(&self) -> Option<Arc<HostLink>> {
         lock(&self.link).clone()
     }
 
@@ -273,7 +275,7 @@ impl Shared {
 
 /// Belongs to the task that runs a host. Answers the waiting callers if the runtime drops this
 /// task.
-pub(super) struct EndGuard(pub(super) Arc<Shared>);
+pub(super) struct EndGuard(pub(super) Arc<SharedHost>);
 
 impl Drop for EndGuard {
     fn drop(&mut self) {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::catalog::{Group, Replica};
-use super::shared::{Shared, State};
+use super::catalog::{GroupPlan, PlannedReplica};
+use super::shared::{HostState, SharedHost};
 use crate::common::id::{GroupId, NodeId};
 use crate::results::status::Health;
 
@@ -46,7 +46,7 @@ pub enum ReplicaState {
     Sleeping,
 }
 
-impl Shared {
+impl SharedHost {
     /// Returns all groups of the catalog.
     pub(super) fn statuses(&self) -> Vec<GroupStatus> {
         let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
@@ -55,14 +55,14 @@ impl Shared {
         groups.iter().map(|(id, group)| self.status(GroupId(*id), group, &members)).collect()
     }
 
-    fn status(&self, id: GroupId, group: &Group, members: &BTreeSet<NodeId>) -> GroupStatus {
-        let is_member = |replica: &Replica| members.contains(&replica.server);
+    fn status(&self, id: GroupId, group: &GroupPlan, members: &BTreeSet<NodeId>) -> GroupStatus {
+        let is_member = |replica: &PlannedReplica| members.contains(&replica.server);
         let own = group.members().find(|replica| replica.server == self.id());
         let (mut leader, replicas) = (None, self.replicas());
         let state = own.map(|own| replicas.get(&own.id).map(|replica| &replica.state));
         let replica = match state {
             None => ReplicaState::Elsewhere,
-            Some(Some(State::Running(running))) => running.raft.with_status(|status| {
+            Some(Some(HostState::Running(running))) => running.raft.with_status(|status| {
                 let known = status.leader.and_then(|id| group.members().find(|one| one.id == id));
                 leader = known.map(|replica| replica.server);
                 match status.is_asleep {
@@ -70,8 +70,8 @@ impl Shared {
                     false => ReplicaState::Running(status.health()),
                 }
             }),
-            Some(Some(State::Failed(failure))) => ReplicaState::Failed(failure.reason.clone()),
-            Some(Some(State::Deleted | State::Deleting | State::Opening) | None) => {
+            Some(Some(HostState::Failed(failure))) => ReplicaState::Failed(failure.reason.clone()),
+            Some(Some(HostState::Deleted | HostState::Deleting | HostState::Opening) | None) => {
                 ReplicaState::Opening
             }
         };

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::catalog::{Catalog, Group};
+use super::catalog::{Catalog, GroupPlan};
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::recovery::{RecoveryError, StoppedServer, has_groups};
 use crate::runtime::{Files, OsFiles, Runtime};
@@ -42,8 +42,8 @@ mod tests;
 /// # }
 /// ```
 pub struct StoppedHost {
-    stores: Stores,
-    cluster: Cluster,
+    stores: StoppedStores,
+    cluster: StoredCluster,
 }
 
 /// A group of a cluster, as a stopped server knows it.
@@ -103,8 +103,8 @@ impl StoppedHost {
     ) -> Result<Self, RecoveryError> {
         let snapshots = SharedFiles::open(snapshots).await?;
         let log = SharedLog::open(log, FileStoreConfig::default(), runtime).await?;
-        let stores = Stores { log, snapshots };
-        match Cluster::read(&stores).await {
+        let stores = StoppedStores { log, snapshots };
+        match StoredCluster::read(&stores).await {
             Ok(cluster) => Ok(Self { stores, cluster }),
             Err(error) => {
                 stores.log.close().await;
@@ -195,8 +195,8 @@ impl StoppedHost {
     }
 
     /// Returns the data of a group, if this server has received its state.
-    async fn replica(&self, group: &Group) -> Result<Option<StoppedServer>, RecoveryError> {
-        let Cluster { id, servers, .. } = &self.cluster;
+    async fn replica(&self, group: &GroupPlan) -> Result<Option<StoppedServer>, RecoveryError> {
+        let StoredCluster { id, servers, .. } = &self.cluster;
         let Some(own) = group.members().find(|replica| replica.server == *id) else {
             return Ok(None);
         };
@@ -211,12 +211,12 @@ impl StoppedHost {
     }
 }
 
-struct Stores {
+struct StoppedStores {
     log: SharedLog,
     snapshots: SharedFiles,
 }
 
-impl Stores {
+impl StoppedStores {
     async fn open(&self, key: LogKey) -> Result<StoppedServer, RecoveryError> {
         let snapshots = FileSnapshotStore::open(self.snapshots.part(key)).await?;
         StoppedServer::new(self.log.log(key), Arc::new(snapshots)).await
@@ -224,16 +224,16 @@ impl Stores {
 }
 
 /// What a server knows about its cluster.
-struct Cluster {
+struct StoredCluster {
     /// The id of this server.
     id: NodeId,
     /// The ids of all servers.
     servers: Arc<BTreeSet<String>>,
-    groups: BTreeMap<u64, Arc<Group>>,
+    groups: BTreeMap<u64, Arc<GroupPlan>>,
 }
 
-impl Cluster {
-    async fn read(stores: &Stores) -> Result<Self, RecoveryError> {
+impl StoredCluster {
+    async fn read(stores: &StoppedStores) -> Result<Self, RecoveryError> {
         let mut server = stores.open(LogKey::CATALOG).await?;
         let (mut machine, catalog) = typed::machine(Catalog::default());
         server.load(&mut *machine).await?;

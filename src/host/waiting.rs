@@ -5,8 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::catalog::Group;
-use super::shared::{Shared, State};
+use super::catalog::GroupPlan;
+use super::shared::{HostState, SharedHost};
 use crate::common::id::GroupId;
 use crate::common::lock::lock;
 use crate::common::oneshot;
@@ -27,17 +27,17 @@ pub(super) enum Goal {
 /// answers them, because thousands of groups can be created at the same time, and each caller would
 /// otherwise look at each change.
 #[derive(Debug, Default)]
-pub(super) struct Waiting(Mutex<BTreeMap<u64, Vec<Caller>>>);
+pub(super) struct Waiting(Mutex<BTreeMap<u64, Vec<GroupCaller>>>);
 
 #[derive(Debug)]
-struct Caller {
+struct GroupCaller {
     goal: Goal,
     deadline: Instant,
     /// Receives whether the group exists.
     sender: oneshot::Sender<bool>,
 }
 
-impl Shared {
+impl SharedHost {
     /// Waits until a group has reached `goal`, and until this server has tried to open its replica.
     pub(super) async fn reached(&self, group: GroupId, goal: Goal) -> Result<(), GroupError> {
         let raft = self.catalog.raft();
@@ -46,7 +46,7 @@ impl Shared {
         raft.ensure_fresh_until(Freshness::Current, deadline).await?;
         self.set_current();
         let (sender, receiver) = oneshot::channel();
-        let caller = Caller { goal, deadline, sender };
+        let caller = GroupCaller { goal, deadline, sender };
         lock(&self.waiting.0).entry(group.0).or_default().push(caller);
         self.work.set();
         match raft.until(deadline, receiver).await {
@@ -70,7 +70,7 @@ impl Shared {
         waiting.retain(|number, callers| {
             let group = groups.get(number);
             let is_open = group.is_none_or(|group| !self.is_opening(group));
-            let is_done = |caller: &mut Caller| match (group, caller.goal) {
+            let is_done = |caller: &mut GroupCaller| match (group, caller.goal) {
                 (None, _) => true,
                 (Some(group), Goal::Formed) => is_open && group.is_formed,
                 (Some(group), Goal::Settled) => is_open && group.is_settled,
@@ -129,10 +129,10 @@ impl Shared {
     }
 
     /// Returns whether this server has a replica of a group, but has not tried to open it yet.
-    fn is_opening(&self, group: &Group) -> bool {
+    fn is_opening(&self, group: &GroupPlan) -> bool {
         let own = group.replicas.iter().find(|replica| replica.server == self.id());
         own.is_some_and(|own| match self.replicas().get(&own.id) {
-            Some(known) => matches!(known.state, State::Opening),
+            Some(known) => matches!(known.state, HostState::Opening),
             None => true,
         })
     }

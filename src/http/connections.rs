@@ -12,7 +12,7 @@ use super::request_clock::RequestClock;
 
 /// The open connections, by number. The task of a connection closes it when it is missing here.
 pub(super) struct Connections {
-    limits: Limits,
+    limits: HttpLimits,
     ordinary: BTreeMap<u64, Connection>,
     /// The number of ordinary connections of each client.
     clients: BTreeMap<String, usize>,
@@ -20,7 +20,7 @@ pub(super) struct Connections {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct HttpLimits {
     pub(super) max_ordinary: usize,
     pub(super) max_per_client: usize,
     pub(super) max_reserved: usize,
@@ -59,7 +59,7 @@ pub(super) struct Admitted {
 }
 
 impl Connections {
-    pub(super) fn new(limits: Limits) -> Self {
+    pub(super) fn new(limits: HttpLimits) -> Self {
         let (ordinary, reserve) = (BTreeMap::new(), BTreeMap::new());
         Self { limits, ordinary, clients: BTreeMap::new(), reserve }
     }
@@ -211,7 +211,7 @@ mod tests {
 
     /// Returns a table with room for one connection, which is idle.
     fn full(sim: &Sim) -> Connections {
-        let limits = Limits { max_ordinary: 1, max_per_client: 1, max_reserved: 0 };
+        let limits = HttpLimits { max_ordinary: 1, max_per_client: 1, max_reserved: 0 };
         let mut connections = Connections::new(limits);
         open(sim, &mut connections, 1).unwrap();
         sim.run_for(FIRST_REQUEST_TIME * 2);
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn servers_are_replaced_last() {
         let sim = Sim::new(1);
-        let limits = Limits { max_ordinary: 0, max_per_client: 0, max_reserved: 3 };
+        let limits = HttpLimits { max_ordinary: 0, max_per_client: 0, max_reserved: 3 };
         let mut connections = Connections::new(limits);
         (1..=3).for_each(|number| _ = open(&sim, &mut connections, number));
         (1..=2).for_each(|number| connections.confirm_server(number));
@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn any_sequence_keeps_limits_and_leaves_nothing() {
         let (sim, mut rng) = (Sim::new(1), fastrand::Rng::with_seed(1));
-        let limits = Limits { max_ordinary: 5, max_per_client: 3, max_reserved: 4 };
+        let limits = HttpLimits { max_ordinary: 5, max_per_client: 3, max_reserved: 4 };
         let mut connections = Connections::new(limits);
         let purposes = [Purpose::NewServer, Purpose::Other, Purpose::Path(0), Purpose::Write];
         for number in 20..5_000 {

@@ -15,11 +15,11 @@ use crate::runtime::{Runtime, Timer};
 #[derive(Clone)]
 pub(super) struct RequestClock {
     runtime: Arc<dyn Runtime>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ClockState>>,
 }
 
 #[derive(Clone, Copy)]
-enum State {
+enum ClockState {
     /// The server handles a request.
     Handling,
     /// No byte of a request has arrived since this time.
@@ -30,20 +30,20 @@ enum State {
 
 impl RequestClock {
     pub(super) fn new(runtime: Arc<dyn Runtime>) -> Self {
-        let state = State::Idle(runtime.now());
+        let state = ClockState::Idle(runtime.now());
         Self { runtime, state: Arc::new(Mutex::new(state)) }
     }
 
     pub(super) fn received(&self) {
         let mut state = lock(&self.state);
-        if matches!(*state, State::Idle(_)) {
-            *state = State::Receiving(self.runtime.now());
+        if matches!(*state, ClockState::Idle(_)) {
+            *state = ClockState::Receiving(self.runtime.now());
         }
     }
 
     /// Records that the header of a request is complete.
     pub(super) fn handle(&self) {
-        self.set(State::Handling);
+        self.set(ClockState::Handling);
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -53,12 +53,12 @@ impl RequestClock {
     /// Returns since when the connection is idle, or `None` if it is in use.
     pub(super) fn idle_since(&self) -> Option<Instant> {
         match *lock(&self.state) {
-            State::Idle(since) => Some(since),
+            ClockState::Idle(since) => Some(since),
             _ => None,
         }
     }
 
-    fn set(&self, state: State) {
+    fn set(&self, state: ClockState) {
         *lock(&self.state) = state;
     }
 }
@@ -74,7 +74,7 @@ pub(super) struct RequestTimer {
 impl rt::Timer for RequestTimer {
     fn sleep(&self, _: Duration) -> Pin<Box<dyn rt::Sleep>> {
         let (clock, now) = (self.clock.clone(), self.clock.runtime.now());
-        clock.set(State::Idle(now));
+        clock.set(ClockState::Idle(now));
         let timer = Mutex::new(clock.runtime.timer(now + self.idle_timeout));
         Box::pin(RequestSleep {
             clock,
@@ -109,7 +109,7 @@ impl Future for RequestSleep {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let Self { clock, header_timeout, is_receiving, timer } = &mut *self;
         let timer = timer.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if let State::Receiving(since) = *lock(&clock.state)
+        if let ClockState::Receiving(since) = *lock(&clock.state)
             && !*is_receiving
         {
             *is_receiving = true;

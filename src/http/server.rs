@@ -17,7 +17,7 @@ use http::header::{CONNECTION, CONTENT_TYPE, DATE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
-use super::connections::{Admitted, Connections, Limits, Purpose};
+use super::connections::{Admitted, Connections, HttpLimits, Purpose};
 use super::io_adapter::HyperIo;
 use super::request_clock::{RequestClock, RequestTimer};
 use super::stall_timeout::{StallTimeout, TimeoutBody};
@@ -94,18 +94,18 @@ impl Default for ServerConfig {
 /// When the server is dropped, it stops listening immediately, and closes each connection after the
 /// current request.
 pub struct Server {
-    shared: Arc<Shared>,
+    shared: Arc<SharedServer>,
     address: String,
 }
 
-struct Shared {
+struct SharedServer {
     runtime: Arc<dyn Runtime>,
     handler: Arc<dyn Handler>,
     config: ServerConfig,
-    state: Mutex<State>,
+    state: Mutex<ServerState>,
 }
 
-struct State {
+struct ServerState {
     closing: bool,
     running: usize,
     /// See [`Server::idle_timeout`].
@@ -138,11 +138,11 @@ impl Server {
         };
         let listener = net.listen(address).await?;
         let address = listener.local_address()?;
-        let state = Mutex::new(State {
+        let state = Mutex::new(ServerState {
             closing: false,
             running: 1,
             idle_timeout: IDLE_TIMEOUT.max(config.header_timeout),
-            connections: Connections::new(Limits {
+            connections: Connections::new(HttpLimits {
                 max_ordinary: config.max_connections,
                 max_per_client: config.max_connections_per_client,
                 max_reserved: config.max_reserved_connections,
@@ -150,8 +150,8 @@ impl Server {
             wakers: BTreeMap::new(),
             accepted: 0,
         });
-        let shared = Arc::new(Shared { runtime, handler, config, state });
-        let guard = TaskGuard { shared: Arc::clone(&shared), number: ACCEPT_TASK };
+        let shared = Arc::new(SharedServer { runtime, handler, config, state });
+        let guard = RunningTask { shared: Arc::clone(&shared), number: ACCEPT_TASK };
         shared.runtime.spawn(Box::pin(accept(guard, listener)));
         Ok(Self { shared, address })
     }
@@ -203,7 +203,7 @@ impl fmt::Debug for Server {
     }
 }
 
-impl State {
+impl ServerState {
     /// Returns the waker of the connection that was replaced. The caller must wake it after
     /// releasing the lock.
     fn take_evicted(&mut self, admitted: Option<Admitted>) -> Option<Waker> {
@@ -232,7 +232,7 @@ struct Accepted {
 
 /// Accepts connections until the server is shut down. Arguments are dropped in reverse order, so
 /// the address is free when the task counts as ended.
-async fn accept(guard: TaskGuard, mut listener: Box<dyn Listener>) {
+async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
     let shared = &guard.shared;
     loop {
         let accepted = {
@@ -261,7 +261,7 @@ async fn accept(guard: TaskGuard, mut listener: Box<dyn Listener>) {
     }
 }
 
-impl Shared {
+impl SharedServer {
     fn admit(self: &Arc<Self>, stream: BoxStream, from: &str) {
         let client = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
         let clock = RequestClock::new(Arc::clone(&self.runtime));
@@ -277,11 +277,11 @@ impl Shared {
         drop(state);
         evicted.into_iter().for_each(Waker::wake);
         // The runtime may drop the task before its first poll.
-        let guard = TaskGuard { shared: Arc::clone(self), number };
+        let guard = RunningTask { shared: Arc::clone(self), number };
         let from = ClientAddress(from.to_owned());
         let accepted = Accepted { number, from, clock, is_reserved: admitted.is_reserved };
         self.runtime.spawn(Box::pin(async move {
-            let guard: TaskGuard = guard;
+            let guard: RunningTask = guard;
             guard.shared.serve(stream, accepted).await;
         }));
     }
@@ -476,12 +476,12 @@ fn too_many_connections() -> http::Response<Body> {
 }
 
 /// Counts a task as running until it is dropped.
-struct TaskGuard {
-    shared: Arc<Shared>,
+struct RunningTask {
+    shared: Arc<SharedServer>,
     number: u64,
 }
 
-impl Drop for TaskGuard {
+impl Drop for RunningTask {
     fn drop(&mut self) {
         let mut state = lock(&self.shared.state);
         state.running -= 1;

@@ -69,10 +69,10 @@ impl Authorizer for AllowAll {
 ///
 /// Only the SHA-256 digests of the tokens are stored. They are compared in constant time.
 #[derive(Debug)]
-pub struct TokenList(RwLock<Vec<Entry>>);
+pub struct TokenList(RwLock<Vec<TokenEntry>>);
 
 #[derive(Debug)]
-struct Entry {
+struct TokenEntry {
     digest: [u8; 32],
     permission: Permission,
 }
@@ -92,7 +92,7 @@ impl TokenList {
         let entry = |(token, permission): (T, Permission)| {
             // A token from a file that was saved on Windows may begin with a byte-order mark.
             let token = token.as_ref().trim_start_matches(BYTE_ORDER_MARK).trim();
-            (!token.is_empty()).then(|| Entry { digest: digest(token), permission })
+            (!token.is_empty()).then(|| TokenEntry { digest: digest(token), permission })
         };
         let entries = tokens.into_iter().filter_map(entry).collect();
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = entries;

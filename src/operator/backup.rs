@@ -12,7 +12,7 @@ use futures::io::{AllowStdIo, AsyncRead, AsyncWrite};
 use sha2::{Digest as _, Sha256};
 
 use super::OperatorApi;
-use super::call::{Operation, Reply};
+use super::call::{ApiReply, Operation};
 use super::nomad::ApiError;
 use crate::backup::archive;
 use crate::common::error_chain::Chain;
@@ -47,7 +47,7 @@ impl OperatorApi {
     ///
     /// The hash precedes the backup, so the backup is created twice. This takes processor time, but
     /// neither memory nor disk space.
-    pub(super) async fn save(&self) -> Result<Reply, ApiError> {
+    pub(super) async fn save(&self) -> Result<ApiReply, ApiError> {
         let (meta, [first, second]) =
             self.raft.open_snapshot().await.map_err(|error| ApiError::backup(&error))?;
         let now = self.raft.runtime().wall_clock();
@@ -60,23 +60,26 @@ impl OperatorApi {
         let buffer = Buffer::default();
         let mut to = buffer.clone();
         let writing = Box::pin(async move { archive::write(&meta, second, now, &mut to).await });
-        Ok(Reply::Archive { digest, body: Box::pin(Written { writing: Some(writing), buffer }) })
+        Ok(ApiReply::Archive {
+            digest,
+            body: Box::pin(TaskOutput { writing: Some(writing), buffer }),
+        })
     }
 
-    pub(super) async fn restore(&self, backup: Body) -> Result<Reply, ApiError> {
+    pub(super) async fn restore(&self, backup: Body) -> Result<ApiReply, ApiError> {
         let backup: ByteReader = match backup {
             Body::Full(bytes) => Box::pin(futures::io::Cursor::new(bytes)),
             Body::Stream(stream) => stream,
         };
         match self.raft.restore(backup).await {
-            Ok(_) => Ok(Reply::Empty),
+            Ok(_) => Ok(ApiReply::Empty),
             Err(error) => Err(ApiError::restore(&error)),
         }
     }
 }
 
 /// Everything that a task writes, as a stream. The task runs only while the stream is read.
-struct Written {
+struct TaskOutput {
     /// `None` once the task has ended.
     writing: Option<BoxFuture<'static, io::Result<()>>>,
     buffer: Buffer,
@@ -86,7 +89,7 @@ struct Written {
 #[derive(Clone, Default)]
 struct Buffer(Arc<Mutex<Vec<u8>>>);
 
-impl AsyncRead for Written {
+impl AsyncRead for TaskOutput {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -9,7 +9,7 @@ use super::auth::Permission;
 use crate::common::id::GroupId;
 use crate::runtime::ByteReader;
 
-pub(crate) struct Call {
+pub(crate) struct ApiCall {
     pub(super) operation: Operation,
     /// The selected group, if the servers have several.
     pub(super) group: Option<GroupId>,
@@ -99,7 +99,7 @@ impl Operation {
     }
 }
 
-pub(crate) enum Reply {
+pub(crate) enum ApiReply {
     /// A compressed file.
     Archive {
         digest: String,
@@ -118,7 +118,7 @@ pub(crate) enum Reply {
     Text(&'static str),
 }
 
-impl Reply {
+impl ApiReply {
     pub(super) fn ordered(status: StatusCode, value: &impl Serialize) -> Self {
         let json = serde_json::to_string(value);
         let json = json.expect("strings, numbers and flags have a JSON form");

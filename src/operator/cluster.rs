@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::call::Reply;
+use super::call::ApiReply;
 use super::nomad::ApiError;
 use super::{OperatorApi, leader_address};
 use crate::common::error_chain::Chain;
@@ -92,7 +92,7 @@ impl RequestedChange {
 }
 
 /// What this server knows about the others.
-pub(super) struct Contacts {
+pub(super) struct PeerContacts {
     own: NodeId,
     leader: Option<NodeId>,
     /// The progress of all members, or `None` if no leader responds.
@@ -101,7 +101,7 @@ pub(super) struct Contacts {
     silent: Vec<NodeId>,
 }
 
-impl Contacts {
+impl PeerContacts {
     /// Returns whether a server responds, or `None` if that is unknown.
     pub(super) fn responds(&self, id: NodeId) -> Option<bool> {
         if id == self.own || Some(id) == self.leader {
@@ -139,7 +139,7 @@ impl OperatorApi {
     }
 
     /// Returns which servers respond to the leader, or without one, to this server.
-    pub(super) async fn contacts(&self, deadline: Instant) -> Contacts {
+    pub(super) async fn contacts(&self, deadline: Instant) -> PeerContacts {
         let mut progress = None;
         if self.raft.status().leader.is_some() {
             let soon = self.raft.runtime().now() + PROGRESS_TIMEOUT;
@@ -147,11 +147,11 @@ impl OperatorApi {
             progress = known.and_then(Result::ok);
         }
         let status = self.raft.status();
-        Contacts { own: status.id, leader: status.leader, progress, silent: status.silent }
+        PeerContacts { own: status.id, leader: status.leader, progress, silent: status.silent }
     }
 
     /// Returns the state of the cluster, as far as this server knows it.
-    pub(super) async fn cluster_status(&self, deadline: Instant) -> Reply {
+    pub(super) async fn cluster_status(&self, deadline: Instant) -> ApiReply {
         // Read first: the leader continues while it reports the progress of the others.
         let commit = self.raft.status().commit;
         let contacts = self.contacts(deadline).await;
@@ -213,7 +213,7 @@ impl OperatorApi {
         if self.groups.is_some() {
             reply["HasGroups"] = true.into();
         }
-        Reply::Json(reply)
+        ApiReply::Json(reply)
     }
 
     /// Returns the latest events of this server, newest first.
@@ -238,7 +238,7 @@ impl OperatorApi {
     }
 
     /// Changes the members, or returns a preview.
-    pub(super) async fn change_members(&self, body: Body) -> Result<Reply, ApiError> {
+    pub(super) async fn change_members(&self, body: Body) -> Result<ApiReply, ApiError> {
         let request: ChangeRequest = read_change(body).await?;
         // A slow client may have used the time of the request.
         let deadline = self.deadline();
@@ -275,7 +275,7 @@ impl OperatorApi {
         let after = changed.map_err(|error| rejected(&error))?;
         let contacts = self.contacts(deadline).await;
         let servers: Vec<Value> = after.members().map(|member| server(member, &after)).collect();
-        Ok(Reply::Json(json!({
+        Ok(ApiReply::Json(json!({
             "Index": after.index(),
             "Servers": servers,
             "ToleratedFailures": contacts.tolerated_failures(self, &after.target()),

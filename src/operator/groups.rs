@@ -10,8 +10,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::auth::Authorizer;
-use super::call::Reply;
-use super::cluster::{Contacts, read_change, server};
+use super::call::ApiReply;
+use super::cluster::{PeerContacts, read_change, server};
 use super::nomad::ApiError;
 use super::{ApiConfig, OperatorApi};
 use crate::common::error_chain::Chain;
@@ -89,7 +89,7 @@ impl Groups {
     }
 
     /// Returns all groups, those with problems first, and the servers.
-    pub(super) fn list(&self, membership: &Membership, contacts: &Contacts) -> Reply {
+    pub(super) fn list(&self, membership: &Membership, contacts: &PeerContacts) -> ApiReply {
         let groups = self.0.groups();
         let mut states = BTreeMap::new();
         let mut listed = Vec::with_capacity(groups.len());
@@ -107,7 +107,7 @@ impl Groups {
             server["Responds"] = contacts.responds(member.id).into();
             server
         });
-        Reply::Json(json!({
+        ApiReply::Json(json!({
             "Groups": listed.into_iter().map(|(_, group)| group).collect::<Vec<Value>>(),
             "Servers": servers.collect::<Vec<Value>>(),
             "States": states,
@@ -126,7 +126,7 @@ impl Groups {
     }
 
     /// Creates, moves or removes a group.
-    pub(super) async fn change(&self, api: &OperatorApi, body: Body) -> Result<Reply, ApiError> {
+    pub(super) async fn change(&self, api: &OperatorApi, body: Body) -> Result<ApiReply, ApiError> {
         let ChangeRequest { change } = read_change(body).await?;
         // A slow client may have used the time of the request.
         let deadline = api.deadline();
@@ -140,7 +140,7 @@ impl Groups {
             None if self.is_known(&change, &servers) => false,
             None => return Err(ApiError::internal("the outcome of the change is unknown")),
         };
-        Ok(Reply::Json(json!({ "Done": is_done })))
+        Ok(ApiReply::Json(json!({ "Done": is_done })))
     }
 
     async fn apply(&self, change: &Change, servers: &[NodeId]) -> Result<(), GroupError> {

@@ -28,7 +28,7 @@ mod probes;
 mod selection;
 
 pub use self::auth::{AllowAll, Authorizer, Permission, TokenList};
-use self::call::{Call, Operation, Reply, Selector};
+use self::call::{ApiCall, ApiReply, Operation, Selector};
 use self::groups::Groups;
 use self::nomad::ApiError;
 use crate::common::id::NodeId;
@@ -101,7 +101,7 @@ impl OperatorApi {
         nomad::handles_path(path)
     }
 
-    async fn respond(&self, head: &Parts, body: Body) -> Result<Reply, ApiError> {
+    async fn respond(&self, head: &Parts, body: Body) -> Result<ApiReply, ApiError> {
         if let Some(result) = self.probe(head) {
             return result;
         }
@@ -120,7 +120,12 @@ impl OperatorApi {
     }
 
     /// Executes a call for the group that it selects.
-    async fn execute(&self, call: &Call, head: &Parts, body: Body) -> Result<Reply, ApiError> {
+    async fn execute(
+        &self,
+        call: &ApiCall,
+        head: &Parts,
+        body: Body,
+    ) -> Result<ApiReply, ApiError> {
         let token = nomad::token(&head.headers);
         match self.select(call, token.as_deref())? {
             Some(group) => group.run(call, token.as_deref(), body).await,
@@ -128,7 +133,12 @@ impl OperatorApi {
         }
     }
 
-    async fn run(&self, call: &Call, token: Option<&str>, body: Body) -> Result<Reply, ApiError> {
+    async fn run(
+        &self,
+        call: &ApiCall,
+        token: Option<&str>,
+        body: Body,
+    ) -> Result<ApiReply, ApiError> {
         let deadline = self.deadline();
         self.check(call, token, deadline).await?;
         match &call.operation {
@@ -141,13 +151,13 @@ impl OperatorApi {
             Operation::ChangeMembers => self.change_members(body).await,
             Operation::ClusterStatus => Ok(self.cluster_status(deadline).await),
             Operation::Configuration => Ok(self.configuration()),
-            Operation::Console => Ok(Reply::Console),
+            Operation::Console => Ok(ApiReply::Console),
             Operation::Groups => {
                 let (groups, contacts) = (self.groups()?, self.contacts(deadline).await);
                 Ok(groups.list(&self.raft.status().membership, &contacts))
             }
             Operation::Metrics => Ok(self.metrics()),
-            Operation::Ping => Ok(Reply::Empty),
+            Operation::Ping => Ok(ApiReply::Empty),
             Operation::Prometheus => self.prometheus(),
             Operation::RemovePeer(selector) => self.remove(selector, deadline).await,
             Operation::RestoreBackup | Operation::SaveBackup if self.groups.is_some() => {
@@ -156,10 +166,12 @@ impl OperatorApi {
             Operation::RestoreBackup => self.restore(body).await,
             Operation::SaveBackup => self.save().await,
             Operation::SetAutopilot { cas } => self.set_autopilot(cas.as_deref(), body).await,
-            Operation::StatusLeader => Ok(Reply::Json(leader_address(&self.status()).into())),
+            Operation::StatusLeader => Ok(ApiReply::Json(leader_address(&self.status()).into())),
             Operation::StatusPeers => {
                 let membership = self.status().membership;
-                Ok(Reply::Json(membership.members().map(|member| member.address.clone()).collect()))
+                Ok(ApiReply::Json(
+                    membership.members().map(|member| member.address.clone()).collect(),
+                ))
             }
             Operation::Transfer(selector) => self.transfer(selector, deadline).await,
         }
@@ -169,11 +181,11 @@ impl OperatorApi {
     /// Nomad: address format, region, leader (except for stale reads), and token.
     async fn check(
         &self,
-        call: &Call,
+        call: &ApiCall,
         token: Option<&str>,
         deadline: Instant,
     ) -> Result<(), ApiError> {
-        let Call { operation, stale, .. } = call;
+        let ApiCall { operation, stale, .. } = call;
         if let Operation::Transfer(Selector::Address { text, malformed: Some(reason) }) = operation
             && self.status().membership.member_at(text).is_none()
         {
@@ -204,7 +216,7 @@ impl OperatorApi {
         Ok(())
     }
 
-    fn check_region(&self, call: &Call) -> Result<(), ApiError> {
+    fn check_region(&self, call: &ApiCall) -> Result<(), ApiError> {
         let is_other = |region: &String| *region != self.config.region;
         match call.operation.uses_region() && call.region.as_ref().is_some_and(is_other) {
             true => Err(ApiError::no_path_to_region()),
@@ -260,15 +272,15 @@ impl OperatorApi {
     }
 
     /// Returns the metrics that the exporter of the application has collected.
-    fn prometheus(&self) -> Result<Reply, ApiError> {
+    fn prometheus(&self) -> Result<ApiReply, ApiError> {
         let Some(render) = &self.prometheus else {
             let text = "Prometheus is not enabled";
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         };
-        Ok(Reply::Prometheus(without_ended_gauges(&render())))
+        Ok(ApiReply::Prometheus(without_ended_gauges(&render())))
     }
 
-    async fn remove(&self, selector: &Selector, deadline: Instant) -> Result<Reply, ApiError> {
+    async fn remove(&self, selector: &Selector, deadline: Instant) -> Result<ApiReply, ApiError> {
         let not_found = || ApiError::not_found(StatusCode::INTERNAL_SERVER_ERROR, selector);
         let Some(member) = self.find(selector) else {
             self.confirm_removals(deadline).await.map_err(|error| ApiError::membership(&error))?;
@@ -277,7 +289,7 @@ impl OperatorApi {
         let change = self.raft.change_membership(Change::Remove(member.id));
         let changed = self.with_deadline(deadline, change).await;
         match changed.unwrap_or_else(|| Err(self.removal_timed_out(member.id))) {
-            Ok(_) => Ok(Reply::Empty),
+            Ok(_) => Ok(ApiReply::Empty),
             Err(MembershipError::NotFound { .. }) => Err(not_found()),
             Err(MembershipError::LastVoter) => Err(ApiError::last_voter(&self.raft.status())),
             Err(error) => Err(ApiError::membership(&error)),
@@ -305,7 +317,7 @@ impl OperatorApi {
         }
     }
 
-    async fn transfer(&self, selector: &Selector, deadline: Instant) -> Result<Reply, ApiError> {
+    async fn transfer(&self, selector: &Selector, deadline: Instant) -> Result<ApiReply, ApiError> {
         let not_found = || ApiError::not_found(StatusCode::BAD_REQUEST, selector);
         let to = self.find(selector).ok_or_else(not_found)?;
         let status = self.status();

@@ -1,8 +1,8 @@
 //! Replaces `groups.rs` if a feature is disabled that a host needs.
 
 use super::OperatorApi;
-use super::call::Reply;
-use super::cluster::Contacts;
+use super::call::ApiReply;
+use super::cluster::PeerContacts;
 use super::nomad::ApiError;
 use crate::common::id::{GroupId, NodeId};
 use crate::handle::Raft;
@@ -21,7 +21,7 @@ impl Groups {
         match *self {}
     }
 
-    pub(super) fn list(&self, _: &Membership, _: &Contacts) -> Reply {
+    pub(super) fn list(&self, _: &Membership, _: &PeerContacts) -> ApiReply {
         match *self {}
     }
 
@@ -29,7 +29,7 @@ impl Groups {
         match *self {}
     }
 
-    pub(super) async fn change(&self, _: &OperatorApi, _: Body) -> Result<Reply, ApiError> {
+    pub(super) async fn change(&self, _: &OperatorApi, _: Body) -> Result<ApiReply, ApiError> {
         match *self {}
     }
 }

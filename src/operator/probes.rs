@@ -4,7 +4,7 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 
 use super::OperatorApi;
-use super::call::Reply;
+use super::call::ApiReply;
 use super::nomad::ApiError;
 use crate::results::status::Health;
 
@@ -23,7 +23,7 @@ impl OperatorApi {
     pub const PROBE_PATHS: [&str; 3] = [LIVE, READY, METRICS];
 
     /// Responds to a request for one of these paths. Returns `None` for other requests.
-    pub(super) fn probe(&self, head: &Parts) -> Option<Result<Reply, ApiError>> {
+    pub(super) fn probe(&self, head: &Parts) -> Option<Result<ApiReply, ApiError>> {
         let respond = match head.uri.path() {
             LIVE => Self::live,
             METRICS => Self::scrape,
@@ -36,26 +36,26 @@ impl OperatorApi {
         })
     }
 
-    fn live(&self) -> Result<Reply, ApiError> {
+    fn live(&self) -> Result<ApiReply, ApiError> {
         match self.raft.with_status(|status| status.health()) {
             health @ (Health::StateMachineStalled { .. } | Health::Stopped(_)) => {
                 Err(unavailable(health))
             }
-            _ => Ok(Reply::Text("live\n")),
+            _ => Ok(ApiReply::Text("live\n")),
         }
     }
 
-    fn ready(&self) -> Result<Reply, ApiError> {
+    fn ready(&self) -> Result<ApiReply, ApiError> {
         match self.raft.with_status(|status| status.health()) {
             Health::Ready if self.groups.as_ref().is_none_or(|groups| groups.have_opened()) => {
-                Ok(Reply::Text("ready\n"))
+                Ok(ApiReply::Text("ready\n"))
             }
             Health::Ready => Err(unavailable("opening the groups of this server")),
             health => Err(unavailable(health)),
         }
     }
 
-    fn scrape(&self) -> Result<Reply, ApiError> {
+    fn scrape(&self) -> Result<ApiReply, ApiError> {
         let text = "metrics are not enabled: call OperatorApi::with_prometheus\n";
         self.prometheus().map_err(|_| ApiError::new(StatusCode::NOT_FOUND, text))
     }

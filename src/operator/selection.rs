@@ -9,7 +9,7 @@ use http::StatusCode;
 
 use super::OperatorApi;
 use super::auth::Permission;
-use super::call::{Call, Selector};
+use super::call::{ApiCall, Selector};
 use super::groups::Groups;
 use super::nomad::ApiError;
 use crate::common::id::GroupId;
@@ -20,7 +20,7 @@ impl OperatorApi {
     /// Returns the API of the selected group, or `None` if the call concerns the servers.
     pub(super) fn select(
         &self,
-        call: &Call,
+        call: &ApiCall,
         token: Option<&str>,
     ) -> Result<Option<Self>, ApiError> {
         let selected = call.group.filter(|group| *group != GroupId::default());

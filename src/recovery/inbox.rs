@@ -21,12 +21,12 @@ pub(super) type Leader = (NodeId, Arc<str>);
 
 /// Waits for the first server that has confirmed a leader, and its address. Ignores all other
 /// messages.
-pub(super) struct Responses {
+pub(super) struct ResponseInbox {
     identity: Identity,
     leader: Mutex<Option<oneshot::Sender<Leader>>>,
 }
 
-impl Responses {
+impl ResponseInbox {
     pub(super) fn new(identity: Identity) -> (Arc<Self>, oneshot::Receiver<Leader>) {
         let (sender, receiver) = oneshot::channel();
         (Arc::new(Self { identity, leader: Mutex::new(Some(sender)) }), receiver)
@@ -58,7 +58,7 @@ pub(super) fn request_read(
 }
 
 #[async_trait]
-impl Inbox for Responses {
+impl Inbox for ResponseInbox {
     fn local(&self) -> Local {
         let Identity { cluster, group, node } = self.identity;
         Local { cluster, group, node }

@@ -30,7 +30,7 @@ mod tests;
 pub(crate) use self::directory::has_groups;
 #[cfg(feature = "storage-file")]
 pub use self::directory::{move_aside, open};
-use self::inbox::Responses;
+use self::inbox::ResponseInbox;
 use self::log::{LogEnd, StoppedLog};
 #[cfg(feature = "backup")]
 pub use self::restore::restore;
@@ -232,7 +232,7 @@ impl StoppedServer {
         timeout: Duration,
     ) -> Option<Member> {
         let deadline = runtime.now() + timeout.min(LONGEST);
-        let (responses, mut leader) = Responses::new(self.identity);
+        let (responses, mut leader) = ResponseInbox::new(self.identity);
         bound.transport.attach(responses);
         let (incarnation, mut found) = (runtime.random(), None);
         // A request may be lost, or arrive during an election.

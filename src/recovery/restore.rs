@@ -7,7 +7,7 @@ use futures::io::AsyncWriteExt as _;
 #[cfg(feature = "storage-file")]
 use super::directory::has_groups;
 use crate::backup::RestoreError;
-use crate::backup::archive::Reader;
+use crate::backup::archive::ArchiveReader;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::membership::{Member, Membership};
 use crate::runtime::{ByteReader, Runtime};
@@ -32,7 +32,7 @@ pub async fn restore(
     if log.recover().await?.identity.is_some() || !snapshots.list().await?.is_empty() {
         return Err(RestoreError::NotEmpty);
     }
-    let mut backup = Reader::new(backup).await?;
+    let mut backup = ArchiveReader::new(backup).await?;
     let (version, log_id) = (backup.version()?, backup.log_id());
     let node = NodeId::from_random(runtime.random() | 1 << 63, runtime.random());
     // The server sets its address and its name when it starts.

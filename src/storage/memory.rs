@@ -27,24 +27,24 @@ use crate::runtime::ByteReader;
 /// call [`crash`](Self::crash) on it, and give the result to a new node.
 #[derive(Clone, Default)]
 pub struct MemoryLogStore {
-    disk: Arc<Mutex<Disk>>,
+    disk: Arc<Mutex<MemoryDisk>>,
     /// The number of simulated crashes before this handle was created. Older handles return errors.
     generation: u64,
 }
 
 #[derive(Default)]
-struct Disk {
-    log: Log,
+struct MemoryDisk {
+    log: MemoryLog,
     generation: u64,
     /// The log at the last sync and the batches written since. `None` if a crash would lose no
     /// data.
-    unsynced: Option<(Log, Vec<WriteBatch>)>,
+    unsynced: Option<(MemoryLog, Vec<WriteBatch>)>,
     fail_next: bool,
     failed: bool,
 }
 
 #[derive(Clone, Default)]
-struct Log {
+struct MemoryLog {
     identity: Option<Identity>,
     base: Base,
     entries: VecDeque<Entry>,
@@ -86,7 +86,7 @@ impl MemoryLogStore {
         lock(&self.disk).fail_next = true;
     }
 
-    fn lock_usable(&self) -> Result<MutexGuard<'_, Disk>, StorageError> {
+    fn lock_usable(&self) -> Result<MutexGuard<'_, MemoryDisk>, StorageError> {
         let disk = lock(&self.disk);
         let usable = disk.generation == self.generation && !disk.failed;
         if usable { Ok(disk) } else { Err(StorageError::Poisoned) }
@@ -121,7 +121,7 @@ impl LogStore for MemoryLogStore {
         if batch.sync {
             disk.unsynced = None;
         } else {
-            let Disk { log, unsynced, .. } = &mut *disk;
+            let MemoryDisk { log, unsynced, .. } = &mut *disk;
             let (_, batches) = unsynced.get_or_insert_with(|| (log.clone(), Vec::new()));
             batches.push(batch.clone());
         }
@@ -141,7 +141,7 @@ impl LogReader for MemoryLogStore {
     }
 }
 
-impl Log {
+impl MemoryLog {
     fn write(&mut self, batch: WriteBatch) {
         self.identity = batch.identity.or(self.identity);
         if let Some(base) = batch.reset_to {

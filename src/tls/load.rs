@@ -15,7 +15,7 @@ use futures_rustls::rustls::{
 use sha2::{Digest as _, Sha256};
 
 use super::TlsError;
-use super::names::Names;
+use super::names::DnsNames;
 use super::verify::{ServerVerifier, node_name};
 use crate::common::text::decode;
 
@@ -49,7 +49,7 @@ impl FileVersions {
 
 impl Loaded {
     pub(super) fn read(
-        names: &Names,
+        names: &DnsNames,
         directory: &Path,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, TlsError> {

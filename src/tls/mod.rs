@@ -48,8 +48,8 @@ mod stream;
 mod verify;
 
 use self::load::{FileVersions, HTTPS_VERSIONS, Loaded, usable_roots};
-use self::names::Names;
-use self::net::{Peers, TlsNet};
+use self::names::DnsNames;
+use self::net::{RemoteEnds, TlsNet};
 use self::verify::node_name;
 use crate::common::lock::lock;
 use crate::runtime::Net;
@@ -57,11 +57,11 @@ use crate::runtime::Net;
 /// The certificates of a server. Clones share them.
 #[derive(Clone)]
 pub struct Tls {
-    shared: Arc<Shared>,
+    shared: Arc<SharedTls>,
 }
 
-struct Shared {
-    names: Names,
+struct SharedTls {
+    names: DnsNames,
     directory: PathBuf,
     provider: Arc<CryptoProvider>,
     /// `None` until the files are read for the first time.
@@ -81,7 +81,7 @@ impl Tls {
     /// If `cluster` contains `<node>`, it is the pattern of the whole DNS name, for example
     /// `raft-<node>.example.com`. The name of a server must not contain a dot.
     pub fn new(cluster: impl AsRef<str>, directory: impl Into<PathBuf>) -> Self {
-        Self::with_provider(Names::new(cluster.as_ref()), directory.into(), provider())
+        Self::with_provider(DnsNames::new(cluster.as_ref()), directory.into(), provider())
     }
 
     /// Uses the cryptography of aws-lc-rs instead of ring, for example because it has
@@ -90,13 +90,13 @@ impl Tls {
     #[must_use]
     pub fn with_aws_lc_rs(self) -> Self {
         use futures_rustls::rustls::crypto::aws_lc_rs;
-        let Shared { names, directory, .. } = &*self.shared;
+        let SharedTls { names, directory, .. } = &*self.shared;
         Self::with_provider(names.clone(), directory.clone(), aws_lc_rs::default_provider())
     }
 
-    fn with_provider(names: Names, directory: PathBuf, provider: CryptoProvider) -> Self {
+    fn with_provider(names: DnsNames, directory: PathBuf, provider: CryptoProvider) -> Self {
         let (provider, current) = (Arc::new(provider), Mutex::default());
-        Self { shared: Arc::new(Shared { names, directory, provider, current }) }
+        Self { shared: Arc::new(SharedTls { names, directory, provider, current }) }
     }
 
     /// Reads the files now. This is necessary only to learn whether new files are valid, because
@@ -107,7 +107,7 @@ impl Tls {
     /// Returns the file and the reason if a file is missing or invalid. The previous certificates
     /// stay in use.
     pub fn reload(&self) -> Result<(), TlsError> {
-        let Shared { directory, current, .. } = &*self.shared;
+        let SharedTls { directory, current, .. } = &*self.shared;
         self.read(&mut lock(current), FileVersions::of(directory)).map(drop)
     }
 
@@ -128,7 +128,7 @@ impl Tls {
     /// See [`reload`](Self::reload).
     pub fn wrap(&self, net: Arc<dyn Net>) -> Result<Arc<dyn Net>, TlsError> {
         self.load()?;
-        Ok(Arc::new(TlsNet { net, peers: Peers::Servers(self.clone()) }))
+        Ok(Arc::new(TlsNet { net, peers: RemoteEnds::Servers(self.clone()) }))
     }
 
     /// Returns sockets for an HTTP server, with TLS 1.2 and 1.3. Clients need no certificate. They
@@ -139,7 +139,7 @@ impl Tls {
     /// See [`reload`](Self::reload).
     pub fn wrap_for_clients(&self, net: Arc<dyn Net>) -> Result<Arc<dyn Net>, TlsError> {
         self.load()?;
-        Ok(Arc::new(TlsNet { net, peers: Peers::Clients(self.clone()) }))
+        Ok(Arc::new(TlsNet { net, peers: RemoteEnds::Clients(self.clone()) }))
     }
 
     /// Returns the current configurations for connections between servers, for transports with
@@ -184,7 +184,7 @@ impl Tls {
     }
 
     fn read(&self, current: &mut Option<Current>, files: FileVersions) -> Result<Loaded, TlsError> {
-        let Shared { names, directory, provider, .. } = &*self.shared;
+        let SharedTls { names, directory, provider, .. } = &*self.shared;
         let mut read = Loaded::read(names, directory, provider);
         if let Some(current) = current {
             // Do not read invalid files for each connection.
@@ -224,7 +224,7 @@ pub fn https_client(net: Arc<dyn Net>, ca: &Path) -> Result<Arc<dyn Net>, TlsErr
         .expect("the provider supports these versions")
         .with_root_certificates(usable_roots(ca)?)
         .with_no_client_auth();
-    Ok(Arc::new(TlsNet { net, peers: Peers::HttpsServers(Arc::new(config)) }))
+    Ok(Arc::new(TlsNet { net, peers: RemoteEnds::HttpsServers(Arc::new(config)) }))
 }
 
 #[expect(deprecated, reason = "it has no post-quantum algorithms, but needs no cmake")]

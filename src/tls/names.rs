@@ -4,12 +4,12 @@ use std::fmt;
 
 /// The DNS names of the servers of a cluster. They differ only in the name of the server.
 #[derive(Clone, Eq, PartialEq)]
-pub(super) struct Names {
+pub(super) struct DnsNames {
     prefix: String,
     suffix: String,
 }
 
-impl Names {
+impl DnsNames {
     /// `cluster` is the name of the cluster, or a pattern that contains [`PLACEHOLDER`].
     pub(super) fn new(cluster: &str) -> Self {
         match cluster.split_once(PLACEHOLDER) {
@@ -27,13 +27,13 @@ impl Names {
     }
 }
 
-impl fmt::Display for Names {
+impl fmt::Display for DnsNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{PLACEHOLDER}{}", self.prefix, self.suffix)
     }
 }
 
-impl fmt::Debug for Names {
+impl fmt::Debug for DnsNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")
     }
@@ -56,7 +56,7 @@ mod tests {
             ("raft-<node>.example.com", "db-1.example.com", None),
             ("raft-<node>.example.com", "raft-.example.com", None),
         ] {
-            assert_eq!(Names::new(cluster).node(name), node, "{cluster}: {name}");
+            assert_eq!(DnsNames::new(cluster).node(name), node, "{cluster}: {name}");
         }
     }
 }

@@ -18,11 +18,11 @@ use crate::runtime::{BoxFuture, BoxStream, FailedStream, Listener, Net, yield_no
 
 pub(super) struct TlsNet {
     pub(super) net: Arc<dyn Net>,
-    pub(super) peers: Peers,
+    pub(super) peers: RemoteEnds,
 }
 
 /// The other ends of the connections.
-pub(super) enum Peers {
+pub(super) enum RemoteEnds {
     /// HTTP clients, which need no certificate.
     Clients(Tls),
     /// HTTPS servers, whose certificates contain the host name in their address. Connections that
@@ -35,12 +35,14 @@ pub(super) enum Peers {
 impl TlsNet {
     async fn encrypt(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
         let (config, name, tls) = match &self.peers {
-            Peers::HttpsServers(config) => {
+            RemoteEnds::HttpsServers(config) => {
                 let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
                 (Arc::clone(config), host.trim_start_matches('[').trim_end_matches(']'), None)
             }
             // The verifier ignores this name, and it is not sent.
-            Peers::Clients(tls) | Peers::Servers(tls) => (tls.load()?.dial, "peer", Some(tls)),
+            RemoteEnds::Clients(tls) | RemoteEnds::Servers(tls) => {
+                (tls.load()?.dial, "peer", Some(tls))
+            }
         };
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await?;
@@ -63,9 +65,9 @@ impl Net for TlsNet {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
         let listener = self.net.listen(address).await?;
         let (tls, needs_certificate) = match &self.peers {
-            Peers::Clients(tls) => (tls.clone(), false),
-            Peers::HttpsServers(_) => return Ok(listener),
-            Peers::Servers(tls) => (tls.clone(), true),
+            RemoteEnds::Clients(tls) => (tls.clone(), false),
+            RemoteEnds::HttpsServers(_) => return Ok(listener),
+            RemoteEnds::Servers(tls) => (tls.clone(), true),
         };
         Ok(Box::new(TlsListener { tls, listener, needs_certificate, handshakes: VecDeque::new() }))
     }

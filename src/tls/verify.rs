@@ -18,10 +18,10 @@ use futures_rustls::rustls::{
 };
 use webpki::EndEntityCert;
 
-use super::names::Names;
+use super::names::DnsNames;
 
 /// Returns the name of the server if the certificate has exactly one DNS name of the cluster.
-pub(super) fn node_name(certificate: &CertificateDer<'_>, names: &Names) -> Option<String> {
+pub(super) fn node_name(certificate: &CertificateDer<'_>, names: &DnsNames) -> Option<String> {
     let found = EndEntityCert::try_from(certificate).ok()?;
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     let is_valid = |name: &str| {
@@ -39,7 +39,7 @@ pub(super) fn node_name(certificate: &CertificateDer<'_>, names: &Names) -> Opti
 pub(super) struct ServerVerifier {
     pub(super) roots: Arc<RootCertStore>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
-    pub(super) names: Names,
+    pub(super) names: DnsNames,
 }
 
 impl ServerCertVerifier for ServerVerifier {

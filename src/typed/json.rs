@@ -78,10 +78,11 @@ pub(super) fn warn_about_features() {
 pub(super) fn has_arbitrary_precision() -> bool {
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Probe {
+    enum JsonProbe {
         Number(#[expect(dead_code, reason = "only its decoding matters")] f64),
     }
-    static FAILS: LazyLock<bool> = LazyLock::new(|| serde_json::from_str::<Probe>("1.5").is_err());
+    static FAILS: LazyLock<bool> =
+        LazyLock::new(|| serde_json::from_str::<JsonProbe>("1.5").is_err());
     *FAILS
 }
 

@@ -10,7 +10,7 @@ use crate::common::id::LogId;
 
 /// The position of a state, its events, and the callers that wait for a change.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct StateProgress {
     /// Changes only while the state is locked, and its lock orders the accesses.
     position: AtomicU64,
     /// A reader has waited too long for the current command.
@@ -19,7 +19,7 @@ pub(super) struct Progress {
     pub(super) events: EventLog,
 }
 
-impl Progress {
+impl StateProgress {
     /// Records that the state contains one more command, which has just been applied. Call this
     /// while the state is locked for writing.
     pub(super) fn command_applied(&self, at: LogId) {

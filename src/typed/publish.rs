@@ -72,14 +72,14 @@ pub(super) struct PublishedEvents {
 /// Calls `f`. Only events that are published on this thread during the call are collected.
 pub(super) fn collect<T>(f: impl FnOnce() -> T) -> T {
     /// Ends the collection, also after a panic.
-    struct End;
-    impl Drop for End {
+    struct PublisherEnd;
+    impl Drop for PublisherEnd {
         fn drop(&mut self) {
             drop(PUBLISHED.take());
         }
     }
     PUBLISHED.set(Some(PublishedEvents::default()));
-    let _end = End;
+    let _end = PublisherEnd;
     f()
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
-use super::progress::Progress;
+use super::progress::StateProgress;
 use super::publish;
 use crate::runtime::Runtime;
 
@@ -16,7 +16,7 @@ use crate::runtime::Runtime;
 ///
 /// [`Node::read`]: super::Node::read
 #[derive(Debug)]
-pub struct Shared<S>(Arc<RwLock<S>>, Arc<Progress>);
+pub struct Shared<S>(Arc<RwLock<S>>, Arc<StateProgress>);
 
 impl<S> Clone for Shared<S> {
     fn clone(&self) -> Self {
@@ -99,7 +99,7 @@ impl<S> Shared<S> {
         result
     }
 
-    pub(super) fn progress(&self) -> &Arc<Progress> {
+    pub(super) fn progress(&self) -> &Arc<StateProgress> {
         &self.1
     }
 

@@ -11,7 +11,7 @@ use futures::Stream;
 use super::Node;
 use super::changes::ChangeWatch;
 use super::events::Incomplete;
-use super::progress::Progress;
+use super::progress::StateProgress;
 use super::publish::{Publish, of_type};
 use crate::results::subscription::SubscriptionError;
 
@@ -32,7 +32,7 @@ pub struct Published<E> {
 /// It is also a [`Stream`]. It does not keep the node running.
 #[derive(Debug)]
 pub struct Subscription<E> {
-    progress: Arc<Progress>,
+    progress: Arc<StateProgress>,
     watch: ChangeWatch,
     /// The position up to which the subscriber has received all events.
     after: u64,

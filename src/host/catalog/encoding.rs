@@ -6,11 +6,11 @@ use std::sync::Arc;
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer, Serializer};
 
-use super::Group;
+use super::GroupPlan;
 use crate::common::id::NodeId;
 
 pub(super) fn write_groups<S: Serializer>(
-    groups: &BTreeMap<u64, Arc<Group>>,
+    groups: &BTreeMap<u64, Arc<GroupPlan>>,
     to: S,
 ) -> Result<S::Ok, S::Error> {
     to.collect_map(groups.iter().map(|(number, group)| (number, &**group)))
@@ -18,8 +18,8 @@ pub(super) fn write_groups<S: Serializer>(
 
 pub(super) fn read_groups<'de, D: Deserializer<'de>>(
     from: D,
-) -> Result<BTreeMap<u64, Arc<Group>>, D::Error> {
-    let groups = BTreeMap::<u64, Group>::deserialize(from)?;
+) -> Result<BTreeMap<u64, Arc<GroupPlan>>, D::Error> {
+    let groups = BTreeMap::<u64, GroupPlan>::deserialize(from)?;
     Ok(groups.into_iter().map(|(number, group)| (number, Arc::new(group))).collect())
 }
 

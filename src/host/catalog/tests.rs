@@ -5,26 +5,30 @@ use fastrand::Rng;
 use super::*;
 use crate::membership::{Change, Membership, Tombstone};
 
-fn replica(id: u64, server: u64) -> Replica {
-    Replica { id: id.into(), server: server.into() }
+fn replica(id: u64, server: u64) -> PlannedReplica {
+    PlannedReplica { id: id.into(), server: server.into() }
 }
 
 /// Applies a command at this position.
-fn apply(catalog: &mut Catalog, index: u64, command: Command) -> Result<(), Rejection> {
+fn apply(
+    catalog: &mut Catalog,
+    index: u64,
+    command: CatalogCommand,
+) -> Result<(), CatalogRejection> {
     catalog.apply(LogId { term: 1, index }, command)
 }
 
-fn create(group: u64, replicas: &[Replica]) -> Command {
+fn create(group: u64, replicas: &[PlannedReplica]) -> CatalogCommand {
     let (kind, token) = ("shard".to_owned(), "t".to_owned());
-    Command::Create { group, kind, token, replicas: replicas.to_vec(), size: 3 }
+    CatalogCommand::Create { group, kind, token, replicas: replicas.to_vec(), size: 3 }
 }
 
-fn place(group: u64, replicas: &[Replica]) -> Command {
-    Command::Place { group, token: "t".to_owned(), replicas: replicas.to_vec(), size: 3 }
+fn place(group: u64, replicas: &[PlannedReplica]) -> CatalogCommand {
+    CatalogCommand::Place { group, token: "t".to_owned(), replicas: replicas.to_vec(), size: 3 }
 }
 
-fn settled(group: u64, placed_at: u64) -> Command {
-    Command::Settled { group, token: "t".to_owned(), placed_at }
+fn settled(group: u64, placed_at: u64) -> CatalogCommand {
+    CatalogCommand::Settled { group, token: "t".to_owned(), placed_at }
 }
 
 #[test]
@@ -46,7 +50,10 @@ fn moved_group_discards_old_replicas_when_settled() {
     apply(&mut catalog, 4, settled(7, 1)).unwrap();
     assert_eq!(catalog.groups[&7], moving, "the report is about the old members");
     let again = place(7, &[replica(14, 3)]);
-    assert!(matches!(apply(&mut catalog, 5, again), Err(Rejection::Invalid(_))), "is leaving");
+    assert!(
+        matches!(apply(&mut catalog, 5, again), Err(CatalogRejection::Invalid(_))),
+        "is leaving"
+    );
     apply(&mut catalog, 6, settled(7, 3)).unwrap();
     let moved = Arc::clone(&catalog.groups[&7]);
     assert_eq!((moved.leaving.len(), moved.is_settled), (0, true));
@@ -65,7 +72,13 @@ fn invalid_commands_are_rejected() {
     let before = catalog.clone();
     let sized = |size, count| {
         let replicas = (0..count).map(|n| replica(100 + n, n + 1)).collect();
-        Command::Create { group: 8, kind: String::new(), token: String::new(), replicas, size }
+        CatalogCommand::Create {
+            group: 8,
+            kind: String::new(),
+            token: String::new(),
+            replicas,
+            size,
+        }
     };
     let long = "x".repeat(MAX_TEXT_BYTES + 1);
     let invalid = [
@@ -79,7 +92,7 @@ fn invalid_commands_are_rejected() {
         sized(0, 0),
         sized(2, 3),
         sized(MAX_REPLICAS + 1, 1),
-        Command::Create {
+        CatalogCommand::Create {
             group: 8,
             kind: long,
             token: String::new(),
@@ -89,14 +102,15 @@ fn invalid_commands_are_rejected() {
     ];
     for command in invalid {
         let result = apply(&mut catalog, 2, command.clone());
-        assert!(matches!(result, Err(Rejection::Invalid(_))), "{command:?}: {result:?}");
+        assert!(matches!(result, Err(CatalogRejection::Invalid(_))), "{command:?}: {result:?}");
     }
     let other = || "other".to_owned();
     let replicas = vec![replica(2, 1)];
-    let taken = Command::Create { group: 7, kind: other(), token: other(), replicas, size: 1 };
-    assert_eq!(apply(&mut catalog, 2, taken), Err(Rejection::Exists));
-    let old = Command::Remove { group: 7, token: other() };
-    assert_eq!(apply(&mut catalog, 2, old), Err(Rejection::NotFound));
+    let taken =
+        CatalogCommand::Create { group: 7, kind: other(), token: other(), replicas, size: 1 };
+    assert_eq!(apply(&mut catalog, 2, taken), Err(CatalogRejection::Exists));
+    let old = CatalogCommand::Remove { group: 7, token: other() };
+    assert_eq!(apply(&mut catalog, 2, old), Err(CatalogRejection::NotFound));
     assert_eq!(catalog, before);
 }
 
@@ -111,7 +125,7 @@ enum Stage {
 
 fn stages(catalog: &Catalog) -> BTreeMap<NodeId, Stage> {
     let (mut stages, mut total) = (BTreeMap::new(), 0);
-    let mut add = |replicas: &[Replica], stage| {
+    let mut add = |replicas: &[PlannedReplica], stage| {
         total += replicas.len();
         stages.extend(replicas.iter().map(|replica| (replica.id, stage)));
     };
@@ -130,7 +144,7 @@ pub(in crate::host) fn random_command(
     rng: &mut Rng,
     catalog: &Catalog,
     last_id: &mut u64,
-) -> Command {
+) -> CatalogCommand {
     let group = rng.u64(0..5);
     let known = catalog.groups.get(&group).filter(|_| rng.u8(0..8) > 0);
     let token = known.map_or_else(|| rng.u8(..).to_string(), |group| group.token.clone());
@@ -140,15 +154,23 @@ pub(in crate::host) fn random_command(
         let id = if rng.u8(0..16) == 0 { rng.u64(1..=*last_id) } else { *last_id };
         replica(id, rng.u64(1..8))
     };
-    let replicas: Vec<Replica> = (0..3).map(|_| random_replica()).collect();
+    let replicas: Vec<PlannedReplica> = (0..3).map(|_| random_replica()).collect();
     match rng.u8(0..8) {
-        0 => Command::Create { group, kind: String::new(), token, replicas, size: rng.usize(2..5) },
-        1 => Command::Remove { group, token },
-        2 | 3 => {
-            Command::Settled { group, token, placed_at: placed_at - rng.u64(0..=placed_at.min(1)) }
-        }
-        4 => Command::Deleted { replicas: (1..=*last_id).map(NodeId::from).collect() },
-        _ => Command::Place { group, token, replicas, size: 3 },
+        0 => CatalogCommand::Create {
+            group,
+            kind: String::new(),
+            token,
+            replicas,
+            size: rng.usize(2..5),
+        },
+        1 => CatalogCommand::Remove { group, token },
+        2 | 3 => CatalogCommand::Settled {
+            group,
+            token,
+            placed_at: placed_at - rng.u64(0..=placed_at.min(1)),
+        },
+        4 => CatalogCommand::Deleted { replicas: (1..=*last_id).map(NodeId::from).collect() },
+        _ => CatalogCommand::Place { group, token, replicas, size: 3 },
     }
 }
 
@@ -161,7 +183,7 @@ fn no_replica_returns_or_gets_lost() {
         let (mut known, mut sent) = (BTreeMap::new(), Vec::new());
         for index in 1..600 {
             let command = match rng.choice(&sent) {
-                Some(late) if rng.bool() => Command::clone(late),
+                Some(late) if rng.bool() => CatalogCommand::clone(late),
                 _ => random_command(&mut rng, &catalog, &mut last_id),
             };
             sent.push(command.clone());
@@ -195,7 +217,7 @@ fn number_of_remembered_ids_is_limited() {
     let all = (1..=MAX_DELETED as u64 + 1).map(|id| replica(id, 1));
     catalog.discarded = all.collect();
     let replicas = catalog.discarded.iter().map(|replica| replica.id).collect();
-    apply(&mut catalog, 1, Command::Deleted { replicas }).unwrap();
+    apply(&mut catalog, 1, CatalogCommand::Deleted { replicas }).unwrap();
     assert_eq!((catalog.discarded.len(), catalog.deleted.len()), (0, MAX_DELETED));
     let last = create(7, &[replica(MAX_DELETED as u64 + 1, 1)]);
     assert!(apply(&mut catalog, 2, last).is_err());
@@ -212,11 +234,11 @@ fn format_is_stable() {
     );
     let created = create(7, &[replica(1, 2)]);
     assert_eq!(serde_json::to_string(&created).unwrap(), command);
-    assert_eq!(serde_json::from_str::<Command>(&command).unwrap(), created);
-    let deleted = Command::Deleted { replicas: vec![3.into()] };
+    assert_eq!(serde_json::from_str::<CatalogCommand>(&command).unwrap(), created);
+    let deleted = CatalogCommand::Deleted { replicas: vec![3.into()] };
     let command = format!("{{\"Deleted\":{{\"replicas\":[{}]}}}}", id(3));
     assert_eq!(serde_json::to_string(&deleted).unwrap(), command);
-    assert_eq!(serde_json::from_str::<Command>(&command).unwrap(), deleted);
+    assert_eq!(serde_json::from_str::<CatalogCommand>(&command).unwrap(), deleted);
 
     let mut catalog = Catalog::default();
     apply(&mut catalog, 5, created).unwrap();

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 
-use super::Link;
+use super::HostLink;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::common::lock::lock;
 use crate::error::Removed;
@@ -16,11 +16,11 @@ use crate::transport::{
 
 /// The transport of the servers, as the node of the catalog sees it.
 pub(super) struct CatalogTransport {
-    link: Arc<Link>,
+    link: Arc<HostLink>,
 }
 
 impl CatalogTransport {
-    pub(super) fn new(link: Arc<Link>) -> Self {
+    pub(super) fn new(link: Arc<HostLink>) -> Self {
         Self { link }
     }
 }
@@ -68,11 +68,11 @@ struct SharedInbox {
     /// The node of the catalog.
     node: Arc<dyn Inbox>,
     /// Weak, because the transport holds this inbox, and the link holds the transport.
-    link: Weak<Link>,
+    link: Weak<HostLink>,
 }
 
 impl SharedInbox {
-    fn link(&self, message: &Message) -> Option<Arc<Link>> {
+    fn link(&self, message: &Message) -> Option<Arc<HostLink>> {
         matches!(message.body, MessageBody::Host(_)).then(|| self.link.upgrade()).flatten()
     }
 }

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 
-use super::replicas::{Attachment, Replica};
-use super::{Link, server_at};
+use super::replicas::{AttachedReplica, Attachment};
+use super::{HostLink, server_at};
 use crate::common::id::GroupId;
 use crate::common::lock::lock;
 use crate::common::oneshot;
@@ -17,16 +17,16 @@ use crate::transport::{Inbox, Message, Peer, StreamRejected, Transport, Transpor
 /// It never calls [`Inbox::removed`], because a replica learns from the catalog that its group has
 /// removed it.
 pub(super) struct GroupTransport {
-    link: Arc<Link>,
+    link: Arc<HostLink>,
     attachment: Mutex<Option<Attachment>>,
 }
 
 impl GroupTransport {
-    pub(super) fn new(link: Arc<Link>) -> Self {
+    pub(super) fn new(link: Arc<HostLink>) -> Self {
         Self { link, attachment: Mutex::default() }
     }
 
-    fn replica(&self) -> Result<Arc<Replica>, TransportError> {
+    fn replica(&self) -> Result<Arc<AttachedReplica>, TransportError> {
         let attachment = lock(&self.attachment);
         let attachment = attachment.as_ref().ok_or(TransportError::Detached)?;
         Ok(Arc::clone(&attachment.replica))

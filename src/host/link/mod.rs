@@ -15,7 +15,7 @@ use futures::task::AtomicWaker;
 
 use self::catalog::CatalogTransport;
 use self::group::GroupTransport;
-use self::replicas::{Replica, Replicas};
+use self::replicas::{AttachedReplica, Replicas};
 use self::servers::{Route, Servers};
 use self::stopped::Stopped;
 use crate::common::id::{ClusterId, NodeId};
@@ -38,7 +38,7 @@ mod watch;
 
 /// Carries the messages of all groups in messages of the catalog, so that they share its
 /// connections.
-pub(crate) struct Link {
+pub(crate) struct HostLink {
     transport: Arc<dyn Transport>,
     runtime: Arc<dyn Runtime>,
     share: Arc<HostShare>,
@@ -67,7 +67,7 @@ pub(crate) struct BeatTimings {
     pub(crate) timeout: Duration,
 }
 
-impl Link {
+impl HostLink {
     pub(crate) fn new(
         transport: Arc<dyn Transport>,
         runtime: Arc<dyn Runtime>,
@@ -150,7 +150,11 @@ impl Link {
 
     /// Returns the receiver and the content of an envelope, unless it is a heartbeat. `catalog` is
     /// the node of the catalog.
-    fn open(&self, catalog: &dyn Inbox, envelope: Message) -> Option<(Arc<Replica>, Message)> {
+    fn open(
+        &self,
+        catalog: &dyn Inbox,
+        envelope: Message,
+    ) -> Option<(Arc<AttachedReplica>, Message)> {
         let Some(sender) = self.note_sender(&envelope, &catalog.local()) else {
             // The node counts it as misdirected, because it does not name the cluster.
             catalog.deliver(Message { cluster: ClusterId::NIL, ..envelope });
@@ -164,7 +168,7 @@ impl Link {
         Some((receiver, message))
     }
 
-    fn receiver(&self, message: &Message) -> Option<Arc<Replica>> {
+    fn receiver(&self, message: &Message) -> Option<Arc<AttachedReplica>> {
         lock(&self.replicas).receiver(message)
     }
 

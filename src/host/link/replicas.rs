@@ -17,22 +17,22 @@ use crate::transport::{Inbox, Message, StreamRejected};
 /// The replicas of all groups, by id. One group may have two for a short time: one that is being
 /// deleted, and a new one.
 #[derive(Default)]
-pub(super) struct Replicas(BTreeMap<NodeId, Arc<Replica>>);
+pub(super) struct Replicas(BTreeMap<NodeId, Arc<AttachedReplica>>);
 
 impl Replicas {
-    pub(super) fn add(&mut self, replica: Arc<Replica>) {
+    pub(super) fn add(&mut self, replica: Arc<AttachedReplica>) {
         self.0.insert(replica.id, replica);
     }
 
     /// Removes a replica, unless it was opened again since.
-    pub(super) fn remove(&mut self, replica: &Arc<Replica>) {
+    pub(super) fn remove(&mut self, replica: &Arc<AttachedReplica>) {
         if self.0.get(&replica.id).is_some_and(|known| Arc::ptr_eq(known, replica)) {
             self.0.remove(&replica.id);
         }
     }
 
     /// Returns the receiver of a message. Without an id, any replica of the group may process it.
-    pub(super) fn receiver(&self, message: &Message) -> Option<Arc<Replica>> {
+    pub(super) fn receiver(&self, message: &Message) -> Option<Arc<AttachedReplica>> {
         let replica = match message.to {
             Some(id) => self.0.get(&id),
             None => self.0.values().find(|replica| replica.group == message.group),
@@ -40,19 +40,19 @@ impl Replicas {
         replica.cloned()
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Replica>> {
+    pub(super) fn all(&self) -> Vec<Arc<AttachedReplica>> {
         self.0.values().cloned().collect()
     }
 }
 
 /// A replica that is attached to its transport. Each message or stream that is being delivered
 /// holds a reference to it.
-pub(super) struct Replica {
+pub(super) struct AttachedReplica {
     id: NodeId,
     group: GroupId,
     inbox: Arc<dyn Inbox>,
     /// The replicas on other servers to which this one has recently sent messages.
-    receivers: Mutex<Vec<Receiver>>,
+    receivers: Mutex<Vec<ReplicaReceiver>>,
     /// Completes when the replica is detached.
     detached: Shared<oneshot::Receiver<()>>,
     /// Reports that nothing uses the inbox any more. Must be dropped after it, and fields are
@@ -60,21 +60,21 @@ pub(super) struct Replica {
     _released: oneshot::Sender<()>,
 }
 
-struct Receiver {
+struct ReplicaReceiver {
     id: NodeId,
     server: NodeId,
     last_sent: Instant,
 }
 
-impl Receiver {
+impl ReplicaReceiver {
     fn is_recent(&self, now: Instant) -> bool {
         now < self.last_sent + RECENT
     }
 }
 
-/// The other ends of the signals of a [`Replica`].
+/// The other ends of the signals of an [`AttachedReplica`].
 pub(super) struct Attachment {
-    pub(super) replica: Arc<Replica>,
+    pub(super) replica: Arc<AttachedReplica>,
     /// Detaches the replica when it is dropped.
     _detach: oneshot::Sender<()>,
     released: oneshot::Receiver<()>,
@@ -85,7 +85,7 @@ impl Attachment {
         let (detach, detached) = oneshot::channel();
         let (release, released) = oneshot::channel();
         let local = inbox.local();
-        let replica = Arc::new(Replica {
+        let replica = Arc::new(AttachedReplica {
             id: local.node,
             group: local.group,
             inbox,
@@ -102,7 +102,7 @@ impl Attachment {
     }
 }
 
-impl Replica {
+impl AttachedReplica {
     pub(super) fn inbox(&self) -> &dyn Inbox {
         &*self.inbox
     }
@@ -134,7 +134,7 @@ impl Replica {
         }
         // Replicas that have left the group are forgotten when a new one follows.
         receivers.retain(|receiver| receiver.is_recent(now));
-        receivers.push(Receiver { id: to, server, last_sent: now });
+        receivers.push(ReplicaReceiver { id: to, server, last_sent: now });
     }
 
     /// Returns the replicas on `server` that may have missed recent messages.

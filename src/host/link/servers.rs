@@ -16,13 +16,13 @@ use crate::transport::{HostMessage, Local, Peer};
 pub(super) struct Servers {
     /// This server. `None` until the membership is known.
     local: Option<Local>,
-    others: BTreeMap<NodeId, Server>,
+    others: BTreeMap<NodeId, LinkedServer>,
     /// The servers that have changed since the last call of [`take_changes`](Self::take_changes).
     changed: BTreeSet<NodeId>,
     max_silent_ticks: u32,
 }
 
-struct Server {
+struct LinkedServer {
     peer: Arc<Peer>,
     /// The id as text: the address of its replicas in the memberships of their groups.
     name: Arc<str>,
@@ -71,7 +71,7 @@ impl Servers {
         for member in members.filter(|member| member.id != local.node) {
             let server = before.remove(&member.id).unwrap_or_else(|| {
                 added.push(member.id);
-                Server::new(member)
+                LinkedServer::new(member)
             });
             self.others.insert(member.id, server.at(member));
         }
@@ -126,7 +126,7 @@ impl Servers {
     }
 }
 
-impl Server {
+impl LinkedServer {
     fn new(member: &Member) -> Self {
         Self {
             peer: Arc::new(Peer { id: Some(member.id), address: member.address.clone() }),

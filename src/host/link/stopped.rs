@@ -1,7 +1,7 @@
 //! Wakes the group of a replica that has stopped. A sleeping group would not notice it, and might
 //! have no leader.
 
-use super::{Link, server_at};
+use super::{HostLink, server_at};
 use crate::common::id::NodeId;
 use crate::common::lock::lock;
 use crate::membership::Member;
@@ -16,7 +16,7 @@ pub(super) struct Stopped {
     remaining: u32,
 }
 
-impl Link {
+impl HostLink {
     /// Wakes the other members of a group with the next heartbeats, because the replica `local` on
     /// this server has stopped.
     pub(crate) fn replica_stopped<'a>(

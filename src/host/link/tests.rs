@@ -12,7 +12,7 @@ use futures::stream::{self, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 
 use self::network::{Endpoint, MAX_BYTES, Network, Recorder};
-use super::{BeatTimings, Link};
+use super::{BeatTimings, HostLink};
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::lock::lock;
 use crate::config::Config;
@@ -38,7 +38,7 @@ struct Servers {
 }
 
 struct Server {
-    link: Arc<Link>,
+    link: Arc<HostLink>,
     catalog: Arc<Recorder>,
     /// The reported servers, and whether each one was alive at the time of the report.
     changes: Arc<Mutex<Vec<(u64, bool)>>>,
@@ -63,11 +63,11 @@ fn peer(server: u64, id: u64) -> Peer {
     Peer { id: Some(id.into()), address: NodeId::from(server).to_string() }
 }
 
-fn new_link(sim: &Sim, network: &Arc<Network>, n: u64, share: &Arc<HostShare>) -> Arc<Link> {
+fn new_link(sim: &Sim, network: &Arc<Network>, n: u64, share: &Arc<HostShare>) -> Arc<HostLink> {
     let process = sim.process(n);
     let network = Arc::clone(network);
     let endpoint = Endpoint { network, process: Arc::clone(&process), address: format!("a{n}") };
-    Link::new(Arc::new(endpoint), process, Arc::clone(share), TIMINGS)
+    HostLink::new(Arc::new(endpoint), process, Arc::clone(share), TIMINGS)
 }
 
 /// Returns the transport of a server that is alone.
@@ -75,7 +75,7 @@ pub(in crate::host) fn lone_transport(process: Arc<SimProcess>) -> Arc<dyn Trans
     Arc::new(Endpoint { network: Arc::default(), process, address: "a1".to_owned() })
 }
 
-impl Link {
+impl HostLink {
     /// Returns the number of replicas that are attached, or have recently stopped.
     pub(in crate::host) fn known_replicas(&self) -> usize {
         lock(&self.replicas).all().len() + lock(&self.stopped).len()

@@ -4,12 +4,12 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use super::Link;
+use super::HostLink;
 use crate::common::id::NodeId;
 use crate::common::lock::lock;
 use crate::runtime::BoxFuture;
 
-impl Link {
+impl HostLink {
     /// Sends heartbeats and finds failed servers until the link is dropped.
     ///
     /// Calls `changed` after a server was added, has failed, has returned, has started again or has

@@ -12,10 +12,10 @@ use std::mem;
 
 use super::place;
 use crate::common::id::NodeId;
-use crate::host::catalog::{Catalog, Command, Group};
+use crate::host::catalog::{Catalog, CatalogCommand, GroupPlan};
 
 /// Returns commands that make other replicas the first ones, at most `max`.
-pub(super) fn spread(catalog: &Catalog, servers: &[NodeId], max: usize) -> Vec<Command> {
+pub(super) fn spread(catalog: &Catalog, servers: &[NodeId], max: usize) -> Vec<CatalogCommand> {
     let mut leaders = Leaders::new(catalog, servers);
     leaders.spread(max);
     leaders.groups.iter().filter_map(Movable::command).collect()
@@ -35,7 +35,7 @@ struct Leaders<'a> {
 
 struct Movable<'a> {
     number: u64,
-    group: &'a Group,
+    group: &'a GroupPlan,
     /// The servers of the replicas.
     servers: Vec<usize>,
     leader: usize,
@@ -132,7 +132,7 @@ impl<'a> Leaders<'a> {
 
 impl Movable<'_> {
     /// Returns the command that makes the new leader the first replica, if there is a new one.
-    fn command(&self) -> Option<Command> {
+    fn command(&self) -> Option<CatalogCommand> {
         let first = self.servers.iter().position(|server| *server == self.leader)?;
         let mut replicas = self.group.replicas.clone();
         replicas.swap(0, first);

@@ -8,7 +8,7 @@ use crate::common::id::NodeId;
 #[derive(Debug)]
 pub(super) struct Load {
     /// By their [`raft_id`](NodeId::raft_id), which is unique in a cluster and fast to compare.
-    servers: BTreeMap<u64, Server>,
+    servers: BTreeMap<u64, ServerLoad>,
     /// The servers by their number of replicas, and then in random order. With a fixed order, the
     /// same servers would share many groups, and take over all of them when one of them fails.
     order: BTreeSet<(usize, u64, NodeId)>,
@@ -16,7 +16,7 @@ pub(super) struct Load {
 }
 
 #[derive(Debug)]
-struct Server {
+struct ServerLoad {
     id: NodeId,
     replicas: usize,
     /// The number of groups that it should lead.
@@ -31,8 +31,8 @@ impl Load {
         replicas: impl Iterator<Item = (NodeId, bool)>,
         seed: u64,
     ) -> Self {
-        let server = |id: &NodeId| (id.raft_id(), Server { id: *id, replicas: 0, leaders: 0 });
-        let mut servers: BTreeMap<u64, Server> = servers.iter().map(server).collect();
+        let server = |id: &NodeId| (id.raft_id(), ServerLoad { id: *id, replicas: 0, leaders: 0 });
+        let mut servers: BTreeMap<u64, ServerLoad> = servers.iter().map(server).collect();
         for (server, should_lead) in replicas {
             if let Some(server) = servers.get_mut(&server.raft_id()) {
                 server.replicas += 1;

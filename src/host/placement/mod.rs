@@ -15,7 +15,7 @@ mod load;
 mod tests;
 
 use self::load::Load;
-use super::catalog::{Catalog, Command, Group, Replica};
+use super::catalog::{Catalog, CatalogCommand, GroupPlan, PlannedReplica};
 use crate::common::id::NodeId;
 
 /// Selects the servers of a new group: those with the fewest replicas, the preferred leader first.
@@ -64,7 +64,7 @@ pub(crate) fn plan(
     failed: &[NodeId],
     max: usize,
     new_id: &mut dyn FnMut() -> NodeId,
-) -> Vec<Command> {
+) -> Vec<CatalogCommand> {
     if servers.is_empty() {
         // The members are not known yet.
         return Vec::new();
@@ -75,7 +75,7 @@ pub(crate) fn plan(
         let replicas = repair(group, &mut load, failed, new_id)?;
         Some(place(*number, group, replicas))
     });
-    let commands: Vec<Command> = forgotten.into_iter().chain(repaired).take(max).collect();
+    let commands: Vec<CatalogCommand> = forgotten.into_iter().chain(repaired).take(max).collect();
     if !commands.is_empty() || load.has_even_leaders() {
         return commands;
     }
@@ -83,21 +83,21 @@ pub(crate) fn plan(
 }
 
 /// Drops discarded replicas of removed servers, which cannot confirm that they deleted the data.
-fn forget_replicas(catalog: &Catalog, load: &Load) -> Option<Command> {
+fn forget_replicas(catalog: &Catalog, load: &Load) -> Option<CatalogCommand> {
     let lost = catalog.discarded.iter().filter(|replica| !load.has_server(replica.server));
     let replicas: Vec<NodeId> = lost.map(|replica| replica.id).take(MAX_FORGOTTEN).collect();
-    (!replicas.is_empty()).then_some(Command::Deleted { replicas })
+    (!replicas.is_empty()).then_some(CatalogCommand::Deleted { replicas })
 }
 
 /// Returns the replicas that a group needs instead of its present ones, or `None` if it needs no
 /// change.
 fn repair(
-    group: &Group,
+    group: &GroupPlan,
     load: &mut Load,
     failed: &[NodeId],
     new_id: &mut dyn FnMut() -> NodeId,
-) -> Option<Vec<Replica>> {
-    let is_present = |replica: &&Replica| load.has_server(replica.server);
+) -> Option<Vec<PlannedReplica>> {
+    let is_present = |replica: &&PlannedReplica| load.has_server(replica.server);
     let present = group.replicas.iter().filter(is_present).count();
     let has_lost_some = present < group.replicas.len();
     let can_grow = group.is_settled && present < group.size;
@@ -105,21 +105,22 @@ fn repair(
     if !(has_lost_some || can_grow) || !has_data() {
         return None;
     }
-    let mut replicas: Vec<Replica> = group.replicas.iter().filter(is_present).copied().collect();
+    let mut replicas: Vec<PlannedReplica> =
+        group.replicas.iter().filter(is_present).copied().collect();
     // A server can have only one replica of a group, also while that one is leaving.
     let members = group.members().map(|replica| replica.server);
     let mut excluded: Vec<NodeId> = members.chain(failed.iter().copied()).collect();
     while replicas.len() < group.size
         && let Some(server) = load.take_server(&excluded)
     {
-        replicas.push(Replica { id: new_id(), server });
+        replicas.push(PlannedReplica { id: new_id(), server });
         excluded.push(server);
     }
     (!replicas.is_empty() && replicas != group.replicas).then_some(replicas)
 }
 
-fn place(number: u64, group: &Group, replicas: Vec<Replica>) -> Command {
-    Command::Place { group: number, token: group.token.clone(), replicas, size: group.size }
+fn place(number: u64, group: &GroupPlan, replicas: Vec<PlannedReplica>) -> CatalogCommand {
+    CatalogCommand::Place { group: number, token: group.token.clone(), replicas, size: group.size }
 }
 
 /// Returns the server of each replica, and whether it should lead its group.

@@ -27,7 +27,7 @@ impl Cluster {
         Self { servers: (1..=servers).map(NodeId::from).collect(), ..Self::default() }
     }
 
-    fn apply(&mut self, command: Command) {
+    fn apply(&mut self, command: CatalogCommand) {
         self.index += 1;
         let text = format!("{command:?}");
         let result = self.catalog.apply(LogId { term: 1, index: self.index }, command);
@@ -38,14 +38,14 @@ impl Cluster {
         let servers = choose(&self.catalog, &[], &self.servers, size);
         let ids = self.last_id + 1..;
         let replicas = servers.into_iter().zip(ids);
-        let replicas: Vec<Replica> =
-            replicas.map(|(server, id)| Replica { id: id.into(), server }).collect();
+        let replicas: Vec<PlannedReplica> =
+            replicas.map(|(server, id)| PlannedReplica { id: id.into(), server }).collect();
         self.last_id += replicas.len() as u64;
         let (kind, token) = (String::new(), String::new());
-        self.apply(Command::Create { group, kind, token, replicas, size });
+        self.apply(CatalogCommand::Create { group, kind, token, replicas, size });
     }
 
-    fn plan(&mut self, max: usize) -> Vec<Command> {
+    fn plan(&mut self, max: usize) -> Vec<CatalogCommand> {
         let new_id = &mut || {
             self.last_id += 1;
             self.last_id.into()
@@ -57,12 +57,12 @@ impl Cluster {
     fn settle(&mut self) {
         for (group, state) in self.catalog.groups.clone() {
             let (token, placed_at) = (state.token.clone(), state.placed_at);
-            self.apply(Command::Settled { group, token, placed_at });
+            self.apply(CatalogCommand::Settled { group, token, placed_at });
         }
-        let is_present = |replica: &&Replica| self.servers.contains(&replica.server);
+        let is_present = |replica: &&PlannedReplica| self.servers.contains(&replica.server);
         let deleted = self.catalog.discarded.iter().filter(is_present);
         let replicas = deleted.map(|replica| replica.id).collect();
-        self.apply(Command::Deleted { replicas });
+        self.apply(CatalogCommand::Deleted { replicas });
     }
 
     /// Executes plans until there is none. The members of the groups do not change yet.
@@ -74,7 +74,7 @@ impl Cluster {
                 return;
             }
             for command in commands {
-                if let Command::Place { group, .. } = &command {
+                if let CatalogCommand::Place { group, .. } = &command {
                     let group = &self.catalog.groups[group];
                     let servers = group.replicas.iter().map(|replica| replica.server);
                     let is_damaged = !self.have_all(servers);
@@ -104,7 +104,7 @@ impl Cluster {
     /// Removes a server, unless it is the last one of the cluster or of a group.
     fn remove_server(&mut self, at: usize) {
         let removed = self.servers.swap_remove(at);
-        let is_present = |replica: &Replica| self.servers.contains(&replica.server);
+        let is_present = |replica: &PlannedReplica| self.servers.contains(&replica.server);
         let mut groups = self.catalog.groups.values();
         let is_last = groups.any(|group| !group.replicas.iter().any(is_present));
         if is_last || self.servers.is_empty() {
@@ -114,14 +114,15 @@ impl Cluster {
 
     /// Moves a group as an operator would.
     fn move_group(&mut self, rng: &mut Rng) {
-        let groups: Vec<(&u64, &Arc<Group>)> = self.catalog.groups.iter().collect();
+        let groups: Vec<(&u64, &Arc<GroupPlan>)> = self.catalog.groups.iter().collect();
         let Some((number, group)) = rng.choice(groups) else { return };
         let mut servers = self.servers.clone();
         rng.shuffle(&mut servers);
         servers.truncate(group.size);
         let ids = self.last_id + 1..;
         let replicas = servers.into_iter().zip(ids);
-        let replicas = replicas.map(|(server, id)| Replica { id: id.into(), server }).collect();
+        let replicas =
+            replicas.map(|(server, id)| PlannedReplica { id: id.into(), server }).collect();
         let command = place(*number, group, replicas);
         self.last_id += 10;
         self.index += 1;
@@ -212,19 +213,25 @@ fn preferred_leaders_are_spread_as_evenly_as_possible() {
             // The first servers lead more groups.
             let mut servers = rng.choose_multiple(0..cluster.servers.len(), count);
             servers.sort_unstable();
-            let replica = |(server, id): (&usize, u64)| Replica {
+            let replica = |(server, id): (&usize, u64)| PlannedReplica {
                 id: id.into(),
                 server: cluster.servers[*server],
             };
             let replicas = servers.iter().zip(10 * number..).map(replica).collect();
             let (kind, token) = (String::new(), String::new());
-            cluster.apply(Command::Create { group: number, kind, token, replicas, size: count });
+            cluster.apply(CatalogCommand::Create {
+                group: number,
+                kind,
+                token,
+                replicas,
+                size: count,
+            });
             if rng.u8(0..4) == 0 {
                 // Only settled groups get another leader.
                 servers.truncate(1);
             } else {
                 let (token, placed_at) = (String::new(), cluster.index);
-                cluster.apply(Command::Settled { group: number, token, placed_at });
+                cluster.apply(CatalogCommand::Settled { group: number, token, placed_at });
             }
             let with_group = |counts: &Vec<usize>, leader: usize| {
                 let mut counts = counts.clone();
@@ -264,12 +271,12 @@ fn large_clusters_are_planned_quickly() {
     for number in 1..=100_000 {
         let first = rng.usize(..3_000);
         let servers = [first, first + rng.usize(1..1_500), first + rng.usize(1_500..3_000)];
-        let replica = |(server, id): (usize, u64)| Replica {
+        let replica = |(server, id): (usize, u64)| PlannedReplica {
             id: id.into(),
             server: cluster.servers[server % 3_000],
         };
         let replicas = servers.into_iter().zip(3 * number..).map(replica).collect();
-        let group = Group {
+        let group = GroupPlan {
             kind: String::new(),
             token: String::new(),
             founders: Vec::new(),

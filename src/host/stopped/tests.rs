@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::*;
 use crate::host::catalog::tests::random_command;
-use crate::host::catalog::{Command, Replica};
+use crate::host::catalog::{CatalogCommand, PlannedReplica};
 use crate::membership::{Member, Membership};
 use crate::runtime::sim::{Sim, SimProcess};
 use crate::storage::{
@@ -26,7 +26,7 @@ fn json(value: &impl Serialize) -> Bytes {
 
 /// Writes the log of a replica, which begins after a snapshot of `state`.
 async fn write(
-    stores: &Stores,
+    stores: &StoppedStores,
     (key, group, node): (LogKey, u64, u64),
     members: Vec<Member>,
     state: &Bytes,
@@ -56,9 +56,11 @@ async fn write(
 }
 
 /// Returns the replicas of a group, whose ids contain the numbers of the group and the server.
-fn replicas(group: u64, servers: &[u64]) -> Vec<Replica> {
-    let replica =
-        |server: &u64| Replica { id: (100 * group + server).into(), server: (*server).into() };
+fn replicas(group: u64, servers: &[u64]) -> Vec<PlannedReplica> {
+    let replica = |server: &u64| PlannedReplica {
+        id: (100 * group + server).into(),
+        server: (*server).into(),
+    };
     servers.iter().map(replica).collect()
 }
 
@@ -69,9 +71,9 @@ async fn create(process: &Arc<SimProcess>) {
     let groups = [(6, [2, 3, 1]), (7, SERVERS), (8, [4, 1, 5]), (9, [2, 3, 4])];
     let log = SharedLog::open(process.files("log"), FileStoreConfig::default(), process.clone());
     let snapshots = SharedFiles::open(process.files("snapshots")).await.unwrap();
-    let stores = Stores { log: log.await.unwrap(), snapshots };
+    let stores = StoppedStores { log: log.await.unwrap(), snapshots };
     let commands = groups.iter().map(|(group, servers)| {
-        json(&Command::Create {
+        json(&CatalogCommand::Create {
             group: *group,
             kind: "lines".to_owned(),
             token: "token".to_owned(),
@@ -181,7 +183,8 @@ fn data_is_found_after_every_command_of_the_catalog() {
         let log = SharedLog::open(process.files("log"), config, process.clone()).await.unwrap();
         let snapshots = SharedFiles::open(process.files("snapshots")).await.unwrap();
         let (id, servers, groups) = (NodeId::from(1), Arc::default(), BTreeMap::new());
-        let (stores, cluster) = (Stores { log, snapshots }, Cluster { id, servers, groups });
+        let (stores, cluster) =
+            (StoppedStores { log, snapshots }, StoredCluster { id, servers, groups });
         let mut host = StoppedHost { stores, cluster };
         let (mut rng, mut catalog) = (fastrand::Rng::with_seed(1), Catalog::default());
         let (mut last_id, mut stored, mut leaving) = (0, BTreeMap::new(), 0);

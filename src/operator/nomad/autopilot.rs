@@ -16,13 +16,13 @@ use crate::membership::{
     ServerHealth,
 };
 use crate::operator::OperatorApi;
-use crate::operator::call::Reply;
+use crate::operator::call::ApiReply;
 use crate::results::status::{Progress, Status};
 
 /// The settings, with the keys and their order as in Nomad.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Settings {
+struct NomadSettings {
     last_contact_threshold: String,
     server_stabilization_time: String,
     cleanup_dead_servers: bool,
@@ -43,14 +43,14 @@ struct Report {
     failure_tolerance: usize,
     healthy: bool,
     leader: String,
-    servers: Vec<Server>,
+    servers: Vec<NomadServer>,
     voters: Vec<String>,
 }
 
 /// The health of a server, with the keys and their order as in Nomad.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Server {
+struct NomadServer {
     last_contact: String,
     #[serde(rename = "ID")]
     id: String,
@@ -138,12 +138,12 @@ impl Fields {
 }
 
 impl OperatorApi {
-    pub(crate) fn autopilot_settings(&self) -> Reply {
+    pub(crate) fn autopilot_settings(&self) -> ApiReply {
         let membership = self.raft.status().membership;
         let config = membership.autopilot();
-        Reply::ordered(
+        ApiReply::ordered(
             StatusCode::OK,
-            &Settings {
+            &NomadSettings {
                 last_contact_threshold: format_duration(config.last_contact_threshold),
                 server_stabilization_time: format_duration(config.server_stabilization_time),
                 cleanup_dead_servers: config.cleanup_dead_servers,
@@ -164,7 +164,7 @@ impl OperatorApi {
         &self,
         cas: Option<&str>,
         body: Body,
-    ) -> Result<Reply, ApiError> {
+    ) -> Result<ApiReply, ApiError> {
         let (mut config, timeout) = parse_settings(body).await?;
         let cas = cas.map(parse_u64).transpose();
         let cas =
@@ -174,7 +174,7 @@ impl OperatorApi {
         loop {
             let membership = self.raft.status().membership;
             if cas.is_some_and(|cas| cas != membership.autopilot_index()) {
-                return Ok(Reply::Json(false.into()));
+                return Ok(ApiReply::Json(false.into()));
             }
             let current = membership.autopilot().dead_server_timeout;
             config.dead_server_timeout = timeout.unwrap_or(current);
@@ -182,7 +182,7 @@ impl OperatorApi {
             let change = self.raft.change_membership_from(membership.index(), change);
             let changed = self.with_deadline(deadline, change).await;
             match changed.unwrap_or(Err(MembershipError::Unknown)) {
-                Ok(_) => return Ok(Reply::Json(true.into())),
+                Ok(_) => return Ok(ApiReply::Json(true.into())),
                 // Another change of the membership was made, perhaps not of these settings.
                 Err(MembershipError::Superseded { now }) => {
                     let left = deadline.saturating_duration_since(self.raft.runtime().now());
@@ -196,7 +196,7 @@ impl OperatorApi {
     }
 
     /// Returns the health of all servers. The status of the response is 429 if one is unhealthy.
-    pub(crate) async fn autopilot_health(&self, deadline: Instant) -> Result<Reply, ApiError> {
+    pub(crate) async fn autopilot_health(&self, deadline: Instant) -> Result<ApiReply, ApiError> {
         let progress = self.with_deadline(deadline, self.raft.progress()).await;
         let mut progress = progress.ok_or_else(ApiError::no_leader)?.map_err(ApiError::read)?;
         let status = self.status();
@@ -207,12 +207,12 @@ impl OperatorApi {
             let is_leader = status.leader == Some(one.id);
             Reverse((is_leader, is_healthy(one), one.unchanged_for, Reverse(one.id)))
         });
-        let servers: Vec<Server> =
+        let servers: Vec<NomadServer> =
             progress.iter().filter_map(|one| self.server_health(one, &status)).collect();
         let responds = |id: NodeId| progress.iter().any(|one| one.id == id && is_healthy(one));
         let healthy = servers.iter().all(|server| server.healthy);
         let code = if healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-        Ok(Reply::ordered(
+        Ok(ApiReply::ordered(
             code,
             &Report {
                 failure_tolerance: self.tolerated_failures(&status.membership, responds),
@@ -224,10 +224,10 @@ impl OperatorApi {
         ))
     }
 
-    fn server_health(&self, progress: &Progress, status: &Status) -> Option<Server> {
+    fn server_health(&self, progress: &Progress, status: &Status) -> Option<NomadServer> {
         let member = status.membership.member(progress.id)?;
         let stable_since = self.raft.runtime().wall_clock().checked_sub(progress.unchanged_for)?;
-        Some(Server {
+        Some(NomadServer {
             last_contact: format_duration(progress.silent_for),
             id: member.id.to_string(),
             name: format!("{}.{}", member.name, self.config.region),

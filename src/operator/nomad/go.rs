@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 /// Query parameters, parsed as in Go: pairs with a semicolon or an invalid escape are ignored.
-pub(super) struct Query(Vec<(String, String)>);
+pub(super) struct QueryParameters(Vec<(String, String)>);
 
-impl Query {
+impl QueryParameters {
     pub(super) fn parse(query: &str) -> Self {
         let pairs = query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';'));
         let decoded = pairs.filter_map(|pair| {

@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use crate::membership::{Member, Role};
-use crate::operator::call::Reply;
+use crate::operator::call::ApiReply;
 use crate::operator::{OperatorApi, leader_address};
 use crate::results::status::names::IS_SILENT;
 use crate::results::status::{Health, RaftRole};
 
 impl OperatorApi {
-    pub(crate) fn configuration(&self) -> Reply {
+    pub(crate) fn configuration(&self) -> ApiReply {
         let status = self.status();
         let leader = leader_address(&status);
         let servers = status.membership.members().map(|member| {
@@ -32,11 +32,11 @@ impl OperatorApi {
         });
         // Nomad has `null` instead of an empty list.
         let servers = Some(servers.collect::<Vec<Value>>()).filter(|all| !all.is_empty());
-        Reply::Json(json!({ "Index": status.membership.index(), "Servers": servers }))
+        ApiReply::Json(json!({ "Index": status.membership.index(), "Servers": servers }))
     }
 
     /// Returns all members. The leader knows which of them respond.
-    pub(crate) async fn members(&self, deadline: Instant) -> Reply {
+    pub(crate) async fn members(&self, deadline: Instant) -> ApiReply {
         let contacts = self.contacts(deadline).await;
         let status = self.status();
         let state = |member: &Member| match contacts.responds(member.id) {
@@ -46,7 +46,7 @@ impl OperatorApi {
         };
         let members = status.membership.members();
         let members: Vec<Value> = members.map(|one| self.member(one, state(one))).collect();
-        Reply::Json(json!({
+        ApiReply::Json(json!({
             "Members": members,
             "ServerDC": self.config.datacenter,
             "ServerName": status.member().map_or("", |member| &member.name),
@@ -93,15 +93,15 @@ impl OperatorApi {
     }
 
     /// Returns whether this server can serve requests.
-    pub(crate) fn health(&self) -> Result<Reply, ApiError> {
+    pub(crate) fn health(&self) -> Result<ApiReply, ApiError> {
         match self.raft.status().leader {
-            Some(_) => Ok(Reply::Json(json!({ "server": { "message": "ok", "ok": true } }))),
+            Some(_) => Ok(ApiReply::Json(json!({ "server": { "message": "ok", "ok": true } }))),
             None => Err(ApiError::internal("no leader")),
         }
     }
 
     /// Returns the configuration and the state of this server.
-    pub(crate) fn describe(&self) -> Reply {
+    pub(crate) fn describe(&self) -> ApiReply {
         let status = self.status();
         let member = status.member().map(|member| self.member(member, "alive"));
         let votes = status.membership.is_voter(status.id);
@@ -115,7 +115,7 @@ impl OperatorApi {
             Health::NoLeader { .. } => "never",
             _ => "0",
         };
-        Reply::Json(json!({
+        ApiReply::Json(json!({
             "config": {
                 "Datacenter": self.config.datacenter,
                 "Region": self.config.region,
@@ -147,7 +147,7 @@ impl OperatorApi {
 
     /// Returns the state of this server as metrics. Counters since the start are gauges, because
     /// Nomad's counters are those of an interval.
-    pub(crate) fn metrics(&self) -> Reply {
+    pub(crate) fn metrics(&self) -> ApiReply {
         let status = self.status();
         let node = status.member().map_or("", |member| &member.name);
         let labels = json!({ "node": node });
@@ -162,7 +162,7 @@ impl OperatorApi {
         });
         let gauges: Vec<Value> = gauges.chain(peers).collect();
         let now = humantime::format_rfc3339_seconds(self.raft.runtime().wall_clock()).to_string();
-        Reply::Json(json!({
+        ApiReply::Json(json!({
             "Counters": [],
             "Gauges": gauges,
             "Points": [],
@@ -175,20 +175,20 @@ impl OperatorApi {
 }
 
 /// Returns the result of a leadership transfer.
-pub(crate) fn transferred(from: &Member, to: &Member) -> Reply {
+pub(crate) fn transferred(from: &Member, to: &Member) -> ApiReply {
     let server = |one: &Member| json!({ "Address": one.address, "ID": one.id.to_string() });
     let noop = from.id == to.id;
-    Reply::Json(json!({ "Err": null, "From": server(from), "Noop": noop, "To": server(to) }))
+    ApiReply::Json(json!({ "Err": null, "From": server(from), "Noop": noop, "To": server(to) }))
 }
 
 /// Returns the health of components that this server does not have. Returns `None` if the request
 /// also selects the server.
-pub(crate) fn health_of_others(types: &[String]) -> Option<Result<Reply, ApiError>> {
+pub(crate) fn health_of_others(types: &[String]) -> Option<Result<ApiReply, ApiError>> {
     let is_selected = |name: &str| types.iter().any(|selected| selected == name);
     if is_selected("client") {
         return Some(Err(unhealthy("client", "client not enabled")));
     }
-    (!types.is_empty() && !is_selected("server")).then(|| Ok(Reply::Json(json!({}))))
+    (!types.is_empty() && !is_selected("server")).then(|| Ok(ApiReply::Json(json!({}))))
 }
 
 /// Converts an error to the format of `agent/health`.

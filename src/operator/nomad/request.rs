@@ -4,9 +4,11 @@ use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode};
 
 use super::error::ApiError;
-use super::go::{Query, address_error, canonical, parse_duration, unescaped_path, uuid_error};
+use super::go::{
+    QueryParameters, address_error, canonical, parse_duration, unescaped_path, uuid_error,
+};
 use crate::common::id::GroupId;
-use crate::operator::call::{Call, Operation, Selector};
+use crate::operator::call::{ApiCall, Operation, Selector};
 
 /// Returns the token of a request from `X-Nomad-Token` or, if that is missing, a bearer token.
 pub(crate) fn token(headers: &HeaderMap) -> Option<String> {
@@ -30,7 +32,7 @@ pub(crate) fn handles_path(path: &str) -> bool {
     path == ROOT.trim_end_matches('/') || path.starts_with(ROOT) || ENDPOINTS.contains(&path)
 }
 
-pub(crate) fn parse(head: &Parts) -> Result<Call, ApiError> {
+pub(crate) fn parse(head: &Parts) -> Result<ApiCall, ApiError> {
     let (path, query) = (head.uri.path(), head.uri.query());
     let redirect = match path {
         "*" => None,
@@ -41,7 +43,7 @@ pub(crate) fn parse(head: &Parts) -> Result<Call, ApiError> {
         let query = query.map_or_else(String::new, |query| format!("?{query}"));
         return Err(ApiError::redirect(format!("{path}{query}")));
     }
-    let query = Query::parse(query.unwrap_or_default());
+    let query = QueryParameters::parse(query.unwrap_or_default());
     let operation = operation(&whole_path(unescaped_path(path)), &head.method, &query)?;
     let stale = match operation {
         Operation::AgentSelf | Operation::Metrics | Operation::Ping | Operation::Prometheus => true,
@@ -64,7 +66,7 @@ pub(crate) fn parse(head: &Parts) -> Result<Call, ApiError> {
     };
     let region = query.first("region").filter(|region| !region.is_empty()).map(str::to_owned);
     let group = if operation.uses_group() { query.group()? } else { None };
-    Ok(Call { operation, group, region, stale })
+    Ok(ApiCall { operation, group, region, stale })
 }
 
 /// Returns the whole path of a request. If a service is nested at a path, routers such as that of
@@ -77,7 +79,7 @@ fn whole_path(path: String) -> String {
     whole.into_iter().find(|path| ENDPOINTS.contains(&path.as_str())).unwrap_or(path)
 }
 
-fn operation(path: &str, method: &Method, query: &Query) -> Result<Operation, ApiError> {
+fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Operation, ApiError> {
     // Nomad compares prefixes: `peers` and `configuration/x` match too.
     let is_raft = |name: &str| path.strip_prefix(ROOT).is_some_and(|rest| rest.starts_with(name));
     Ok(match (path, method.as_str()) {
@@ -128,7 +130,7 @@ fn unsupported(path: &str) -> ApiError {
 }
 
 /// Returns the server to remove, or the target of a transfer. Only transfers check the format.
-fn selector(query: &Query, is_transfer: bool) -> Result<Selector, ApiError> {
+fn selector(query: &QueryParameters, is_transfer: bool) -> Result<Selector, ApiError> {
     let (ids, addresses) = (query.all("id"), query.all("address"));
     let error = match (&ids[..], &addresses[..]) {
         ([], []) if is_transfer => "must specify id or address",
@@ -152,7 +154,7 @@ fn selector(query: &Query, is_transfer: bool) -> Result<Selector, ApiError> {
     Err(ApiError::bad_request(error))
 }
 
-impl Query {
+impl QueryParameters {
     /// Checks the parameters of a read request. Returns whether a stale response is acceptable.
     fn read_style(&self) -> Result<bool, ApiError> {
         let stale = match self.first("stale") {

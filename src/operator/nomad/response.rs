@@ -14,27 +14,27 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::error::ApiError;
-use super::go::Query;
+use super::go::QueryParameters;
 use crate::http::Body;
-use crate::operator::call::Reply;
+use crate::operator::call::ApiReply;
 use crate::operator::console;
 use crate::runtime::ByteReader;
 
-pub(crate) fn render(head: &Parts, result: Result<Reply, ApiError>) -> Response<Body> {
-    let query = Query::parse(head.uri.query().unwrap_or_default());
+pub(crate) fn render(head: &Parts, result: Result<ApiReply, ApiError>) -> Response<Body> {
+    let query = QueryParameters::parse(head.uri.query().unwrap_or_default());
     let is_pretty = query.first("pretty").is_some_and(|value| value != "0");
     let mut response = Response::new(Body::empty());
     let (content_type, text) = match result {
-        Ok(Reply::Archive { digest, body }) => return archive(&digest, body),
-        Ok(Reply::Console) => {
+        Ok(ApiReply::Archive { digest, body }) => return archive(&digest, body),
+        Ok(ApiReply::Console) => {
             let policy = HeaderValue::try_from(console::content_security_policy());
             let policy = policy.expect("base64 is valid in a header");
             response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
             (Some("text/html; charset=utf-8"), console::PAGE.to_owned())
         }
-        Ok(Reply::Empty) => (None, String::new()),
-        Ok(Reply::Json(value)) => (Some("application/json"), write(&value, is_pretty)),
-        Ok(Reply::Ordered { status, mut json }) => {
+        Ok(ApiReply::Empty) => (None, String::new()),
+        Ok(ApiReply::Json(value)) => (Some("application/json"), write(&value, is_pretty)),
+        Ok(ApiReply::Ordered { status, mut json }) => {
             *response.status_mut() = status;
             // Nomad has no other line breaks here.
             if is_pretty {
@@ -42,8 +42,8 @@ pub(crate) fn render(head: &Parts, result: Result<Reply, ApiError>) -> Response<
             }
             (Some("application/json"), json)
         }
-        Ok(Reply::Prometheus(text)) => (Some("text/plain; version=0.0.4"), text),
-        Ok(Reply::Text(text)) => (Some("text/plain; charset=utf-8"), text.to_owned()),
+        Ok(ApiReply::Prometheus(text)) => (Some("text/plain; version=0.0.4"), text),
+        Ok(ApiReply::Text(text)) => (Some("text/plain; charset=utf-8"), text.to_owned()),
         Err(error) => {
             *response.status_mut() = error.status;
             if let Some(location) = error.location.and_then(|to| HeaderValue::try_from(to).ok()) {

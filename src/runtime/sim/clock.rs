@@ -6,15 +6,15 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use super::Sim;
-use super::trace::Event;
+use super::trace::TraceEvent;
 use crate::runtime::Timer;
 
 #[derive(Default)]
-pub(super) struct Clocks(BTreeMap<u64, Clock>);
+pub(super) struct Clocks(BTreeMap<u64, ProcessClock>);
 
 /// Converts between the virtual time of the simulation and the local time of a process.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Clock {
+pub(super) struct ProcessClock {
     /// The virtual time and the local time at which the current rate was set.
     since: (Duration, Duration),
     drift_ppm: i32,
@@ -23,18 +23,18 @@ pub(super) struct Clock {
 }
 
 impl Clocks {
-    pub(super) fn of(&self, process: u64) -> Clock {
+    pub(super) fn of(&self, process: u64) -> ProcessClock {
         self.0.get(&process).copied().unwrap_or_default()
     }
 
-    fn change(&mut self, process: u64, now: Duration, change: impl FnOnce(&mut Clock)) {
+    fn change(&mut self, process: u64, now: Duration, change: impl FnOnce(&mut ProcessClock)) {
         let clock = self.0.entry(process).or_default();
         clock.since = (now, clock.local(now));
         change(clock);
     }
 }
 
-impl Clock {
+impl ProcessClock {
     pub(super) fn local(&self, now: Duration) -> Duration {
         let passed = now.saturating_sub(self.since.0);
         self.since.1 + scaled(passed, 1_000_000 + i64::from(self.drift_ppm), 1_000_000)
@@ -77,7 +77,7 @@ impl Sim {
         assert!(ppm >= -900_000, "a clock cannot stop or go back");
         let mut state = self.lock();
         let now = state.now;
-        state.trace.event(Event::Drift, &[process, u64::from(ppm.unsigned_abs())]);
+        state.trace.event(TraceEvent::Drift, &[process, u64::from(ppm.unsigned_abs())]);
         state.clocks.change(process, now, |clock| clock.drift_ppm = ppm);
     }
 
@@ -86,7 +86,7 @@ impl Sim {
     pub fn set_wall_clock(&self, process: u64, ahead_ms: i64) {
         let mut state = self.lock();
         let now = state.now;
-        state.trace.event(Event::WallClock, &[process, ahead_ms.unsigned_abs()]);
+        state.trace.event(TraceEvent::WallClock, &[process, ahead_ms.unsigned_abs()]);
         state.clocks.change(process, now, |clock| clock.wall_offset_ms = ahead_ms);
     }
 }

@@ -12,13 +12,13 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 
 use super::SimProcess;
-use super::trace::{Event, Trace};
+use super::trace::{Trace, TraceEvent};
 use crate::common::lock::lock;
 use crate::runtime::{FileId, FileOp, Files, OpenMode, Runtime as _};
 
 #[derive(Default)]
 pub(super) struct Disk {
-    pub(super) nodes: BTreeMap<u64, Node>,
+    pub(super) nodes: BTreeMap<u64, Inode>,
     pub(super) names: BTreeMap<String, u64>,
     /// The file names at the last sync of the directory. `name_changes` has the changes since.
     pub(super) durable_names: BTreeMap<String, u64>,
@@ -39,7 +39,7 @@ pub(super) struct Disk {
 }
 
 #[derive(Default)]
-pub(super) struct Node {
+pub(super) struct Inode {
     pub(super) data: Vec<u8>,
     pub(super) durable: Vec<u8>,
     dirty: BTreeSet<usize>,
@@ -108,7 +108,7 @@ impl Disk {
         }
     }
 
-    fn node(&mut self, file: FileId, writing: bool) -> io::Result<&mut Node> {
+    fn node(&mut self, file: FileId, writing: bool) -> io::Result<&mut Inode> {
         let (node, writable) = *self.open.get(&file.0).ok_or(io::ErrorKind::InvalidInput)?;
         if writing && !writable {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -184,7 +184,7 @@ impl Disk {
     }
 }
 
-impl Node {
+impl Inode {
     fn write(&mut self, at: usize, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -257,13 +257,13 @@ impl NameChange {
 /// A directory on the disk of a simulated process. A later generation of the process can open it
 /// again.
 pub struct SimFiles {
-    directory: Directory,
+    directory: SimDirectory,
     held_lock: Mutex<Option<Arc<HeldLock>>>,
 }
 
 /// A lock on a directory. Pending operations keep it too, because they can still change files. The
 /// last write of [`Files::run_then_write`] does not.
-struct HeldLock(Directory);
+struct HeldLock(SimDirectory);
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
@@ -273,7 +273,7 @@ impl Drop for HeldLock {
 
 impl SimFiles {
     pub(super) fn open(process: Arc<SimProcess>, directory: &str) -> Arc<Self> {
-        let directory = Directory { process, name: directory.to_owned() };
+        let directory = SimDirectory { process, name: directory.to_owned() };
         let key = (directory.process.id, directory.name.clone());
         directory.process.sim.lock().disks.entry(key).or_default();
         Arc::new(Self { directory, held_lock: Mutex::default() })
@@ -343,19 +343,19 @@ impl SimFiles {
     pub(super) fn at_rest<T>(&self, act: impl FnOnce(&mut Disk, &mut fastrand::Rng) -> T) -> T {
         let mut state = self.directory.process.sim.lock();
         let key = (self.directory.process.id, self.directory.name.clone());
-        let super::State { disks, rng, .. } = &mut *state;
+        let super::SimState { disks, rng, .. } = &mut *state;
         act(disks.entry(key).or_default(), rng)
     }
 }
 
 /// Identifies a directory. A pending operation keeps this value after its caller was dropped.
 #[derive(Clone)]
-struct Directory {
+struct SimDirectory {
     process: Arc<SimProcess>,
     name: String,
 }
 
-impl Directory {
+impl SimDirectory {
     fn with<T>(&self, act: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.process.sim.lock();
         if !self.process.is_current(&state) {
@@ -386,7 +386,7 @@ impl Directory {
         }
     }
 
-    fn trace(&self, event: Event, numbers: &[u64]) {
+    fn trace(&self, event: TraceEvent, numbers: &[u64]) {
         let mut state = self.process.sim.lock();
         let mut all = vec![self.process.id];
         all.extend(numbers);
@@ -397,7 +397,7 @@ impl Directory {
         for op in ops {
             let sync = matches!(op, FileOp::SyncData { .. } | FileOp::SyncDir);
             self.pause(if sync { SYNC_NANOS } else { WRITE_NANOS }).await;
-            self.trace(Event::FileOperation, &op_numbers(&op));
+            self.trace(TraceEvent::FileOperation, &op_numbers(&op));
             let (killed_now, done) = {
                 let mut state = self.process.sim.lock();
                 (state.faults.count_operation(self.process.id), state.rng.bool())
@@ -443,7 +443,7 @@ impl Files for SimFiles {
 
     async fn open(&self, name: &str, mode: OpenMode) -> io::Result<FileId> {
         self.directory.pause(WRITE_NANOS).await;
-        self.directory.trace(Event::OpenFile, &[Trace::digest(name.as_bytes())]);
+        self.directory.trace(TraceEvent::OpenFile, &[Trace::digest(name.as_bytes())]);
         self.directory.process.sim.lock().check_descriptors(self.directory.process.id)?;
         self.directory.with(|disk| {
             let node = match (disk.names.get(name).copied(), mode) {
@@ -451,7 +451,7 @@ impl Files for SimFiles {
                 (None, OpenMode::Create) => {
                     disk.count += 1;
                     let node = disk.count;
-                    disk.nodes.insert(node, Node::default());
+                    disk.nodes.insert(node, Inode::default());
                     disk.change_name(NameChange::Set(name.to_owned(), node));
                     node
                 }

@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::Sim;
-use super::trace::Event;
+use super::trace::TraceEvent;
 
 #[derive(Default)]
 pub(super) struct Faults {
@@ -86,14 +86,14 @@ impl Sim {
     /// it accumulates.
     pub fn pause(&self, process: u64) {
         let mut state = self.lock();
-        state.trace.event(Event::Pause, &[process]);
+        state.trace.event(TraceEvent::Pause, &[process]);
         state.faults.paused.entry(process).or_default();
     }
 
     /// Resumes a paused process.
     pub fn resume(&self, process: u64) {
         let mut state = self.lock();
-        state.trace.event(Event::Resume, &[process]);
+        state.trace.event(TraceEvent::Resume, &[process]);
         let deferred = state.faults.paused.remove(&process).unwrap_or_default();
         let wakers: Vec<Waker> =
             deferred.iter().filter_map(|id| state.tasks.get(id)).map(|t| t.waker.clone()).collect();

@@ -31,9 +31,9 @@ use self::disk::Disk;
 pub use self::disk::SimFiles;
 use self::faults::Faults;
 pub use self::faults::Link;
-use self::net::Network;
+use self::net::VirtualNetwork;
 use self::resources::Resources;
-use self::trace::{Event, Trace};
+use self::trace::{Trace, TraceEvent};
 use super::connect::dial;
 use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Timer};
 use crate::common::lock::lock;
@@ -41,17 +41,17 @@ use crate::common::lock::lock;
 /// A simulation. Clones refer to the same simulation, which ends when the last one is dropped.
 #[derive(Clone)]
 pub struct Sim {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SimState>>,
     ready: Arc<Ready>,
     /// `None` in handles that belong to a simulated process.
-    _owner: Option<Arc<Owner>>,
+    _owner: Option<Arc<TaskOwner>>,
 }
 
 /// Drops all tasks with the last handle that can run the simulation. Otherwise the tasks and the
 /// simulation would keep each other in memory.
-struct Owner(Arc<Mutex<State>>);
+struct TaskOwner(Arc<Mutex<SimState>>);
 
-impl Drop for Owner {
+impl Drop for TaskOwner {
     fn drop(&mut self) {
         loop {
             let mut state = lock(&self.0);
@@ -69,12 +69,12 @@ impl Drop for Owner {
     }
 }
 
-struct State {
+struct SimState {
     seed: u64,
     epoch: Instant,
     now: Duration,
     rng: fastrand::Rng,
-    tasks: BTreeMap<u64, Task>,
+    tasks: BTreeMap<u64, SimTask>,
     timers: BTreeMap<TimerKey, Waker>,
     count: u64,
     /// The number of times that each process was killed or has exited. Handles of earlier
@@ -82,13 +82,13 @@ struct State {
     generations: BTreeMap<u64, u64>,
     clocks: Clocks,
     faults: Faults,
-    net: Network,
+    net: VirtualNetwork,
     disks: BTreeMap<(u64, String), Disk>,
     resources: Resources,
     trace: Trace,
 }
 
-struct Task {
+struct SimTask {
     process: u64,
     /// `None` while it is being polled.
     future: Option<BoxFuture<'static>>,
@@ -144,7 +144,7 @@ impl Sim {
         reason = "the origin of instants, of which only differences are used"
     )]
     pub fn new(seed: u64) -> Self {
-        let state = State {
+        let state = SimState {
             seed,
             epoch: Instant::now(),
             now: Duration::ZERO,
@@ -155,13 +155,13 @@ impl Sim {
             generations: BTreeMap::new(),
             clocks: Clocks::default(),
             faults: Faults::default(),
-            net: Network::default(),
+            net: VirtualNetwork::default(),
             disks: BTreeMap::new(),
             resources: Resources::default(),
             trace: Trace::default(),
         };
         let state = Arc::new(Mutex::new(state));
-        let owner = Some(Arc::new(Owner(Arc::clone(&state))));
+        let owner = Some(Arc::new(TaskOwner(Arc::clone(&state))));
         Self { state, ready: Arc::default(), _owner: owner }
     }
 
@@ -177,16 +177,16 @@ impl Sim {
     /// its disks keep all durable data and a random part of the other data. Call
     /// [`process`](Self::process) to start it again.
     pub fn kill(&self, id: u64) {
-        self.end_process(id, Event::Kill, Disk::crash);
+        self.end_process(id, TraceEvent::Kill, Disk::crash);
     }
 
     /// Ends a process without a power loss. Like [`kill`](Self::kill), but its disks keep all
     /// written data. A later power loss may still remove data that was not synced.
     pub fn exit(&self, id: u64) {
-        self.end_process(id, Event::Exit, |disk, _| disk.close());
+        self.end_process(id, TraceEvent::Exit, |disk, _| disk.close());
     }
 
-    fn end_process(&self, id: u64, event: Event, end: impl Fn(&mut Disk, &mut fastrand::Rng)) {
+    fn end_process(&self, id: u64, event: TraceEvent, end: impl Fn(&mut Disk, &mut fastrand::Rng)) {
         let mut state = self.lock();
         *state.generations.entry(id).or_insert(0) += 1;
         state.trace.event(event, &[id]);
@@ -196,7 +196,7 @@ impl Sim {
             state.tasks.iter().filter(|(_, task)| task.process == id).map(|(&id, _)| id).collect();
         let tasks: Vec<_> = ids.iter().filter_map(|id| state.tasks.remove(id)).collect();
         let listeners = state.net.reset(id);
-        let State { disks, rng, .. } = &mut *state;
+        let SimState { disks, rng, .. } = &mut *state;
         disks
             .iter_mut()
             .filter(|((owner, _), _)| *owner == id)
@@ -296,7 +296,7 @@ impl Sim {
             let waker = state.timers.remove(&(at, number));
             state.now = state.now.max(at);
             let nanos = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
-            state.trace.event(Event::Timer, &[nanos]);
+            state.trace.event(TraceEvent::Timer, &[nanos]);
             drop(state);
             waker.into_iter().for_each(Waker::wake);
             return true;
@@ -304,7 +304,7 @@ impl Sim {
         let pick = state.rng.usize(..ready.len());
         let id = ready.swap_remove(pick);
         drop(ready);
-        let State { tasks, faults, resources, now, .. } = &mut *state;
+        let SimState { tasks, faults, resources, now, .. } = &mut *state;
         let Some(task) = tasks.get_mut(&id) else { return true };
         if faults.defer_if_paused(task.process, id) {
             return true;
@@ -332,7 +332,7 @@ impl Sim {
         true
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SimState> {
         lock(&self.state)
     }
 }
@@ -346,7 +346,7 @@ impl fmt::Debug for Sim {
 /// The time of a timer, and a unique number.
 type TimerKey = (Duration, u64);
 
-impl State {
+impl SimState {
     fn generation(&self, process: u64) -> u64 {
         self.generations.get(&process).copied().unwrap_or(0)
     }
@@ -391,7 +391,7 @@ impl SimProcess {
         self.is_current(&self.sim.lock())
     }
 
-    fn is_current(&self, state: &State) -> bool {
+    fn is_current(&self, state: &SimState) -> bool {
         state.generation(self.id) == self.generation
     }
 }
@@ -406,7 +406,9 @@ impl Runtime for SimProcess {
         }
         let id = state.number();
         let waker = Waker::from(Arc::new(TaskWaker { id, ready: Arc::clone(&self.sim.ready) }));
-        state.tasks.insert(id, Task { process: self.id, future: Some(task), waker: waker.clone() });
+        state
+            .tasks
+            .insert(id, SimTask { process: self.id, future: Some(task), waker: waker.clone() });
         waker.wake();
     }
 

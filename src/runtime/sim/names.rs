@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Sim;
 
 #[derive(Default)]
-pub(super) struct Names {
+pub(super) struct HostNames {
     /// The addresses of each host that has others than its name.
     addresses: BTreeMap<String, Vec<String>>,
     /// The addresses that receive no packets.
@@ -16,7 +16,7 @@ pub(super) struct Names {
     lookup_time: Duration,
 }
 
-impl Names {
+impl HostNames {
     /// Returns the duration of a lookup, and its result.
     pub(super) fn lookup(&self, address: &str) -> (Duration, Vec<String>) {
         if address.parse::<SocketAddr>().is_ok() {

@@ -12,14 +12,14 @@ use bytes::{Buf as _, Bytes};
 use futures::io::{AsyncRead, AsyncWrite};
 
 use super::faults::Link;
-use super::names::Names;
-use super::trace::{Event, Trace};
-use super::{Sim, SimProcess, State, TimerKey};
+use super::names::HostNames;
+use super::trace::{Trace, TraceEvent};
+use super::{Sim, SimProcess, SimState, TimerKey};
 use crate::runtime::{BoxStream, Listener, Runtime as _, Stream};
 
 #[derive(Default)]
-pub(super) struct Network {
-    pub(super) names: Names,
+pub(super) struct VirtualNetwork {
+    pub(super) names: HostNames,
     listeners: BTreeMap<String, ListenQueue>,
     /// Each connection has two pipes. Pipe `2n` carries the data of the dialing process, and pipe
     /// `2n + 1` the data of the other one.
@@ -100,7 +100,7 @@ impl Sim {
     }
 }
 
-impl Network {
+impl VirtualNetwork {
     /// Closes the listeners of a process that has ended and resets its connections. The caller must
     /// drop the result after releasing the lock.
     pub(super) fn reset(&mut self, process: u64) -> impl Sized + use<> {
@@ -137,7 +137,7 @@ impl Pipe {
 pub(super) async fn connect(process: &SimProcess, address: &str) -> io::Result<BoxStream> {
     let (listener, is_lost) = {
         let state = process.sim.lock();
-        let Network { names, listeners, .. } = &state.net;
+        let VirtualNetwork { names, listeners, .. } = &state.net;
         let listener = names.hosts(address).find(|host| listeners.contains_key(host));
         (listener, names.is_lost(address))
     };
@@ -169,7 +169,7 @@ pub(super) async fn connect(process: &SimProcess, address: &str) -> io::Result<B
     let pipe = |from, to| Pipe { from, to, ..Pipe::default() };
     state.net.pipes.insert(sent, pipe(process.id, peer));
     state.net.pipes.insert(received, pipe(peer, process.id));
-    state.trace.event(Event::Connect, &[process.id, peer, number]);
+    state.trace.event(TraceEvent::Connect, &[process.id, peer, number]);
     state.resources.open_connection(process.id);
     let end =
         |sim: &Sim, process, reads, writes| SimStream { sim: sim.clone(), process, reads, writes };
@@ -269,7 +269,7 @@ impl AsyncRead for SimStream {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.sim.lock();
-        let State { net, now, .. } = &mut *state;
+        let SimState { net, now, .. } = &mut *state;
         let Some(pipe) = net.pipes.get(&self.reads) else { return Poll::Ready(Ok(0)) };
         let cut = net.is_cut(pipe.from, pipe.to);
         let Some(pipe) = net.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(0)) };
@@ -306,7 +306,7 @@ impl AsyncRead for SimStream {
         pipe.bytes -= len;
         pipe.writer.take().into_iter().for_each(Waker::wake);
         let (from, to) = (pipe.from, pipe.to);
-        state.trace.event(Event::Read, &[from, to, len as u64, Trace::digest(&into[..len])]);
+        state.trace.event(TraceEvent::Read, &[from, to, len as u64, Trace::digest(&into[..len])]);
         Poll::Ready(Ok(len))
     }
 }
@@ -320,7 +320,7 @@ impl AsyncWrite for SimStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.sim.lock();
-        let State { net, now, rng, .. } = &mut *state;
+        let SimState { net, now, rng, .. } = &mut *state;
         let Some(pipe) = net.pipes.get(&self.writes).filter(|pipe| !pipe.ended) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
@@ -388,7 +388,7 @@ impl Drop for SimStream {
     }
 }
 
-fn latency(state: &mut State, from: u64, to: u64) -> Duration {
+fn latency(state: &mut SimState, from: u64, to: u64) -> Duration {
     let link = state.net.link(from, to);
     draw(&mut state.rng, &link.latency)
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use super::disk::Disk;
-use super::{Sim, SimProcess, State};
+use super::{Sim, SimProcess, SimState};
 use crate::runtime::Runtime as _;
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Resources {
     }
 }
 
-impl State {
+impl SimState {
     /// Returns an error if the process cannot open another file or connection.
     pub(super) fn check_descriptors(&mut self, process: u64) -> io::Result<()> {
         let Some(&max) = self.resources.max_descriptors.get(&process) else { return Ok(()) };

@@ -13,7 +13,7 @@ impl Default for Trace {
 }
 
 impl Trace {
-    pub(super) fn event(&mut self, event: Event, numbers: &[u64]) {
+    pub(super) fn event(&mut self, event: TraceEvent, numbers: &[u64]) {
         self.number(event as u64);
         numbers.iter().for_each(|&number| self.number(number));
         self.line(|| format!("{event:?} {numbers:?}"));
@@ -56,7 +56,7 @@ impl Trace {
 
 /// An event of the simulated machines. The hash covers the number, so that names can change.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Event {
+pub(super) enum TraceEvent {
     Connect = 1,
     Drift = 2,
     Exit = 3,

@@ -23,12 +23,12 @@ struct Directory {
     files: Mutex<Option<Arc<dyn Files>>>,
     /// Allows one change at a time, so that `names` follows their order.
     turn: AsyncMutex<()>,
-    names: Mutex<Names>,
+    names: Mutex<FileNames>,
 }
 
 /// What the directory contains, so that each store need not list the files of all.
 #[derive(Default)]
-struct Names {
+struct FileNames {
     /// The length of each file.
     lengths: BTreeMap<String, u64>,
     /// The names of the files that are open for writing.
@@ -88,7 +88,7 @@ impl SharedFiles {
     /// errors from now on.
     pub(crate) fn close(self) {
         lock(&self.0.files).take();
-        *lock(&self.0.names) = Names::default();
+        *lock(&self.0.names) = FileNames::default();
     }
 }
 
@@ -174,7 +174,7 @@ impl fmt::Debug for Directory {
     }
 }
 
-impl Names {
+impl FileNames {
     /// Marks the content as unknown until the result of a change is known. Returns whether it was
     /// known before.
     fn begin_change(&mut self) -> bool {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::LogKey;
-use super::logs::{Change, Log, LogState};
+use super::logs::{GroupLog, LogChange, LogState};
 use crate::common::codec::{Encoder, read};
 use crate::storage::MAX_INDEX;
 use crate::storage::file::Metadata;
@@ -24,14 +24,14 @@ pub(super) struct FirstRecord {
 /// A part of any other record.
 pub(super) struct Item {
     pub(super) key: LogKey,
-    pub(super) change: Change,
+    pub(super) change: LogChange,
     /// The offset of the batch in the payload.
     pub(super) batch_at: u64,
 }
 
 pub(super) fn encode_first<'a>(
     ends: impl Iterator<Item = (u64, u64)>,
-    logs: impl Iterator<Item = &'a Log>,
+    logs: impl Iterator<Item = &'a GroupLog>,
 ) -> Payload {
     let mut out = Encoder::default();
     out.put(&ends.collect::<Vec<_>>());
@@ -58,11 +58,11 @@ pub(super) fn decode_first(mut bytes: Bytes) -> Option<FirstRecord> {
 }
 
 /// Adds an item to a payload. Returns the offset of its batch.
-pub(super) fn put(payload: &mut Encoder, key: LogKey, change: &Change) -> u64 {
+pub(super) fn put(payload: &mut Encoder, key: LogKey, change: &LogChange) -> u64 {
     let (kind, batch) = match change {
-        Change::Batch(batch) => (BATCH, Some(batch)),
-        Change::Copy(entries) => (COPY, Some(entries)),
-        Change::Removal => (REMOVAL, None),
+        LogChange::Batch(batch) => (BATCH, Some(batch)),
+        LogChange::Copy(entries) => (COPY, Some(entries)),
+        LogChange::Removal => (REMOVAL, None),
     };
     let batch_at = payload.put(&key).put(&kind).len() as u64;
     if let Some(batch) = batch {
@@ -79,9 +79,9 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Vec<Item>> {
         let (key, kind) = read(&mut bytes).ok()?;
         let batch_at = (len - bytes.len()) as u64;
         let change = match kind {
-            BATCH => Change::Batch(record::take_batch(&mut bytes)?),
-            COPY => Change::Copy(record::take_batch(&mut bytes)?),
-            REMOVAL => Change::Removal,
+            BATCH => LogChange::Batch(record::take_batch(&mut bytes)?),
+            COPY => LogChange::Copy(record::take_batch(&mut bytes)?),
+            REMOVAL => LogChange::Removal,
             _ => return None,
         };
         items.push(Item { key, change, batch_at });

@@ -18,7 +18,7 @@ use crate::storage::{Entry, LogReader, Recovered, StorageError, WriteBatch};
 
 pub(super) struct Logs {
     pub(super) segments: Arc<OpenSegments>,
-    by_key: Mutex<BTreeMap<LogKey, Arc<Log>>>,
+    by_key: Mutex<BTreeMap<LogKey, Arc<GroupLog>>>,
     is_full: AtomicBool,
     /// The error that has made the log unusable.
     failure: OnceLock<StorageError>,
@@ -29,19 +29,19 @@ impl Logs {
         segments: Arc<OpenSegments>,
         found: impl IntoIterator<Item = (LogKey, LogState)>,
     ) -> Self {
-        let log = |(key, state)| (key, Log::new(key, state, Arc::clone(&segments)));
+        let log = |(key, state)| (key, GroupLog::new(key, state, Arc::clone(&segments)));
         let by_key = Mutex::new(found.into_iter().map(log).collect());
         Self { segments, by_key, is_full: AtomicBool::new(false), failure: OnceLock::new() }
     }
 
     /// Returns the log with this key. Creates an empty one if there is none.
-    pub(super) fn open(&self, key: LogKey) -> Arc<Log> {
+    pub(super) fn open(&self, key: LogKey) -> Arc<GroupLog> {
         let mut logs = lock(&self.by_key);
-        let new = || Log::new(key, LogState::default(), Arc::clone(&self.segments));
+        let new = || GroupLog::new(key, LogState::default(), Arc::clone(&self.segments));
         Arc::clone(logs.entry(key).or_insert_with(new))
     }
 
-    pub(super) fn find(&self, key: LogKey) -> Option<Arc<Log>> {
+    pub(super) fn find(&self, key: LogKey) -> Option<Arc<GroupLog>> {
         lock(&self.by_key).get(&key).cloned()
     }
 
@@ -50,7 +50,7 @@ impl Logs {
     }
 
     /// Returns all logs, sorted by key.
-    pub(super) fn all(&self) -> Vec<Arc<Log>> {
+    pub(super) fn all(&self) -> Vec<Arc<GroupLog>> {
         lock(&self.by_key).values().cloned().collect()
     }
 
@@ -78,14 +78,14 @@ impl Logs {
 }
 
 /// The log of one group.
-pub(super) struct Log {
+pub(super) struct GroupLog {
     pub(super) key: LogKey,
     metadata: Mutex<Metadata>,
     reader: LogFileReader,
 }
 
 /// A change that is written to the log of one group.
-pub(super) enum Change {
+pub(super) enum LogChange {
     Batch(WriteBatch),
     /// Copies of entries from an older segment.
     Copy(WriteBatch),
@@ -99,7 +99,7 @@ pub(super) struct LogState {
     pub(super) index: Index,
 }
 
-impl Log {
+impl GroupLog {
     fn new(key: LogKey, state: LogState, segments: Arc<OpenSegments>) -> Arc<Self> {
         let LogState { metadata, index } = state;
         let reader = LogFileReader::new(segments, index);
@@ -107,10 +107,10 @@ impl Log {
     }
 
     /// Applies a change after it was written to `segment`. `batch_at` is the offset of its batch.
-    pub(super) fn apply(&self, change: &Change, batch_at: u64, segment: u64, usage: &mut Usage) {
+    pub(super) fn apply(&self, change: &LogChange, batch_at: u64, segment: u64, usage: &mut Usage) {
         let mut index = self.reader.lock();
         match change {
-            Change::Batch(batch) => {
+            LogChange::Batch(batch) => {
                 index.removed_by(batch).for_each(|location| usage.remove(self.key, location));
                 index.apply(batch, batch_at, segment);
                 let bytes = batch.entries.iter().map(|entry| record::entry_len(entry) as u64);
@@ -118,7 +118,7 @@ impl Log {
                 // An idle log needs no memory for its former entries.
                 index.shrink();
             }
-            Change::Copy(entries) => {
+            LogChange::Copy(entries) => {
                 for (offset, entry) in record::entry_offsets(entries, batch_at) {
                     if let Some(location) = index.location_mut(entry.log_id.index) {
                         usage.remove(self.key, location);
@@ -127,7 +127,7 @@ impl Log {
                     }
                 }
             }
-            Change::Removal => {
+            LogChange::Removal => {
                 index.iter().for_each(|(_, location)| usage.remove(self.key, location));
                 *index = Index::default();
             }
@@ -135,9 +135,9 @@ impl Log {
         drop(index);
         let mut metadata = lock(&self.metadata);
         match change {
-            Change::Batch(batch) => metadata.apply(batch),
-            Change::Copy(_) => {}
-            Change::Removal => *metadata = Metadata::default(),
+            LogChange::Batch(batch) => metadata.apply(batch),
+            LogChange::Copy(_) => {}
+            LogChange::Removal => *metadata = Metadata::default(),
         }
     }
 
@@ -172,7 +172,7 @@ impl Log {
 }
 
 #[async_trait]
-impl LogReader for Log {
+impl LogReader for GroupLog {
     async fn read(&self, indexes: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
         let segments = self.reader.segments();
         loop {

@@ -28,9 +28,9 @@ mod writer;
 
 pub(crate) use self::files::SharedFiles;
 pub(crate) use self::key::LogKey;
-use self::logs::{Change, Logs};
-use self::store::{Client, Store};
-use self::writer::{Request, Writer};
+use self::logs::{LogChange, Logs};
+use self::store::{Store, WriterHandle};
+use self::writer::{QueuedChange, SharedWriter};
 use super::file::UnfinishedSnapshots;
 use super::{
     FileSnapshotStore, FileStoreConfig, LogStore, MemoryLogStore, StorageError, lock_directory,
@@ -43,7 +43,7 @@ use crate::runtime::{Files, Runtime};
 #[derive(Clone)]
 pub(crate) struct SharedLog {
     /// The queue needs no limit, because each store has at most one pending batch.
-    requests: UnboundedSender<Request>,
+    requests: UnboundedSender<QueuedChange>,
     /// `None` after the log was closed.
     state: Arc<Mutex<Option<OpenLog>>>,
     snapshots: UnfinishedSnapshots,
@@ -72,7 +72,7 @@ impl SharedLog {
         let first_record = runtime.random() >> 2;
         let (segments, logs, usage) = recovery::open(files, config, first_record).await?;
         let (snapshots, logs) = (segments.snapshots().clone(), Arc::new(logs));
-        let mut writer = Writer::new(queue, Arc::clone(&logs), segments, usage);
+        let mut writer = SharedWriter::new(queue, Arc::clone(&logs), segments, usage);
         writer.release_unused(false).await?;
         let (ended, end) = oneshot::channel();
         runtime.spawn(Box::pin(async move {
@@ -105,7 +105,7 @@ impl SharedLog {
     pub(crate) async fn remove(&self, key: LogKey) -> Result<(), StorageError> {
         let client = self.client().ok_or(StorageError::Poisoned)?;
         match client.logs.find(key) {
-            Some(log) => client.request(&log, Change::Removal).await,
+            Some(log) => client.request(&log, LogChange::Removal).await,
             None => Ok(()),
         }
     }
@@ -134,9 +134,9 @@ impl SharedLog {
         let _ = open.end.await;
     }
 
-    fn client(&self) -> Option<Client> {
+    fn client(&self) -> Option<WriterHandle> {
         let logs = Arc::clone(&lock(&self.state).as_ref()?.logs);
-        Some(Client { logs, requests: self.requests.clone() })
+        Some(WriterHandle { logs, requests: self.requests.clone() })
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::format::{self, Item};
-use super::logs::{Change, LogState, Logs};
+use super::logs::{LogChange, LogState, Logs};
 use super::usage::Usage;
 use super::{LogKey, StorageError};
 use crate::runtime::Files;
@@ -19,7 +19,7 @@ use crate::storage::{FileStoreConfig, WriteBatch};
 
 /// What the segments contain. Nothing is changed on the disk until all were checked.
 #[derive(Default)]
-struct LogScan {
+struct SharedLogScan {
     logs: BTreeMap<LogKey, LogState>,
     /// The older segments with entries, and the number of the record after the last one of each.
     ends: BTreeMap<u64, u64>,
@@ -42,14 +42,14 @@ pub(super) async fn open(
     let listed = files.list().await.map_err(StorageError::io("listing the log"))?;
     let lengths = listed.iter().filter_map(|(name, len)| Some((segment::parse_name(name)?, *len)));
     let lengths: BTreeMap<u64, u64> = lengths.collect();
-    let mut log = LogScan::default();
+    let mut log = SharedLogScan::default();
     log.read_last(&*files, &lengths).await?;
     let sequence = log.last.as_ref().map_or(1, |(_, end)| end.sequence);
     let end = log.last.as_ref().map_or((1, 0), |(last, _)| (last.number, last.offset));
     scan::check_watermark(&*files, sequence, end).await?;
     log.read_older(&*files, &lengths).await?;
 
-    let LogScan { logs, ends, last, unfinished } = log;
+    let SharedLogScan { logs, ends, last, unfinished } = log;
     let (current, end) = last.unzip();
     if let Some(bytes) = end.as_ref().map(|end| end.dropped_bytes).filter(|bytes| *bytes > 0) {
         tracing::info!(bytes, "an incomplete last write was dropped");
@@ -74,7 +74,7 @@ pub(super) async fn open(
     Ok((writer, Logs::new(open_segments, logs), usage))
 }
 
-impl LogScan {
+impl SharedLogScan {
     /// Reads the last segment, which contains the state of all logs.
     async fn read_last(
         &mut self,
@@ -124,20 +124,20 @@ impl LogScan {
     /// Returns `None` if the change does not follow the previous ones.
     fn apply_item(&mut self, item: Item, batch_at: u64, segment: u64) -> Option<()> {
         match item.change {
-            Change::Batch(batch) => {
+            LogChange::Batch(batch) => {
                 let log = self.logs.entry(item.key).or_default();
                 log.index.check(&batch).ok()?;
                 log.index.apply(&batch, batch_at, segment);
                 log.metadata.apply(&batch);
             }
-            Change::Copy(entries) => {
+            LogChange::Copy(entries) => {
                 let index = &mut self.logs.get_mut(&item.key)?.index;
                 for (offset, entry) in record::entry_offsets(&entries, batch_at) {
                     let location = index.location_mut(entry.log_id.index)?;
                     *location = EntryLocation::new(entry, segment, offset);
                 }
             }
-            Change::Removal => drop(self.logs.remove(&item.key)),
+            LogChange::Removal => drop(self.logs.remove(&item.key)),
         }
         Some(())
     }
@@ -181,7 +181,7 @@ impl LogScan {
         }
         let items = format::decode(record.payload.clone());
         for item in items.ok_or_else(|| record.undecodable(segment))? {
-            let (Change::Batch(batch) | Change::Copy(batch)) = &item.change else { continue };
+            let (LogChange::Batch(batch) | LogChange::Copy(batch)) = &item.change else { continue };
             let Some(log) = self.logs.get_mut(&item.key) else { continue };
             find_batch(log, batch, record.payload_at() + item.batch_at, segment);
         }

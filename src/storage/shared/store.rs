@@ -5,35 +5,39 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::channel::mpsc::UnboundedSender;
 
-use super::logs::{Change, Log, Logs};
-use super::writer::Request;
+use super::logs::{GroupLog, LogChange, Logs};
+use super::writer::QueuedChange;
 use crate::common::oneshot;
 use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
 
 /// Sends changes to the task that writes.
-pub(super) struct Client {
+pub(super) struct WriterHandle {
     pub(super) logs: Arc<Logs>,
-    pub(super) requests: UnboundedSender<Request>,
+    pub(super) requests: UnboundedSender<QueuedChange>,
 }
 
-impl Client {
+impl WriterHandle {
     /// Returns when a change is durable.
-    pub(super) async fn request(&self, log: &Arc<Log>, change: Change) -> Result<(), StorageError> {
+    pub(super) async fn request(
+        &self,
+        log: &Arc<GroupLog>,
+        change: LogChange,
+    ) -> Result<(), StorageError> {
         let (done, result) = oneshot::channel();
         // If the task has ended, this drops the request, and the result is an error.
-        let _ = self.requests.unbounded_send(Request { log: Arc::clone(log), change, done });
+        let _ = self.requests.unbounded_send(QueuedChange { log: Arc::clone(log), change, done });
         result.await.unwrap_or_else(|_| Err(self.logs.failure()))
     }
 }
 
 pub(super) struct Store {
-    log: Arc<Log>,
-    client: Client,
+    log: Arc<GroupLog>,
+    client: WriterHandle,
     failed: bool,
 }
 
 impl Store {
-    pub(super) fn new(log: Arc<Log>, client: Client) -> Self {
+    pub(super) fn new(log: Arc<GroupLog>, client: WriterHandle) -> Self {
         Self { log, client, failed: false }
     }
 }
@@ -43,7 +47,7 @@ impl LogStore for Store {
     async fn recover(&mut self) -> Result<Recovered, StorageError> {
         // An earlier store of this log may have been dropped during a write. This request follows
         // it, and writes nothing.
-        self.client.request(&self.log, Change::Batch(WriteBatch::default())).await?;
+        self.client.request(&self.log, LogChange::Batch(WriteBatch::default())).await?;
         self.log.recover().await
     }
 
@@ -53,7 +57,7 @@ impl LogStore for Store {
         }
         // Stays set if this future is dropped before the write ends.
         self.failed = true;
-        self.client.request(&self.log, Change::Batch(batch)).await?;
+        self.client.request(&self.log, LogChange::Batch(batch)).await?;
         self.failed = false;
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::task::Poll;
 use futures::channel::mpsc::UnboundedReceiver;
 use futures::{FutureExt as _, StreamExt as _};
 
-use super::logs::{Change, Log, Logs};
+use super::logs::{GroupLog, LogChange, Logs};
 use super::usage::Usage;
 use super::{LogKey, format};
 use crate::common::codec::Encoder;
@@ -19,20 +19,20 @@ use crate::storage::file::writer::SegmentWriter;
 use crate::storage::{LogReader as _, StorageError, WriteBatch};
 
 /// A change that a caller waits for.
-pub(super) struct Request {
-    pub(super) log: Arc<Log>,
-    pub(super) change: Change,
+pub(super) struct QueuedChange {
+    pub(super) log: Arc<GroupLog>,
+    pub(super) change: LogChange,
     pub(super) done: oneshot::Sender<Result<(), StorageError>>,
 }
 
-pub(super) struct Writer {
-    queue: UnboundedReceiver<Request>,
+pub(super) struct SharedWriter {
+    queue: UnboundedReceiver<QueuedChange>,
     /// Requests that were received, but are not part of a record yet.
-    pending: VecDeque<Request>,
+    pending: VecDeque<QueuedChange>,
     /// The callers whose changes are in the current record.
     callers: Vec<oneshot::Sender<Result<(), StorageError>>>,
     /// Copies of entries in an older segment. The next record begins with them.
-    copies: Record,
+    copies: PendingRecord,
     logs: Arc<Logs>,
     segments: SegmentWriter,
     usage: Usage,
@@ -40,19 +40,19 @@ pub(super) struct Writer {
 
 /// Changes that are written together, with the offset of the batch of each.
 #[derive(Default)]
-struct Record {
+struct PendingRecord {
     payload: Encoder,
-    changes: Vec<(Arc<Log>, Change, u64)>,
+    changes: Vec<(Arc<GroupLog>, LogChange, u64)>,
 }
 
-impl Writer {
+impl SharedWriter {
     pub(super) fn new(
-        queue: UnboundedReceiver<Request>,
+        queue: UnboundedReceiver<QueuedChange>,
         logs: Arc<Logs>,
         segments: SegmentWriter,
         usage: Usage,
     ) -> Self {
-        let (pending, callers, copies) = (VecDeque::new(), Vec::new(), Record::default());
+        let (pending, callers, copies) = (VecDeque::new(), Vec::new(), PendingRecord::default());
         Self { queue, pending, callers, copies, logs, segments, usage }
     }
 
@@ -94,12 +94,12 @@ impl Writer {
 
     /// Combines copies and pending requests, at most one for each log, because each is checked
     /// against the state before the record. Copies do not change this state.
-    fn next_record(&mut self) -> Record {
+    fn next_record(&mut self) -> PendingRecord {
         let (mut record, mut keys) = (std::mem::take(&mut self.copies), BTreeSet::new());
         while let Some(next) = self.pending.front()
             && record.has_room(&next.change, self.callers.is_empty())
             && keys.insert(next.log.key)
-            && let Some(Request { log, change, done }) = self.pending.pop_front()
+            && let Some(QueuedChange { log, change, done }) = self.pending.pop_front()
         {
             match self.check(&log, &change) {
                 Ok(()) => {
@@ -113,19 +113,19 @@ impl Writer {
     }
 
     /// Checks a change before it is written. An invalid one does not affect the other logs.
-    fn check(&self, log: &Arc<Log>, change: &Change) -> Result<(), StorageError> {
+    fn check(&self, log: &Arc<GroupLog>, change: &LogChange) -> Result<(), StorageError> {
         if !self.logs.find(log.key).is_some_and(|found| Arc::ptr_eq(&found, log)) {
             // It was removed.
             return Err(StorageError::Poisoned);
         }
         match change {
-            Change::Batch(batch) => log.check(batch),
-            Change::Copy(_) | Change::Removal => Ok(()),
+            LogChange::Batch(batch) => log.check(batch),
+            LogChange::Copy(_) | LogChange::Removal => Ok(()),
         }
     }
 
     /// Writes and applies a record. Returns its length.
-    async fn write(&mut self, record: Record) -> Result<u64, StorageError> {
+    async fn write(&mut self, record: PendingRecord) -> Result<u64, StorageError> {
         if record.changes.is_empty() {
             return Ok(0);
         }
@@ -136,7 +136,7 @@ impl Writer {
         let written = self.segments.append(&payload).await?;
         for (log, change, batch_at) in record.changes {
             log.apply(&change, written.payload_at + batch_at, written.segment, &mut self.usage);
-            if matches!(change, Change::Removal) {
+            if matches!(change, LogChange::Removal) {
                 self.logs.remove(log.key);
             }
         }
@@ -185,7 +185,7 @@ impl Writer {
                     return;
                 }
             };
-            self.copies.add(log, Change::Copy(WriteBatch { entries, ..WriteBatch::default() }));
+            self.copies.add(log, LogChange::Copy(WriteBatch { entries, ..WriteBatch::default() }));
         }
     }
 
@@ -212,10 +212,10 @@ impl Writer {
     }
 }
 
-impl Record {
-    fn add(&mut self, log: Arc<Log>, change: Change) {
+impl PendingRecord {
+    fn add(&mut self, log: Arc<GroupLog>, change: LogChange) {
         // An empty batch only waits for the earlier ones.
-        if !matches!(&change, Change::Batch(batch) if batch.is_empty()) {
+        if !matches!(&change, LogChange::Batch(batch) if batch.is_empty()) {
             let batch_at = format::put(&mut self.payload, log.key, &change);
             self.changes.push((log, change, batch_at));
         }
@@ -224,18 +224,18 @@ impl Record {
     /// Returns whether a change removes the first entries of a log, or all of them.
     fn compacts(&self) -> bool {
         self.changes.iter().any(|(_, change, _)| match change {
-            Change::Batch(batch) => batch.compact_to.is_some() || batch.reset_to.is_some(),
-            Change::Copy(_) => false,
-            Change::Removal => true,
+            LogChange::Batch(batch) => batch.compact_to.is_some() || batch.reset_to.is_some(),
+            LogChange::Copy(_) => false,
+            LogChange::Removal => true,
         })
     }
 
     /// Returns whether a change fits. The first one of a caller may be of any possible length.
-    fn has_room(&self, change: &Change, is_first: bool) -> bool {
+    fn has_room(&self, change: &LogChange, is_first: bool) -> bool {
         let max = if is_first { u64::from(u32::MAX) } else { MAX_RECORD_BYTES };
         let len = match change {
-            Change::Batch(batch) | Change::Copy(batch) => record::max_len(batch),
-            Change::Removal => 0,
+            LogChange::Batch(batch) | LogChange::Copy(batch) => record::max_len(batch),
+            LogChange::Removal => 0,
         };
         self.payload.len() as u64 + len <= max
     }

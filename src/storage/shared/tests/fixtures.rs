@@ -10,7 +10,7 @@ use crate::storage::file::tests::damage::{read_files, write_files};
 use crate::storage::file::tests::fixtures::{from_hex, hex};
 use crate::storage::file::tests::{entries, entry};
 use crate::storage::shared::format;
-use crate::storage::shared::logs::Change;
+use crate::storage::shared::logs::LogChange;
 use crate::storage::{HardState, Identity, WriteBatch};
 
 const FIXTURE: &str = include_str!("version-2.txt");
@@ -71,7 +71,8 @@ fn changes_have_the_documented_encoding() {
     let encoded = record::frame(&record::encode(&batch()), 1, 1).concat();
     let head = record::RECORD_HEAD;
     let len = record::encode(&batch()).len();
-    let changes = [(0, Change::Batch(batch())), (1, Change::Copy(batch())), (2, Change::Removal)];
+    let changes =
+        [(0, LogChange::Batch(batch())), (1, LogChange::Copy(batch())), (2, LogChange::Removal)];
     for (kind, change) in changes {
         let mut payload = Encoder::default();
         assert_eq!(format::put(&mut payload, key(7), &change), 17);
