@@ -41,15 +41,22 @@ mod change;
 mod command_counts;
 mod commit_index;
 mod confirmations;
+#[path = "engine/conflicts.rs"]
 mod conflicts;
 mod contacts;
+#[path = "engine/election.rs"]
 mod election;
+#[path = "engine/convert.rs"]
 mod engine;
 mod history;
+#[path = "engine/inspect.rs"]
 mod inspect;
+#[path = "engine/log.rs"]
 mod log;
+#[path = "engine/probes.rs"]
 mod probes;
 mod promises;
+#[path = "engine/ready.rs"]
 mod ready;
 mod sizes;
 mod sleep;
@@ -57,6 +64,7 @@ mod start;
 mod state;
 #[cfg(test)]
 mod tests;
+#[path = "engine/writes.rs"]
 mod writes;
 
 pub(crate) use self::change::ChangeOutcome;
