@@ -289,7 +289,7 @@ fn names_the_engine(text: &str) -> Vec<String> {
             let before = code[..at].chars().next_back();
             !before.is_some_and(|c| c == ':' || c == '_' || c.is_alphanumeric())
         });
-        path || has_word(&code, "eraftpb") || has_word(&code, "protobuf")
+        path || ["eraftpb", "protobuf", "slog"].iter().any(|name| has_word(&code, name))
     };
     lines
         .filter(|(_, line)| engine(line))
@@ -298,9 +298,9 @@ fn names_the_engine(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn only_the_core_uses_the_engine() {
+fn only_one_folder_uses_the_engine() {
     each(sources(&["src", "transports", "examples"], ".rs"), |path, text| {
-        if path.starts_with("src/core") { Vec::new() } else { names_the_engine(text) }
+        if path.starts_with("src/core/engine") { Vec::new() } else { names_the_engine(text) }
     });
     assert_eq!(names_the_engine("use raft::RawNode;").len(), 1);
     assert_eq!(names_the_engine("use crate::raft::Raft;").len(), 0);

@@ -5,10 +5,11 @@
 
 use bytes::Bytes;
 
-use super::{Core, engine};
+use super::Core;
+use super::engine::Proposal;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions, Run};
-use crate::membership::{ChangeRecord, Membership};
+use crate::membership::Membership;
 use crate::state::batch::Batch;
 use crate::storage::EntryKind;
 
@@ -25,23 +26,20 @@ impl Core {
             let count = count(&commands);
             return self.handle_proposal(kind, commands).map(|first| vec![Run { first, count }]);
         }
-        let (mut entries, mut counts) = (Vec::new(), Vec::new());
+        let (mut entries, mut counts) = (Proposal::default(), Vec::new());
         let (mut rest, max_commands) = (&commands[..], &self.limits.max_entry_commands);
         while let Some(command) = rest.first() {
             let max = if kind.is_command() { max_commands.cap(rest.len()) } else { 1 };
-            let shared = Batch::first_of(&rest[..max], self.raw.raft.max_msg_size);
+            let shared = Batch::first_of(&rest[..max], self.max_append_bytes);
             let (next, later) = rest.split_at(shared.max(1));
-            entries.push(match next {
-                [_] => engine::proposed_entry(kind, command.clone()),
-                _ => {
-                    let batch = Batch::encode(kind, next.iter().map(Some));
-                    engine::proposed_entry(EntryKind::System, batch)
-                }
-            });
+            match next {
+                [_] => entries.push(kind, command.clone()),
+                _ => entries.push(EntryKind::System, Batch::encode(kind, next.iter().map(Some))),
+            }
             counts.push(count(next));
             rest = later;
         }
-        let entry = self.propose(entries)?;
+        let entry = self.step(|engine| engine.propose(entries))?;
         let runs = (entry.index..).zip(counts).map(|(index, count)| {
             let last = self.positions.of(EntryIndex(index));
             let first = LogId { term: entry.term, index: last - u64::from(count - 1) };
@@ -60,9 +58,9 @@ impl Core {
     /// force only later, because this server has not stored it yet.
     pub(super) fn update_positions(&mut self) {
         if self.positions == Positions::default()
-            && self.installing.is_none()
+            && !self.is_installing()
             && let Some(index) = self.beginning_of_batches()
-            && index <= self.raw.raft.raft_log.committed
+            && index <= self.engine.status().committed
         {
             self.positions = Positions::new(Some(index));
         }
@@ -75,11 +73,9 @@ impl Core {
             return current.batches_after;
         }
         let mut newest: Option<Membership> = None;
-        for entry in self.raw.store().changes_after(current.index) {
-            let record = engine::change_from_engine(&entry.data);
-            let record = ChangeRecord::decode(record).ok();
+        for (index, record) in self.engine.log().records_after(current.index) {
             let before = newest.as_ref().unwrap_or(current);
-            if let Some(after) = before.after(record.as_ref(), entry.index) {
+            if let Some(after) = before.after(record.as_ref(), index) {
                 if after.batches_after.is_some() {
                     return after.batches_after;
                 }

@@ -1,24 +1,9 @@
-//! Membership changes: the leader plans and proposes them, and every node puts them into force when
-//! they are committed.
+//! The leader plans and proposes membership changes. The engine puts them into force.
 
-use raft::{StateRole, eraftpb};
-
-use super::{Core, engine};
+use super::Core;
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::membership::{Change, ChangeOptions, ChangeRecord, Member, Membership, MembershipError};
-use crate::storage::EntryKind;
-
-/// The outcome of a change that this node proposed.
-#[derive(Debug)]
-pub(crate) enum ChangeOutcome {
-    /// The change is in force. A joint change is done when its joint configuration has been left.
-    Done(Box<Membership>),
-    /// A snapshot replaced the part of the log that contained the change. The outcome is unknown.
-    Unknown,
-    /// The entry of another leader replaced the change. It had no effect.
-    Superseded,
-}
 
 impl Core {
     /// Proposes a change that [`plan_change`](Self::plan_change) has just returned.
@@ -26,14 +11,7 @@ impl Core {
         &mut self,
         record: &ChangeRecord,
     ) -> Result<LogId, MembershipError> {
-        let mut at = None;
-        self.guarded(|node| {
-            let entry = engine::proposed_entry(EntryKind::Change, record.encode());
-            let appended = node.append(vec![entry]);
-            // The engine replaces a change that it rejects with an empty entry and reports success.
-            at = appended.filter(|at| node.raw.raft.pending_conf_index == at.index);
-            node.pending_change = at.map(|log_id| (log_id, record.is_joint()));
-        });
+        let at = self.step(|engine| engine.propose_change(record));
         at.map(|at| self.positions.of_id(at)).ok_or(MembershipError::InProgress)
     }
 
@@ -47,7 +25,7 @@ impl Core {
         if options.planned_on.is_some_and(|planned| planned != now) {
             return Err(MembershipError::Superseded { now });
         }
-        if self.pending_change.is_some() || self.raw.raft.has_pending_conf() {
+        if self.engine.is_changing() {
             return Err(MembershipError::InProgress);
         }
         let planned = match options.moved {
@@ -109,67 +87,9 @@ impl Core {
         }
     }
 
-    /// Puts a committed change into force. An invalid change has no effect on any node.
-    pub(super) fn apply_change(&mut self, entry: &eraftpb::Entry) {
-        let Some(change) = engine::parse_change(&entry.data) else { return };
-        let record = ChangeRecord::decode(engine::change_from_engine(&entry.data)).ok();
-        let after = self.history.current().after(record.as_ref(), entry.index);
-        let Some(membership) = after else { return };
-        let supported = self.supported_version;
-        if let Err(error) = UnsupportedVersion::check(supported, membership.version()) {
-            self.stop_reason = Some(error.into());
-            return;
-        }
-        let state = self.raw.apply_conf_change(&change);
-        let state = state.expect("the engine accepts every valid change");
-        assert!(
-            engine::same_conf_state(&membership, &state),
-            "the engine's configuration {state:?} differs from the membership {membership:?}"
-        );
-        self.history.push(entry.index, membership);
-        self.step_down_if_removed();
-        if self.is_campaigning() {
-            // Votes received so far came from voters of the old configuration.
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
-        }
-    }
-
-    /// Makes a leader step down when it is no longer a voter (section 3.10 of the Raft thesis).
-    ///
-    /// The engine does not do this. The old leader would continue to lead, and no other server
-    /// would be elected.
-    fn step_down_if_removed(&mut self) {
-        let id = self.raw.raft.id;
-        let votes = self.raw.raft.prs().conf().to_conf_state();
-        let votes = votes.voters.contains(&id) || votes.voters_outgoing.contains(&id);
-        if self.raw.raft.state == StateRole::Leader && !votes {
-            self.step_down();
-        }
-    }
-
     /// Returns whether this node will know after a restart that the current membership is
     /// committed. Only then may it report the membership to others.
     pub(crate) fn is_membership_durable(&self) -> bool {
-        self.change_barrier <= self.durable
-    }
-
-    /// Checks whether the committed entries up to `index` decide the outcome of the pending change.
-    pub(super) fn check_pending_change(&mut self, index: u64, number: u64) {
-        let Some((at, joint)) = self.pending_change else { return };
-        if index < at.index {
-            return;
-        }
-        // While the membership is joint, the committed change may be compacted.
-        if self.raw.store().term_of(at.index).is_some_and(|term| term != at.term) {
-            self.pending_change = None;
-            self.changes_done.push((number, ChangeOutcome::Superseded));
-            return;
-        }
-        if joint && self.membership().is_joint() {
-            return;
-        }
-        self.pending_change = None;
-        self.changes_done.push((number, ChangeOutcome::Done(Box::new(self.membership().clone()))));
+        self.engine.is_membership_durable()
     }
 }

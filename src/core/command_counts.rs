@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 /// contains. Each of them counts as one command until it is applied. Only old entries, before the
 /// last snapshot, are never applied.
 #[derive(Debug, Default)]
-pub(super) struct CommandCounts {
+pub(crate) struct CommandCounts {
     /// The index of each such entry, and how many more commands than entries the log has up to it.
     batches: VecDeque<(u64, u64)>,
     /// The last entry that the node has not seen.

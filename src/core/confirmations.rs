@@ -1,10 +1,10 @@
 //! Which voters know that the membership is committed.
 //!
-//! A change takes effect on each server when it learns the commit. Until then, it counts the old
-//! voters, and may need the vote of a removed server. The cluster therefore tolerates the failures
-//! that the new membership promises only after a majority of its voters has stored the commit.
+//! A change takes effect on each server when it learns the commit. A server that still has
+//! `(1 2 3 4)` instead of `(1 2 3)` may need the vote of 4. The cluster therefore tolerates the
+//! failures that the new membership promises only after a majority of it has stored the commit.
 
-use super::{Core, Outgoing};
+use super::Core;
 use crate::transport::{RaftKind, RaftMessage};
 
 /// The other members that have stored the commit of a membership. This stays true in later terms.
@@ -19,41 +19,18 @@ impl Core {
     /// Records the commit index in the response of a member.
     pub(super) fn note_confirmation(&mut self, from: u64, message: &RaftMessage) {
         let index = self.membership().index;
-        if !is_response(message) || message.commit < index {
+        let is_response =
+            matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse);
+        if !is_response || message.commit < index {
             return;
         }
         if self.confirmations.index != index {
             self.confirmations = Confirmations { index, members: Vec::new() };
         }
         let members = &mut self.confirmations.members;
-        if !members.contains(&from) && self.raw.raft.prs().get(from).is_some() {
+        if !members.contains(&from) && self.engine.progress(from).is_some() {
             members.push(from);
         }
-    }
-
-    /// Informs the leader as soon as the commit of a change is durable. The next heartbeat would be
-    /// later, and a leader that has removed itself sends none.
-    pub(super) fn confirm_change(&mut self, index: u64) {
-        let leader = self.leader();
-        if leader != raft::INVALID_ID && leader != self.raft_id() {
-            let (kind, term) = (RaftKind::HeartbeatResponse, self.term());
-            let message = RaftMessage { kind, term, commit: index, ..RaftMessage::default() };
-            self.writes.then_send(Outgoing { to: leader, message });
-        }
-    }
-
-    /// Lowers the commit index in a response, so that it confirms no change that this server could
-    /// forget in a restart.
-    pub(super) fn limit_confirmation(&self, message: &mut RaftMessage) {
-        if !is_response(message) {
-            return;
-        }
-        let next_change = self.raw.store().changes_after(self.ready_to_apply).next();
-        let max = match self.is_membership_durable() {
-            true => next_change.map_or(u64::MAX, |change| change.index - 1),
-            false => 0,
-        };
-        message.commit = message.commit.min(max);
     }
 
     /// Returns whether a majority of the voters has stored the commit of the membership. Only its
@@ -65,8 +42,4 @@ impl Core {
             |id| id == self.raft_id() || *index == membership.index && members.contains(&id);
         self.is_membership_durable() && membership.has_majority(has_confirmed)
     }
-}
-
-fn is_response(message: &RaftMessage) -> bool {
-    matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse)
 }

@@ -2,16 +2,34 @@
 
 use std::collections::BTreeMap;
 
-use crate::membership::Membership;
+use crate::membership::{ChangeRecord, Member, Membership, Role};
+use crate::storage::{Recovered, SnapshotMeta};
 
 /// Memberships by the index at which they took effect. Never empty: the first one belongs to the
 /// base of the log.
 #[derive(Debug)]
-pub(super) struct History(BTreeMap<u64, Membership>);
+pub(crate) struct History(BTreeMap<u64, Membership>);
 
 impl History {
     pub(super) fn new(index: u64, membership: Membership) -> Self {
         Self(BTreeMap::from([(index, membership)]))
+    }
+
+    /// Returns the memberships of a log up to the index `last`.
+    pub(super) fn recover(recovered: &Recovered, last: u64) -> Result<Self, String> {
+        let base = decode(recovered.base.system.clone())?;
+        let mut history = Self::new(recovered.base.log_id.index, base);
+        for entry in recovered.changes.iter().take_while(|entry| entry.log_id.index <= last) {
+            let record = if entry.data.is_empty() {
+                None
+            } else {
+                Some(ChangeRecord::decode(entry.data.clone()).map_err(|e| e.to_string())?)
+            };
+            if let Some(after) = history.current().after(record.as_ref(), entry.log_id.index) {
+                history.push(entry.log_id.index, after);
+            }
+        }
+        Ok(history)
     }
 
     pub(super) fn current(&self) -> &Membership {
@@ -33,4 +51,46 @@ impl History {
         let Some((&keep, _)) = self.0.range(..=index).next_back() else { return };
         self.0 = self.0.split_off(&keep);
     }
+}
+
+/// Returns the membership of a log after the entry at `index`, or after the last one if the log is
+/// shorter.
+pub(crate) fn membership_at(recovered: &Recovered, index: u64) -> Result<Membership, String> {
+    Ok(History::recover(recovered, index)?.current().clone())
+}
+
+/// Returns the newest membership that is known to be committed. `snapshot` is the newest snapshot.
+///
+/// All entries in a snapshot are committed, but the log may not have stored this yet: if it already
+/// has the last entry of a received snapshot, it is not replaced.
+pub(crate) fn committed_membership(
+    recovered: &Recovered,
+    snapshot: Option<&SnapshotMeta>,
+) -> Result<Membership, String> {
+    let stored = membership_at(recovered, recovered.hard_state.commit)?;
+    let received = snapshot.map(|meta| decode(meta.system.clone())).transpose()?;
+    Ok(received.filter(|received| received.index > stored.index).unwrap_or(stored))
+}
+
+pub(super) fn decode(system: bytes::Bytes) -> Result<Membership, String> {
+    let uninitialized = system.is_empty();
+    let membership = Membership::decode(system)
+        .map_err(|error| format!("the stored membership is unreadable: {error}"))?;
+    match uninitialized || membership.is_valid() {
+        true => Ok(membership),
+        false => Err(format!("the stored membership is invalid: {membership:?}")),
+    }
+}
+
+/// Returns the Raft ids of the members in the notation of etcd: `(1 2 4)&&(1 2) learners=(3)` are
+/// the new voters, the old voters of a joint configuration, and the learners.
+pub(super) fn notation(membership: &Membership) -> String {
+    let list = |prefix: &str, members: &mut dyn Iterator<Item = &Member>| {
+        let ids: Vec<String> = members.map(|member| member.id.raft_id().to_string()).collect();
+        if ids.is_empty() { String::new() } else { format!("{prefix}({})", ids.join(" ")) }
+    };
+    let with_role = |role| membership.members().filter(move |member| member.role == role);
+    list("", &mut with_role(Role::Voter))
+        + &list("&&", &mut membership.outgoing.values())
+        + &list(" learners=", &mut with_role(Role::Learner))
 }

@@ -12,9 +12,9 @@ use super::Core;
 use crate::config::{Config, Ticks};
 use crate::transport::{RaftKind, RaftMessage};
 
-/// The state of lease reads in the core.
+/// The promises that this server makes. The engine keeps them.
 #[derive(Debug)]
-pub(super) struct Promises {
+pub(crate) struct Promises {
     /// The time that this server promises, or `None` without lease reads.
     own: Option<Duration>,
     /// The number of ticks until this server votes. The engine does not always remember a promise:
@@ -22,13 +22,19 @@ pub(super) struct Promises {
     silent_ticks: usize,
     /// The election timeout in ticks.
     election_ticks: usize,
+}
+
+/// The promises that a leader has received.
+#[derive(Debug, Default)]
+pub(super) struct Leases {
     /// The newest read round with promises: the start number of this server, and the round.
     round: (u64, u64),
     /// The promises of the other voters in this round.
     received: BTreeMap<u64, Duration>,
     granted: Option<LeaseGrant>,
-    /// The last term in which this server has started a leadership transfer.
-    transferred: u64,
+    /// The last term in which this server has started a leadership transfer. A late message of the
+    /// transfer can still start an election, so there is no lease in the rest of this term.
+    pub(super) transferred: u64,
 }
 
 /// A read round in which a majority has promised to elect no other leader.
@@ -48,15 +54,8 @@ impl Promises {
         // The ticks of a server are not exact: three of them may follow each other immediately.
         let exact_ticks = u32::try_from(ticks.election.saturating_sub(3)).unwrap_or(u32::MAX);
         let own = config.lease_reads.then(|| config.tick.saturating_mul(exact_ticks));
-        Self {
-            own,
-            silent_ticks: if config.lease_reads { ticks.election } else { 0 },
-            election_ticks: ticks.election,
-            round: (0, 0),
-            received: BTreeMap::new(),
-            granted: None,
-            transferred: 0,
-        }
+        let silent_ticks = if config.lease_reads { ticks.election } else { 0 };
+        Self { own, silent_ticks, election_ticks: ticks.election }
     }
 
     pub(super) fn tick(&mut self) {
@@ -66,19 +65,6 @@ impl Promises {
     /// Returns whether a promise of this server still holds.
     pub(super) fn is_bound(&self) -> bool {
         self.silent_ticks > 0
-    }
-
-    /// Disables the lease for the rest of the term, because a late message of the transfer can
-    /// still start an election.
-    pub(super) fn handle_transfer(&mut self, term: u64) {
-        self.transferred = term;
-    }
-
-    /// Returns whether to ignore a request for a vote. The target of a leadership transfer gets
-    /// votes immediately.
-    pub(super) fn ignores(&self, message: &RaftMessage) -> bool {
-        let is_vote = matches!(message.kind, RaftKind::PreVote | RaftKind::Vote);
-        is_vote && self.silent_ticks > 0 && message.context != raft::CAMPAIGN_TRANSFER
     }
 
     /// Adds the promise of this server to its response to a heartbeat.
@@ -106,31 +92,32 @@ impl Core {
         else {
             return;
         };
-        let Some(own) = self.promises.own.filter(|_| message.term == self.term()) else { return };
-        if round != self.promises.round {
-            self.promises.round = round;
-            self.promises.received.clear();
+        let own = self.engine.status().promises.own;
+        let Some(own) = own.filter(|_| message.term == self.term()) else { return };
+        if round != self.leases.round {
+            self.leases.round = round;
+            self.leases.received.clear();
         }
         let promise = Duration::from_millis(u64::from_le_bytes(millis));
-        self.promises.received.insert(from, promise);
-        let received = &self.promises.received;
+        self.leases.received.insert(from, promise);
+        let received = &self.leases.received;
         let own_id = self.raft_id();
         if self.membership().has_majority(|id| id == own_id || received.contains_key(&id)) {
             let promise = received.values().copied().fold(own, Duration::min);
             let (incarnation, round) = round;
             let (term, membership) = (self.term(), self.membership().index());
             let grant = LeaseGrant { incarnation, round, term, membership, promise };
-            self.promises.granted = Some(grant);
+            self.leases.granted = Some(grant);
         }
     }
 
     pub(crate) fn take_lease(&mut self) -> Option<LeaseGrant> {
-        self.promises.granted.take()
+        self.leases.granted.take()
     }
 
     /// Returns whether this leader can use a lease in its current term.
     pub(crate) fn may_use_lease(&self) -> bool {
-        self.can_serve() && self.promises.transferred != self.term()
+        self.can_serve() && self.leases.transferred != self.term()
     }
 }
 

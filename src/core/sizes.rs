@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 /// therefore wrong by at most [`SPACING_BYTES`], except for entries that existed when the node
 /// started.
 #[derive(Debug)]
-pub(super) struct Sizes {
+pub(crate) struct Sizes {
     /// Never empty. The first element is the base of the log, the last one is the last entry.
     totals: VecDeque<Total>,
 }

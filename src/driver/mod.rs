@@ -4,7 +4,7 @@
 //! and needs no locks. A turn processes the event sources in this order: the finished log write,
 //! finished jobs, a limited number of messages from other servers, one tick, calls of handles.
 //! Finished work is processed before new work, and a write is reported to the core before any
-//! message that depends on it is sent (rule W4 in `src/core/mod.rs`). Then the driver executes the
+//! message that depends on it is sent (W4 in `src/core/engine`). Then the driver executes the
 //! I/O that the core has requested, once for the whole turn: commands share one proposal, entries
 //! share one write, and reads share one round.
 //!

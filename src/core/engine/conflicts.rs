@@ -7,17 +7,17 @@
 
 use raft::ProgressState;
 
-use super::Core;
+use super::Engine;
 use super::inspect::Inspection;
 use crate::common::id::LogId;
 use crate::membership::Membership;
 use crate::transport::{RaftKind, RaftMessage};
 
-impl Core {
+impl Engine {
     /// Compares a valid append or snapshot with the entries that this server has committed.
     pub(super) fn inspect_conflicts(&self, message: &RaftMessage) -> Inspection {
         // The leader of an earlier term may have entries that were replaced since.
-        if message.term < self.term() {
+        if message.term < self.raw.raft.term {
             return Inspection::Valid;
         }
         let snapshot = message.snapshot.as_ref().map(|meta| {

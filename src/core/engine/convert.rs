@@ -35,15 +35,19 @@ pub(super) fn config(id: u64, applied: u64, config: &Config, ticks: Ticks) -> ra
     }
 }
 
-/// Checks a configuration with the engine's own rules.
-#[cfg(test)]
-pub(crate) fn check(config: &Config, ticks: Ticks) -> Result<(), String> {
-    self::config(1, 0, config, ticks).validate().map_err(|error| error.to_string())
-}
+/// Entries for the leader to append. The engine assigns their terms and indexes.
+#[derive(Default)]
+pub(crate) struct Proposal(pub(super) Vec<eraftpb::Entry>);
 
-/// Returns an entry for the leader to propose. The engine assigns its term and index.
-pub(super) fn proposed_entry(kind: EntryKind, data: Bytes) -> eraftpb::Entry {
-    entry_to_engine(Entry { log_id: LogId::default(), kind, data })
+impl Proposal {
+    pub(crate) fn of(kind: EntryKind, payloads: impl IntoIterator<Item = Bytes>) -> Self {
+        let entry = |data| entry_to_engine(Entry { log_id: LogId::default(), kind, data });
+        Self(payloads.into_iter().map(entry).collect())
+    }
+
+    pub(crate) fn push(&mut self, kind: EntryKind, data: Bytes) {
+        self.0.push(entry_to_engine(Entry { log_id: LogId::default(), kind, data }));
+    }
 }
 
 pub(super) fn entry_to_engine(entry: Entry) -> eraftpb::Entry {
@@ -96,7 +100,7 @@ fn with_payload(entry: &eraftpb::Entry, data: Bytes) -> Entry {
 
 /// Converts a change record to the engine's format. Invalid bytes become an empty change, which the
 /// engine rejects. Received messages with invalid records are rejected earlier.
-pub(super) fn change_to_engine(record: Bytes) -> Bytes {
+fn change_to_engine(record: Bytes) -> Bytes {
     let Ok(parsed) = ChangeRecord::decode(record.clone()) else {
         return Bytes::new();
     };

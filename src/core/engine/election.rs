@@ -1,16 +1,128 @@
-//! Computes the election jitter. The engine would otherwise use the randomness of the operating
-//! system, and runs would not be reproducible.
+//! The clock of the engine, elections and the end of a leadership.
 
-use super::Core;
+use std::cmp::Reverse;
 
-impl Core {
-    /// Replaces the election timeout that the engine has drawn. Call this before each tick, because
-    /// the engine uses the timeout only there.
-    pub(super) fn fix_election_timeout(&mut self) {
+use raft::StateRole;
+
+use super::Engine;
+
+impl Engine {
+    pub(crate) fn tick(&mut self) {
+        let (is_leader, members) = (self.is_leader(), self.raw.raft.prs());
+        self.probes.tick(is_leader);
+        self.promises.tick();
+        self.contacts.tick(is_leader, |id| members.get(id).is_some());
+        self.guarded(|engine| {
+            if !engine.is_leader() && engine.must_not_campaign() {
+                return;
+            }
+            if engine.paused_ticks > 0 {
+                engine.paused_ticks -= 1;
+                return;
+            }
+            engine.fix_election_timeout();
+            engine.raw.tick();
+            engine.notice_lost_leader();
+            engine.resend_timeout_now();
+            if engine.is_campaigning() && engine.raw.raft.election_elapsed == 0 {
+                engine.attempt += 1;
+            }
+        });
+    }
+
+    pub(crate) fn pause(&mut self, ticks: usize) {
+        self.paused_ticks = ticks;
+    }
+
+    pub(crate) fn wake(&mut self, missed_ticks: usize) {
+        if !self.is_leader() {
+            let elapsed = &mut self.raw.raft.election_elapsed;
+            *elapsed = elapsed.saturating_add(missed_ticks).min(self.election_ticks);
+        }
+    }
+
+    pub(crate) fn campaign_soon(&mut self) {
+        // The timeout is always below this.
+        self.raw.raft.election_elapsed = 2 * self.election_ticks;
+    }
+
+    pub(crate) fn transfer(&mut self, to: u64) {
+        self.guarded(|engine| engine.raw.transfer_leader(to));
+    }
+
+    pub(crate) fn hand_over(&mut self) {
+        self.guarded(Self::step_down);
+    }
+
+    /// Lets another voter start an election, and steps down. This needs no disk.
+    pub(super) fn step_down(&mut self) {
+        let successor = self.successor();
+        let raft = &mut self.raw.raft;
+        raft.bcast_append();
+        if let Some(successor) = successor {
+            raft.send_timeout_now(successor);
+        }
+        let term = raft.term;
+        raft.become_follower(term, raft::INVALID_ID);
+    }
+
+    /// Returns the reachable voter with the longest log. Of equal ones, it is the one that has
+    /// responded last, because the others may just have failed.
+    fn successor(&self) -> Option<u64> {
+        let voters = self.history.current().voters().map(|voter| voter.id.raft_id());
+        voters.filter(|&id| id != self.raw.raft.id).max_by_key(|&id| {
+            let matched = self.raw.raft.prs().get(id).map(|progress| progress.matched);
+            (self.contacts.is_reachable(id), matched, Reverse(self.contacts.silent_ticks(id)))
+        })
+    }
+
+    /// Forgets a silent leader. The engine does this only when a server campaigns, and learners
+    /// never do.
+    fn notice_lost_leader(&mut self) {
+        let raft = &mut self.raw.raft;
+        if raft.leader_id != raft::INVALID_ID && !raft.promotable() && raft.pass_election_timeout()
+        {
+            raft.become_follower(raft.term, raft::INVALID_ID);
+        }
+    }
+
+    /// Sends `TimeoutNow` to the transfer target again.
+    ///
+    /// The engine sends it only once. The message may be lost, and the target ignores it until it
+    /// has stored the membership changes that are committed.
+    fn resend_timeout_now(&mut self) {
+        let raft = &mut self.raw.raft;
+        let target = raft.lead_transferee.and_then(|id| Some((id, raft.prs().get(id)?.matched)));
+        if let Some((id, matched)) = target
+            && matched == raft.raft_log.last_index()
+        {
+            raft.send_timeout_now(id);
+        }
+    }
+
+    /// Replaces the election timeout that the engine has drawn with the randomness of the operating
+    /// system, so that runs are reproducible. The engine uses the timeout only in a tick.
+    fn fix_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let (id, term) = (raft.id, raft.term);
         let ticks = timeout_ticks(self.seed, id, term, self.attempt, self.election_ticks);
         raft.set_randomized_election_timeout(ticks);
+    }
+
+    /// Returns whether this node could elect itself although the end of its log is not durable
+    /// (W5). This is the case for the only voter, in `(1)` and in `(1)&&(1)`.
+    pub(super) fn must_not_campaign(&self) -> bool {
+        let raft = &self.raw.raft;
+        !self.is_log_durable() && raft.prs().conf().voters().ids().iter().all(|id| id == raft.id)
+    }
+
+    pub(super) fn is_log_durable(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        log.persisted == log.last_index()
+    }
+
+    pub(super) fn is_campaigning(&self) -> bool {
+        matches!(self.raw.raft.state, StateRole::PreCandidate | StateRole::Candidate)
     }
 }
 
@@ -19,18 +131,12 @@ impl Core {
 ///
 /// The result depends only on the arguments, so it stays the same until the term changes. Pre-votes
 /// do not change the term; `attempt` changes the result for them.
-pub(super) fn timeout_ticks(
-    seed: u64,
-    id: u64,
-    term: u64,
-    attempt: u64,
-    ticks_min: usize,
-) -> usize {
+fn timeout_ticks(seed: u64, id: u64, term: u64, attempt: u64, ticks_min: usize) -> usize {
     let mixed = [id, term, attempt].iter().fold(seed, |state, &part| splitmix(state ^ part));
     ticks_min + usize::try_from(mixed % ticks_min as u64).expect("below ticks_min")
 }
 
-pub(super) fn splitmix(x: u64) -> u64 {
+pub(crate) fn splitmix(x: u64) -> u64 {
     let z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -3,16 +3,17 @@
 
 use raft::StateRole;
 
-use super::Core;
+use super::{Engine, convert};
 use crate::common::id::LogId;
 use crate::common::version::{UnsupportedVersion, Version};
+use crate::error::StopReason;
 use crate::membership::{ChangeRecord, Membership};
 use crate::storage::{Entry, EntryKind, MAX_INDEX};
 use crate::transport::{RaftKind, RaftMessage};
 
 /// The result of checking a message.
 #[derive(Debug, PartialEq)]
-pub(super) enum Inspection {
+pub(crate) enum Inspection {
     /// The message is valid. The engine processes it.
     Valid,
     /// No correct peer sends this message. It is dropped and counted.
@@ -32,7 +33,30 @@ pub(super) enum Inspection {
     UnsupportedVersion(UnsupportedVersion),
 }
 
-impl Core {
+impl Engine {
+    /// Checks a message and passes it to the engine if it is valid.
+    pub(super) fn step_checked(&mut self, from: u64, mut message: RaftMessage) {
+        if self.raw.raft.prs().get(from).is_some() {
+            self.contacts.record(from);
+        }
+        self.guarded(|engine| match engine.inspect(from, &mut message) {
+            Inspection::Valid => {
+                let message = convert::message_to_engine(from, engine.raw.raft.id, message);
+                // A message that the engine rejects is dropped. Raft tolerates lost messages.
+                if engine.step_with_limit(message).is_err() {
+                    engine.output.malformed += 1;
+                }
+            }
+            Inspection::Malformed => engine.output.malformed += 1,
+            Inspection::Outdated => {}
+            Inspection::Committed(at) => engine.learn_commit(at),
+            Inspection::Conflict(index) => engine.probe_at(from, index),
+            Inspection::UncommittedConflict(index) => engine.report_conflict(message.term, index),
+            Inspection::DataLoss(text) => engine.stop_reason = Some(StopReason::DataLoss(text)),
+            Inspection::UnsupportedVersion(error) => engine.stop_reason = Some(error.into()),
+        });
+    }
+
     /// Checks a message from `from`, and corrects two kinds that the engine handles incorrectly.
     pub(super) fn inspect(&self, from: u64, message: &mut RaftMessage) -> Inspection {
         let is_malformed = !(1..=MAX_TERM).contains(&message.term)
@@ -65,13 +89,16 @@ impl Core {
             }
             // A granted pre-vote names the next term. The engine also counts one for the current
             // term, and the campaign would then depose a leader that the sender follows by now.
-            RaftKind::PreVoteResponse if !message.reject && message.term <= self.term() => {
+            RaftKind::PreVoteResponse if !message.reject && message.term <= self.raw.raft.term => {
                 Inspection::Outdated
             }
             RaftKind::PreVoteResponse | RaftKind::VoteResponse => {
                 self.inspect_rejected_vote(message)
             }
-            RaftKind::PreVote | RaftKind::Vote if self.promises.ignores(message) => {
+            // The target of a leadership transfer gets votes immediately.
+            RaftKind::PreVote | RaftKind::Vote
+                if self.promises.is_bound() && message.context != raft::CAMPAIGN_TRANSFER =>
+            {
                 Inspection::Outdated
             }
             RaftKind::TimeoutNow if self.must_not_campaign() => Inspection::Outdated,
@@ -109,14 +136,10 @@ impl Core {
     }
 
     /// Updates the commit index of a candidate, as the engine does for rejections of its own term.
-    pub(super) fn learn_commit(&mut self, at: LogId) {
+    fn learn_commit(&mut self, at: LogId) {
         if self.is_campaigning() && at.term > 0 {
             self.raw.raft.raft_log.maybe_commit(at.index, at.term);
         }
-    }
-
-    pub(super) fn is_campaigning(&self) -> bool {
-        matches!(self.raw.raft.state, StateRole::PreCandidate | StateRole::Candidate)
     }
 
     fn inspect_append_response(&self, from: u64, message: &mut RaftMessage) -> Inspection {

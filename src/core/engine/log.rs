@@ -14,16 +14,17 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use super::command_counts::CommandCounts;
-use super::engine;
-use super::sizes::Sizes;
+use super::convert;
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
 use crate::config::Config;
-use crate::membership::Membership;
+use crate::core::command_counts::CommandCounts;
+use crate::core::sizes::Sizes;
+use crate::membership::{ChangeRecord, Membership};
 use crate::storage::{self, SnapshotMeta};
 
-pub(super) struct LogCache {
+/// The log. The rest of the core can only read it, in kontiki's types.
+pub(crate) struct LogCache {
     initial: RaftState,
     /// The entry before the first one of the log.
     base: LogId,
@@ -39,14 +40,14 @@ pub(super) struct LogCache {
     max_bytes: u64,
     limits: Arc<Limits>,
     /// The sizes of the entries after the base.
-    sizes: Sizes,
-    commands: CommandCounts,
+    pub(crate) sizes: Sizes,
+    pub(crate) commands: CommandCounts,
     snapshot: Option<(SnapshotMeta, Snapshot)>,
     wants_snapshot: Cell<bool>,
     /// The entries of a completed fetch, kept while the engine requests them again.
     staged: Vec<Entry>,
     missed: RefCell<Vec<Fetch>>,
-    /// Number of fetches that the driver has taken and not completed.
+    /// Number of fetches that have started and are not complete.
     fetching: usize,
 }
 
@@ -66,13 +67,13 @@ impl LogCache {
         membership: &Membership,
         config: &Config,
     ) -> Self {
-        let changes = recovered.changes.iter().cloned().map(engine::entry_to_engine);
+        let changes = recovered.changes.iter().cloned().map(convert::entry_to_engine);
         let count = recovered.last.index - recovered.base.log_id.index;
         let bytes = recovered.bytes.saturating_add(count.saturating_mul(ENTRY_OVERHEAD_BYTES));
         Self {
             initial: RaftState {
-                hard_state: engine::hard_state_to_engine(recovered.hard_state),
-                conf_state: engine::conf_state(membership),
+                hard_state: convert::hard_state_to_engine(recovered.hard_state),
+                conf_state: convert::conf_state(membership),
             },
             base: recovered.base.log_id,
             runs: recovered.terms.clone(),
@@ -105,7 +106,7 @@ impl LogCache {
             }
             self.tail_bytes += cost(&entry);
             self.sizes.append(cost(&entry));
-            self.commands.append(entry.index, engine::commands_in(&entry));
+            self.commands.append(entry.index, convert::commands_in(&entry));
             self.tail.push_back(entry);
         }
     }
@@ -126,7 +127,7 @@ impl LogCache {
         self.staged.retain(|entry| entry.index < from);
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.tail_bytes
     }
 
@@ -193,21 +194,21 @@ impl LogCache {
     }
 
     pub(super) fn set_snapshot(&mut self, meta: SnapshotMeta, membership: &Membership) {
-        let snapshot = engine::snapshot_to_engine(meta.log_id, membership);
+        let snapshot = convert::snapshot_to_engine(meta.log_id, membership);
         self.snapshot = Some((meta, snapshot));
     }
 
-    pub(super) fn snapshot_meta(&self) -> Option<&SnapshotMeta> {
+    pub(crate) fn snapshot_meta(&self) -> Option<&SnapshotMeta> {
         self.snapshot.as_ref().map(|(meta, _)| meta)
     }
 
     /// Returns the last entry in the newest snapshot, or 0 if there is none.
-    pub(super) fn snapshot_index(&self) -> u64 {
+    pub(crate) fn snapshot_index(&self) -> u64 {
         self.snapshot.as_ref().map_or(0, |(_, snapshot)| snapshot.get_metadata().index)
     }
 
     /// Returns whether the engine requested a newer snapshot since the last call.
-    pub(super) fn take_wants_snapshot(&self) -> bool {
+    pub(crate) fn take_wants_snapshot(&self) -> bool {
         self.wants_snapshot.take()
     }
 
@@ -215,10 +216,13 @@ impl LogCache {
         self.staged = entries;
     }
 
-    pub(super) fn take_fetches(&mut self) -> Vec<Fetch> {
-        let fetches = std::mem::take(self.missed.get_mut());
-        self.fetching += fetches.len();
-        fetches
+    /// Moves the reads that the engine has requested to `fetches`.
+    pub(super) fn start_fetches(&mut self, fetches: &mut Vec<Fetch>) {
+        let missed = self.missed.get_mut();
+        if !missed.is_empty() {
+            self.fetching += missed.len();
+            fetches.append(missed);
+        }
     }
 
     pub(super) fn end_fetch(&mut self) {
@@ -227,23 +231,38 @@ impl LogCache {
 
     /// Returns the entries of `range` that are in memory. They are the end of the range, without
     /// gaps.
-    pub(super) fn cached(&self, range: Range<u64>) -> impl Iterator<Item = &Entry> {
+    fn cached(&self, range: Range<u64>) -> impl Iterator<Item = &Entry> {
         let from = range.start.max(self.tail_start).min(range.end);
         let skip = usize::try_from(from - self.tail_start.min(from)).unwrap_or(usize::MAX);
         let take = usize::try_from(range.end - from).unwrap_or(usize::MAX);
         self.tail.iter().skip(skip).take(take)
     }
 
-    pub(super) fn sizes(&self) -> &Sizes {
-        &self.sizes
+    /// Returns the first entries of `range` that are in memory, as many as one apply job may have.
+    pub(crate) fn entries_to_apply(&self, range: Range<u64>) -> Vec<storage::Entry> {
+        let (mut entries, mut bytes, mut commands) = (Vec::new(), 0, 0);
+        for entry in self.cached(range) {
+            bytes += entry.data.len() as u64;
+            commands += convert::commands_in(entry);
+            let is_full = || {
+                self.limits.max_apply_bytes.is_exceeded(bytes)
+                    || self.limits.max_apply_entries.is_exceeded(commands)
+            };
+            if !entries.is_empty() && is_full() {
+                break;
+            }
+            entries.push(convert::entry_from_engine(entry));
+        }
+        entries
     }
 
-    pub(super) fn commands(&self) -> &CommandCounts {
-        &self.commands
-    }
-
-    pub(super) fn commands_mut(&mut self) -> &mut CommandCounts {
-        &mut self.commands
+    /// Returns the index and the record of each membership change after the entry `index`.
+    pub(crate) fn records_after(
+        &self,
+        index: u64,
+    ) -> impl Iterator<Item = (u64, Option<ChangeRecord>)> {
+        let record = |data| ChangeRecord::decode(convert::change_from_engine(data)).ok();
+        self.changes_after(index).map(move |entry| (entry.index, record(&entry.data)))
     }
 
     /// Returns the membership changes after the entry `index`.
@@ -251,20 +270,20 @@ impl LogCache {
         self.changes.range(index.saturating_add(1)..).map(|(_, change)| change)
     }
 
-    pub(super) fn base(&self) -> LogId {
+    pub(crate) fn base(&self) -> LogId {
         self.base
     }
 
-    pub(super) fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.tail_start + self.tail.len() as u64 - 1
     }
 
-    pub(super) fn last_id(&self) -> LogId {
+    pub(crate) fn last_id(&self) -> LogId {
         let index = self.last();
         LogId { term: self.term_of(index).expect("the last entry has a term"), index }
     }
 
-    pub(super) fn term_of(&self, index: u64) -> Option<u64> {
+    pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.base.index {
             return Some(self.base.term);
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
-use super::Core;
+use super::Engine;
 use crate::common::id::LogId;
 use crate::config::Ticks;
 
@@ -75,14 +75,14 @@ impl Probes {
     }
 }
 
-impl Core {
+impl Engine {
     /// Passes a message to the engine.
     ///
     /// If a follower has the maximum number of appends in flight, its heartbeat responses cause at
     /// most one more per heartbeat interval. Otherwise, frequent reads would fill the queue of a
     /// slow connection.
     pub(super) fn step_with_limit(&mut self, message: Message) -> raft::Result<()> {
-        let (from, leads) = (message.from, self.is_leader() && message.term == self.term());
+        let (from, leads) = (message.from, self.is_leader() && message.term == self.raw.raft.term);
         let progress = self.raw.raft.mut_prs().get_mut(from);
         let full = progress.filter(|progress| {
             let is_heartbeat = message.msg_type == MessageType::MsgHeartbeatResponse;

@@ -1,16 +1,17 @@
 //! Turns the engine's output (`Ready`) into writes, messages and entries to apply. If a `Ready`
-//! contains a snapshot, `Core::handle_installed` completes it when the snapshot is installed.
+//! contains a snapshot, `Engine::handle_installed` completes it when the snapshot is installed.
 
 use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{ProgressState, Ready};
 
-use super::promises::read_round;
-use super::{Core, Outgoing, engine};
+use super::{Engine, convert};
 use crate::common::id::LogId;
+use crate::core::output::Outgoing;
+use crate::core::promises::read_round;
 use crate::storage::{Base, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
 
-impl Core {
+impl Engine {
     /// Collects the output of the engine after an input.
     pub(super) fn process_ready(&mut self) {
         while self.stop_reason.is_none() && self.raw.has_ready() {
@@ -34,33 +35,23 @@ impl Core {
                 self.raw.report_snapshot(peer, raft::SnapshotStatus::Failure);
             }
         }
-        debug_assert!(!self.is_leader() || self.leader() == self.raft_id());
+        debug_assert!(!self.is_leader() || self.raw.raft.leader_id == self.raw.raft.id);
         let stable = self.raw.raft.raft_log.persisted.min(self.raw.raft.raft_log.committed);
-        let unneeded = self.applied.index.min(self.replicated_to_all());
+        let unneeded = self.applied.min(self.replicated_to(|_| true));
         self.raw.mut_store().evict(stable, unneeded);
-    }
-
-    /// Returns the last index that every follower has acknowledged. Followers themselves send no
-    /// entries.
-    fn replicated_to_all(&self) -> u64 {
-        if !self.is_leader() {
-            return u64::MAX;
-        }
-        let progress = self.raw.raft.prs().iter();
-        progress.map(|(_, progress)| progress.matched).min().unwrap_or_default()
     }
 
     /// Plans the write. W2: the entries, the truncation that they imply and the hard state of one
     /// `Ready` are one batch. Returns whether the entries replace earlier ones.
     fn plan_write(&mut self, ready: &mut Ready) -> bool {
         let number = ready.number();
-        let hard_state = ready.hs().map(engine::hard_state_from_engine);
+        let hard_state = ready.hs().map(convert::hard_state_from_engine);
         if hard_state.is_some() && ready.must_sync() && self.changes_vote(ready) {
             self.vote_barrier = number;
         }
         let entries = ready.take_entries();
         if ready.must_sync() {
-            let entries_to_write = entries.iter().map(engine::entry_from_engine).collect();
+            let entries_to_write = entries.iter().map(convert::entry_from_engine).collect();
             let replaces = self.writes.add(number, entries_to_write, hard_state);
             self.writes.must_sync();
             self.raw.mut_store().append(entries);
@@ -99,13 +90,12 @@ impl Core {
 
     fn plan_message(&mut self, message: &mut eraftpb::Message, immediately: bool) {
         let snapshot = self.raw.store().snapshot_meta();
-        let Some(mut converted) = engine::message_from_engine(message, snapshot) else { return };
+        let Some(mut converted) = convert::message_from_engine(message, snapshot) else { return };
         if converted.kind == RaftKind::Snapshot {
             let index = message.get_snapshot().get_metadata().index;
             match &converted.snapshot {
                 Some(meta) if self.raw.store().snapshot_index() == index => {
-                    self.snapshot_sends.push((message.to, meta.clone()));
-                    self.catching_up.insert(message.to, index);
+                    self.output.snapshots.push((message.to, meta.clone()));
                 }
                 _ => self.outdated_snapshot_sends.push(message.to),
             }
@@ -119,7 +109,7 @@ impl Core {
         self.promises.add_promise(&mut converted);
         let outgoing = Outgoing { to: message.to, message: converted };
         if immediately {
-            self.sends.push(outgoing);
+            self.output.messages.push(outgoing);
         } else {
             self.writes.then_send(outgoing);
         }
@@ -138,7 +128,7 @@ impl Core {
     fn plan_reads(&mut self, ready: &mut Ready) {
         for state in ready.take_read_states() {
             if let Some((incarnation, round)) = read_round(&state.request_ctx) {
-                self.read_states.push((incarnation, round, state.index));
+                self.output.reads.push((incarnation, round, state.index));
             }
         }
     }
@@ -164,7 +154,7 @@ impl Core {
                 self.change_barrier = number;
                 self.confirm_change(entry.index);
             }
-            if self.membership().batches_after == Some(entry.index) {
+            if self.history.current().batches_after == Some(entry.index) {
                 self.batches_barrier = number;
             }
             self.ready_to_apply = entry.index;
@@ -204,7 +194,7 @@ impl Core {
     /// Plans the write that replaces the log by a stored snapshot.
     fn begin_install(&mut self, mut ready: Ready, meta: SnapshotMeta) {
         let number = ready.number();
-        let state = ready.hs().map(engine::hard_state_from_engine);
+        let state = ready.hs().map(convert::hard_state_from_engine);
         if self.changes_vote(&ready) {
             self.vote_barrier = number;
         }

@@ -5,24 +5,17 @@ use std::sync::Arc;
 
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
+use crate::core::output::Outgoing;
 use crate::storage::{Base, Entry, HardState, WriteBatch};
 use crate::transport::{RaftKind, RaftMessage};
-
-/// A message to send.
-#[derive(Debug, PartialEq)]
-pub(crate) struct Outgoing {
-    /// The receiver's [`raft_id`](crate::NodeId::raft_id).
-    pub(crate) to: u64,
-    pub(crate) message: RaftMessage,
-}
 
 /// A log write, and the messages that must wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct WriteJob {
-    /// The number to pass to [`handle_persisted`](super::Core::handle_persisted) after the write.
+    /// The number to pass to [`handle_persisted`](super::Engine::handle_persisted) after the write.
     pub(crate) number: u64,
     pub(crate) batch: WriteBatch,
-    /// Messages to send after the write is durable and was reported.
+    /// W4: messages to send after the write is durable and was reported.
     pub(crate) then_send: Vec<Outgoing>,
     /// The position of the snapshot that this write installs.
     pub(crate) installs: Option<LogId>,

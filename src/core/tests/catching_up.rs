@@ -5,7 +5,7 @@ use crate::common::id::LogId;
 use crate::common::limits::Limits;
 use crate::common::position::EntryIndex;
 use crate::config::Config;
-use crate::core::election::splitmix;
+use crate::core::engine::tests::splitmix;
 use crate::membership::Membership;
 use crate::storage::{Entry, EntryKind, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
@@ -348,9 +348,7 @@ fn reordered_messages_do_not_reduce_progress() {
             if cluster.in_flight.len() > 200 {
                 cluster.in_flight.drain(..100);
             }
-            for (id, progress) in cluster.node(leader).raw.raft.prs().iter() {
-                assert!(progress.next_idx > progress.matched, "seed {seed}, {id}: {progress:?}");
-            }
+            cluster.node(leader).engine.assert_next_after_matched(seed);
         }
     }
     assert!(late_rejections > 1_000, "{late_rejections}");

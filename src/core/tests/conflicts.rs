@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, Server, voter};
 use crate::common::id::LogId;
 use crate::config::Config;
-use crate::core::inspect::Inspection;
+use crate::core::engine::tests::Inspection;
 use crate::error::StopReason;
 use crate::storage::{Entry, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
@@ -99,7 +99,7 @@ fn conflict_is_ignored_until_the_leader_has_committed_it() {
     let node = cluster.node(NEWEST);
     let (old, new) = (node.last().term, node.term() + 1);
     let id = |term, index| LogId { term, index };
-    let inspect = |mut message| node.inspect(leader, &mut message);
+    let inspect = |mut message| node.engine.inspection(leader, &mut message);
     let is_loss = |inspection| matches!(inspection, Inspection::DataLoss(_));
     let entries = [id(old, 4), id(new, 5)];
     assert_eq!(inspect(append(new, id(old, 3), 4, &entries)), Inspection::UncommittedConflict(5));
@@ -128,6 +128,6 @@ fn late_copy_after_a_compaction_is_no_conflict() {
     assert!(!copies.is_empty());
     for copy in copies {
         let mut copy = RaftMessage { term: node.term(), ..copy };
-        assert_eq!(node.inspect(leader, &mut copy), Inspection::Valid);
+        assert_eq!(node.engine.inspection(leader, &mut copy), Inspection::Valid);
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::cluster::{Cluster, learner, voter};
 use crate::common::id::{LogId, NodeId};
-use crate::core::inspect::Inspection;
+use crate::core::engine::tests::Inspection;
 use crate::membership::{Change, Member, Membership};
 use crate::storage::{Entry, EntryKind, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
@@ -21,8 +21,7 @@ fn running_cluster() -> (Cluster, u64) {
 fn inspect(mut message: RaftMessage) -> Inspection {
     let (mut cluster, leader) = running_cluster();
     let node = cluster.node(leader % 3 + 1);
-    node.staged_snapshot.clone_from(&message.snapshot);
-    node.inspect(leader, &mut message)
+    node.engine.inspection(leader, &mut message)
 }
 
 fn append(entries: Vec<Entry>) -> RaftMessage {
@@ -213,8 +212,8 @@ fn rejection_hint_is_not_after_the_rejected_entry() {
     cluster.isolated.extend([1, 2, 3]);
     cluster.propose(leader, "b");
     let node = cluster.node(leader);
-    assert_eq!(node.inspect(leader % 3 + 1, &mut good), Inspection::Valid);
-    assert_eq!(node.inspect(leader % 3 + 1, &mut bad.clone()), Inspection::Malformed);
+    assert_eq!(node.engine.inspection(leader % 3 + 1, &mut good), Inspection::Valid);
+    assert_eq!(node.engine.inspection(leader % 3 + 1, &mut bad.clone()), Inspection::Malformed);
     node.handle_message(leader % 3 + 1, bad);
     assert_eq!(node.stop_reason(), None);
 }
@@ -223,8 +222,8 @@ fn rejection_hint_is_not_after_the_rejected_entry() {
 fn message_from_own_id_is_malformed() {
     let (mut cluster, leader) = running_cluster();
     let mut message = append(vec![]);
-    assert_eq!(cluster.node(leader).inspect(leader, &mut message), Inspection::Malformed);
-    assert_eq!(cluster.node(leader).inspect(0, &mut message), Inspection::Malformed);
+    assert_eq!(cluster.node(leader).engine.inspection(leader, &mut message), Inspection::Malformed);
+    assert_eq!(cluster.node(leader).engine.inspection(0, &mut message), Inspection::Malformed);
 }
 
 #[test]
@@ -239,9 +238,9 @@ fn ack_past_the_leaders_log_is_malformed() {
         ..RaftMessage::default()
     };
     let last = node.last().index;
-    assert_eq!(node.inspect(follower, &mut ack(last)), Inspection::Valid);
-    assert_eq!(node.inspect(follower, &mut ack(last + 1)), Inspection::Malformed);
-    assert_eq!(node.inspect(9, &mut ack(last)), Inspection::Outdated, "not a member");
+    assert_eq!(node.engine.inspection(follower, &mut ack(last)), Inspection::Valid);
+    assert_eq!(node.engine.inspection(follower, &mut ack(last + 1)), Inspection::Malformed);
+    assert_eq!(node.engine.inspection(9, &mut ack(last)), Inspection::Outdated, "not a member");
 }
 
 #[test]
@@ -259,13 +258,13 @@ fn late_rejection_does_not_undo_an_ack() {
         reject_hint: 1,
         ..RaftMessage::default()
     };
-    assert_eq!(node.inspect(follower, &mut rejection), Inspection::Outdated);
+    assert_eq!(node.engine.inspection(follower, &mut rejection), Inspection::Outdated);
     (1..=3).filter(|id| *id != leader).for_each(|id| {
         cluster.isolated.insert(id);
     });
     cluster.propose(leader, "c");
     rejection.log_id.index = matched + 1;
-    assert_eq!(cluster.node(leader).inspect(follower, &mut rejection), Inspection::Valid);
+    assert_eq!(cluster.node(leader).engine.inspection(follower, &mut rejection), Inspection::Valid);
     assert_eq!((rejection.reject_hint, rejection.log_id.term), (matched, 0));
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::cluster::{Cluster, voter};
 use crate::common::id::LogId;
 use crate::config::Config;
+use crate::core::engine::tests::TRANSFER;
 use crate::membership::Change;
 use crate::transport::{RaftKind, RaftMessage};
 
@@ -66,7 +67,7 @@ fn restarted_server_votes_for_the_target_of_a_transfer() {
         kind: RaftKind::Vote,
         term: 5,
         log_id: LogId { term: 4, index: 9 },
-        context: Bytes::from_static(raft::CAMPAIGN_TRANSFER),
+        context: Bytes::from_static(TRANSFER),
         ..RaftMessage::default()
     };
     cluster.node(1).handle_message(2, request);

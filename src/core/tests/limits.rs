@@ -9,7 +9,7 @@ use crate::common::id::{ClusterId, GroupId, LogId};
 use crate::common::limits::Limits;
 use crate::common::position::EntryIndex;
 use crate::config::Config;
-use crate::core::engine;
+use crate::core::engine::tests::one_message;
 use crate::membership::{Change, Member, Membership};
 use crate::state::batch::Batch;
 use crate::storage::{Entry, EntryKind, SnapshotMeta};
@@ -153,11 +153,7 @@ fn append_fits_the_announced_message_size() {
     for max_bytes in [1, 100, 1_000, 100_000, 2 << 20] {
         config.max_append_bytes = max_bytes;
         for new_entry in entry_kinds {
-            // As many entries as the engine puts into one message.
-            let mut entries: Vec<_> =
-                (1..=max_bytes / 4 + 2).map(|at| engine::entry_to_engine(new_entry(at))).collect();
-            raft::util::limit_size(&mut entries, Some(max_bytes));
-            let entries = entries.iter().map(engine::entry_from_engine).collect();
+            let entries = one_message((1..=max_bytes / 4 + 2).map(new_entry), max_bytes);
             let sent = sent_bytes(RaftMessage { entries, ..RaftMessage::default() });
             let announced = config.max_message_bytes();
             assert!(

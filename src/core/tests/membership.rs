@@ -216,7 +216,7 @@ fn outcome_of_a_compacted_change_is_known() {
     let new = Member { role: Role::Voter, ..learner(4) };
     cluster.server(leader).writes_immediately = false;
     cluster.change(leader, Change::Replace { old: (leader % 3 + 1).into(), new });
-    let changed_at = cluster.node(leader).pending_change.unwrap().0.index;
+    let changed_at = cluster.node(leader).last().index;
     cluster.propose(leader, "x");
     cluster.isolated.extend((1..=4).filter(|id| *id != leader));
     cluster.server(leader).writes_immediately = true;
@@ -226,7 +226,7 @@ fn outcome_of_a_compacted_change_is_known() {
     let meta = SnapshotMeta { log_id: applied, system, size_bytes: 0 };
     cluster.node(leader).handle_snapshot_taken(meta, 0);
     cluster.settle();
-    assert!(cluster.node(leader).raw.store().base().index > changed_at);
+    assert!(cluster.node(leader).engine.log().base().index > changed_at);
     assert!(cluster.node(leader).membership().is_joint());
     cluster.isolated.clear();
     cluster.tick(20);
@@ -247,7 +247,7 @@ fn restart_uses_the_membership_at_the_applied_index() {
         let at = LogId { term: 2, index: applied };
         let node = disk.start_at(1, &Config::default(), at).unwrap();
         assert_eq!(node.membership().voters().count(), voters, "applied up to {applied}");
-        assert_eq!(node.raw.raft.prs().conf().to_conf_state().voters.len(), voters);
+        node.engine.assert_same_members("after the start");
     }
     // A committed change that is not applied yet takes effect immediately.
     disk.hard_state.commit = 3;
@@ -283,7 +283,7 @@ fn change_is_rejected_until_the_previous_is_applied() {
     cluster.isolated.extend(others);
     cluster.node(leader).change(&Change::Add(learner(4)), ChangeOptions::default()).unwrap();
     // The engine would replace the change with an empty entry and report success.
-    cluster.node(leader).pending_change = None;
+    cluster.node(leader).engine.forget_change();
     let second = cluster.node(leader).change(&Change::Add(learner(5)), ChangeOptions::default());
     assert_eq!(second, Err(MembershipError::InProgress));
     assert_eq!(cluster.node(leader).membership().members().count(), 3);

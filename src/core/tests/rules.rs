@@ -379,8 +379,7 @@ fn engine_panic_stops_the_node_only() {
     let follower = leader % 3 + 1;
     cluster.tick(4);
     std::panic::set_hook(Box::new(|_| {}));
-    // The applied index cannot exceed the commit index. The engine panics on such a call.
-    cluster.node(follower).guarded(|node| node.raw.advance_apply_to(u64::MAX));
+    cluster.node(follower).engine.panic_now();
     let _ = std::panic::take_hook();
     assert!(matches!(cluster.node(follower).stop_reason(), Some(StopReason::Engine(_))));
     cluster.tick(10);
@@ -391,10 +390,7 @@ fn engine_panic_stops_the_node_only() {
 fn command_interrupted_by_a_panic_keeps_its_position() {
     let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
     let leader = cluster.elect();
-    // The store rejects the entry after the engine has accepted it.
-    let last = cluster.node(leader).last();
-    let beyond = LogId { index: last.index + 9, ..last };
-    cluster.node(leader).raw.mut_store().compact(beyond);
+    cluster.node(leader).engine.panic_at_next_entry();
     let position =
         cluster.node(leader).handle_proposal(EntryKind::Application, vec![Bytes::from("x")]);
     assert!(matches!(cluster.node(leader).stop_reason(), Some(StopReason::Engine(_))));

@@ -3,7 +3,6 @@
 use super::cluster::{Cluster, voter};
 use crate::common::id::LogId;
 use crate::config::Config;
-use crate::core::engine;
 use crate::membership::{Change, ChangeOptions, Member, MembershipError};
 use crate::storage::{Entry, EntryKind, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
@@ -200,12 +199,8 @@ fn removal_survives_snapshot_and_restart() {
 
 /// Asserts that the core's membership and the engine's configuration have the same members.
 fn assert_same_members(cluster: &mut Cluster, when: &str) {
-    let ids: Vec<u64> = cluster.servers.keys().copied().collect();
-    for id in ids {
-        let node = cluster.node(id);
-        let engine = node.raw.raft.prs().conf().to_conf_state();
-        let same = engine::same_conf_state(node.membership(), &engine);
-        assert!(same, "server {id}, {when}: {:?}, {engine:?}", node.membership());
+    for (id, server) in &cluster.servers {
+        server.node.engine.assert_same_members(&format!("server {id}, {when}"));
     }
 }
 

@@ -1,0 +1,125 @@
+//! What the rest of the core can read from the engine.
+
+use raft::{ProgressState, StateRole};
+
+use super::{Contacts, Engine, History, LogCache, Promises};
+use crate::error::StopReason;
+use crate::results::status::RaftRole;
+
+/// The state of this server in the Raft algorithm.
+pub(crate) struct Status<'a> {
+    pub(crate) id: u64,
+    pub(crate) term: u64,
+    pub(crate) role: RaftRole,
+    /// The leader, or 0 if it is unknown.
+    pub(crate) leader: u64,
+    pub(crate) transfer_target: Option<u64>,
+    /// The number of elections that this node has started after a timeout.
+    pub(crate) elections: u64,
+    /// The last durable entry.
+    pub(crate) stored: u64,
+    /// The commit index. While a snapshot is being installed, it is ahead of the log.
+    pub(crate) committed: u64,
+    /// The last commit index that this leader has sent to all followers.
+    pub(crate) announced: u64,
+    pub(crate) is_installing: bool,
+    pub(crate) stop_reason: Option<&'a StopReason>,
+    pub(crate) history: &'a History,
+    pub(crate) contacts: &'a Contacts,
+    pub(crate) promises: &'a Promises,
+}
+
+/// What a leader knows about a member.
+pub(crate) struct Progress {
+    /// The last entry that the member has acknowledged.
+    pub(crate) matched: u64,
+    pub(crate) receives_snapshot: bool,
+}
+
+impl Engine {
+    #[inline(always)]
+    pub(crate) fn status(&self) -> Status<'_> {
+        let raft = &self.raw.raft;
+        Status {
+            id: raft.id,
+            term: raft.term,
+            role: match raft.state {
+                StateRole::Follower => RaftRole::Follower,
+                StateRole::Leader => RaftRole::Leader,
+                StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
+            },
+            leader: raft.leader_id,
+            transfer_target: raft.lead_transferee,
+            elections: self.attempt,
+            stored: raft.raft_log.persisted,
+            committed: raft.raft_log.committed,
+            announced: self.announced,
+            is_installing: self.installing.is_some(),
+            stop_reason: self.stop_reason.as_ref(),
+            history: &self.history,
+            contacts: &self.contacts,
+            promises: &self.promises,
+        }
+    }
+
+    pub(crate) fn log(&self) -> &LogCache {
+        self.raw.store()
+    }
+
+    /// Returns the progress of a member, or `None` for other servers.
+    pub(crate) fn progress(&self, id: u64) -> Option<Progress> {
+        let progress = self.raw.raft.prs().get(id)?;
+        let receives_snapshot = progress.state == ProgressState::Snapshot;
+        Some(Progress { matched: progress.matched, receives_snapshot })
+    }
+
+    /// Returns the last entry that all selected members have acknowledged. There is no limit on
+    /// followers, which send no entries.
+    pub(crate) fn replicated_to(&self, is_selected: impl Fn(u64) -> bool) -> u64 {
+        if !self.is_leader() {
+            return u64::MAX;
+        }
+        let selected = self.raw.raft.prs().iter().filter(|(id, _)| is_selected(**id));
+        selected.map(|(_, progress)| progress.matched).min().unwrap_or_default()
+    }
+
+    /// Returns the last entry that the state machine may apply.
+    pub(crate) fn applicable(&self) -> u64 {
+        if self.batches_barrier > self.durable
+            && let Some(after) = self.history.current().batches_after
+        {
+            return self.ready_to_apply.min(after);
+        }
+        self.ready_to_apply
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.raw.raft.state == StateRole::Leader
+    }
+
+    pub(crate) fn can_propose(&self) -> bool {
+        let raft = &self.raw.raft;
+        let member = raft.prs().get(raft.id).is_some();
+        self.is_leader() && member && raft.lead_transferee.is_none() && self.installing.is_none()
+    }
+
+    pub(crate) fn can_serve(&self) -> bool {
+        self.is_leader() && self.raw.raft.commit_to_current_term()
+    }
+
+    /// Returns whether no write, installation, change, transfer or read is in progress.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.is_writing()
+            && self.installing.is_none()
+            && self.pending_change.is_none()
+            && self.changes_done.is_empty()
+            && self.output.changes.is_empty()
+            && self.raw.raft.lead_transferee.is_none()
+            && self.pending_reads() == 0
+    }
+
+    pub(super) fn pending_reads(&self) -> usize {
+        let raft = &self.raw.raft;
+        raft.pending_read_count() + raft.ready_read_count()
+    }
+}

@@ -1,0 +1,44 @@
+//! The effects of the inputs of the core.
+
+use super::Fetch;
+use crate::membership::Membership;
+use crate::storage::SnapshotMeta;
+use crate::transport::RaftMessage;
+
+/// The effects of all inputs so far. Effects of one kind must be executed in order; different kinds
+/// can be executed concurrently.
+#[derive(Debug, Default)]
+pub(crate) struct Output {
+    /// Messages to send now. A message that must wait for a write is part of that write.
+    pub(crate) messages: Vec<Outgoing>,
+    /// Snapshots to send, each with its receiver.
+    pub(crate) snapshots: Vec<(u64, SnapshotMeta)>,
+    /// Reads of entries that are not in memory.
+    pub(crate) fetches: Vec<Fetch>,
+    /// Confirmed read rounds: incarnation, round and position. The engine adds them with an entry,
+    /// which `Core::step` converts.
+    pub(crate) reads: Vec<(u64, u64, u64)>,
+    /// The outcomes of membership changes that are durable and can be reported.
+    pub(crate) changes: Vec<ChangeOutcome>,
+    /// The number of malformed messages.
+    pub(crate) malformed: u64,
+}
+
+/// A message to send.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Outgoing {
+    /// The receiver's [`raft_id`](crate::NodeId::raft_id).
+    pub(crate) to: u64,
+    pub(crate) message: RaftMessage,
+}
+
+/// The outcome of a change that this node proposed.
+#[derive(Debug)]
+pub(crate) enum ChangeOutcome {
+    /// The change is in force. A joint change is done when its joint configuration has been left.
+    Done(Box<Membership>),
+    /// A snapshot replaced the part of the log that contained the change. The outcome is unknown.
+    Unknown,
+    /// The entry of another leader replaced the change. It had no effect.
+    Superseded,
+}

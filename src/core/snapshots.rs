@@ -1,0 +1,89 @@
+//! Snapshots, and the entries that stay in the log after one.
+
+use super::Core;
+use crate::storage::SnapshotMeta;
+use crate::transport::RaftMessage;
+
+impl Core {
+    /// Records that a local snapshot is durable. `keep` commands before it stay in the log.
+    pub(crate) fn handle_snapshot_taken(&mut self, meta: SnapshotMeta, keep: u64) {
+        // One at the same position replaces a damaged one.
+        let is_outdated = self.snapshot().is_some_and(|newest| newest.log_id > meta.log_id);
+        if is_outdated || self.is_installing() {
+            return;
+        }
+        let entry = self.positions.entry(meta.log_id.index).0;
+        let to = self.compaction_index(entry.min(self.applied.index), keep);
+        self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
+    }
+
+    /// Records whether `peer` received the snapshot that was sent to it.
+    pub(crate) fn handle_snapshot_sent(&mut self, peer: u64, arrived: bool) {
+        if !arrived {
+            self.catching_up.remove(&peer);
+        }
+        self.step(|engine| engine.handle_snapshot_sent(peer, arrived));
+    }
+
+    /// Passes the header of a stored snapshot to the engine, which then installs the snapshot.
+    pub(crate) fn handle_snapshot(&mut self, from: u64, message: RaftMessage) {
+        self.step(|engine| engine.handle_snapshot(from, message));
+    }
+
+    /// Completes the installation of a snapshot after the reset of the log is durable.
+    pub(crate) fn handle_installed(&mut self, number: u64) {
+        let Some(at) = self.engine.handle_installed(number) else { return };
+        self.applying = at;
+        self.positions = self.engine.status().history.at(at).positions();
+        self.update_positions();
+    }
+
+    /// Removes the entries up to the newest snapshot from the log, except those that a reachable
+    /// follower still needs.
+    pub(crate) fn compact_log(&mut self) {
+        let at = self.engine.log().snapshot_index().min(self.applied.index);
+        if at <= self.engine.log().base().index {
+            return;
+        }
+        let contacts = self.engine.status().contacts;
+        self.catching_up.retain(|peer, _| contacts.is_reachable(*peer));
+        let needed = self.engine.replicated_to(|peer| contacts.is_reachable(peer));
+        let to = self.compaction_index(at, 0).min(needed);
+        self.step(|engine| engine.compact(to));
+    }
+
+    /// Returns whether the log has many entries before the newest snapshot, and these are larger
+    /// than the snapshot.
+    pub(crate) fn has_long_log(&self) -> bool {
+        let store = self.engine.log();
+        let (base, snapshot) = (store.base().index, store.snapshot_index());
+        let snapshot_bytes = store.snapshot_meta().map_or(0, |meta| meta.size_bytes);
+        snapshot.saturating_sub(base) > MAX_OLD_ENTRIES
+            && store.sizes.between(base, snapshot) > snapshot_bytes
+    }
+
+    /// Returns the index up to which the log can be compacted after a snapshot at `at`.
+    ///
+    /// `keep` commands before the snapshot stay in the log. Entries that a follower needs after the
+    /// snapshot that it is receiving also stay. Otherwise, it would need another snapshot
+    /// immediately, and this could repeat indefinitely. `max_trailing_bytes` limits both.
+    fn compaction_index(&mut self, at: u64, keep: u64) -> u64 {
+        let default = self.engine.log().commands.before_last(at, keep);
+        let min = self.engine.log().sizes.first_within(at, self.max_trailing_bytes);
+        let (leads, mut to) = (self.is_leader(), default);
+        self.catching_up.retain(|&peer, &mut snapshot| {
+            let Some(progress) = self.engine.progress(peer) else { return false };
+            let (matched, received) = (progress.matched, progress.matched.max(snapshot));
+            let needs_log = leads && received >= min && (matched <= snapshot || matched < default);
+            if needs_log {
+                to = to.min(received);
+            }
+            needs_log
+        });
+        to.max(min)
+    }
+}
+
+/// The number of entries before the newest snapshot that a node keeps for a failed server while it
+/// sleeps. The log store needs about 40 bytes of memory for each.
+const MAX_OLD_ENTRIES: u64 = 500;
