@@ -396,9 +396,10 @@ fn paths_in_docs_and_comments_exist() {
     assert_eq!(missing_paths("see `src/nowhere.rs` and `src/lib.rs`", exists), ["src/nowhere.rs"]);
 }
 
-/// Returns the numbers of the pitfalls that the doc comments of a file name.
+/// Returns the numbers of the pitfalls that doc comments or comments of a script name.
 fn named_pitfalls(text: &str) -> BTreeSet<usize> {
-    let docs = text.lines().filter_map(|line| line.trim_start().strip_prefix("///"));
+    let docs =
+        text.lines().filter(|line| line.trim_start().starts_with("///") || line.starts_with("# "));
     let words = docs.flat_map(|line| line.split(|c: char| !c.is_alphanumeric()));
     words.filter_map(|word| word.strip_prefix('P')?.parse().ok()).collect()
 }
@@ -424,7 +425,8 @@ fn bad_pitfalls(page: &str, tested: &BTreeSet<usize>) -> Vec<String> {
 
 #[test]
 fn each_pitfall_has_a_test_or_a_reason() {
-    let code = sources(&["cli", "src", "tests", "transports"], ".rs");
+    let mut code = sources(&["cli", "src", "tests", "transports"], ".rs");
+    code.extend(sources(&["src/core/tests"], ".txt"));
     let tested: BTreeSet<usize> = code.iter().flat_map(|(_, text)| named_pitfalls(text)).collect();
     each(sources(&["docs"], "docs/pitfalls.md"), |_, text| bad_pitfalls(text, &tested));
     let named = named_pitfalls("/// P2, P3: a reason.\n#[test]\nfn good() {}\n// P1\n");

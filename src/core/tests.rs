@@ -1,5 +1,6 @@
 //! Tests of the core alone. Nodes, network and disks are simulated step by step. Comments name
-//! pitfalls with their numbers in `docs/pitfalls.md`, such as P2.
+//! pitfalls with their numbers in `docs/pitfalls.md`, such as P2. Tests that need only inputs,
+//! messages and state are text files; `src/core/tests/script.rs` explains them.
 
 mod batches;
 mod catching_up;
@@ -12,4 +13,5 @@ mod leases;
 mod limits;
 mod membership;
 mod rules;
+mod script;
 mod snapshots;

@@ -3,28 +3,11 @@
 use super::cluster::{Cluster, Disk, Server, voter};
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
-use crate::common::position::EntryIndex;
 use crate::config::Config;
 use crate::core::engine::tests::splitmix;
 use crate::membership::Membership;
-use crate::storage::{Entry, EntryKind, SnapshotMeta};
+use crate::storage::EntryKind;
 use crate::transport::{RaftKind, RaftMessage};
-
-#[test]
-fn lagging_follower_gets_entries_from_disk() {
-    let mut config = Config::default();
-    config.max_log_cache_bytes = 1;
-    let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
-    let leader = cluster.elect();
-    let follower = leader % 3 + 1;
-    cluster.isolated.insert(follower);
-    for _ in 0..50 {
-        cluster.propose(leader, "x");
-    }
-    cluster.isolated.clear();
-    cluster.tick(20);
-    assert_eq!(cluster.commands(follower).len(), 50);
-}
 
 /// After every heartbeat response, the engine requests entries again that a slow disk has not
 /// returned yet.
@@ -78,31 +61,6 @@ fn messages_per_write_are_limited() {
     assert_eq!(messages.last().unwrap().message.term, newest, "the oldest are dropped");
 }
 
-/// A stalled state machine must not keep the whole log in memory.
-#[test]
-fn durable_unapplied_entries_are_evicted() {
-    let mut config = Config::default();
-    config.max_log_cache_bytes = 300;
-    let disk = Disk::bootstrapped(&Membership::first([voter(1), voter(2), voter(3)]));
-    let mut server = Server::new(1, disk, &config);
-    let entry = |index| Entry::application(LogId { term: 2, index }, b"x");
-    let append = RaftMessage {
-        kind: RaftKind::Append,
-        term: 2,
-        log_id: LogId { term: 1, index: 1 },
-        commit: 9,
-        entries: (2..=11).map(entry).collect(),
-        ..RaftMessage::default()
-    };
-    server.node.handle_message(2, append);
-    assert_eq!(server.node.cached_bytes(), 10 * 129);
-    let job = server.node.take_write().unwrap();
-    assert_eq!(server.node.cached_bytes(), 10 * 129, "not durable yet");
-    server.node.handle_persisted(job.number);
-    assert_eq!(server.node.cached_bytes(), 2 * 129, "uncommitted entries may be replaced");
-    assert_eq!(server.node.take_apply().unwrap().missing, EntryIndex(2)..EntryIndex(10));
-}
-
 /// Entries that every server has acknowledged are read again only after a leader change.
 #[test]
 fn replicated_entries_leave_memory() {
@@ -125,51 +83,6 @@ fn replicated_entries_leave_memory() {
     assert!(missing >= 3_000_000, "{missing}: the follower still needs these entries");
 }
 
-#[test]
-fn follower_behind_the_log_gets_a_snapshot() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    let follower = leader % 3 + 1;
-    cluster.isolated.insert(follower);
-    for _ in 0..20 {
-        cluster.propose(leader, "x");
-    }
-    let applied = cluster.node(leader).applied();
-    let system = cluster.node(leader).membership_at(applied.index).encode();
-    let meta = SnapshotMeta { log_id: applied, system, size_bytes: 0 };
-    cluster.node(leader).handle_snapshot_taken(meta.clone(), 5);
-    cluster.settle();
-    cluster.isolated.clear();
-    cluster.tick(20);
-    assert_eq!(cluster.server(follower).disk.snapshot.as_ref(), Some(&meta));
-    assert!(cluster.node(follower).applied() >= applied);
-    cluster.propose(leader, "after");
-    cluster.tick(4);
-    assert_eq!(cluster.commands(follower).last().unwrap(), b"after");
-    cluster.crash(follower);
-    cluster.tick(10);
-    assert_eq!(cluster.node(follower).stop_reason(), None);
-}
-
-#[test]
-fn only_a_majority_confirms_reads() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    cluster.propose(leader, "a");
-    assert!(cluster.node(leader).handle_read(9, 1));
-    cluster.settle();
-    let commit = cluster.node(leader).commit();
-    assert_eq!(cluster.server(leader).reads, [(1, commit)]);
-    (1..=3).filter(|id| *id != leader).for_each(|id| {
-        cluster.isolated.insert(id);
-    });
-    assert!(cluster.node(leader).handle_read(9, 2));
-    cluster.settle();
-    assert_eq!(cluster.server(leader).reads.len(), 1, "no follower confirmed it");
-    let follower = leader % 3 + 1;
-    assert!(!cluster.node(follower).handle_read(9, 3));
-}
-
 /// P28: a late response to an earlier round does not confirm a later one.
 #[test]
 fn late_response_confirms_no_later_round() {
@@ -190,22 +103,6 @@ fn late_response_confirms_no_later_round() {
     }
     cluster.settle();
     assert_eq!(cluster.server(leader).reads.len(), 1);
-}
-
-/// P27: the new leader may not know yet what the previous one committed.
-#[test]
-fn new_leader_confirms_no_read_before_first_commit() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let now = RaftMessage { kind: RaftKind::TimeoutNow, term: 1, ..RaftMessage::default() };
-    let vote = RaftMessage { kind: RaftKind::VoteResponse, term: 2, ..RaftMessage::default() };
-    cluster.node(1).handle_message(2, now);
-    cluster.work();
-    cluster.node(1).handle_message(2, vote);
-    cluster.work();
-    assert!(cluster.node(1).is_leader());
-    assert!(!cluster.node(1).handle_read(9, 1));
-    cluster.settle();
-    assert!(cluster.node(1).handle_read(9, 2));
 }
 
 /// P5: a stalled disk affects only its own server, which recovers without an election.
@@ -328,7 +225,7 @@ fn reordered_messages_do_not_reduce_progress() {
                 ),
                 10..=12 if peer != leader => cluster.node(leader).handle_unreachable(peer),
                 13..=15 => cluster.node(peer).handle_tick(),
-                16 => take_snapshot(&mut cluster, leader, random(4)),
+                16 => cluster.node(leader).take_snapshot(random(4)),
                 _ => {}
             }
             cluster.work();
@@ -352,11 +249,4 @@ fn reordered_messages_do_not_reduce_progress() {
         }
     }
     assert!(late_rejections > 1_000, "{late_rejections}");
-}
-
-fn take_snapshot(cluster: &mut Cluster, id: u64, keep: u64) {
-    let log_id = cluster.node(id).applied();
-    let system = cluster.node(id).membership_at(log_id.index).encode();
-    let meta = SnapshotMeta { log_id, system, size_bytes: 0 };
-    cluster.node(id).handle_snapshot_taken(meta, keep);
 }

@@ -9,6 +9,7 @@ use crate::common::position::EntryIndex;
 use crate::config::Config;
 use crate::core::{ChangeOutcome, Core, Fetch, Outgoing, Start, WriteJob};
 use crate::membership::{Change, ChangeOptions, Member, Membership, MembershipError};
+use crate::results::status::RaftRole;
 use crate::storage::{Base, Entry, EntryKind, HardState, Recovered, SnapshotMeta, WriteBatch};
 use crate::transport::{RaftKind, RaftMessage};
 
@@ -21,6 +22,13 @@ impl Core {
     ) -> Result<Option<LogId>, MembershipError> {
         let planned = self.plan_change(change, options)?;
         planned.map(|record| self.handle_change(&record)).transpose()
+    }
+
+    /// Takes a snapshot at the applied position, and keeps `keep` commands before it.
+    pub(super) fn take_snapshot(&mut self, keep: u64) {
+        let log_id = self.applied();
+        let system = self.membership_at(log_id.index).encode();
+        self.handle_snapshot_taken(SnapshotMeta { log_id, system, size_bytes: 0 }, keep);
     }
 }
 
@@ -202,10 +210,8 @@ impl Server {
         if applied.index <= newest || !self.node.take_wants_snapshot() {
             return false;
         }
-        let system = self.node.membership_at(applied.index).encode();
-        let meta = SnapshotMeta { log_id: applied, system, size_bytes: 0 };
-        self.disk.snapshot = Some(meta.clone());
-        self.node.handle_snapshot_taken(meta, 1_000);
+        self.node.take_snapshot(1_000);
+        self.disk.snapshot = self.node.snapshot().cloned();
         true
     }
 
@@ -325,6 +331,21 @@ impl Cluster {
         panic!("no leader was elected");
     }
 
+    /// Ticks one server until it can serve, or else until it is no follower.
+    pub(super) fn campaign(&mut self, id: u64, until_it_serves: bool) {
+        for _ in 0..100 {
+            self.node(id).handle_tick();
+            if !until_it_serves && self.node(id).role() != RaftRole::Follower {
+                return;
+            }
+            self.settle();
+            if self.node(id).can_serve() {
+                return;
+            }
+        }
+        panic!("server {id} is not elected");
+    }
+
     pub(super) fn propose(&mut self, leader: u64, command: &'static str) -> LogId {
         let first = self
             .node(leader)
@@ -336,6 +357,12 @@ impl Cluster {
 
     pub(super) fn change(&mut self, leader: u64, change: Change) {
         self.node(leader).change(&change, ChangeOptions::default()).unwrap().unwrap();
+        self.settle();
+    }
+
+    pub(super) fn snapshot(&mut self, id: u64, keep: u64) {
+        self.node(id).take_snapshot(keep);
+        self.server(id).disk.snapshot = self.node(id).snapshot().cloned();
         self.settle();
     }
 

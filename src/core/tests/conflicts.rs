@@ -28,14 +28,6 @@ fn after_loss(config: &Config) -> (Cluster, u64) {
     (cluster, leader)
 }
 
-/// Takes a snapshot, and keeps this many commands.
-fn compact(cluster: &mut Cluster, id: u64, keep: u64) {
-    let node = cluster.node(id);
-    let (log_id, system) = (node.applied(), node.membership().encode());
-    node.handle_snapshot_taken(SnapshotMeta { log_id, system, size_bytes: 0 }, keep);
-    cluster.settle();
-}
-
 fn append(term: u64, log_id: LogId, commit: u64, entries: &[LogId]) -> RaftMessage {
     let entries = entries.iter().map(|id| Entry::application(*id, b"x")).collect();
     RaftMessage { kind: RaftKind::Append, term, log_id, commit, entries, ..RaftMessage::default() }
@@ -45,7 +37,7 @@ fn append(term: u64, log_id: LogId, commit: u64, entries: &[LogId]) -> RaftMessa
 fn server_with_lost_commands_stops_and_is_not_counted() {
     for (commands, keep) in [(0, 100), (20, 100), (0, 0), (20, 0), (20, 5)] {
         let (mut cluster, leader) = after_loss(&Config::default());
-        compact(&mut cluster, NEWEST, keep);
+        cluster.snapshot(NEWEST, keep);
         let before = cluster.server(NEWEST).disk.entries.clone();
         (0..commands).for_each(|_| _ = cluster.propose(leader, "new"));
         cluster.isolated.clear();
@@ -67,7 +59,7 @@ fn lost_commands_are_not_replaced_by_a_snapshot() {
     cluster.node(first).handle_transfer(leader);
     cluster.tick(4);
     assert!(cluster.node(leader).can_serve());
-    compact(&mut cluster, leader, 15);
+    cluster.snapshot(leader, 15);
     cluster.isolated.clear();
     cluster.tick(20);
     assert!(matches!(cluster.node(NEWEST).stop_reason(), Some(StopReason::DataLoss(_))));
@@ -123,7 +115,7 @@ fn late_copy_after_a_compaction_is_no_conflict() {
     let term = cluster.servers[&NEWEST].node.last().term;
     let appends = cluster.sent.iter().filter(is_append).filter(|(.., sent)| sent.term == term);
     let copies: Vec<RaftMessage> = appends.map(|(.., message)| message.clone()).collect();
-    compact(&mut cluster, NEWEST, 0);
+    cluster.snapshot(NEWEST, 0);
     let node = cluster.node(NEWEST);
     assert!(!copies.is_empty());
     for copy in copies {

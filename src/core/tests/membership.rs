@@ -4,77 +4,9 @@ use super::cluster::{Cluster, Disk, learner, voter};
 use crate::common::id::LogId;
 use crate::config::Config;
 use crate::core::{ChangeOutcome, Outgoing};
-use crate::membership::{Change, ChangeOptions, Member, Membership, MembershipError, Role};
-use crate::results::status::RaftRole;
-use crate::storage::{Entry, EntryKind, HardState, SnapshotMeta};
+use crate::membership::{Change, ChangeOptions, Membership, MembershipError};
+use crate::storage::{Entry, EntryKind, HardState};
 use crate::transport::{RaftKind, RaftMessage};
-
-#[test]
-fn new_server_joins_by_snapshot_and_is_promoted() {
-    let mut cluster = Cluster::of(&[voter(1)]);
-    let leader = cluster.elect();
-    cluster.propose(leader, "a");
-    cluster.add_uninitialized(2);
-    cluster.change(1, Change::Add(voter(2)));
-    assert!(cluster.node(1).membership().is_staging(2.into()));
-    assert_eq!(cluster.node(1).membership().member(2.into()).unwrap().role, Role::Learner);
-    cluster.tick(10);
-    assert!(cluster.server(2).disk.snapshot.is_some(), "a new snapshot, which contains server 2");
-    cluster.propose(1, "b");
-    assert_eq!(cluster.commands(2), [b"b"]);
-    let of_leader = cluster.node(1).membership().clone();
-    assert_eq!(*cluster.node(2).membership(), of_leader);
-    cluster.change(1, Change::Promote(2.into()));
-    cluster.tick(4);
-    assert_eq!(cluster.node(2).membership().voters().count(), 2);
-    assert!(!cluster.node(2).membership().is_staging(2.into()));
-    assert!(matches!(
-        cluster.server(1).changes[..],
-        [ChangeOutcome::Done(_), ChangeOutcome::Done(_)]
-    ));
-}
-
-#[test]
-fn replacement_leaves_the_joint_configuration() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    let old = leader % 3 + 1;
-    cluster.add_uninitialized(4);
-    cluster.change(leader, Change::Add(learner(4)));
-    cluster.tick(10);
-    let new = Member { role: Role::Voter, ..learner(4) };
-    cluster.change(leader, Change::Replace { old: old.into(), new });
-    cluster.tick(10);
-    let membership = cluster.node(leader).membership().clone();
-    assert!(!membership.is_joint());
-    assert_eq!(membership.voters().count(), 3);
-    assert!(membership.member(old.into()).is_none());
-    let outcomes = &cluster.server(leader).changes;
-    assert!(matches!(&outcomes[1], ChangeOutcome::Done(after) if !after.is_joint()));
-}
-
-#[test]
-fn silent_learner_is_not_promoted() {
-    let mut cluster = Cluster::of(&[voter(1)]);
-    cluster.elect();
-    let add = Change::Add(learner(2));
-    cluster.change(1, add);
-    let promote = Change::Promote(2.into());
-    // The learner may still respond to the new leader. Callers in this process repeat the change.
-    let early = cluster.node(1).change(&promote, ChangeOptions::default());
-    assert_eq!(early, Err(MembershipError::InProgress));
-    cluster.tick(20);
-    let silent = MembershipError::NotReady { id: 2.into() };
-    assert_eq!(cluster.node(1).change(&promote, ChangeOptions::default()), Err(silent.clone()));
-    let new = Member { role: Role::Voter, ..learner(2) };
-    let replace = Change::Replace { old: 1.into(), new };
-    assert_eq!(cluster.node(1).change(&replace, ChangeOptions::default()), Err(silent));
-    cluster.add_uninitialized(2);
-    cluster.tick(10);
-    cluster.change(1, promote);
-    cluster.tick(5);
-    assert_eq!(cluster.node(1).membership().voters().count(), 2);
-}
 
 /// P36: after the report, an operator may shut the removed server down.
 #[test]
@@ -119,41 +51,6 @@ fn concurrent_and_outdated_changes_are_rejected() {
     assert!(cluster.node(leader).change(&add(5), ChangeOptions::default()).unwrap().is_some());
 }
 
-/// P35. The removed leader would otherwise continue to lead: no other server campaigns while it
-/// receives heartbeats.
-#[test]
-fn removed_leader_steps_down() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    cluster.change(leader, Change::Remove(leader.into()));
-    assert_ne!(cluster.node(leader).role(), RaftRole::Leader);
-    assert_eq!(cluster.node(leader).stop_reason(), None);
-    cluster.isolated.insert(leader);
-    let new_leader = cluster.elect();
-    cluster.propose(new_leader, "a");
-    assert_eq!(cluster.node(new_leader).membership().members().count(), 2);
-}
-
-#[test]
-fn membership_survives_a_restart() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    cluster.change(leader, Change::Add(learner(4)));
-    cluster.propose(leader, "a");
-    cluster.tick(4);
-    for id in 1..=3 {
-        cluster.crash(id);
-    }
-    let leader = cluster.elect();
-    cluster.tick(10);
-    let index = cluster.node(leader).membership().index();
-    for id in 1..=3 {
-        let membership = cluster.node(id).membership();
-        assert!(membership.member(4.into()).is_some(), "server {id}");
-        assert_eq!(membership.index(), index);
-    }
-}
-
 #[test]
 fn invalid_committed_change_has_no_effect() {
     let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
@@ -184,56 +81,6 @@ fn invalid_committed_change_has_no_effect() {
     assert_eq!(cluster.node(follower).membership(), &before);
 }
 
-/// The engine appends the entry that leaves the joint configuration, but sends it only after the
-/// next heartbeat response.
-#[test]
-fn joint_configuration_ends_without_a_heartbeat() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    let old = leader % 3 + 1;
-    cluster.add_uninitialized(4);
-    cluster.change(leader, Change::Add(learner(4)));
-    cluster.tick(10);
-    let new = Member { role: Role::Voter, ..learner(4) };
-    // The change is durable after all acknowledgements have arrived, so none of them triggers a
-    // send.
-    cluster.server(leader).writes_immediately = false;
-    cluster.change(leader, Change::Replace { old: old.into(), new });
-    assert!(cluster.node(old).membership().is_joint());
-    cluster.server(leader).writes_immediately = true;
-    cluster.settle();
-    assert!(!cluster.node(leader).membership().is_joint());
-}
-
-/// The change is only complete when the joint configuration has ended.
-#[test]
-fn outcome_of_a_compacted_change_is_known() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    cluster.add_uninitialized(4);
-    cluster.change(leader, Change::Add(learner(4)));
-    cluster.tick(10);
-    let new = Member { role: Role::Voter, ..learner(4) };
-    cluster.server(leader).writes_immediately = false;
-    cluster.change(leader, Change::Replace { old: (leader % 3 + 1).into(), new });
-    let changed_at = cluster.node(leader).last().index;
-    cluster.propose(leader, "x");
-    cluster.isolated.extend((1..=4).filter(|id| *id != leader));
-    cluster.server(leader).writes_immediately = true;
-    cluster.settle();
-    let applied = cluster.node(leader).applied();
-    let system = cluster.node(leader).membership_at(applied.index).encode();
-    let meta = SnapshotMeta { log_id: applied, system, size_bytes: 0 };
-    cluster.node(leader).handle_snapshot_taken(meta, 0);
-    cluster.settle();
-    assert!(cluster.node(leader).engine.log().base().index > changed_at);
-    assert!(cluster.node(leader).membership().is_joint());
-    cluster.isolated.clear();
-    cluster.tick(20);
-    let outcome = cluster.server(leader).changes.pop();
-    assert!(matches!(outcome, Some(ChangeOutcome::Done(_))), "{outcome:?}");
-}
-
 #[test]
 fn restart_uses_the_membership_at_the_applied_index() {
     let membership = Membership::first([voter(1), voter(2), voter(3)]);
@@ -253,26 +100,6 @@ fn restart_uses_the_membership_at_the_applied_index() {
     disk.hard_state.commit = 3;
     let node = disk.start_at(1, &Config::default(), LogId { term: 2, index: 2 }).unwrap();
     assert_eq!(node.membership().voters().count(), 2);
-}
-
-#[test]
-fn outcome_of_change_behind_a_snapshot_is_unknown() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let old = cluster.elect();
-    cluster.isolated.insert(old);
-    cluster.node(old).change(&Change::Add(learner(4)), ChangeOptions::default()).unwrap();
-    let new_leader = cluster.elect();
-    for _ in 0..20 {
-        cluster.propose(new_leader, "x");
-    }
-    let applied = cluster.node(new_leader).applied();
-    let system = cluster.node(new_leader).membership_at(applied.index).encode();
-    let meta = SnapshotMeta { log_id: applied, system, size_bytes: 0 };
-    cluster.node(new_leader).handle_snapshot_taken(meta, 0);
-    cluster.settle();
-    cluster.isolated.clear();
-    cluster.tick(20);
-    assert!(matches!(cluster.server(old).changes[..], [ChangeOutcome::Unknown]));
 }
 
 #[test]

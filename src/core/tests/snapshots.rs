@@ -3,49 +3,9 @@
 use super::cluster::{Cluster, voter};
 use crate::common::id::LogId;
 use crate::config::Config;
-use crate::membership::{Change, ChangeOptions, Member, MembershipError};
+use crate::membership::{Change, Member};
 use crate::storage::{Entry, EntryKind, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
-
-/// Takes a snapshot at the applied index and keeps `keep` entries before it.
-fn snapshot(cluster: &mut Cluster, id: u64, keep: u64) {
-    let applied = cluster.node(id).applied();
-    let system = cluster.node(id).membership_at(applied.index).encode();
-    let meta = SnapshotMeta { log_id: applied, system, size_bytes: 0 };
-    cluster.server(id).disk.snapshot = Some(meta.clone());
-    cluster.node(id).handle_snapshot_taken(meta, keep);
-    cluster.settle();
-}
-
-/// P3: if replaced entries stayed in the log, snapshots would be sent without end.
-#[test]
-fn one_snapshot_replaces_a_diverged_log() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let old = cluster.elect();
-    cluster.isolated.insert(old);
-    for _ in 0..30 {
-        cluster.propose(old, "uncommitted");
-    }
-    let leader = cluster.elect();
-    for _ in 0..5 {
-        cluster.propose(leader, "x");
-    }
-    snapshot(&mut cluster, leader, 0);
-    assert!(cluster.node(leader).applied().index < cluster.node(old).last().index);
-    cluster.isolated.clear();
-    cluster.tick(60);
-    let snapshots = cluster.sent.iter().filter(|(_, _, m)| m.kind == RaftKind::Snapshot).count();
-    assert_eq!(snapshots, 1);
-    let last = cluster.node(leader).last();
-    assert_eq!(cluster.node(old).last(), last, "the uncommitted entries were removed");
-    cluster.propose(leader, "after");
-    cluster.tick(4);
-    assert_eq!(cluster.commands(old), [b"after"]);
-    let last = cluster.node(leader).last();
-    assert_eq!(cluster.node(old).last(), last);
-    cluster.crash(old);
-    assert_eq!((cluster.node(old).last(), cluster.node(old).stop_reason()), (last, None));
-}
 
 /// P40.
 #[test]
@@ -96,7 +56,7 @@ fn sending(config: &Config) -> (Cluster, u64, u64) {
     let follower = leader % 3 + 1;
     cluster.isolated.insert(follower);
     write(&mut cluster, leader, 5);
-    snapshot(&mut cluster, leader, 0);
+    cluster.snapshot(leader, 0);
     cluster.streams = Some(Vec::new());
     cluster.isolated.clear();
     cluster.tick(20);
@@ -113,7 +73,7 @@ fn write(cluster: &mut Cluster, leader: u64, count: usize) {
         );
         cluster.settle();
         if number % 10 == 0 {
-            snapshot(cluster, leader, 0);
+            cluster.snapshot(leader, 0);
         }
     }
 }
@@ -172,29 +132,9 @@ fn entries_before_a_snapshot_are_limited_in_bytes() {
     let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
     let leader = cluster.elect();
     (0..10).for_each(|_| write(&mut cluster, leader, 9));
-    snapshot(&mut cluster, leader, 1_000);
+    cluster.snapshot(leader, 1_000);
     let kept = cluster.server(leader).disk.entries.len();
     assert!((20..40).contains(&kept), "{kept}");
-}
-
-/// P37.
-#[test]
-fn removal_survives_snapshot_and_restart() {
-    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
-    let leader = cluster.elect();
-    let removed = leader % 3 + 1;
-    cluster.change(leader, Change::Remove(removed.into()));
-    cluster.servers.remove(&removed);
-    cluster.propose(leader, "a");
-    cluster.tick(4);
-    for id in [1, 2, 3].into_iter().filter(|id| *id != removed) {
-        snapshot(&mut cluster, id, 0);
-        assert_eq!(cluster.server(id).disk.entries, []);
-        cluster.crash(id);
-    }
-    let leader = cluster.elect();
-    let again = cluster.node(leader).change(&Change::Add(voter(removed)), ChangeOptions::default());
-    assert_eq!(again, Err(MembershipError::UsedId { id: removed.into() }));
 }
 
 /// Asserts that the core's membership and the engine's configuration have the same members.
@@ -227,7 +167,7 @@ fn engine_and_records_have_the_same_members() {
             let running: Vec<u64> = cluster.servers.keys().copied().collect();
             for id in running {
                 if snapshots {
-                    snapshot(&mut cluster, id, 2);
+                    cluster.snapshot(id, 2);
                 }
                 cluster.crash(id);
             }
