@@ -107,7 +107,7 @@ impl Core {
 
     /// Executes the pending reads of the engine.
     pub fn fetch(&mut self, read: impl Fn(Range<u64>, u64) -> Vec<Entry>) {
-        for fetch in self.node.take_fetches() {
+        for fetch in std::mem::take(&mut self.node.output().fetches) {
             let entries = read(fetch.range.clone(), fetch.max_bytes);
             self.node.handle_fetched(fetch, entries);
         }
@@ -115,8 +115,13 @@ impl Core {
 
     /// Returns the messages to send now.
     pub fn take_sends(&mut self) -> Vec<Sent> {
-        let sends = self.node.take_sends();
+        let sends = std::mem::take(&mut self.node.output().messages);
         sends.into_iter().map(|outgoing| self.sent(outgoing)).collect()
+    }
+
+    /// Returns the peers that need a snapshot.
+    pub fn take_snapshot_sends(&mut self) -> Vec<(u64, SnapshotMeta)> {
+        std::mem::take(&mut self.node.output().snapshots)
     }
 
     /// Returns the next write. The previous one must be durable.
@@ -135,8 +140,8 @@ impl Core {
     /// Discards the remaining results: confirmed read rounds, completed changes, and requests for a
     /// snapshot.
     pub fn take_rest(&mut self) {
-        drop(self.node.take_reads());
-        drop(self.node.take_changes());
+        self.node.output().reads.clear();
+        self.node.output().changes.clear();
         self.node.take_wants_snapshot();
     }
 
@@ -191,7 +196,6 @@ impl Core {
         handle_persisted(number: u64);
         handle_installed(number: u64);
         handle_applied(log_id: LogId);
-        take_snapshot_sends() -> Vec<(u64, SnapshotMeta)>;
     }}
     forward! { &Self {
         awaits_batches() -> bool;

@@ -5,7 +5,7 @@
 //!
 //! Inputs are `handle_*` methods. They never fail: after an invariant violation,
 //! [`stop_reason`](Core::stop_reason) returns the reason and the core ignores all further inputs.
-//! Outputs are `take_*` methods, which the driver calls after any number of inputs.
+//! Their effects collect in one [`Output`], which the driver empties after any number of inputs.
 //!
 //! Inside this folder, numbers and `LogId`s are entries of the log. The methods for the driver take
 //! and return positions, except for [`EntryIndex`] (`src/common/position.rs`).
@@ -40,7 +40,7 @@ pub(crate) use self::engine::tests::check_config as check_engine;
 use self::engine::{Engine, Proposal};
 pub(crate) use self::engine::{Fetch, WriteJob, is_valid_snapshot};
 pub(crate) use self::history::{committed_membership, membership_at};
-pub(crate) use self::output::{ChangeOutcome, Outgoing};
+pub(crate) use self::output::{ChangeOutcome, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;
 use self::promises::Leases;
 use crate::common::id::{LogId, NodeId};
@@ -191,34 +191,9 @@ impl Core {
         self.engine.flush();
     }
 
-    /// Returns messages to send now.
-    pub(crate) fn take_sends(&mut self) -> Vec<Outgoing> {
-        std::mem::take(&mut self.engine.output().messages)
-    }
-
-    /// Returns snapshots to send, each with its receiver.
-    pub(crate) fn take_snapshot_sends(&mut self) -> Vec<(u64, SnapshotMeta)> {
-        std::mem::take(&mut self.engine.output().snapshots)
-    }
-
-    /// Returns confirmed read rounds: incarnation, round and position.
-    pub(crate) fn take_reads(&mut self) -> Vec<(u64, u64, u64)> {
-        std::mem::take(&mut self.engine.output().reads)
-    }
-
-    /// Returns the outcomes of membership changes that are durable and can be reported.
-    pub(crate) fn take_changes(&mut self) -> Vec<ChangeOutcome> {
-        std::mem::take(&mut self.engine.output().changes)
-    }
-
-    /// Returns reads of entries that are not in memory.
-    pub(crate) fn take_fetches(&mut self) -> Vec<Fetch> {
-        std::mem::take(&mut self.engine.output().fetches)
-    }
-
-    /// Returns the number of malformed messages since the last call.
-    pub(crate) fn take_malformed(&mut self) -> u64 {
-        std::mem::take(&mut self.engine.output().malformed)
+    /// Returns the effects of the inputs. The caller removes those that it executes.
+    pub(crate) fn output(&mut self) -> &mut Output {
+        self.engine.output()
     }
 
     /// Returns the next write. The previous one must be complete.

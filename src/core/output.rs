@@ -1,12 +1,19 @@
 //! The effects of the inputs of the core.
 
-use super::Fetch;
+use super::{Fetch, LeaseGrant};
 use crate::membership::Membership;
 use crate::storage::SnapshotMeta;
 use crate::transport::RaftMessage;
 
 /// The effects of all inputs so far. Effects of one kind must be executed in order; different kinds
 /// can be executed concurrently.
+///
+/// The driver empties the fields one by one, because its reaction to one can fill another: a
+/// confirmed read starts the next round, whose messages must leave in the same turn.
+///
+/// Three effects are missing here, because the driver requests them when it has room. Until then,
+/// they grow: `take_write` and `take_apply` return everything that has arrived during the previous
+/// job, and `take_wants_snapshot` waits until a snapshot can begin.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     /// Messages to send now. A message that must wait for a write is part of that write.
@@ -18,6 +25,8 @@ pub(crate) struct Output {
     /// Confirmed read rounds: incarnation, round and position. The engine adds them with an entry,
     /// which `Core::step` converts.
     pub(crate) reads: Vec<(u64, u64, u64)>,
+    /// The newest lease that a majority has granted. The core adds it, not the engine.
+    pub(crate) lease: Option<LeaseGrant>,
     /// The outcomes of membership changes that are durable and can be reported.
     pub(crate) changes: Vec<ChangeOutcome>,
     /// The number of malformed messages.

@@ -31,7 +31,6 @@ pub(super) struct Leases {
     round: (u64, u64),
     /// The promises of the other voters in this round.
     received: BTreeMap<u64, Duration>,
-    granted: Option<LeaseGrant>,
     /// The last term in which this server has started a leadership transfer. A late message of the
     /// transfer can still start an election, so there is no lease in the rest of this term.
     pub(super) transferred: u64,
@@ -107,12 +106,8 @@ impl Core {
             let (incarnation, round) = round;
             let (term, membership) = (self.term(), self.membership().index());
             let grant = LeaseGrant { incarnation, round, term, membership, promise };
-            self.leases.granted = Some(grant);
+            self.output().lease = Some(grant);
         }
-    }
-
-    pub(crate) fn take_lease(&mut self) -> Option<LeaseGrant> {
-        self.leases.granted.take()
     }
 
     /// Returns whether this leader can use a lease in its current term.

@@ -320,18 +320,18 @@ impl Driver {
 
     /// Sends the messages that the core has prepared.
     fn send_messages(&mut self) {
-        for outgoing in self.core.take_sends() {
+        for outgoing in std::mem::take(&mut self.core.output().messages) {
             self.send(outgoing);
         }
     }
 
     fn handle_core_results(&mut self) {
-        for (incarnation, round, index) in self.core.take_reads() {
+        for (incarnation, round, index) in std::mem::take(&mut self.core.output().reads) {
             if incarnation == self.env.incarnation {
                 self.leadership_checks.rounds.confirm(round, index);
             }
         }
-        let grant = self.core.take_lease();
+        let grant = self.core.output().lease.take();
         if let Some(grant) = grant.filter(|grant| grant.incarnation == self.env.incarnation) {
             self.leadership_checks.lease.granted(grant);
         }

@@ -177,11 +177,11 @@ impl Server {
     fn work(&mut self) -> Vec<Outgoing> {
         let mut out = Vec::new();
         loop {
-            out.extend(self.node.take_sends());
-            self.changes.extend(self.node.take_changes());
-            let reads = self.node.take_reads();
+            out.extend(std::mem::take(&mut self.node.output().messages));
+            self.changes.extend(std::mem::take(&mut self.node.output().changes));
+            let reads = std::mem::take(&mut self.node.output().reads);
             self.reads.extend(reads.iter().map(|&(_, round, index)| (round, index)));
-            let mut fetches = self.node.take_fetches();
+            let mut fetches = std::mem::take(&mut self.node.output().fetches);
             if let Some(kept) = &mut self.fetches {
                 kept.append(&mut fetches);
             }
@@ -271,7 +271,7 @@ impl Cluster {
     fn send_snapshots(&mut self) {
         let ids: Vec<u64> = self.servers.keys().copied().collect();
         for id in ids {
-            for (to, meta) in self.node(id).take_snapshot_sends() {
+            for (to, meta) in std::mem::take(&mut self.node(id).output().snapshots) {
                 match &mut self.streams {
                     Some(streams) => streams.push((id, to, meta)),
                     None => self.end_stream(id, to, meta),

@@ -98,7 +98,7 @@ fn unapplied_backlog_is_not_read_at_once() {
         server.node.handle_tick();
     }
     assert_eq!((server.node.role(), server.node.stop_reason()), (RaftRole::Candidate, None));
-    assert!(server.node.take_fetches().is_empty());
+    assert!(server.node.output().fetches.is_empty());
     assert_eq!(server.node.cached_bytes(), 0);
     for piece in 0..3 {
         let from = 2 + piece * max;

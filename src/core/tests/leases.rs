@@ -19,12 +19,12 @@ fn majority_grants_a_lease_until_a_transfer() {
     cluster.isolated = followers.into();
     cluster.node(leader).handle_read(1, 7);
     cluster.settle();
-    assert_eq!(cluster.node(leader).take_lease(), None);
+    assert_eq!(cluster.node(leader).output().lease.take(), None);
 
     cluster.isolated = [followers[0]].into();
     cluster.node(leader).handle_read(1, 8);
     cluster.settle();
-    let lease = cluster.node(leader).take_lease().unwrap();
+    let lease = cluster.node(leader).output().lease.take().unwrap();
     // The election timeout is 20 ticks of 50 ms. Three ticks may be shorter.
     assert_eq!((lease.round, lease.promise), (8, Duration::from_millis(850)));
     assert!(cluster.node(leader).may_use_lease());

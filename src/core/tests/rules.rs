@@ -79,7 +79,7 @@ fn engine_panic_stops_the_node_only() {
     let _ = std::panic::take_hook();
     assert!(matches!(cluster.node(follower).stop_reason(), Some(StopReason::Engine(_))));
     cluster.tick(10);
-    assert_eq!(cluster.node(follower).take_sends(), []);
+    assert_eq!(std::mem::take(&mut cluster.node(follower).output().messages), []);
 }
 
 #[test]

@@ -151,7 +151,10 @@ fn execute(cluster: &mut Cluster, words: &[&str], settles: bool) -> Vec<String> 
         _ => {
             let (from, to, message) = message(cluster, words);
             cluster.node(to).handle_message(from, message);
-            result.extend((cluster.node(to).take_malformed() > 0).then(|| "Malformed".to_owned()));
+            result.extend(
+                (std::mem::take(&mut cluster.node(to).output().malformed) > 0)
+                    .then(|| "Malformed".to_owned()),
+            );
             result.extend(
                 cluster.node(to).stop_reason().map(|why| format!("stops: {}", variant(why))),
             );

@@ -24,7 +24,7 @@ impl Driver {
 
     /// Starts to read the log entries that the core needs for lagging followers.
     pub(super) fn fetch_entries(&mut self) {
-        for fetch in self.core.take_fetches() {
+        for fetch in std::mem::take(&mut self.core.output().fetches) {
             let reader = self.log.reader();
             spawn_job(&*self.env.runtime, &self.shared, async move {
                 let entries = reader.read(fetch.range.clone(), fetch.max_bytes).await;

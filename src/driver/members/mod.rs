@@ -142,7 +142,7 @@ impl Driver {
 
     /// Responds to the callers whose membership changes were committed or lost.
     pub(super) fn finish_changes(&mut self) {
-        let outcomes = self.core.take_changes();
+        let outcomes = std::mem::take(&mut self.core.output().changes);
         if self.reporter.has_membership_changed(&self.core) {
             let before = self.shared.status.get(|status| status.membership.clone());
             self.network.peers.remember_former_members(&before, self.core.membership());

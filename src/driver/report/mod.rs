@@ -21,7 +21,7 @@ use crate::results::event::EventKind;
 impl Driver {
     pub(super) fn publish(&mut self) {
         let leader = self.network.peers.id(self.core.membership(), self.core.leader());
-        let malformed = self.core.take_malformed();
+        let malformed = std::mem::take(&mut self.core.output().malformed);
         let changed = publish_status(&self.core, leader, malformed, self.now, &self.shared);
         self.reporter.report_leader(leader, &self.core, &self.shared);
         for id in changed.unwrap_or_default() {

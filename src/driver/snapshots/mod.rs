@@ -164,7 +164,7 @@ impl Driver {
 
     /// Starts to send the snapshots that the core has requested.
     pub(super) fn send_snapshots(&mut self) {
-        for (to, meta) in self.core.take_snapshot_sends() {
+        for (to, meta) in std::mem::take(&mut self.core.output().snapshots) {
             let Some(peer) = self.network.peers.find(self.core.membership(), to) else {
                 self.core.handle_snapshot_sent(to, false);
                 continue;
