@@ -1,5 +1,7 @@
 //! Passes each event to the feature that it concerns.
 
+mod requests;
+
 use super::Driver;
 use super::messages::{Call, Completion, Inbound, JobDone};
 use crate::transport::Rejection;

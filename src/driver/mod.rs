@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+mod catch_up_rounds;
 mod clock;
 mod commands;
 mod dispatch;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::core::Core;
-use crate::driver::members::catch_up_rounds::CatchUpRounds;
+use crate::driver::catch_up_rounds::CatchUpRounds;
 
 /// Finds a voter that should lead instead of this server.
 ///

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::catch_up_rounds::CatchUpRounds;
 use crate::common::id::NodeId;
 use crate::config::Config;
 use crate::core::Core;
+use crate::driver::catch_up_rounds::CatchUpRounds;
 use crate::membership::{Change, Observation, Observations, ServerHealth};
 
 /// Promotes learners that have caught up, and removes servers that have failed.

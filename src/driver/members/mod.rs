@@ -3,11 +3,10 @@
 //! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
 //! receives the result after the commit is durable, when the status contains the new membership.
 //! After a change of the voters, a majority of the new ones must also confirm it.
-//! `catch_up_rounds.rs` finds learners that keep up, and `moved.rs` members with another address.
+//! `moved.rs` finds members with another address.
 
 pub(super) mod admission;
 pub(super) mod autopilot;
-pub(super) mod catch_up_rounds;
 pub(super) mod changes;
 mod joiners;
 mod moved;

@@ -1,5 +1,5 @@
 //! Messages to and from other servers. The transport delivers them to `inbox.rs`. The event loop
-//! passes them to the core, `probes.rs`, `received_requests.rs` or `sent_requests.rs`. Features
+//! passes them to the core, `probes.rs`, `dispatch/requests.rs` or `sent_requests.rs`. Features
 //! send their requests with the latter, and `pending_requests.rs` tracks them. `replies.rs`
 //! converts results, and `network.rs` sends everything to the addresses in `addresses.rs`.
 //! `silence.rs` finds the members that do not respond.
@@ -11,9 +11,8 @@ mod inbox;
 pub(super) mod network;
 pub(super) mod pending_requests;
 pub(super) mod probes;
-mod received_requests;
 pub(super) mod replies;
-mod sent_requests;
+pub(super) mod sent_requests;
 pub(super) mod silence;
 
 use self::replies::IntoReply;

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use super::received_requests::MAX_HOPS;
 use super::replies::{change_result, progress_result, propose_error, transfer_result};
 use crate::common::id::NodeId;
 use crate::common::position::{EntryIndex, Run};
@@ -172,3 +171,6 @@ impl Driver {
         }
     }
 }
+
+/// The maximum number of times that a request is forwarded.
+pub(crate) const MAX_HOPS: u8 = 2;

@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use super::replies::encode_progress;
 use crate::common::id::NodeId;
 use crate::driver::Driver;
 use crate::driver::messages::{ChangeRequest, Completion, Responder};
+use crate::driver::peers::replies::encode_progress;
+use crate::driver::peers::sent_requests::MAX_HOPS;
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId};
 
 impl Driver {
     /// Handles a request. Only members may send requests other than those to discover or join the
     /// cluster. A server that knows the id of the cluster can connect before it is a member.
-    pub(super) fn handle_request(&mut self, from: NodeId, request: Request) {
+    pub(crate) fn handle_request(&mut self, from: NodeId, request: Request) {
         let id = request.id;
         let checked = self.admission.check_secret(&request, self.now, &self.env, &self.shared);
         if let Err(rejection) = checked {
@@ -125,6 +126,3 @@ fn joiner_address(body: &RequestBody) -> Option<String> {
         _ => None,
     }
 }
-
-/// The maximum number of times that a request is forwarded.
-pub(crate) const MAX_HOPS: u8 = 2;
