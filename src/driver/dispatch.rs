@@ -1,88 +1,78 @@
-//! Passes each event to the feature that it concerns.
+//! Passes each event to the feature that it concerns, and what a feature returns to the next one.
 
+mod features;
+mod messages;
 mod requests;
 
 use super::Driver;
-use super::messages::{Call, Completion, Inbound, JobDone};
-use crate::transport::Rejection;
+use super::forming::FirstWrite;
+use super::leadership::Leadership;
+use super::log::writer::{LogWriter, Write};
+use super::machine::Machine;
+use super::members::Members;
+use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next, RequestKind};
+use super::peers::replies::log_full;
+use super::reads::Reads;
+use super::turn::Turn;
+use crate::error::Removed;
+use crate::results::operations::ProposeError;
+use crate::storage::EntryKind;
+use crate::transport::{Rejection, RequestBody};
 
 impl Driver {
-    pub(super) fn handle_tick(&mut self) {
-        if self.sleep.is_asleep() {
-            // `max_sleep` has ended.
-            self.wake_up();
-        }
-        if let Some(config) = self.shared.take_changed_config() {
-            self.snapshot_transfers.set_max_rate(config.max_snapshot_rate);
-            self.snapshot_schedule.settings_changed(self.now);
-            self.env.config = config;
-        }
-        self.core.handle_tick();
-        // The next command may be late, or never arrive.
-        self.core.note_awaited_commit();
-        self.requests.resume();
-        self.expire();
-        self.shared.interrupted_snapshot.discard_up_to(self.core.commit());
-        self.watch_disk();
-        self.watch_read_rounds();
-        self.watch_state_machine();
-        self.maintain_members();
-        self.prefer_leader();
-        self.raise_version();
-        self.cancel_upload();
-        self.advance_time();
-        self.compare_states();
-        self.update_own_entry();
-        self.continue_forming();
-        self.probe_members();
-        self.report_silence();
-        self.publish_progress();
-        self.consider_sleep();
-    }
-
-    /// Fails all operations whose deadline has passed.
-    fn expire(&mut self) {
-        self.expire_commands();
-        for completion in self.leadership_checks.expire(self.now) {
-            self.complete(completion);
-        }
-        for request in self.requests.expire(self.now) {
-            self.finish_request(request, Err(Rejection::Unknown));
-        }
-        self.admission.expire(self.now, self.core.membership(), &self.shared);
-        if let Some(completion) = self.changes.expire(self.now) {
-            self.complete(completion);
-        }
-    }
-
     pub(super) fn handle_call(&mut self, call: Call) {
         self.note_use();
-        let deadline = self.now + self.env.config.request_timeout;
+        let Self {
+            turn,
+            commands,
+            forming,
+            leadership,
+            log,
+            machine,
+            members,
+            reads,
+            snapshots,
+            ..
+        } = self;
+        let deadline = turn.now + turn.env.config.request_timeout;
         match call {
             Call::Bootstrap { members, token, responder } => {
-                self.bootstrap(members, &token, responder);
+                write_first(forming.bootstrap(turn, members, &token, responder), log, machine);
             }
-            Call::Change(request) => self.request_change(*request),
-            Call::CheckUpload(responder) => self.upload_checks.push(responder),
-            Call::Join { addresses, responder } => self.join(addresses, responder, deadline),
-            Call::Progress(responder) => self.request_progress(responder),
+            Call::Change(request) => self.pass(Next::Change(*request)),
+            Call::CheckUpload(responder) => machine.upload_checks.push(responder),
+            Call::Join { addresses, responder } => {
+                forming.join(turn, addresses, responder, deadline)
+            }
+            Call::Progress(responder) if turn.core.can_serve() => {
+                responder.respond_locally(Ok(snapshots.add_progress(members.progress(turn))));
+            }
+            Call::Progress(responder) => {
+                let deadline = turn.now + turn.env.config.election_timeout;
+                turn.send_to_leader(
+                    RequestBody::Progress,
+                    RequestKind::Progress(responder),
+                    deadline,
+                );
+            }
             Call::Propose(command, mut caller) => {
                 caller.deadline.get_or_insert(deadline);
-                self.commands.enqueue(command, caller);
+                commands.own.enqueue(command, caller);
             }
             Call::ProposeMany(unit) => {
                 for (command, mut caller) in unit {
                     caller.deadline.get_or_insert(deadline);
-                    self.commands.enqueue(command, caller);
+                    commands.own.enqueue(command, caller);
                 }
             }
             Call::Read(responder) => {
-                self.complete_when_confirmed(Completion::read(responder), deadline);
+                reads.complete_when_confirmed(turn, Completion::read(responder), deadline);
             }
-            Call::Shutdown => self.request_shutdown(),
-            Call::Snapshot(responder) => self.request_snapshot(responder),
+            Call::Shutdown => leadership.request_shutdown(turn),
+            Call::Snapshot(responder) => snapshots.request(turn, responder),
             Call::Transfer { to, responder, deadline } => {
-                self.request_transfer(to, responder, deadline);
+                let next = leadership.request_transfer(turn, to, responder, deadline);
+                self.pass(next);
             }
             // It has woken the node like every call.
             Call::Wake => {}
@@ -91,28 +81,50 @@ impl Driver {
 
     pub(super) fn handle_job(&mut self, job: JobDone) {
         self.wake_up();
+        let Self { turn, commands, forming, log, machine, sessions, snapshots, .. } = self;
         match job {
-            JobDone::Applied(entries) => self.applied(entries),
-            JobDone::Compacted(error) => self.entries_compacted(error),
-            JobDone::Digested { at, digest } => self.report_state(at, digest),
+            JobDone::Applied(entries) => {
+                machine.applied(turn, &entries);
+                sessions.set_step(entries.time_step);
+                commands.own.applied(turn.core.applied().index, entries.responses, &turn.shared);
+                self.send_confirmed();
+            }
+            JobDone::Compacted(error) => {
+                machine.entries_compacted(turn, error);
+                commands.own.entries_compacted();
+            }
+            JobDone::Digested { at, digest } => {
+                if let Some((entry, caller)) = Machine::report_state(turn, at, digest) {
+                    commands.own.enqueue(entry, caller);
+                }
+            }
             JobDone::Ended => {}
-            JobDone::Failed(reason) => self.shutdown.fail(reason),
-            JobDone::Fetched(fetch, entries) => self.entries_fetched(fetch, entries),
-            JobDone::NotRestored(meta, error) => self.restore_failed(meta, &error),
-            JobDone::Restored(log_id) => self.restored(log_id),
+            JobDone::Failed(reason) => turn.shutdown.fail(reason),
+            JobDone::Fetched(fetch, entries) => LogWriter::entries_fetched(turn, fetch, entries),
+            JobDone::NotRestored(meta, error) => {
+                machine.restore_failed(meta);
+                snapshots.restore_failed(turn, &error);
+            }
+            JobDone::Restored(log_id) => {
+                machine.restored(turn, log_id);
+                // Responses to commands in the snapshot are not available.
+                commands.own.skip_to(log_id.index, log_id.index);
+                snapshots.restored(turn);
+                self.send_confirmed();
+            }
             JobDone::SnapshotSent { peer, number, arrived } => {
-                self.snapshot_sent(peer, number, arrived);
+                snapshots.sent(turn, peer, number, arrived)
             }
-            JobDone::SnapshotTaken(result) if self.forming.is_founding() => {
-                self.first_snapshot_taken(result);
+            JobDone::SnapshotTaken(result) if forming.is_founding() => {
+                write_first(forming.first_snapshot_taken(turn, result), log, machine);
             }
-            JobDone::SnapshotTaken(Err(error)) => self.snapshot_failed(error),
-            JobDone::SnapshotTaken(Ok(taken)) => self.snapshot_taken(taken),
-            JobDone::Spawned => self.apply_queue.finished(),
+            JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(turn, error),
+            JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(turn, taken),
+            JobDone::Spawned => machine.queue.finished(),
             JobDone::StateReported { server, at, digest } => {
-                self.state_reported(server, at, digest);
+                machine.state_reported(turn, server, at, digest)
             }
-            JobDone::StateTested(result) => self.state_tested(result),
+            JobDone::StateTested(result) => snapshots.state_tested(turn, result),
         }
     }
 
@@ -123,9 +135,137 @@ impl Driver {
             // The end of the turn rejects the pending requests.
             Inbound::Removed => {}
             Inbound::Snapshot { from, message, permit } => {
-                self.snapshot_received(from, message, permit);
+                self.turn.core.handle_snapshot(from.raft_id(), message);
+                if self.turn.core.is_installing() {
+                    self.machine.queue.receive_permit = Some(permit);
+                }
             }
-            Inbound::Unreachable(peer) => self.handle_unreachable(peer),
+            Inbound::Unreachable(peer) => self.turn.handle_unreachable(peer),
         }
+    }
+
+    /// Handles a write to the log that is durable.
+    pub(super) fn handle_written(&mut self, write: Write) {
+        let Self { turn, commands, forming, machine, snapshots, .. } = self;
+        match write {
+            Write::Initialization => {
+                if let Some(first) = forming.initialized(turn) {
+                    commands.own.skip_to(first.index, first.index);
+                }
+            }
+            Write::Job(job) => {
+                match job.installs {
+                    Some(_) => turn.core.handle_installed(job.number),
+                    None => turn.core.handle_persisted(job.number),
+                }
+                if let Some(meta) = turn.core.snapshot().filter(|_| job.installs.is_some()) {
+                    snapshots.installed(turn, meta);
+                    commands.own.skip_to(meta.log_id.index, turn.core.applied().index);
+                    machine.queue.pending_restore = Some(meta.clone());
+                }
+                job.then_send.into_iter().for_each(|outgoing| turn.send(outgoing));
+            }
+            Write::SpaceCheck => {}
+        }
+    }
+
+    /// Proposes the commands in the queues, or forwards them to the leader.
+    pub(super) fn propose_queued(&mut self) {
+        let Self { turn, commands, log, machine, snapshots, .. } = self;
+        if !turn.core.can_propose() {
+            return commands.forward(turn);
+        }
+        if turn.core.awaits_batches() {
+            return;
+        }
+        while let Some(proposal) = commands.next_proposal(turn, log.is_full()) {
+            let (kind, config) = (proposal.kind, &turn.env.config);
+            if kind.is_command() && machine.replacement.rejects_commands(turn.now) {
+                proposal.reject(turn, &ProposeError::StateReplaced, Rejection::StateReplaced);
+            } else if kind.is_command()
+                && let Some(reason) = snapshots.full_log(turn)
+            {
+                let rejection = log_full(&reason);
+                proposal.reject(turn, &ProposeError::LogFull { reason: reason.into() }, rejection);
+            } else {
+                for entry in proposal.commands.iter().take_while(|_| kind == EntryKind::System) {
+                    machine.replacement.proposed(entry, turn.now, config.request_timeout);
+                }
+                commands.propose(turn, proposal);
+            }
+        }
+    }
+
+    /// Passes the next work to the state machine's task, if it is free.
+    pub(super) fn start_apply(&mut self) {
+        let Self { turn, commands, machine, sleep, snapshots, event_loop, .. } = self;
+        // Entries behind a snapshot cannot be applied before it is restored.
+        if machine.queue.is_busy() || machine.queue.has_restore() && snapshots.must_wait(turn) {
+            return;
+        }
+        if let Some(meta) = machine.queue.pending_restore.take() {
+            return machine.queue.start(ApplyTask::Restore(meta));
+        }
+        if machine.allows_snapshot(turn)
+            && let Some(meta) = snapshots.start_due(turn, sleep.is_near(turn.env.ticks.election))
+        {
+            return machine.queue.start(ApplyTask::Capture(meta));
+        }
+        if let Some(responder) = machine.upload_checks.pop() {
+            return machine.queue.start(ApplyTask::CheckUpload(responder));
+        }
+        let Some(job) = turn.core.take_apply() else { return };
+        let keep_responses = turn.requests.has_commands();
+        let callers = commands.own.start_applying(&job, keep_responses);
+        event_loop.group_commit.responses_sent(callers);
+        machine.queue.start_entries(ApplyTask::Apply { job, keep_responses }, turn.now);
+    }
+
+    pub(super) fn send_confirmed(&mut self) {
+        let callers = self.reads.send_confirmed(&mut self.turn);
+        self.event_loop.group_commit.responses_sent(callers);
+    }
+
+    /// Rejects the commands and reads of callers in this process, because the cluster has removed
+    /// this server.
+    pub(super) fn reject_pending(&mut self, removed: Removed) {
+        self.commands.own.reject_queued(removed);
+        self.reads.reject_local(&mut self.turn, removed);
+    }
+
+    pub(super) fn pass(&mut self, next: Next) {
+        pass(next, &mut self.turn, &mut self.leadership, &mut self.members, &mut self.reads);
+    }
+}
+
+/// Passes on what a feature wants from another one, and then what that one wants. This takes at
+/// most four steps: `Change`, `Leave`, `Propose`, `Confirm`.
+fn pass(
+    mut next: Next,
+    turn: &mut Turn,
+    leadership: &mut Leadership,
+    members: &mut Members,
+    reads: &mut Reads,
+) {
+    loop {
+        next = match next {
+            Next::Change(request) => members.request_change(turn, request),
+            Next::Complete(completion) => return turn.complete(completion),
+            Next::Confirm(completion, deadline) => {
+                return reads.complete_when_confirmed(turn, completion, deadline);
+            }
+            Next::Leave(request, after) => leadership.leave(turn, request, &after),
+            Next::Nothing => return,
+            Next::Propose(request) => members.propose_leaving(turn, request),
+        };
+    }
+}
+
+/// Starts a write with which this server becomes part of a cluster.
+fn write_first(write: Option<FirstWrite>, log: &mut LogWriter, machine: &mut Machine) {
+    match write {
+        Some(FirstWrite::Log(batch)) => log.initialize(*batch),
+        Some(FirstWrite::Snapshot(meta)) => machine.queue.start(ApplyTask::Capture(meta)),
+        None => {}
     }
 }

@@ -77,6 +77,12 @@ pub(crate) struct ChangeRequest {
     pub(crate) deadline: Instant,
 }
 
+impl ChangeRequest {
+    pub(super) fn reject(self, error: impl Into<MembershipError>) -> Next {
+        Next::Complete(Completion::change(self.responder, Err(error.into())))
+    }
+}
+
 impl Call {
     /// Fails the call because the node has stopped.
     pub(super) fn fail(self, reason: &StopReason) {
@@ -270,7 +276,7 @@ impl<T, E> Responder<Result<T, E>> {
     }
 }
 
-/// A result and its receiver. Components return it, and the driver sends it.
+/// A result and its receiver. Components return it, and their feature sends it.
 #[derive(Debug)]
 pub(super) enum Completion {
     /// Boxed, because the result contains a whole membership. Reads are far more frequent.
@@ -302,6 +308,22 @@ impl Completion {
             Self::Transfer(responder, _) => Self::Transfer(responder, Err(error.into())),
         }
     }
+}
+
+/// What a feature wants from another one. `dispatch.rs` passes it on before the next event.
+#[must_use]
+pub(super) enum Next {
+    /// Starts a membership change, on this server or through the leader.
+    Change(ChangeRequest),
+    /// Sends a result now.
+    Complete(Completion),
+    /// Sends a result once a read round has confirmed that this server leads. It has a deadline.
+    Confirm(Completion, Instant),
+    /// Transfers the leadership before a change after which this leader is no voter.
+    Leave(ChangeRequest, Box<Membership>),
+    Nothing,
+    /// Proposes such a change without a transfer.
+    Propose(ChangeRequest),
 }
 
 /// The requested operation, with the receiver of the response.

@@ -1,5 +1,6 @@
 //! Starts a node: recovers the stores, restores the state machine, and spawns the tasks.
 
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,20 +8,24 @@ use std::time::Instant;
 use futures::lock::Mutex;
 use tracing::Instrument as _;
 
+use super::env::Env;
 use super::machine::applier::Applier;
+use super::machine::queue::ApplyQueue;
 use super::machine::state_test::StateTests;
 use super::mailbox::Mailbox;
 use super::messages::{ApplyTask, Budget};
-use super::report::metrics::Timer;
+use super::peers::network::Network;
+use super::peers::pending_requests::PendingRequests;
+use super::report::metrics::{Metrics, Timer};
+use super::report::reporter::Reporter;
 use super::sessions::table::SessionTable;
 use super::snapshots::restore::{Restored, restore, usable_snapshots};
 use super::snapshots::save::prune;
+use super::turn::Shutdown;
 use super::{
-    ApplyQueue, Autopilot, Buffers, Clock, Driver, Env, Forming, ForwardedCommands, GroupCommit,
-    HostShare, JoinAdmission, LeadershipChecks, LeadershipTransfer, LogClock, LogWriter,
-    MembershipChanges, Metrics, Network, OwnCommands, OwnEntry, PendingRequests, PreferredLeader,
-    Reporter, RequestDeduplicator, SharedNode, Shutdown, Sleep, SnapshotHealth, SnapshotRequests,
-    SnapshotSchedule, SnapshotTransfers, StateComparison, StateReplacement, Timings,
+    Clock, Commands, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership, LogClock,
+    LogWriter, Machine, Members, Reads, RequestDeduplicator, SharedNode, Sleep, Snapshots, Timings,
+    Turn,
 };
 use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
@@ -225,47 +230,47 @@ async fn spawn(
     let count = applier.restore_sessions(restored.replayed).await?;
     core.count_commands(snapshot, core.applied().index, count);
     parts.transport.attach(Arc::clone(shared) as _);
-    let (config, limits) = (&env.config, &shared.limits);
-    let driver = Box::new(Driver {
-        shared: Arc::clone(shared),
+    let turn = Turn {
         now,
-        clock: Clock::new(&*runtime, now, config.tick),
+        shared: Arc::clone(shared),
         network: Network::new(parts.transport, &env, Arc::clone(shared)),
-        log,
-        apply_queue,
-        snapshot_health: SnapshotHealth::default(),
-        snapshot_requests: SnapshotRequests::default(),
-        snapshot_schedule: SnapshotSchedule::new(now, seed ^ core.raft_id(), state),
-        snapshot_transfers: SnapshotTransfers::new(config.max_snapshot_rate, now),
-        state_replacement: StateReplacement::default(),
-        state_comparison: StateComparison::default(),
-        upload_checks: Vec::new(),
-        log_clock: LogClock::default(),
-        commands: OwnCommands::new(core.applied().index, Arc::clone(&shared.applying_callers)),
-        forwarded: ForwardedCommands::default(),
-        group_commit: GroupCommit::default(),
-        leadership_checks: LeadershipChecks::new(config.max_pending_requests),
-        requests: PendingRequests::new(config),
-        deduplicator: RequestDeduplicator::new(core.term(), Arc::clone(limits)),
-        changes: MembershipChanges::default(),
-        autopilot: Autopilot::default(),
-        preferred_leader: PreferredLeader::default(),
-        own_entry: OwnEntry::new(now),
-        transfer: LeadershipTransfer::default(),
-        next_applied_request: None,
-        forming: Forming::new(shared.local().cluster, &core, &env, now),
-        admission: JoinAdmission::new(now),
-        sleep: Sleep::new(env.incarnation),
+        requests: PendingRequests::new(&env.config),
         reporter: Reporter::default(),
         metrics: Metrics::new(&env),
-        timings: Timings::default(),
         shutdown: Shutdown::default(),
-        buffers: Buffers::default(),
         core,
         env,
-    });
-    driver.spawn(applier);
+    };
+    new_driver(turn, log, apply_queue, state).spawn(applier);
     Ok(())
+}
+
+/// Creates the features. `state` is the position of the state with which the node starts.
+fn new_driver(turn: Turn, log: LogWriter, apply_queue: ApplyQueue, state: u64) -> Box<Driver> {
+    let Turn { core, env, now, shared, .. } = &turn;
+    Box::new(Driver {
+        commands: Commands::new(&turn),
+        forming: Forming::new(shared.local().cluster, core, env, *now),
+        leadership: Leadership::default(),
+        log,
+        machine: Machine::new(apply_queue),
+        members: Members::new(&turn),
+        reads: Reads::new(),
+        sessions: LogClock::default(),
+        sleep: Sleep::new(env.incarnation),
+        snapshots: Snapshots::new(&turn, state),
+        event_loop: EventLoop {
+            clock: Clock::new(&*env.runtime, *now, env.config.tick),
+            deduplicator: RequestDeduplicator::new(core.term(), Arc::clone(&shared.limits)),
+            group_commit: GroupCommit::default(),
+            timings: Timings::default(),
+            calls: Vec::new(),
+            jobs: Vec::new(),
+            inbound: Vec::new(),
+            unprocessed: VecDeque::new(),
+        },
+        turn,
+    })
 }
 
 /// Creates the owner of the state machine.

@@ -4,20 +4,20 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
-use crate::driver::messages::{ChangeRequest, Completion, Responder};
+use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;
+use crate::membership::Member;
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId};
 
 impl Driver {
     /// Handles a request. Only members may send requests other than those to discover or join the
     /// cluster. A server that knows the id of the cluster can connect before it is a member.
-    pub(crate) fn handle_request(&mut self, from: NodeId, request: Request) {
+    pub(super) fn handle_request(&mut self, from: NodeId, request: Request) {
         let id = request.id;
-        let checked = self.admission.check_secret(&request, self.now, &self.env, &self.shared);
-        if let Err(rejection) = checked {
+        if let Err(rejection) = self.members.admission.check_secret(&self.turn, &request) {
             if let (Some(address), Some(rejection)) = (joiner_address(&request.body), rejection) {
-                self.network.respond_to_joiner(id, address, Err(rejection));
+                self.turn.network.respond_to_joiner(id, address, Err(rejection));
             }
             return;
         }
@@ -29,89 +29,107 @@ impl Driver {
         // There is no response: this may be a duplicate of an executed request, which a server
         // forwarded before its removal.
         if !request.is_join() && from != id.origin && !self.is_member(from) {
-            return self.admission.report_unknown(from, self.now, &self.shared);
+            return self.members.admission.report_unknown(&self.turn, from);
         }
         // A second join has no further effect. Unknown hosts must not evict the requests of
         // members from the deduplicator.
-        if !request.is_join() && !self.deduplicator.accept(&request, self.core.term()) {
+        if !request.is_join()
+            && !self.event_loop.deduplicator.accept(&request, self.turn.core.term())
+        {
             return;
         }
         // The sender assumed that this server leads in a term, but it does not. The request may be
         // a duplicate of one that was executed before a restart, or so long ago that the
         // deduplicator has evicted it.
         let direct = request.hops == MAX_HOPS;
-        let leads = self.core.is_leader() && self.core.term() == request.term;
-        let evicted = self.deduplicator.may_have_evicted(request.term);
+        let leads = self.turn.core.is_leader() && self.turn.core.term() == request.term;
+        let evicted = self.event_loop.deduplicator.may_have_evicted(request.term);
         if request.needs_deduplication() && direct && !leads && evicted {
-            return self.respond_to(id, Err(Rejection::Unknown));
+            return self.turn.respond_to(id, Err(Rejection::Unknown));
         }
-        if !self.core.is_leader() {
+        if !self.turn.core.is_leader() {
             return self.forward_request(request);
         }
-        if request.is_outdated(self.core.term()) {
-            return self.respond_to(id, Err(Rejection::NotLeader));
+        if request.is_outdated(self.turn.core.term()) {
+            return self.turn.respond_to(id, Err(Rejection::NotLeader));
         }
         // This check comes last: the checks above find duplicates, and a duplicate of an executed
         // request must not be rejected as if it had no effect.
-        let removed = self.shared.removal(id.origin).filter(|_| !request.is_join());
+        let removed = self.turn.shared.removal(id.origin).filter(|_| !request.is_join());
         if let Some(removed) = removed {
-            return self.respond_to(id, Err(Rejection::Removed(removed)));
+            return self.turn.respond_to(id, Err(Rejection::Removed(removed)));
         }
         if !request.is_join() && !self.is_member(id.origin) {
             // The sender may retry, because a new leader may not know the newest member yet.
-            self.admission.report_unknown(from, self.now, &self.shared);
-            return self.respond_to(id, Err(Rejection::NotLeader));
+            self.members.admission.report_unknown(&self.turn, from);
+            return self.turn.respond_to(id, Err(Rejection::NotLeader));
         }
         let timeout = Duration::from_millis(request.timeout_ms.into());
-        let deadline = self.now + timeout.min(self.env.config.request_timeout);
+        let deadline = self.turn.now + timeout.min(self.turn.env.config.request_timeout);
         self.execute_request(id, request.body, deadline);
     }
 
     fn is_member(&self, id: NodeId) -> bool {
-        self.core.membership().all_members().any(|member| member.id == id)
+        self.turn.core.membership().all_members().any(|member| member.id == id)
     }
 
     /// Executes a request as leader.
     fn execute_request(&mut self, id: RequestId, body: RequestBody, deadline: Instant) {
-        match body {
+        let Self { turn, commands, leadership, members, snapshots, .. } = self;
+        let next = match body {
             RequestBody::Change { change, options } => {
                 let responder = Responder::remote(id);
-                self.change(ChangeRequest { change, options, responder, deadline });
+                members.change(turn, ChangeRequest { change, options, responder, deadline })
             }
             // `handle_request` responds to it on every server.
-            RequestBody::Discover { .. } => {}
-            RequestBody::Join { member, .. } => self.add_joiner(id, member, deadline),
-            RequestBody::Propose { kind, commands } => {
-                self.queue_forwarded(id, kind, commands, deadline);
+            RequestBody::Discover { .. } => return,
+            RequestBody::Join { member, .. } => {
+                members.add_joiner(turn, id, member, deadline, snapshots.unreadable_state())
+            }
+            RequestBody::Propose { kind, commands: entries } => {
+                return commands.queue_forwarded(turn, id, kind, entries, deadline);
             }
             RequestBody::Progress => {
-                let progress = encode_progress(&self.progress());
-                self.respond_to(id, Ok(Reply::Progress { progress }));
+                let progress = encode_progress(&snapshots.add_progress(members.progress(turn)));
+                return turn.respond_to(id, Ok(Reply::Progress { progress }));
             }
             RequestBody::ReadIndex => {
-                self.complete_when_confirmed(Completion::read(Responder::remote(id)), deadline);
+                Next::Confirm(Completion::read(Responder::remote(id)), deadline)
             }
-            RequestBody::Transfer { to } => self.transfer(to, Responder::remote(id), deadline),
-        }
+            RequestBody::Transfer { to } => {
+                leadership.transfer(turn, to, Responder::remote(id), deadline)
+            }
+        };
+        self.pass(next);
+    }
+
+    /// Responds to a server that looks for a cluster.
+    fn introduce(&mut self, id: RequestId, sender: Member) {
+        let Self { turn, forming, members, .. } = self;
+        let (reply, needs_approval) = forming.introduce(turn, &sender);
+        let approved =
+            if needs_approval { members.admission.check_approval(turn, &sender) } else { Ok(()) };
+        turn.network.respond_to_joiner(id, sender.address, approved.map(|()| reply));
     }
 
     /// Forwards a request to the leader, which responds directly to the sender.
     fn forward_request(&mut self, mut request: Request) {
         let (id, joiner) = (request.id, joiner_address(&request.body));
-        let leader = self.network.leader(&self.core).filter(|leader| leader.id != Some(id.origin));
+        let leader =
+            self.turn.network.leader(&self.turn.core).filter(|leader| leader.id != Some(id.origin));
         if request.hops > 0
             && let Some(leader) = leader
         {
             request.hops -= 1;
-            if self.network.send(&leader, MessageBody::Request(request)) {
+            if self.turn.network.send(&leader, MessageBody::Request(request)) {
                 return;
             }
         }
         match joiner {
             Some(address) => {
-                self.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));
+                self.turn.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));
             }
-            None => self.respond_to(id, Err(Rejection::NotLeader)),
+            None => self.turn.respond_to(id, Err(Rejection::NotLeader)),
         }
     }
 }

@@ -7,75 +7,80 @@
 
 use std::collections::BTreeSet;
 
-use super::state::{Checking, State};
-use crate::driver::Driver;
+use super::FirstWrite;
+use super::state::{Checking, Forming, State};
 use crate::driver::messages::{BootstrapResult, RequestKind, Responder};
+use crate::driver::turn::Turn;
 use crate::membership::{Cluster, Introduction, Member};
 use crate::results::operations::BootstrapError;
 use crate::transport::{Peer, Rejection, Reply, RequestBody};
 
-impl Driver {
+impl Forming {
     /// Forms a cluster unless another founder reports that this server was part of it before.
     pub(super) fn check_founders(
         &mut self,
+        turn: &mut Turn,
         cluster: Cluster,
         responder: Responder<BootstrapResult>,
-    ) {
-        let config = &self.env.config;
-        let deadline = self.now + config.election_timeout.min(config.request_timeout);
-        self.forming.checks += 1;
-        let (round, members) = (self.forming.checks, &cluster.membership);
+    ) -> Option<FirstWrite> {
+        let config = &turn.env.config;
+        let deadline = turn.now + config.election_timeout.min(config.request_timeout);
+        self.checks += 1;
+        let (round, members) = (self.checks, &cluster.membership);
         let mut pending = BTreeSet::new();
         // A version that the caller has supplied would look like an announced one.
-        if let Some(own) = members.member(self.env.id).filter(|own| own.version.is_unknown()) {
+        if let Some(own) = members.member(turn.env.id).filter(|own| own.version.is_unknown()) {
             // The configuration may have no address.
-            let sender = Member { address: own.address.clone(), ..self.env.member() };
+            let sender = Member { address: own.address.clone(), ..turn.env.member() };
             for Member { address, .. } in members.members().filter(|other| other.id != own.id) {
                 let peer = Peer { id: None, address: address.clone() };
                 let body = RequestBody::Discover { sender: sender.clone(), proof: None };
                 let kind = RequestKind::Discover { round, address: address.clone() };
-                if self.send_request(&peer, body, kind, deadline).is_ok() {
+                if turn.send_request(&peer, body, kind, deadline).is_ok() {
                     pending.insert(address.clone());
                 }
             }
         }
         let checking = Checking { cluster, responder, pending, deadline };
-        self.forming.state = State::Checking(Box::new(checking));
-        self.continue_checking();
+        self.state = State::Checking(Box::new(checking));
+        self.continue_checking(turn)
     }
 
     pub(super) fn handle_founder(
         &mut self,
+        turn: &Turn,
         round: u64,
         address: &str,
         result: Result<Reply, Rejection>,
-    ) {
-        let State::Checking(checking) = &mut self.forming.state else { return };
+    ) -> Option<FirstWrite> {
+        let State::Checking(checking) = &mut self.state else { return None };
         // `Unknown` means that no response has arrived, or that the node stops.
-        if round != self.forming.checks || result == Err(Rejection::Unknown) {
-            return;
+        if round != self.checks || result == Err(Rejection::Unknown) {
+            return None;
         }
         checking.pending.remove(address);
         if let Ok(Reply::Introduced { introduction }) = result
             && let Ok(Introduction { cluster: Some(found), .. }) =
                 Introduction::decode(introduction)
             && found.id == checking.cluster.id
-            && found.announced(self.env.id).is_some()
+            && found.announced(turn.env.id).is_some()
         {
             let responder = checking.responder.take();
-            self.forming.state = State::Searching;
-            return responder.fail(BootstrapError::LostData { id: self.env.id });
+            self.state = State::Searching;
+            responder.fail(BootstrapError::LostData { id: turn.env.id });
+            return None;
         }
-        self.continue_checking();
+        self.continue_checking(turn)
     }
 
     /// Forms the cluster when all founders have responded, or at the deadline.
-    pub(super) fn continue_checking(&mut self) {
-        let State::Checking(checking) = &self.forming.state else { return };
-        if (checking.pending.is_empty() || checking.deadline <= self.now)
-            && let State::Checking(checking) = self.forming.take_state()
+    pub(super) fn continue_checking(&mut self, turn: &Turn) -> Option<FirstWrite> {
+        let State::Checking(checking) = &self.state else { return None };
+        if (checking.pending.is_empty() || checking.deadline <= turn.now)
+            && let State::Checking(checking) = self.take_state()
         {
-            self.found(checking.cluster, checking.responder);
+            return Some(self.found(checking.cluster, checking.responder));
         }
+        None
     }
 }

@@ -31,12 +31,12 @@ mod fixed_id;
 pub(super) mod state;
 
 use self::first_members::{check_first_members, cluster_of};
-use self::state::{CatchingUp, Founding, Joining, State, no_response};
-use super::Driver;
+use self::state::{CatchingUp, Forming, Founding, Joining, State, no_response};
 use super::messages::{
-    ApplyTask, BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
+    BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
 };
 use super::peers::replies::change_error;
+use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
 use crate::core::{Core, Start};
@@ -44,76 +44,95 @@ use crate::error::StopReason;
 use crate::membership::{Cluster, Decision, Introduction, Member, Membership, MembershipError};
 use crate::results::operations::{BootstrapError, JoinError};
 use crate::storage::{Base, HardState, Recovered, SnapshotMeta, WriteBatch};
-use crate::transport::{Peer, Rejection, Reply, RequestBody, RequestId};
+use crate::transport::{Peer, Rejection, Reply, RequestBody};
 
-impl Driver {
-    /// Takes the next step into a cluster. Called at every tick.
-    pub(super) fn continue_forming(&mut self) {
-        match self.forming.state {
-            State::Searching => self.search(),
-            State::Checking(_) => self.continue_checking(),
-            State::Founding(_) => self.expire_founding(),
-            State::Joining(_) => self.request_join(),
-            State::CatchingUp(_) => self.catch_up(),
+/// What must be written before this server is part of a cluster. `dispatch.rs` starts the write.
+pub(super) enum FirstWrite {
+    Log(Box<WriteBatch>),
+    /// A snapshot of the empty state.
+    Snapshot(SnapshotMeta),
+}
+
+impl Forming {
+    /// Takes the next step into a cluster. `is_applying` states whether the state machine works.
+    pub(super) fn tick(&mut self, turn: &mut Turn, is_applying: bool) -> Option<FirstWrite> {
+        match self.state {
+            State::Searching => return self.search(turn),
+            State::Checking(_) => return self.continue_checking(turn),
+            State::Founding(_) => self.expire_founding(turn),
+            State::Joining(_) => self.request_join(turn),
+            State::CatchingUp(_) => self.catch_up(turn, is_applying),
             State::Member => {}
         }
+        None
     }
 
     /// Finds or forms the cluster of the servers listed in
     /// [`Config::cluster`](crate::Config::cluster).
-    fn search(&mut self) {
-        let Some(search) = &mut self.forming.search else { return };
-        let Some(decision) = search.next_step(self.now) else { return };
-        let config = &self.env.config;
-        let request_deadline = self.now + config.request_timeout;
+    fn search(&mut self, turn: &mut Turn) -> Option<FirstWrite> {
+        let search = self.search.as_mut()?;
+        let decision = search.next_step(turn.now)?;
+        let config = &turn.env.config;
+        let request_deadline = turn.now + config.request_timeout;
         match decision {
             Decision::RepeatRound => {
-                let deadline = self.now + config.election_timeout;
+                let deadline = turn.now + config.election_timeout;
                 let (round, addresses) = search.start_round(deadline);
                 for address in addresses {
-                    self.request_introduction(round, address, deadline);
+                    request_introduction(turn, round, address, deadline);
                 }
             }
             Decision::Create(membership) => {
                 // Unknown hosts can learn the ids of the servers, but not the secret. They must
                 // not be able to compute the id of the cluster.
                 let id = cluster_of(&membership, config.join_policy.secret());
-                self.found(Cluster { id, membership }, Responder::None);
+                return Some(self.found(Cluster { id, membership }, Responder::None));
             }
-            Decision::Join(addresses) => self.join(addresses, Responder::None, request_deadline),
+            Decision::Join(addresses) => {
+                self.join(turn, addresses, Responder::None, request_deadline)
+            }
             // With the first state, this server can vote immediately, even if all others have
             // crashed.
             Decision::TakePlace(cluster) if cluster.membership.is_first() => {
-                self.found(cluster, Responder::None);
+                return Some(self.found(cluster, Responder::None));
             }
             // The leader sends all entries.
-            Decision::TakePlace(cluster) => self.adopt(cluster.id, Responder::None, self.now),
+            Decision::TakePlace(cluster) => {
+                return Some(self.adopt(turn, cluster.id, Responder::None, turn.now));
+            }
             Decision::Wait(problem) => {
-                let transport = &**self.network.transport();
+                let transport = &**turn.network.transport();
                 let error = search.explain(problem, request_deadline, &config.address, transport);
-                self.report_join_error(Some(error));
+                self.report_join_error(turn, Some(error));
             }
         }
+        None
     }
 
-    pub(super) fn request_introduction(&mut self, round: u64, address: String, deadline: Instant) {
-        let peer = Peer { id: None, address: address.clone() };
-        let body = RequestBody::Discover { sender: self.env.member(), proof: None };
-        // A server that cannot be reached now receives another request later.
-        let _ = self.send_request(&peer, body, RequestKind::Discover { round, address }, deadline);
+    /// Sends requests to the listed addresses. They may be new addresses of members, even if the
+    /// membership contains them, because members may have exchanged their addresses. If several
+    /// members move at the same time, they cannot reach each other otherwise.
+    pub(super) fn locate_moved_members(turn: &mut Turn) {
+        let (deadline, config) = (turn.now + turn.env.config.election_timeout, &turn.env.config);
+        let others = config.cluster.iter().filter(|address| **address != config.address);
+        for address in others.cloned().collect::<Vec<_>>() {
+            request_introduction(turn, 0, address, deadline);
+        }
     }
 
     pub(super) fn handle_introduction(
         &mut self,
+        turn: &mut Turn,
         round: u64,
         address: &str,
         result: Result<Reply, Rejection>,
-    ) {
-        if matches!(self.forming.state, State::Checking(_)) {
-            return self.handle_founder(round, address, result);
+    ) -> Option<FirstWrite> {
+        if matches!(self.state, State::Checking(_)) {
+            return self.handle_founder(turn, round, address, result);
         }
-        let Some(search) = &mut self.forming.search else {
-            return self.handle_located(address, result);
+        let Some(search) = &mut self.search else {
+            handle_located(turn, address, result);
+            return None;
         };
         // `Unknown` means that no response has arrived.
         search.has_response |= !matches!(result, Err(Rejection::Unknown));
@@ -128,79 +147,86 @@ impl Driver {
             Err(Rejection::WrongSecret) => search.rejection = Some(JoinError::WrongSecret),
             _ => {}
         }
+        None
     }
 
     pub(super) fn bootstrap(
         &mut self,
+        turn: &mut Turn,
         members: Vec<Member>,
         token: &str,
         responder: Responder<BootstrapResult>,
-    ) {
-        let error = if !matches!(self.forming.state, State::Searching) {
+    ) -> Option<FirstWrite> {
+        let error = if !matches!(self.state, State::Searching) {
             BootstrapError::AlreadyInitialized
-        } else if self.forming.search.is_some() {
+        } else if self.search.is_some() {
             // The other listed servers may be forming a cluster with this one.
             BootstrapError::Membership("the servers in Config::cluster form the cluster themselves")
-        } else if let Err(reason) = check_first_members(&members, self.env.id) {
+        } else if let Err(reason) = check_first_members(&members, turn.env.id) {
             BootstrapError::Membership(reason)
-        } else if token.is_empty() && self.env.config.id.is_some() {
+        } else if token.is_empty() && turn.env.config.id.is_some() {
             BootstrapError::MissingToken
         } else {
             let membership = Membership::first(members);
             let id = cluster_of(&membership, token);
             // The catalog of a host gives each replica an id that is never used again.
-            if self.env.config.id.is_some() && self.env.host.is_none() {
-                return self.check_founders(Cluster { id, membership }, responder);
+            if turn.env.config.id.is_some() && turn.env.host.is_none() {
+                return self.check_founders(turn, Cluster { id, membership }, responder);
             }
-            return self.found(Cluster { id, membership }, responder);
+            return Some(self.found(Cluster { id, membership }, responder));
         };
         responder.fail(error);
+        None
     }
 
     /// Starts to form a cluster. First a snapshot of the empty state is written, then a log that
     /// begins there.
-    fn found(&mut self, cluster: Cluster, responder: Responder<BootstrapResult>) {
+    fn found(&mut self, cluster: Cluster, responder: Responder<BootstrapResult>) -> FirstWrite {
         let system = cluster.membership.encode();
         let founding = Founding { cluster, responder, log_write: None };
-        self.forming.state = State::Founding(Box::new(founding));
-        let meta = SnapshotMeta { log_id: FIRST, system, size_bytes: 0 };
-        self.apply_queue.start(ApplyTask::Capture(meta));
+        self.state = State::Founding(Box::new(founding));
+        FirstWrite::Snapshot(SnapshotMeta { log_id: FIRST, system, size_bytes: 0 })
     }
 
     /// Handles the snapshot of the empty state.
-    pub(super) fn first_snapshot_taken(&mut self, result: Result<TakenSnapshot, SaveError>) {
-        let State::Founding(founding) = &mut self.forming.state else { return };
+    pub(super) fn first_snapshot_taken(
+        &mut self,
+        turn: &Turn,
+        result: Result<TakenSnapshot, SaveError>,
+    ) -> Option<FirstWrite> {
+        let State::Founding(founding) = &mut self.state else { return None };
         let meta = match result {
             Ok(taken) => taken.meta,
             Err(error) => {
                 // The log was not written, so this server may form a cluster later.
                 let (responder, reason) = (founding.responder.take(), error.to_string());
-                self.forming.state = State::Searching;
-                self.shared.count_snapshot_failure();
-                self.report_join_error(Some(JoinError::Snapshot { reason: reason.clone() }));
-                return responder.fail(BootstrapError::Snapshot { reason });
+                self.state = State::Searching;
+                turn.shared.count_snapshot_failure();
+                self.report_join_error(turn, Some(JoinError::Snapshot { reason: reason.clone() }));
+                responder.fail(BootstrapError::Snapshot { reason });
+                return None;
             }
         };
         let batch = WriteBatch {
-            identity: Some(self.env.identity(founding.cluster.id)),
+            identity: Some(turn.env.identity(founding.cluster.id)),
             reset_to: Some(Base { log_id: FIRST, system: meta.system.clone() }),
             hard_state: Some(FIRST_STATE),
             sync: true,
             ..WriteBatch::default()
         };
-        founding.log_write = Some((meta, self.now));
-        self.log.initialize(batch);
+        founding.log_write = Some((meta, turn.now));
+        Some(FirstWrite::Log(Box::new(batch)))
     }
 
     /// Fails the call to `bootstrap` if a store has not responded for a request timeout. The
     /// writes continue.
     ///
     /// The state machine has no time limit, because its first state may be large.
-    fn expire_founding(&mut self) {
-        let State::Founding(founding) = &mut self.forming.state else { return };
+    fn expire_founding(&mut self, turn: &Turn) {
+        let State::Founding(founding) = &mut self.state else { return };
         let log_write = founding.log_write.as_ref().map(|(_, began)| *began);
-        let began = log_write.or_else(|| self.shared.store_call());
-        if began.is_some_and(|began| self.now >= began + self.env.config.request_timeout) {
+        let began = log_write.or_else(|| turn.shared.store_call());
+        if began.is_some_and(|began| turn.now >= began + turn.env.config.request_timeout) {
             founding.responder.take().fail(BootstrapError::Unknown);
         }
     }
@@ -208,55 +234,60 @@ impl Driver {
     /// Requests that the cluster at one of `addresses` accepts this server.
     pub(super) fn join(
         &mut self,
+        turn: &mut Turn,
         addresses: Vec<String>,
         responder: Responder<JoinResult>,
         deadline: Instant,
     ) {
-        if !matches!(self.forming.state, State::Searching) {
+        if !matches!(self.state, State::Searching) {
             return responder.fail(JoinError::AlreadyInitialized);
         }
-        self.forming.state = State::Joining(Joining {
+        self.state = State::Joining(Joining {
             addresses,
             requests: 0,
-            next_request: self.now,
+            next_request: turn.now,
             deadline,
             responder,
             last_error: None,
         });
-        if !self.env.member().is_valid() {
-            let (id, source) = (self.env.id, MembershipError::BadMember);
-            return self.fail_joining(JoinError::Rejected { id, source });
+        if !turn.env.member().is_valid() {
+            let (id, source) = (turn.env.id, MembershipError::BadMember);
+            return self.fail_joining(turn, JoinError::Rejected { id, source });
         }
-        self.request_join();
+        self.request_join(turn);
     }
 
     /// Sends a request to join to the next address, if one is due.
-    fn request_join(&mut self) {
-        let State::Joining(joining) = &mut self.forming.state else { return };
-        let config = &self.env.config;
-        if joining.deadline <= self.now || joining.addresses.is_empty() {
-            let (addresses, transport) = (joining.addresses.clone(), &**self.network.transport());
+    fn request_join(&mut self, turn: &mut Turn) {
+        let State::Joining(joining) = &mut self.state else { return };
+        let config = &turn.env.config;
+        if joining.deadline <= turn.now || joining.addresses.is_empty() {
+            let (addresses, transport) = (joining.addresses.clone(), &**turn.network.transport());
             let error = joining.last_error.take();
             let error = error.or_else(|| no_response(&addresses, &config.address, transport));
-            return self.fail_joining(error.unwrap_or(JoinError::NoResponse { addresses }));
+            return self.fail_joining(turn, error.unwrap_or(JoinError::NoResponse { addresses }));
         }
         let deadline = joining.deadline;
-        let Some(address) = joining.next_address(self.now, config) else { return };
-        let (peer, member) = (Peer { id: None, address }, self.env.member());
+        let Some(address) = joining.next_address(turn.now, config) else { return };
+        let (peer, member) = (Peer { id: None, address }, turn.env.member());
         let body = RequestBody::Join { member, proof: None };
         // If the request was not sent, the next one goes to another address.
-        let _ = self.send_request(&peer, body, RequestKind::Join, deadline);
+        let _ = turn.send_request(&peer, body, RequestKind::Join, deadline);
     }
 
-    pub(super) fn handle_join_response(&mut self, result: Result<Reply, Rejection>) {
+    pub(super) fn handle_join_response(
+        &mut self,
+        turn: &Turn,
+        result: Result<Reply, Rejection>,
+    ) -> Option<FirstWrite> {
         // After one request was accepted, the responses to the others do not matter.
-        let State::Joining(joining) = &mut self.forming.state else { return };
+        let State::Joining(joining) = &mut self.state else { return None };
         let error = match result {
             Ok(Reply::Joined { cluster }) => {
                 let (responder, deadline) = (joining.responder.take(), joining.deadline);
-                return self.adopt(cluster, responder, deadline);
+                return Some(self.adopt(turn, cluster, responder, deadline));
             }
-            Ok(_) | Err(Rejection::Unknown) => return,
+            Ok(_) | Err(Rejection::Unknown) => return None,
             Err(Rejection::NotApproved) => JoinError::NotApproved,
             Err(Rejection::WrongSecret) => JoinError::WrongSecret,
             Err(rejection) => {
@@ -265,106 +296,107 @@ impl Driver {
                     matches!(source, MembershipError::NoLeader(_) | MembershipError::InProgress);
                 let error = match source {
                     MembershipError::NoLeader(error) => error.into(),
-                    source => JoinError::Rejected { id: self.env.id, source },
+                    source => JoinError::Rejected { id: turn.env.id, source },
                 };
                 if may_retry {
                     joining.last_error = Some(error);
-                    return;
+                    return None;
                 }
                 error
             }
         };
-        self.fail_joining(error);
+        self.fail_joining(turn, error);
+        None
     }
 
     /// Returns to the search. Reports the error to the caller, or in the status if a listed server
     /// has reported the cluster.
-    fn fail_joining(&mut self, error: JoinError) {
-        let State::Joining(joining) = self.forming.take_state() else { return };
+    fn fail_joining(&mut self, turn: &Turn, error: JoinError) {
+        let State::Joining(joining) = self.take_state() else { return };
         match joining.responder {
-            Responder::None => self.report_join_error(Some(error)),
+            Responder::None => self.report_join_error(turn, Some(error)),
             caller => caller.fail(error),
         }
     }
 
     /// Stores the id of the cluster that has accepted this server. The caller waits for the state
     /// of the cluster until `deadline`.
-    fn adopt(&mut self, cluster: ClusterId, caller: Responder<JoinResult>, deadline: Instant) {
-        self.forming.state =
-            State::CatchingUp(CatchingUp::new(cluster, caller, deadline, self.now));
-        let identity = Some(self.env.identity(cluster));
+    fn adopt(
+        &mut self,
+        turn: &Turn,
+        cluster: ClusterId,
+        caller: Responder<JoinResult>,
+        deadline: Instant,
+    ) -> FirstWrite {
+        self.state = State::CatchingUp(CatchingUp::new(cluster, caller, deadline, turn.now));
+        let identity = Some(turn.env.identity(cluster));
         // The log is idle, because an uninitialized server writes nothing else.
-        self.log.initialize(WriteBatch { identity, sync: true, ..WriteBatch::default() });
+        FirstWrite::Log(Box::new(WriteBatch { identity, sync: true, ..WriteBatch::default() }))
     }
 
-    /// Handles the end of the first write to the log: this server knows its cluster.
-    pub(super) fn initialized(&mut self) {
-        match self.forming.state {
-            State::Founding(_) => self.founded(),
+    /// Handles the end of the first write to the log: this server knows its cluster. Returns the
+    /// position of the first state if it has formed one.
+    pub(super) fn initialized(&mut self, turn: &mut Turn) -> Option<LogId> {
+        match self.state {
+            State::Founding(_) => return self.founded(turn),
             State::CatchingUp(CatchingUp { cluster, .. }) => {
-                self.shared.set_cluster(cluster);
-                self.warn_if_open();
+                turn.shared.set_cluster(cluster);
+                warn_if_open(turn);
             }
             State::Searching | State::Checking(_) | State::Joining(_) | State::Member => {}
         }
+        None
     }
 
     /// Starts the core on the first state of a cluster, which is durable now.
-    fn founded(&mut self) {
-        let State::Founding(founding) = self.forming.take_state() else { return };
+    fn founded(&mut self, turn: &mut Turn) -> Option<LogId> {
+        let State::Founding(founding) = self.take_state() else { return None };
         let Founding { cluster: Cluster { id, membership }, responder, log_write } = *founding;
         let recovered = Recovered {
-            identity: Some(self.env.identity(id)),
+            identity: Some(turn.env.identity(id)),
             base: Base { log_id: FIRST, system: membership.encode() },
             hard_state: FIRST_STATE,
             last: FIRST,
             ..Recovered::default()
         };
         let core = Core::start(Start {
-            id: self.env.id,
-            config: &self.env.config,
-            ticks: self.env.ticks,
-            seed: self.env.seed,
+            id: turn.env.id,
+            config: &turn.env.config,
+            ticks: turn.env.ticks,
+            seed: turn.env.seed,
             recovered,
             snapshot: log_write.map(|(snapshot, _)| snapshot),
             applied: FIRST,
         });
         match core {
-            Ok(core) => self.core = core,
+            Ok(core) => turn.core = core,
             Err(reason) => {
                 let reason = StopReason::Engine(reason);
-                self.shutdown.fail(reason.clone());
-                return responder.fail(reason);
+                turn.shutdown.fail(reason.clone());
+                responder.fail(reason);
+                return None;
             }
         }
-        self.commands.skip_to(FIRST.index, self.core.applied().index);
-        self.shared.set_cluster(id);
-        self.publish();
-        self.warn_if_open();
-        self.become_member();
+        turn.shared.set_cluster(id);
+        turn.publish();
+        warn_if_open(turn);
+        self.become_member(turn);
         responder.respond_locally(Ok(id));
-    }
-
-    /// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines
-    /// who joins a group.
-    fn warn_if_open(&self) {
-        if self.env.host.is_none() {
-            self.shared.warn_if_open(&self.env.config);
-        }
+        Some(FIRST)
     }
 
     /// Gives an accepted server more time while the cluster sends its state, which may be large.
     ///
     /// The leader may need long to write its state, and this server sees only heartbeats until
     /// then. But the leader may also be unable to write it, so this time is limited.
-    fn catch_up(&mut self) {
-        let received = self.shared.received_bytes.load(Ordering::Relaxed)
-            + self.core.last().index
-            + self.core.applied().index;
-        let is_restoring = self.core.is_installing() || self.apply_queue.is_busy();
-        let is_in_contact = self.network.take_contact();
-        let (now, timeout) = (self.now, self.env.config.request_timeout);
-        let State::CatchingUp(state) = &mut self.forming.state else { return };
+    fn catch_up(&mut self, turn: &mut Turn, is_applying: bool) {
+        let received = turn.shared.received_bytes.load(Ordering::Relaxed)
+            + turn.core.last().index
+            + turn.core.applied().index;
+        let is_restoring = turn.core.is_installing() || is_applying;
+        let is_in_contact = turn.network.take_contact();
+        let (now, timeout) = (turn.now, turn.env.config.request_timeout);
+        let State::CatchingUp(state) = &mut self.state else { return };
         if is_restoring || received != state.received.0 {
             state.received = (received, now);
         }
@@ -376,43 +408,43 @@ impl Driver {
             state.responder.take().fail(JoinError::CatchingUp);
         }
         if state.report_at <= now {
-            self.report_join_error(Some(JoinError::CatchingUp));
+            self.report_join_error(turn, Some(JoinError::CatchingUp));
         }
     }
 
     /// Responds to the caller of `join` once the state machine has applied the membership that
     /// names this server. A command proposed earlier could be part of the first snapshot, and its
     /// response would be lost.
-    pub(super) fn finish_joining(&mut self) {
-        if !matches!(self.forming.state, State::CatchingUp(_)) {
+    pub(super) fn finish_joining(&mut self, turn: &Turn, has_restore: bool) {
+        if !matches!(self.state, State::CatchingUp(_)) {
             return;
         }
-        let membership = self.core.membership();
-        let is_ready = membership.member(self.env.id).is_some()
-            && self.core.applied().index >= membership.index()
-            && !self.core.is_installing()
-            && !self.apply_queue.has_restore()
-            && self.is_membership_published();
-        if is_ready && let State::CatchingUp(joined) = self.forming.take_state() {
-            self.become_member();
+        let membership = turn.core.membership();
+        let is_ready = membership.member(turn.env.id).is_some()
+            && turn.core.applied().index >= membership.index()
+            && !turn.core.is_installing()
+            && !has_restore
+            && turn.is_membership_published();
+        if is_ready && let State::CatchingUp(joined) = self.take_state() {
+            self.become_member(turn);
             joined.responder.respond_locally(Ok(()));
         }
     }
 
     /// Ends the search for a cluster.
-    fn become_member(&mut self) {
-        self.report_join_error(None);
-        (self.forming.state, self.forming.search) = (State::Member, None);
+    fn become_member(&mut self, turn: &Turn) {
+        self.report_join_error(turn, None);
+        (self.state, self.search) = (State::Member, None);
     }
 
     /// Publishes and logs why a server that is started with a list is not part of a cluster yet,
     /// unless the reason has not changed.
-    fn report_join_error(&mut self, error: Option<JoinError>) {
-        if self.forming.search.is_none() {
+    fn report_join_error(&mut self, turn: &Turn, error: Option<JoinError>) {
+        if self.search.is_none() {
             return;
         }
         let mut is_new = false;
-        self.shared.publish(|status| {
+        turn.shared.publish(|status| {
             is_new = status.join_error != error;
             status.join_error.clone_from(&error);
             is_new
@@ -422,12 +454,13 @@ impl Driver {
         }
     }
 
-    /// Sends this server's id, list and cluster to an uninitialized server.
+    /// Returns this server's id, list and cluster for an uninitialized server, and whether the join
+    /// policy must approve that server first.
     ///
     /// The id of the cluster is a secret: a host that knows it can send requests like a member.
     /// Only members and servers that may join receive it.
-    pub(super) fn introduce(&mut self, id: RequestId, sender: Member) {
-        let mut cluster = self.known_cluster();
+    pub(super) fn introduce(&self, turn: &Turn, sender: &Member) -> (Reply, bool) {
+        let (mut cluster, mut needs_approval) = (self.known_cluster(turn), false);
         if let Some(Cluster { membership, .. }) = &mut cluster {
             // Only a first membership is needed completely. An unknown host must not cause large
             // responses to any address.
@@ -436,30 +469,50 @@ impl Driver {
             }
             // A member must learn that it has lost its disk, also if no new server may join.
             let known = membership.member(sender.id);
-            if known.is_none_or(|member| member.address != sender.address)
-                && let Err(rejection) =
-                    self.admission.check_approval(&sender, self.now, &self.env, &self.shared)
-            {
-                return self.network.respond_to_joiner(id, sender.address, Err(rejection));
-            }
+            needs_approval = known.is_none_or(|member| member.address != sender.address);
         }
-        let listed = self.forming.search.as_ref().map(|search| search.formation.addresses());
+        let listed = self.search.as_ref().map(|search| search.formation.addresses());
         let addresses = listed.unwrap_or_default().to_vec();
-        let introduction = Introduction { id: self.env.id, addresses, cluster };
-        let reply = Reply::Introduced { introduction: introduction.encode() };
-        self.network.respond_to_joiner(id, sender.address, Ok(reply));
+        let introduction = Introduction { id: turn.env.id, addresses, cluster };
+        (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
     }
 
     /// Returns this server's cluster, even while the server still writes its first state. Other
     /// servers must not form another cluster in the meantime.
-    fn known_cluster(&self) -> Option<Cluster> {
-        let id = match &self.forming.state {
+    fn known_cluster(&self, turn: &Turn) -> Option<Cluster> {
+        let id = match &self.state {
             State::Searching | State::Checking(_) | State::Joining(_) => return None,
             State::Founding(founding) => return Some(founding.cluster.clone()),
             State::CatchingUp(catching_up) => catching_up.cluster,
-            State::Member => self.shared.local().cluster,
+            State::Member => turn.shared.local().cluster,
         };
-        Some(Cluster { id, membership: self.shared.status().membership })
+        Some(Cluster { id, membership: turn.shared.status().membership })
+    }
+}
+
+fn request_introduction(turn: &mut Turn, round: u64, address: String, deadline: Instant) {
+    let peer = Peer { id: None, address: address.clone() };
+    let body = RequestBody::Discover { sender: turn.env.member(), proof: None };
+    // A server that cannot be reached now receives another request later.
+    let _ = turn.send_request(&peer, body, RequestKind::Discover { round, address }, deadline);
+}
+
+/// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines
+/// who joins a group.
+fn warn_if_open(turn: &Turn) {
+    if turn.env.host.is_none() {
+        turn.shared.warn_if_open(&turn.env.config);
+    }
+}
+
+/// Remembers the address of a member that has responded to a request of this member.
+fn handle_located(turn: &mut Turn, address: &str, result: Result<Reply, Rejection>) {
+    let Ok(Reply::Introduced { introduction }) = result else { return };
+    let Ok(introduction) = Introduction::decode(introduction) else { return };
+    let own = turn.shared.local().cluster;
+    if introduction.cluster.is_some_and(|cluster| cluster.id == own) {
+        let (membership, id) = (turn.core.membership(), introduction.id);
+        turn.network.peers.note_sender(membership, id, &address.into());
     }
 }
 

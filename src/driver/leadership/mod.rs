@@ -1,131 +1,236 @@
 //! Leader changes, and transfers of leadership. A transfer begins because a caller requests it,
 //! because the leader leaves the cluster, shuts down or has a state machine that hangs, or because
-//! `preferred_leader.rs` finds a better leader in a tick. `transfer.rs` selects the target if there
-//! is a choice. At the end of each turn, the event loop checks whether the transfer has ended.
+//! `preferred_leader.rs` finds a better leader in a tick. At the end of each turn, the event loop
+//! checks whether the transfer has ended.
 
 use std::time::Instant;
 
-pub(super) mod preferred_leader;
-pub(super) mod transfer;
+use bytes::Bytes;
 
-use super::Driver;
-use super::messages::{Completion, Purpose, RequestKind, Responder, TransferResult};
+mod preferred_leader;
+
+use self::preferred_leader::{PreferredLeader, find_preferred};
+use super::messages::{
+    ChangeRequest, Completion, Next, Purpose, RequestKind, Responder, TransferResult,
+};
+use super::peers::probes::REQUEST_APPLIED;
+use super::turn::Turn;
 use crate::common::id::NodeId;
+use crate::core::Core;
 use crate::error::{NoLeader, StopReason};
-use crate::membership::Role;
+use crate::membership::{Membership, MembershipError, Role};
 use crate::results::operations::TransferError;
 use crate::transport::RequestBody;
 
-impl Driver {
-    /// Handles a change of the term or the leader.
-    pub(super) fn handle_leader_change(&mut self) {
-        self.requests.resume();
-        self.state_replacement.handle_leader_change();
-        self.log_clock.handle_leader_change();
-        self.snapshot_transfers.cancel();
-        // `announce_commit` sends it.
-        self.core.defer_commit_index();
-        for completion in self.leadership_checks.handle_leader_change() {
-            self.complete(completion);
-        }
-        // The old leader responds soon or not at all.
-        self.requests.handle_leader_change(self.now + self.env.config.election_timeout);
-    }
+#[derive(Default)]
+pub(super) struct Leadership {
+    /// There is at most one. It is pending until the target leads or this server serves again.
+    transfer: Option<Transfer>,
+    preferred_leader: PreferredLeader,
+    /// The time at which a leader whose state machine hangs contacts the other voters again.
+    next_applied_request: Option<Instant>,
+}
 
+struct Transfer {
+    target: NodeId,
+    purpose: Purpose,
+    /// The time until which this server waits for a new leader after it has stepped down.
+    deadline: Instant,
+}
+
+impl Leadership {
     pub(super) fn request_transfer(
         &mut self,
+        turn: &mut Turn,
         to: NodeId,
         responder: Responder<TransferResult>,
         deadline: Instant,
-    ) {
-        if self.core.is_leader() {
-            return self.transfer(to, responder, deadline);
+    ) -> Next {
+        if turn.core.is_leader() {
+            return self.transfer(turn, to, responder, deadline);
         }
         let kind = RequestKind::Transfer(responder);
-        self.send_to_leader(RequestBody::Transfer { to }, kind, deadline);
+        turn.send_to_leader(RequestBody::Transfer { to }, kind, deadline);
+        Next::Nothing
     }
 
     pub(super) fn transfer(
         &mut self,
+        turn: &mut Turn,
         target: NodeId,
         responder: Responder<TransferResult>,
         deadline: Instant,
-    ) {
-        if !self.core.can_serve() || !self.is_membership_published() {
-            return self.respond(responder, Err(NoLeader::default().into()));
+    ) -> Next {
+        if !turn.core.can_serve() || !turn.is_membership_published() {
+            let result = Err(NoLeader::default().into());
+            return Next::Complete(Completion::Transfer(responder, result));
         }
-        let result = match self.core.membership().member(target) {
+        let result = match turn.core.membership().member(target) {
             None => Err(TransferError::NotFound { id: target }),
             Some(member) if member.role == Role::Learner => {
                 Err(TransferError::NotVoter { id: target })
             }
-            Some(_) if self.transfer.is_pending() => Err(TransferError::InProgress),
-            Some(_) if target == self.env.id => Ok(()),
-            Some(_) => return self.start_transfer(target, Purpose::Request(responder), deadline),
+            Some(_) if self.transfer.is_some() => Err(TransferError::InProgress),
+            Some(_) if target == turn.env.id => Ok(()),
+            Some(_) => {
+                self.start(turn, target, Purpose::Request(responder), deadline);
+                return Next::Nothing;
+            }
         };
-        self.complete_when_confirmed(Completion::Transfer(responder, result), deadline);
+        Next::Confirm(Completion::Transfer(responder, result), deadline)
     }
 
-    pub(super) fn start_transfer(&mut self, target: NodeId, purpose: Purpose, deadline: Instant) {
+    /// Transfers the leadership before a change `after` which this leader is no voter, if possible.
+    pub(super) fn leave(
+        &mut self,
+        turn: &mut Turn,
+        request: ChangeRequest,
+        after: &Membership,
+    ) -> Next {
+        let target = best_target(turn, after).filter(|_| !self.is_busy());
+        let Some(target) = target else { return Next::Propose(request) };
+        let deadline = request.deadline;
+        self.start(turn, target, Purpose::Change(request), deadline);
+        Next::Nothing
+    }
+
+    /// Shuts the node down for a caller. A leader transfers its leadership first, so that the
+    /// cluster does not wait for an election timeout.
+    pub(super) fn request_shutdown(&mut self, turn: &mut Turn) {
+        if matches!(self.transfer, Some(Transfer { purpose: Purpose::Shutdown, .. })) {
+            return;
+        }
+        if turn.core.can_serve()
+            && let Some(target) = best_target(turn, turn.core.membership())
+        {
+            // It would otherwise stop before the target of an earlier transfer can campaign.
+            self.fail_all(turn, &StopReason::Shutdown);
+            let deadline = turn.now + turn.env.config.election_timeout;
+            return self.start(turn, target, Purpose::Shutdown, deadline);
+        }
+        turn.shutdown.begin(StopReason::Shutdown);
+    }
+
+    /// Fails the transfer because the node stops. Another server that requested it gets no
+    /// response.
+    pub(super) fn fail_all(&mut self, turn: &mut Turn, reason: &StopReason) {
+        match self.transfer.take().map(|transfer| transfer.purpose) {
+            Some(Purpose::Change(request)) => {
+                turn.respond(request.responder, Err(MembershipError::Stopped(reason.clone())))
+            }
+            Some(Purpose::Request(responder)) => responder.fail(reason.clone()),
+            Some(Purpose::Shutdown) | None => {}
+        }
+    }
+
+    fn start(&mut self, turn: &mut Turn, target: NodeId, purpose: Purpose, deadline: Instant) {
         // After this leader has stepped down, a new one should be elected soon.
-        let deadline = deadline.min(self.now + 3 * self.env.config.election_timeout);
-        self.transfer.start(target, purpose, deadline);
-        self.reporter.transfer_started(target, self.core.term());
-        self.core.handle_transfer(target.raft_id());
+        let deadline = deadline.min(turn.now + 3 * turn.env.config.election_timeout);
+        self.transfer = Some(Transfer { target, purpose, deadline });
+        turn.reporter.transfer_started(target, turn.core.term());
+        turn.core.handle_transfer(target.raft_id());
     }
 
     /// Responds to the caller of a transfer that has ended, or continues with the removal of this
     /// server.
-    pub(super) fn finish_transfer(&mut self) {
-        let ended = self.transfer.take_ended(self.now, &self.core);
-        if let Some((_, Err(_))) = &ended {
-            self.reporter.transfer_failed();
+    pub(super) fn finish_transfer(&mut self, turn: &mut Turn) -> Next {
+        let Some((purpose, result)) = self.take_ended(turn.now, &turn.core) else {
+            return Next::Nothing;
+        };
+        if result.is_err() {
+            turn.reporter.transfer_failed();
         }
-        match ended {
-            None => {}
-            Some((Purpose::Request(responder), result)) => self.respond(responder, result),
-            // Another server leads now, or no other server can.
-            Some((Purpose::Shutdown, _)) => self.shutdown.begin(StopReason::Shutdown),
+        match purpose {
             // No other server can lead. This leader commits its own removal and steps down.
-            Some((Purpose::Change(request), _)) if self.core.is_leader() => {
-                let planned = self.core.plan_change(&request.change, request.options);
-                self.propose_change(request, planned);
-            }
-            Some((Purpose::Change(request), _)) if request.responder.is_local() => {
-                self.request_change(request);
-            }
+            Purpose::Change(request) if turn.core.is_leader() => Next::Propose(request),
+            Purpose::Change(request) if request.responder.is_local() => Next::Change(request),
             // The server that sent the request sends it to the new leader.
-            Some((Purpose::Change(request), _)) => {
-                self.respond(request.responder, Err(NoLeader::default().into()));
+            Purpose::Change(request) => request.reject(NoLeader::default()),
+            Purpose::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
+            // Another server leads now, or no other server can.
+            Purpose::Shutdown => {
+                turn.shutdown.begin(StopReason::Shutdown);
+                Next::Nothing
             }
         }
     }
 
-    /// Returns whether this leader can begin a transfer.
-    pub(super) fn may_transfer(&self) -> bool {
-        self.core.can_serve() && !self.transfer.is_pending()
+    /// Returns the purpose and the result of a transfer that has ended.
+    fn take_ended(&mut self, now: Instant, core: &Core) -> Option<(Purpose, TransferResult)> {
+        let transfer = self.transfer.as_ref()?;
+        let result = if core.is_leader() {
+            match core.transfer_target() {
+                Some(_) => return None,
+                // The engine aborts a transfer after an election timeout.
+                None => Err(TransferError::TimedOut),
+            }
+        } else if core.leader() == transfer.target.raft_id() {
+            Ok(())
+        } else if core.leader() != 0 || transfer.deadline <= now {
+            Err(TransferError::TimedOut)
+        } else {
+            return None;
+        };
+        self.transfer.take().map(|transfer| (transfer.purpose, result))
     }
 
-    /// Transfers leadership to a voter with a higher priority.
-    pub(super) fn prefer_leader(&mut self) {
-        let timeout = self.env.config.election_timeout;
-        let is_busy = self.transfer.is_pending()
-            || self.changes.is_pending()
-            || self.state_replacement.blocks_snapshots();
-        if !is_busy
-            && let Some(target) = self.preferred_leader.next(
-                self.now,
-                &self.core,
-                timeout,
-                PREFERENCE_PAUSE * timeout,
-            )
-        {
-            let deadline = self.now + self.env.config.request_timeout;
-            self.transfer(target, Responder::None, deadline);
+    /// Reports a state machine that hangs. A leader also requests the last applied entry of the
+    /// other voters. Call this once per tick.
+    pub(super) fn watch_state_machine(&mut self, turn: &mut Turn) {
+        let stall = turn.shared.watch_state_machine();
+        let is_due = self.next_applied_request.is_none_or(|at| at <= turn.now);
+        if stall.is_none() || !is_due || !self.may_transfer(turn) {
+            return;
         }
+        self.next_applied_request = Some(turn.now + turn.env.config.election_timeout);
+        let content = Bytes::from_static(REQUEST_APPLIED);
+        turn.send_probes(&content, |member| member.role == Role::Voter);
+    }
+
+    /// Transfers the leadership to a voter that has applied the command in which the state machine
+    /// of this leader hangs.
+    pub(super) fn handle_applied(&mut self, turn: &mut Turn, from: NodeId, applied: u64) {
+        let stall = turn.shared.watch_state_machine();
+        let has_applied = stall.is_some_and(|stall| stall.at.index <= applied);
+        if has_applied && self.may_transfer(turn) && turn.core.membership().is_voter(from) {
+            let deadline = turn.now + turn.env.config.request_timeout;
+            self.start(turn, from, Purpose::Request(Responder::None), deadline);
+        }
+    }
+
+    /// Transfers leadership to a voter with a higher priority, unless the members or the state of
+    /// the cluster are being replaced.
+    pub(super) fn prefer_leader(&mut self, turn: &mut Turn, is_changing: bool) -> Next {
+        if is_changing || self.is_busy() {
+            return Next::Nothing;
+        }
+        let Some(target) = self.preferred_leader.next(turn) else { return Next::Nothing };
+        let deadline = turn.now + turn.env.config.request_timeout;
+        self.transfer(turn, target, Responder::None, deadline)
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.transfer.is_some()
+    }
+
+    /// Returns whether this leader will transfer its leadership without a call.
+    pub(super) fn has_duties(turn: &Turn) -> bool {
+        find_preferred(&turn.core).into_iter().any(|(_, id)| !turn.has_failed(id))
+    }
+
+    fn may_transfer(&self, turn: &Turn) -> bool {
+        turn.core.can_serve() && self.transfer.is_none()
     }
 }
 
-/// The number of election timeouts for which a voter with a higher priority must keep up before it
-/// leads. A server that fails repeatedly would otherwise cause many leader changes.
-const PREFERENCE_PAUSE: u32 = 5;
+/// Returns the best target for a transfer: the reachable voter with the longest log. It must still
+/// be a voter in the membership `after` the transfer.
+fn best_target(Turn { core, env, .. }: &Turn, after: &Membership) -> Option<NodeId> {
+    let others = core.membership().voters().filter(|member| member.id != env.id);
+    let staying = others.filter(|member| after.is_voter(member.id));
+    let reachable = staying.filter_map(|member| {
+        let (matched, is_reachable, _) = core.progress(member.id.raft_id())?;
+        is_reachable.then_some((matched, member.priority, member.id))
+    });
+    reachable.max().map(|(.., id)| id)
+}

@@ -1,10 +1,11 @@
 //! Prefers a leader with a high priority.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::driver::catch_up_rounds::CatchUpRounds;
+use crate::driver::turn::Turn;
 
 /// Finds a voter that should lead instead of this server.
 ///
@@ -23,15 +24,11 @@ impl PreferredLeader {
     /// Returns the reachable voter with the highest priority, if it is higher than that of this
     /// server, and if the voter has kept up for long enough. Call this once per tick.
     ///
-    /// `pause` is the time that it must keep up. Each transfer without lasting success doubles it,
-    /// because a server that cannot lead would otherwise cause many leader changes.
-    pub(crate) fn next(
-        &mut self,
-        now: Instant,
-        core: &Core,
-        timeout: Duration,
-        pause: Duration,
-    ) -> Option<NodeId> {
+    /// Each transfer without lasting success doubles this time, because a server that cannot lead
+    /// would otherwise cause many leader changes.
+    pub(crate) fn next(&mut self, turn: &Turn) -> Option<NodeId> {
+        let (now, core, timeout) = (turn.now, &turn.core, turn.env.config.election_timeout);
+        let pause = PREFERENCE_PAUSE * timeout;
         let preferred = find_preferred(core);
         self.rounds.retain(|id| preferred.iter().any(|(_, one)| *one == id));
         let ready =
@@ -63,4 +60,7 @@ pub(crate) fn find_preferred(core: &Core) -> Vec<(i32, NodeId)> {
     preferred.map(|voter| (voter.priority, voter.id)).collect()
 }
 
+/// The number of election timeouts for which a voter with a higher priority must keep up before it
+/// leads. A server that fails repeatedly would otherwise cause many leader changes.
+const PREFERENCE_PAUSE: u32 = 5;
 const MAX_DOUBLINGS: u32 = 8;

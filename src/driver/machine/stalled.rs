@@ -4,12 +4,7 @@
 //! transfers its leadership, but only to a server that has already applied the command. If the
 //! command hangs everywhere, another leader would be no better.
 
-use bytes::Bytes;
-
-use crate::driver::Driver;
-use crate::driver::peers::probes::REQUEST_APPLIED;
 use crate::driver::shared::SharedNode;
-use crate::membership::Role;
 use crate::results::event::EventKind;
 use crate::state::applying::Stall;
 
@@ -33,21 +28,5 @@ impl SharedNode {
             });
         }
         stall
-    }
-}
-
-impl Driver {
-    /// Reports a state machine that hangs. A leader also requests the last applied entry of the
-    /// other voters, and transfers its leadership to one that has applied the command
-    /// (`handle_probe`). Call this once per tick.
-    pub(crate) fn watch_state_machine(&mut self) {
-        let stall = self.shared.watch_state_machine();
-        let is_due = self.next_applied_request.is_none_or(|at| at <= self.now);
-        if stall.is_none() || !is_due || !self.may_transfer() {
-            return;
-        }
-        self.next_applied_request = Some(self.now + self.env.config.election_timeout);
-        let content = Bytes::from_static(REQUEST_APPLIED);
-        self.send_probes(&content, |member| member.role == Role::Voter);
     }
 }

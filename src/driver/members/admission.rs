@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::common::limits::Limits;
-use crate::driver::env::Env;
-use crate::driver::shared::SharedNode;
-use crate::membership::{Member, Membership};
+use crate::driver::turn::Turn;
+use crate::membership::Member;
 use crate::results::event::{EventKind, JoinRejection};
 use crate::transport::{Rejection, Request, RequestBody, RequestId};
 
@@ -42,10 +41,8 @@ impl JoinAdmission {
     /// The error is the response; `None` means that no response is sent.
     pub(crate) fn check_secret(
         &mut self,
+        turn: &Turn,
         request: &Request,
-        now: Instant,
-        env: &Env,
-        shared: &SharedNode,
     ) -> Result<(), Option<Rejection>> {
         let (member, proof) = match &request.body {
             RequestBody::Discover { sender, proof } => (sender, proof),
@@ -55,25 +52,19 @@ impl JoinAdmission {
         if !member.is_valid() {
             // `Raft::join` never sends such a member. A response could go to an address of any
             // length.
-            shared.count(|counters| counters.rejected_joins += 1);
+            turn.shared.count(|counters| counters.rejected_joins += 1);
             return Err(None);
         }
-        let policy = &env.config.join_policy;
-        let checked = policy.check_secret(env.group, request.id, member, proof.as_ref());
-        checked.map_err(|rejection| Some(self.reject(member, rejection, now, shared)))
+        let policy = &turn.env.config.join_policy;
+        let checked = policy.check_secret(turn.env.group, request.id, member, proof.as_ref());
+        checked.map_err(|rejection| Some(self.reject(turn, member, rejection)))
     }
 
     /// Checks whether the application permits `member` to join. The leader calls this for a request
     /// to join, and the member that responds for a discovery request.
-    pub(crate) fn check_approval(
-        &mut self,
-        member: &Member,
-        now: Instant,
-        env: &Env,
-        shared: &SharedNode,
-    ) -> Result<(), Rejection> {
-        let approved = env.config.join_policy.check_approval(member);
-        approved.map_err(|rejection| self.reject(member, rejection, now, shared))
+    pub(crate) fn check_approval(&mut self, turn: &Turn, member: &Member) -> Result<(), Rejection> {
+        let approved = turn.env.config.join_policy.check_approval(member);
+        approved.map_err(|rejection| self.reject(turn, member, rejection))
     }
 
     /// Records the request `number` to a joining server, which must respond before it is added.
@@ -104,52 +95,40 @@ impl JoinAdmission {
 
     /// Reports joining servers that did not respond before the deadline, unless they have become
     /// members.
-    pub(crate) fn expire(&mut self, now: Instant, membership: &Membership, shared: &SharedNode) {
-        let is_expired = |(_, joiner): &mut (u64, Joiner)| joiner.deadline <= now;
+    pub(crate) fn expire(&mut self, turn: &Turn) {
+        let is_expired = |(_, joiner): &mut (u64, Joiner)| joiner.deadline <= turn.now;
         let expired: Vec<_> = self.contacts.extract_if(.., is_expired).collect();
         for (_, Joiner { member, .. }) in expired {
-            if membership.member(member.id).is_none() {
-                self.report(&member, JoinRejection::Unreachable, now, shared);
+            if turn.core.membership().member(member.id).is_none() {
+                self.report(turn, &member, JoinRejection::Unreachable);
             }
         }
     }
 
     /// Reports a request that only members may send.
-    pub(crate) fn report_unknown(&mut self, from: NodeId, now: Instant, shared: &SharedNode) {
-        shared.count(|counters| counters.rejected_requests += 1);
-        if now >= self.next_request {
-            self.next_request = now + WARNING_INTERVAL;
-            shared.record(EventKind::RequestRejected { from });
+    pub(crate) fn report_unknown(&mut self, turn: &Turn, from: NodeId) {
+        turn.shared.count(|counters| counters.rejected_requests += 1);
+        if turn.now >= self.next_request {
+            self.next_request = turn.now + WARNING_INTERVAL;
+            turn.shared.record(EventKind::RequestRejected { from });
         }
     }
 
-    fn reject(
-        &mut self,
-        member: &Member,
-        rejection: Rejection,
-        now: Instant,
-        shared: &SharedNode,
-    ) -> Rejection {
-        shared.count(|counters| counters.rejected_joins += 1);
+    fn reject(&mut self, turn: &Turn, member: &Member, rejection: Rejection) -> Rejection {
+        turn.shared.count(|counters| counters.rejected_joins += 1);
         let reason = match rejection {
             Rejection::WrongSecret => JoinRejection::WrongSecret,
             _ => JoinRejection::NotApproved,
         };
-        self.report(member, reason, now, shared);
+        self.report(turn, member, reason);
         rejection
     }
 
-    fn report(
-        &mut self,
-        member: &Member,
-        reason: JoinRejection,
-        now: Instant,
-        shared: &SharedNode,
-    ) {
-        if now >= self.next_join {
-            self.next_join = now + WARNING_INTERVAL;
+    fn report(&mut self, turn: &Turn, member: &Member, reason: JoinRejection) {
+        if turn.now >= self.next_join {
+            self.next_join = turn.now + WARNING_INTERVAL;
             let (id, address) = (member.id, member.address.clone());
-            shared.record(EventKind::JoinRejected { id, address, reason });
+            turn.shared.record(EventKind::JoinRejected { id, address, reason });
         }
     }
 }

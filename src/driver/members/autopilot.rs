@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
-use crate::config::Config;
 use crate::core::Core;
 use crate::driver::catch_up_rounds::CatchUpRounds;
+use crate::driver::turn::Turn;
 use crate::membership::{Change, Observation, Observations, ServerHealth};
 
 /// Promotes learners that have caught up, and removes servers that have failed.
@@ -20,41 +20,32 @@ pub(crate) struct Autopilot {
 
 impl Autopilot {
     /// Records the current state of the members.
-    pub(crate) fn observe(&mut self, core: &Core, config: &Config) {
+    pub(crate) fn observe(&mut self, Turn { core, env, .. }: &Turn) {
         if !core.is_leader() {
             return self.observations.clear();
         }
-        let tick = config.tick;
-        let max_silence = 2 * config.heartbeat_interval + tick;
+        let tick = env.config.tick;
+        let max_silence = 2 * env.config.heartbeat_interval + tick;
         let observe = |id| observe(core, id, tick);
         self.observations.update(time(tick, core.ticks()), max_silence, core.membership(), observe);
     }
 
     /// Returns the next change, if the leader should make one. Call this once per tick.
-    pub(crate) fn next_change(
-        &mut self,
-        now: Instant,
-        core: &Core,
-        config: &Config,
-    ) -> Option<Change> {
-        self.observe(core, config);
-        let promotion = self.next_promotion(now, core, config.election_timeout);
-        if promotion.is_some() || !core.can_serve() {
+    pub(crate) fn next_change(&mut self, turn: &Turn) -> Option<Change> {
+        self.observe(turn);
+        let promotion = self.next_promotion(turn);
+        if promotion.is_some() || !turn.core.can_serve() {
             return promotion;
         }
-        self.observations.next_removal(core.membership())
+        self.observations.next_removal(turn.core.membership())
     }
 
     /// Returns the change that promotes learners that have caught up.
     ///
     /// If some members are to leave at the same time, all learners are promoted in one change.
     /// Otherwise, the settings of autopilot may let a learner wait.
-    fn next_promotion(
-        &mut self,
-        now: Instant,
-        core: &Core,
-        max_duration: Duration,
-    ) -> Option<Change> {
+    fn next_promotion(&mut self, turn: &Turn) -> Option<Change> {
+        let (now, core, max_duration) = (turn.now, &turn.core, turn.env.config.election_timeout);
         let membership = core.membership();
         let can_serve = core.can_serve();
         self.rounds.retain(|id| can_serve && membership.is_staging(id));
@@ -90,8 +81,8 @@ impl Autopilot {
     }
 
     /// Records that a member shuts down.
-    pub(crate) fn shutdown_announced(&mut self, id: NodeId, core: &Core, config: &Config) {
-        let now = time(config.tick, core.ticks());
+    pub(crate) fn shutdown_announced(&mut self, Turn { core, env, .. }: &Turn, id: NodeId) {
+        let now = time(env.config.tick, core.ticks());
         self.observations.shutdown_announced(id, now, core.membership());
     }
 

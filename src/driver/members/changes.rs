@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::config::Config;
-use crate::core::{ChangeOutcome, Core};
+use crate::core::ChangeOutcome;
 use crate::driver::messages::{ChangeResult, Completion, Responder};
+use crate::driver::turn::Turn;
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Change, MembershipError};
 
@@ -82,24 +82,19 @@ impl MembershipChanges {
 
     /// Returns the result that waits for the voters, if they have confirmed the membership or the
     /// time has ended.
-    pub(crate) fn take_confirmed(
-        &mut self,
-        now: Instant,
-        core: &Core,
-        config: &Config,
-    ) -> Option<Completion> {
+    pub(crate) fn take_confirmed(&mut self, turn: &Turn) -> Option<Completion> {
         let change = self.pending.as_mut()?;
         let Step::Confirmation(result) = &change.step else { return None };
-        if !core.is_leader() {
+        if !turn.core.is_leader() {
             // Only the responses to its last messages can still arrive.
-            change.deadline = change.deadline.min(now + config.election_timeout);
+            change.deadline = change.deadline.min(turn.now + turn.env.config.election_timeout);
         }
         // The error must arrive at another server before its own deadline.
         let is_remote = !change.responder.is_local();
-        let margin = if is_remote { config.election_timeout / 2 } else { Duration::ZERO };
-        let result = match core.is_membership_confirmed() {
+        let margin = if is_remote { turn.env.config.election_timeout / 2 } else { Duration::ZERO };
+        let result = match turn.core.is_membership_confirmed() {
             true => (**result).clone(),
-            false if change.deadline <= now + margin => Err(MembershipError::Unconfirmed),
+            false if change.deadline <= turn.now + margin => Err(MembershipError::Unconfirmed),
             false => return None,
         };
         self.pending.take().map(|change| Completion::change(change.responder, result))

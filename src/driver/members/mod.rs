@@ -2,80 +2,105 @@
 //! in each tick also `autopilot.rs` and `own_entry.rs`. The leader plans a change with the rules in
 //! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
 //! receives the result after the commit is durable, when the status contains the new membership.
-//! After a change of the voters, a majority of the new ones must also confirm it.
-//! `moved.rs` finds members with another address.
+//! After a change of the voters, a majority of the new ones must also confirm it. `moved.rs` finds
+//! members with another address.
 
-pub(super) mod admission;
-pub(super) mod autopilot;
-pub(super) mod changes;
+mod admission;
+mod autopilot;
+mod changes;
 mod joiners;
 mod moved;
-pub(super) mod own_entry;
+mod own_entry;
 
-use self::autopilot::time;
-use self::moved::Location;
-use super::Driver;
-use super::leadership::transfer::best_target;
-use super::messages::{ChangeRequest, Completion, ProgressResult, Purpose, RequestKind, Responder};
+use self::admission::JoinAdmission;
+use self::autopilot::{Autopilot, time};
+use self::changes::MembershipChanges;
+use self::moved::{Location, locate};
+use self::own_entry::{OwnEntry, wanted_entry};
+use super::messages::{ChangeRequest, Completion, Next, RequestKind, Responder};
+use super::turn::Turn;
 use crate::common::id::NodeId;
-use crate::error::{NoLeader, Removed};
+use crate::core::ChangeOutcome;
+use crate::error::{NoLeader, StopReason};
 use crate::membership::{Change, ChangeOptions, ChangeRecord, Membership, MembershipError};
 use crate::results::event::EventKind;
 use crate::results::status::Progress;
 use crate::transport::RequestBody;
 
-impl Driver {
+pub(super) struct Members {
+    pub(super) admission: JoinAdmission,
+    pub(super) autopilot: Autopilot,
+    changes: MembershipChanges,
+    own_entry: OwnEntry,
+}
+
+impl Members {
+    pub(super) fn new(turn: &Turn) -> Self {
+        Self {
+            admission: JoinAdmission::new(turn.now),
+            autopilot: Autopilot::default(),
+            changes: MembershipChanges::default(),
+            own_entry: OwnEntry::new(turn.now),
+        }
+    }
+
     /// Changes the membership, on this server or through the leader. Without a leader, the handle
     /// retries until its deadline.
-    pub(super) fn request_change(&mut self, request: ChangeRequest) {
-        if self.core.is_leader() {
-            return self.change(request);
+    pub(super) fn request_change(&mut self, turn: &mut Turn, request: ChangeRequest) -> Next {
+        if turn.core.is_leader() {
+            return self.change(turn, request);
         }
         let ChangeRequest { change, options, responder, deadline } = request;
         let body = RequestBody::Change { change, options };
-        self.send_to_leader(body, RequestKind::Change(responder), deadline);
+        turn.send_to_leader(body, RequestKind::Change(responder), deadline);
+        Next::Nothing
     }
 
     /// Changes the membership. A leader that is to be removed transfers its leadership first.
-    pub(super) fn change(&mut self, request: ChangeRequest) {
-        if !self.core.can_serve() {
-            return self.respond(request.responder, Err(NoLeader::default().into()));
+    pub(super) fn change(&mut self, turn: &mut Turn, request: ChangeRequest) -> Next {
+        if !turn.core.can_serve() {
+            return request.reject(NoLeader::default());
         }
-        if self.changes.is_pending() || !self.is_membership_published() {
-            return self.respond(request.responder, Err(MembershipError::InProgress));
+        if self.changes.is_pending() || !turn.is_membership_published() {
+            return request.reject(MembershipError::InProgress);
         }
-        if is_repeated_removal(&request, self.core.membership())
-            && !self.core.is_membership_confirmed()
+        if is_repeated_removal(&request, turn.core.membership())
+            && !turn.core.is_membership_confirmed()
         {
-            return self.changes.postpone(request.responder, request.deadline);
+            self.changes.postpone(request.responder, request.deadline);
+            return Next::Nothing;
         }
-        let planned = self.core.plan_change(&request.change, request.options);
+        let planned = turn.core.plan_change(&request.change, request.options);
         if request.options.is_preview {
-            let now = self.core.membership();
+            let now = turn.core.membership();
             let result = planned.map(|record| match record {
                 Some(record) => record.after.with_index_of(now),
                 None => now.clone(),
             });
             let completion = Completion::change(request.responder, result);
-            return self.complete_when_confirmed(completion, request.deadline);
+            return Next::Confirm(completion, request.deadline);
         }
-        if !self.transfer.is_pending()
-            && let Ok(Some(record)) = &planned
-            && !record.after.is_voter(self.env.id)
-            && let Some(target) = best_target(&self.core, self.env.id, &record.after)
-        {
-            let deadline = request.deadline;
-            return self.start_transfer(target, Purpose::Change(request), deadline);
+        match planned {
+            Ok(Some(record)) if !record.after.is_voter(turn.env.id) => {
+                Next::Leave(request, Box::new(record.after))
+            }
+            planned => self.propose_change(turn, request, planned),
         }
-        self.propose_change(request, planned);
+    }
+
+    /// Proposes the removal or demotion of this leader, because no other server can take over.
+    pub(super) fn propose_leaving(&mut self, turn: &mut Turn, request: ChangeRequest) -> Next {
+        let planned = turn.core.plan_change(&request.change, request.options);
+        self.propose_change(turn, request, planned)
     }
 
     /// Proposes a change that the core has just planned.
-    pub(super) fn propose_change(
+    fn propose_change(
         &mut self,
+        turn: &mut Turn,
         request: ChangeRequest,
         mut planned: Result<Option<ChangeRecord>, MembershipError>,
-    ) {
+    ) -> Next {
         let ChangeRequest { change, options, responder, deadline } = request;
         let mut exchanged = None;
         if self.changes.is_pending() {
@@ -84,12 +109,12 @@ impl Driver {
         if let (Change::Update(_), Err(error)) = (&change, &planned)
             && let Some(holder) = holder_of(error)
         {
-            match self.locate(holder) {
+            match locate(turn, holder) {
                 Location::Known => {}
                 Location::Moved => {
                     exchanged = Some(holder);
                     let options = ChangeOptions { moved: exchanged, ..options };
-                    planned = self.core.plan_change(&change, options);
+                    planned = turn.core.plan_change(&change, options);
                 }
                 Location::Unknown => planned = Err(MembershipError::InProgress),
             }
@@ -97,160 +122,160 @@ impl Driver {
         let changes_voters = planned.as_ref().is_ok_and(|record| {
             record
                 .as_ref()
-                .is_some_and(|record| !self.core.membership().has_voters_of(&record.after))
+                .is_some_and(|record| !turn.core.membership().has_voters_of(&record.after))
         });
         let proposed = planned
-            .and_then(|record| record.map(|record| self.core.handle_change(&record)).transpose());
+            .and_then(|record| record.map(|record| turn.core.handle_change(&record)).transpose());
         let result = match proposed {
             Ok(Some(_)) => {
                 match (&change, exchanged) {
                     (Change::Update(member), Some(other)) => {
                         let member = member.id;
-                        self.shared.record(EventKind::MembersExchanged { member, other });
+                        turn.shared.record(EventKind::MembersExchanged { member, other });
                     }
                     (Change::Remove(id) | Change::Replace { old: id, .. }, _)
                         if matches!(responder, Responder::None) =>
                     {
-                        self.shared.record(EventKind::RemovingFailedServer { id: *id });
+                        turn.shared.record(EventKind::RemovingFailedServer { id: *id });
                     }
                     _ => {}
                 }
                 // After a forced change, a majority may not respond for a long time.
                 let needs_confirmation = changes_voters && !options.is_forced;
-                return self.changes.start(responder, deadline, needs_confirmation);
+                self.changes.start(responder, deadline, needs_confirmation);
+                return Next::Nothing;
             }
             // The change has no effect.
-            Ok(None) => Ok(self.core.membership().clone()),
+            Ok(None) => Ok(turn.core.membership().clone()),
             Err(error) => Err(error),
         };
-        match (&responder, result) {
+        if matches!(responder, Responder::None) {
             // This leader itself has made the change, and repeats it.
-            (Responder::None, result) => self.changes.warn_if_rejected(&change, result.err()),
-            (_, result) => {
-                self.complete_when_confirmed(Completion::change(responder, result), deadline);
-            }
+            self.changes.warn_if_rejected(&change, result.err());
+            return Next::Nothing;
         }
-    }
-
-    /// Returns whether the status contains the current membership. Until then, no response may
-    /// depend on it: an operator who learns that a server was removed may delete that server.
-    pub(super) fn is_membership_published(&self) -> bool {
-        let published = self.shared.status.get(|status| status.membership.index());
-        published == self.core.membership().index()
+        Next::Confirm(Completion::change(responder, result), deadline)
     }
 
     /// Responds to the callers whose membership changes were committed or lost.
-    pub(super) fn finish_changes(&mut self) {
-        let outcomes = std::mem::take(&mut self.core.output().changes);
-        if self.reporter.has_membership_changed(&self.core) {
-            let before = self.shared.status.get(|status| status.membership.clone());
-            self.network.peers.remember_former_members(&before, self.core.membership());
+    pub(super) fn finish_changes(&mut self, turn: &mut Turn, outcomes: Vec<ChangeOutcome>) {
+        if turn.reporter.has_membership_changed(&turn.core) {
+            let before = turn.shared.status.get(|status| status.membership.clone());
+            turn.network.peers.remember_former_members(&before, turn.core.membership());
         }
         if !outcomes.is_empty() {
             // When the callers receive their results, the status contains the new membership.
-            self.publish();
+            turn.publish();
         }
-        for outcome in outcomes {
-            if let Some(completion) = self.changes.complete(outcome) {
-                self.complete(completion);
-            }
-        }
-        if let Some(completion) =
-            self.changes.take_confirmed(self.now, &self.core, &self.env.config)
-        {
-            self.complete(completion);
-        }
+        turn.complete_all(
+            outcomes.into_iter().filter_map(|outcome| self.changes.complete(outcome)),
+        );
+        turn.complete_all(self.changes.take_confirmed(turn));
+    }
+
+    pub(super) fn expire(&mut self, turn: &mut Turn) {
+        self.admission.expire(turn);
+        turn.complete_all(self.changes.expire(turn.now));
+    }
+
+    pub(super) fn fail_all(&mut self, reason: &StopReason) {
+        self.changes.fail_all(reason);
     }
 
     /// Makes a change that the leader itself has decided on.
-    fn change_as_leader(&mut self, change: Change) {
+    fn change_as_leader(&mut self, turn: &mut Turn, change: Change) -> Next {
         let is_by_autopilot = matches!(change, Change::Remove(_) | Change::Replace { .. });
-        self.change(ChangeRequest {
-            change,
-            options: ChangeOptions { is_by_autopilot, ..ChangeOptions::default() },
-            responder: Responder::None,
-            deadline: self.now + self.env.config.request_timeout,
-        });
+        self.change(
+            turn,
+            ChangeRequest {
+                change,
+                options: ChangeOptions { is_by_autopilot, ..ChangeOptions::default() },
+                responder: Responder::None,
+                deadline: turn.now + turn.env.config.request_timeout,
+            },
+        )
     }
 
     /// Promotes learners that have caught up, and removes servers that have failed.
-    pub(super) fn maintain_members(&mut self) {
-        let change = self.autopilot.next_change(self.now, &self.core, &self.env.config);
-        if let Some(change) = change.filter(|_| !self.changes.is_pending()) {
-            self.change_as_leader(change);
+    pub(super) fn run_autopilot(&mut self, turn: &mut Turn) -> Next {
+        match self.autopilot.next_change(turn) {
+            Some(change) if !self.is_changing() => self.change_as_leader(turn, change),
+            _ => Next::Nothing,
         }
     }
 
     /// Raises the active version of the cluster if all members support a newer one.
-    pub(super) fn raise_version(&mut self) {
-        if self.can_raise_version() {
-            self.change_as_leader(Change::RaiseVersion);
+    pub(super) fn raise_version(&mut self, turn: &mut Turn) -> Next {
+        match can_raise_version(turn) {
+            true => self.change_as_leader(turn, Change::RaiseVersion),
+            false => Next::Nothing,
         }
-    }
-
-    pub(super) fn can_raise_version(&self) -> bool {
-        let membership = self.core.membership();
-        let host = self.env.host.as_ref();
-        let is_held =
-            membership.is_version_held() || host.is_some_and(|host| host.is_version_held());
-        self.core.can_serve() && !is_held && membership.supported_version() != membership.version()
     }
 
     /// Updates the name, address, metadata and version of this server in the membership.
-    pub(super) fn update_own_entry(&mut self) {
-        let (env, is_full_host) = (&self.env, self.is_full_host());
-        let next =
-            self.own_entry.next_change(self.now, &self.core, env, is_full_host, &self.shared);
-        let Some((change, responder)) = next else { return };
-        let deadline = self.now + self.env.config.election_timeout;
+    pub(super) fn update_own_entry(&mut self, turn: &mut Turn, is_full_host: bool) -> Next {
+        let next = self.own_entry.next_change(turn, is_full_host);
+        let Some((change, responder)) = next else { return Next::Nothing };
+        let deadline = turn.now + turn.env.config.election_timeout;
         let options = ChangeOptions::default();
-        self.request_change(ChangeRequest { change, options, responder, deadline });
+        self.request_change(turn, ChangeRequest { change, options, responder, deadline })
     }
 
-    /// Rejects the commands and reads of callers in this process, because the cluster has removed
-    /// this server.
-    pub(super) fn reject_pending(&mut self, removed: Removed) {
-        self.commands.reject_queued(removed);
-        for completion in self.leadership_checks.reject_local(removed) {
-            self.complete(completion);
-        }
-    }
-
-    /// Returns the progress of all members. Only the leader knows it.
-    pub(super) fn request_progress(&mut self, responder: Responder<ProgressResult>) {
-        if self.core.can_serve() {
-            return responder.respond_locally(Ok(self.progress()));
-        }
-        let deadline = self.now + self.env.config.election_timeout;
-        self.send_to_leader(RequestBody::Progress, RequestKind::Progress(responder), deadline);
-    }
-
-    pub(super) fn progress(&mut self) -> Vec<Progress> {
-        if !self.core.is_leader() {
+    /// Returns the progress of all members, except that of snapshots. Only the leader knows it.
+    pub(super) fn progress(&mut self, turn: &Turn) -> Vec<Progress> {
+        if !turn.core.is_leader() {
             return Vec::new();
         }
-        self.autopilot.observe(&self.core, &self.env.config);
-        let members = self.core.membership().all_members();
+        self.autopilot.observe(turn);
+        let members = turn.core.membership().all_members();
         let known = members.filter_map(|member| {
             let raft_id = member.id.raft_id();
-            let (matched, recently_active, snapshot) = self.core.progress(raft_id)?;
-            let (sent_bytes, snapshot_bytes) = self.snapshot_transfers.progress(raft_id);
+            let (matched, recently_active, snapshot) = turn.core.progress(raft_id)?;
             let (health, unchanged_for) = self.autopilot.health(member.id);
             Some(Progress {
                 id: member.id,
                 matched,
-                matched_term: self.core.term_of(matched),
+                matched_term: turn.core.term_of(matched),
                 recently_active,
-                silent_for: time(self.env.config.tick, self.core.silent_ticks(raft_id)),
+                silent_for: time(turn.env.config.tick, turn.core.silent_ticks(raft_id)),
                 health,
                 unchanged_for,
                 snapshot,
-                sent_bytes,
-                snapshot_bytes,
+                sent_bytes: 0,
+                snapshot_bytes: 0,
             })
         });
         known.collect()
     }
+
+    pub(super) fn is_changing(&self) -> bool {
+        self.changes.is_pending()
+    }
+
+    pub(super) fn is_busy(&self, turn: &Turn, is_full_host: bool) -> bool {
+        self.is_changing()
+            || self.admission.is_contacting()
+            || wanted_entry(&turn.core, &turn.env, is_full_host).is_some()
+    }
+
+    /// Returns whether this leader will change the membership without a call.
+    pub(super) fn has_duties(turn: &Turn) -> bool {
+        let membership = turn.core.membership();
+        // A change that waits for a failed server continues when the server returns.
+        let has_change = !membership.leaving.is_empty()
+            || membership.staging.iter().any(|id| !membership.is_standby(*id));
+        let is_blocked = membership.staging.iter().any(|id| turn.has_failed(*id));
+        let will_remove = membership.autopilot.cleanup_dead_servers
+            && membership.members().any(|member| turn.has_failed(member.id));
+        can_raise_version(turn) || has_change && !is_blocked || will_remove
+    }
+}
+
+fn can_raise_version(turn: &Turn) -> bool {
+    let membership = turn.core.membership();
+    let host = turn.env.host.as_ref();
+    let is_held = membership.is_version_held() || host.is_some_and(|host| host.is_version_held());
+    turn.core.can_serve() && !is_held && membership.supported_version() != membership.version()
 }
 
 /// Returns whether a caller removes a server again. It may delete the server after the response.

@@ -10,6 +10,7 @@ use crate::core::Core;
 use crate::driver::env::Env;
 use crate::driver::messages::{ChangeResult, Responder};
 use crate::driver::shared::SharedNode;
+use crate::driver::turn::Turn;
 use crate::membership::{Change, Member, MembershipError};
 use crate::results::event::EventKind;
 
@@ -33,23 +34,20 @@ impl OwnEntry {
     /// tick.
     pub(crate) fn next_change(
         &mut self,
-        now: Instant,
-        core: &Core,
-        env: &Env,
+        turn: &Turn,
         is_full_host: bool,
-        shared: &SharedNode,
     ) -> Option<(Change, Responder<ChangeResult>)> {
-        if core.leader() == 0 {
+        if turn.core.leader() == 0 {
             return None;
         }
-        let wanted = wanted_entry(core, env, is_full_host)?;
+        let wanted = wanted_entry(&turn.core, &turn.env, is_full_host)?;
         if let Some(pending) = &mut self.pending {
             // The sender is dropped if the request was dropped.
             let result = pending.now_or_never()?.unwrap_or(Err(MembershipError::Unknown));
             self.pending = None;
-            self.handle_result(result, now, shared);
+            self.handle_result(result, turn.now, &turn.shared);
         }
-        if now < self.next_attempt {
+        if turn.now < self.next_attempt {
             return None;
         }
         let (responder, result) = Responder::local();

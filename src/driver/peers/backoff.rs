@@ -11,7 +11,7 @@ use crate::transport::Rejection;
 /// [`MAX_PAUSE`]. Without it, a follower would resend all pending commands continuously, and this
 /// traffic alone would keep the leader overloaded.
 #[derive(Debug, Default)]
-pub(super) struct Backoff {
+pub(crate) struct Backoff {
     /// `None` while the leader accepts commands.
     rejected: Option<Rejected>,
 }
@@ -47,12 +47,12 @@ impl Backoff {
 
     /// Handles an accepted request. Only a probe shows that the leader has capacity again: other
     /// requests may have been accepted before the first rejection.
-    pub(super) fn accepted(&mut self, request: u64) {
+    pub(crate) fn accepted(&mut self, request: u64) {
         self.rejected = self.rejected.filter(|state| state.probe != Some(request));
     }
 
     /// Handles a rejected request. `tick` is the first pause.
-    pub(super) fn rejected(
+    pub(crate) fn rejected(
         &mut self,
         request: u64,
         rejection: &Rejection,

@@ -1,8 +1,8 @@
-//! Messages to and from other servers. The transport delivers them to `inbox.rs`. The event loop
-//! passes them to the core, `probes.rs`, `dispatch/requests.rs` or `sent_requests.rs`. Features
-//! send their requests with the latter, and `pending_requests.rs` tracks them. `replies.rs`
-//! converts results, and `network.rs` sends everything to the addresses in `addresses.rs`.
-//! `silence.rs` finds the members that do not respond.
+//! Messages to and from other servers, which all features send through the [`Turn`]. The transport
+//! delivers messages to `inbox.rs`. `sent_requests.rs` sends requests, `pending_requests.rs` tracks
+//! them, and `probes.rs` sends messages without a response. `replies.rs` converts results, and
+//! `network.rs` sends everything to the addresses in `addresses.rs`. `silence.rs` finds the members
+//! that do not respond.
 
 mod addresses;
 mod backoff;
@@ -16,47 +16,13 @@ pub(super) mod sent_requests;
 pub(super) mod silence;
 
 use self::replies::IntoReply;
-use super::Driver;
 use super::messages::{Completion, Requester, Responder};
+use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::core::Outgoing;
-use crate::transport::{Message, MessageBody, RaftKind, Rejection, Reply, RequestId, Response};
+use crate::transport::{MessageBody, Rejection, Reply, RequestId, Response};
 
-impl Driver {
-    pub(super) fn handle_message(&mut self, message: Message) {
-        let from = message.from;
-        // The address of a server that does not know the cluster is not remembered. Such a server
-        // could use the id of a member, and would receive that member's messages.
-        let is_member = !message.cluster.is_nil();
-        if is_member
-            && !self.network.note_sender(self.core.membership(), from, &message.from_address)
-        {
-            return self.shared.count(|counters| counters.misdirected += 1);
-        }
-        match message.body {
-            // The host has removed the messages that are not for this node.
-            MessageBody::Host(_) => {}
-            MessageBody::Probe(content) => self.handle_probe(from, content),
-            MessageBody::Raft(raft) => {
-                if raft.kind == RaftKind::TimeoutNow {
-                    self.reporter.leadership_received(from, raft.term);
-                }
-                self.core.handle_message(from.raft_id(), raft);
-            }
-            MessageBody::Request(request) => self.handle_request(from, request),
-            // An unknown host must not end other requests.
-            MessageBody::Response(response)
-                if is_member
-                    || self.shared.local().cluster.is_nil()
-                    || self.requests.is_discovery(response.id.number)
-                    || self.admission.has_contacted(from, response.id.number) =>
-            {
-                self.handle_response(from, response);
-            }
-            MessageBody::Response(_) => {}
-        }
-    }
-
+impl Turn {
     pub(super) fn handle_unreachable(&mut self, peer: NodeId) {
         self.network.peers.unreachable(peer.raft_id());
         self.network.silence.attempted(peer.raft_id());
@@ -64,6 +30,13 @@ impl Driver {
         let deadline = self.now + self.env.config.election_timeout;
         let leads = peer.raft_id() == self.core.leader();
         self.requests.handle_unreachable(peer, deadline, leads);
+    }
+
+    /// Sends the messages that the core has prepared.
+    pub(super) fn send_messages(&mut self) {
+        for outgoing in std::mem::take(&mut self.core.output().messages) {
+            self.send(outgoing);
+        }
     }
 
     /// Sends a message of the core, and reports a failure to the core.
@@ -83,6 +56,10 @@ impl Driver {
             Completion::Read(responder, result) => self.respond(responder, result),
             Completion::Transfer(responder, result) => self.respond(responder, result),
         }
+    }
+
+    pub(super) fn complete_all(&mut self, completions: impl IntoIterator<Item = Completion>) {
+        completions.into_iter().for_each(|completion| self.complete(completion));
     }
 
     pub(super) fn respond<T: IntoReply>(&mut self, responder: Responder<T>, result: T) {

@@ -25,7 +25,7 @@ pub(crate) struct PendingRequests {
     /// Limits the bytes of forwarded commands that the current leader has not responded to.
     budget: Arc<Budget>,
     max_command_bytes: usize,
-    pub(super) backoff: Backoff,
+    pub(crate) backoff: Backoff,
 }
 
 #[derive(Debug)]

@@ -1,58 +1,26 @@
 //! Short messages between members, which the core does not see.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
 use crate::common::id::NodeId;
-use crate::driver::Driver;
-use crate::driver::messages::{Purpose, Responder};
-use crate::driver::sleep::message::SleepMessage;
-use crate::membership::{Member, Role, read_id};
+use crate::driver::turn::Turn;
+use crate::membership::{Member, Role};
 use crate::transport::MessageBody;
 
-impl Driver {
+impl Turn {
     /// Sends a message to every member if none has arrived for an election timeout. The cluster
     /// sends nothing to a server that it has removed. The server learns of its removal when it
     /// connects, unless it was removed before it has received any data: it knows no members then.
-    pub(crate) fn probe_members(&mut self) {
+    /// Returns whether the messages were sent.
+    pub(crate) fn probe_members(&mut self) -> bool {
         self.network.silent_ticks += 1;
         let silent = self.network.silent_ticks >= self.env.ticks.election;
         if !silent || self.core.is_leader() || self.shared.check_member().is_err() {
-            return;
+            return false;
         }
         self.network.silent_ticks = 0;
         self.send_probes(&Bytes::new(), |_| true);
-        self.locate_moved_members();
-    }
-
-    /// Handles a probe of a member. Servers ignore contents that they do not know.
-    pub(super) fn handle_probe(&mut self, from: NodeId, mut content: Bytes) {
-        if content == SHUTDOWN {
-            self.autopilot.shutdown_announced(from, &self.core, &self.env.config);
-            self.report_shutdown(from);
-        } else if content.starts_with(MEMBER_SHUTDOWN) {
-            content.advance(MEMBER_SHUTDOWN.len());
-            if let Ok(id) = read_id(&mut content) {
-                self.autopilot.shutdown_announced(id, &self.core, &self.env.config);
-            }
-        } else if content == REQUEST_APPLIED {
-            let mut applied = BytesMut::from(APPLIED);
-            applied.put_u64_le(self.core.applied().index);
-            let peer = self.network.peers.find(self.core.membership(), from.raft_id());
-            if let Some(peer) = peer {
-                self.network.send(&peer, MessageBody::Probe(applied.freeze()));
-            }
-        } else if content.starts_with(APPLIED) {
-            content.advance(APPLIED.len());
-            let applied = content.try_get_u64_le().unwrap_or_default();
-            let stall = self.shared.watch_state_machine();
-            let has_applied = stall.is_some_and(|stall| stall.at.index <= applied);
-            if has_applied && self.may_transfer() && self.core.membership().is_voter(from) {
-                let deadline = self.now + self.env.config.request_timeout;
-                self.start_transfer(from, Purpose::Request(Responder::None), deadline);
-            }
-        } else if let Some(message) = SleepMessage::decode(content) {
-            self.handle_sleep_message(from, message);
-        }
+        true
     }
 
     /// Informs the leader, which informs the other voters. Otherwise, this server is removed
@@ -68,7 +36,7 @@ impl Driver {
 
     /// Informs the other voters that a member shuts down, because one of them may lead later. Only
     /// the leader is connected to all of them.
-    fn report_shutdown(&mut self, id: NodeId) {
+    pub(crate) fn report_shutdown(&mut self, id: NodeId) {
         if !self.core.is_leader() {
             return;
         }
@@ -89,11 +57,11 @@ impl Driver {
 }
 
 /// The content of the probe with which a server announces its shutdown.
-const SHUTDOWN: &[u8] = &[1];
+pub(crate) const SHUTDOWN: &[u8] = &[1];
 /// The content of a probe that requests the last applied entry.
 pub(crate) const REQUEST_APPLIED: &[u8] = &[2];
 /// The beginning of the response. The index follows.
-const APPLIED: &[u8] = &[3];
+pub(crate) const APPLIED: &[u8] = &[3];
 /// The beginning of a probe that reports the shutdown of another member. Its id follows.
 /// `sleep/message.rs` has the next numbers.
-const MEMBER_SHUTDOWN: &[u8] = &[4];
+pub(crate) const MEMBER_SHUTDOWN: &[u8] = &[4];

@@ -1,18 +1,14 @@
-//! Sends requests to other servers, and handles their responses.
+//! Sends requests to other servers.
 
 use std::time::Instant;
 
-use super::replies::{change_result, progress_result, propose_error, transfer_result};
-use crate::common::id::NodeId;
-use crate::common::position::{EntryIndex, Run};
-use crate::driver::Driver;
-use crate::driver::messages::{Bundle, RequestKind};
+use super::replies::{change_result, progress_result, transfer_result};
+use crate::driver::messages::RequestKind;
+use crate::driver::turn::Turn;
 use crate::results::operations::ProposeError;
-use crate::transport::{
-    MessageBody, Peer, Rejection, Reply, Request, RequestBody, RequestId, Response,
-};
+use crate::transport::{MessageBody, Peer, Rejection, Reply, Request, RequestBody, RequestId};
 
-impl Driver {
+impl Turn {
     /// Sends a request. Returns `kind` if the request was certainly not sent, or too many are
     /// pending.
     pub(crate) fn send_request(
@@ -45,7 +41,7 @@ impl Driver {
             None => Some(kind),
         };
         if let Some(kind) = not_sent {
-            self.finish_request(kind, Err(Rejection::NotLeader));
+            kind.respond(Err(Rejection::NotLeader));
         }
     }
 
@@ -67,107 +63,19 @@ impl Driver {
             body,
         }
     }
+}
 
-    pub(super) fn handle_response(&mut self, from: NodeId, response: Response) {
-        let Response { id, result } = response;
-        if id.incarnation != self.env.incarnation || id.origin != self.env.id {
-            return;
-        }
-        if let Some(joiner) = self.admission.take_contacted(from, id.number) {
-            return self.admit(joiner);
-        }
-        match self.requests.take(id.number) {
-            Some(RequestKind::Propose { bundle, .. }) => {
-                self.handle_proposed(id.number, bundle, result);
-            }
-            Some(kind) => self.finish_request(kind, result),
-            None => {}
-        }
-    }
-
-    /// Handles the response to forwarded commands. Those that had no effect can be forwarded again
-    /// until their deadline.
-    fn handle_proposed(
-        &mut self,
-        number: u64,
-        mut bundle: Bundle,
-        result: Result<Reply, Rejection>,
-    ) {
-        let positions = self.core.positions();
-        match result {
-            Ok(Reply::Appended { first }) if !positions.may_be_batch(EntryIndex(first.index)) => {
-                // This server may not know yet that the index is no position.
-                bundle.callers.iter_mut().for_each(|caller| caller.has_entry_index = true);
-                let count = u32::try_from(bundle.callers.len()).unwrap_or(u32::MAX);
-                self.handle_appended(number, &[Run { first, count }], bundle);
-            }
-            Ok(Reply::Scattered { runs }) => self.handle_appended(number, &runs, bundle),
-            Ok(_) | Err(Rejection::Unknown) => bundle.fail(&ProposeError::Unknown),
-            Err(Rejection::Removed(removed)) => {
-                self.commands.put_back(bundle);
-                self.reject_pending(removed);
-            }
-            Err(Rejection::TooLarge { max_bytes }) => {
-                self.commands.put_back_unless(bundle, |command, _| {
-                    let bytes = command.len();
-                    (bytes > max_bytes).then_some(ProposeError::TooLarge { bytes, max_bytes })
-                });
-            }
-            // Callers that have little time left are rejected.
-            Err(Rejection::Expired { limit }) => {
-                let min_deadline = self.now + self.env.config.request_timeout / 2;
-                self.commands.put_back_unless(bundle, |_, caller| {
-                    let is_late = caller.deadline.is_some_and(|deadline| deadline <= min_deadline);
-                    is_late.then_some(ProposeError::Overloaded { limit })
-                });
-            }
-            Err(rejection) => match propose_error(&rejection) {
-                Some(error) => bundle.fail(&error),
-                None => {
-                    let tick = self.env.config.tick;
-                    self.requests.backoff.rejected(number, &rejection, self.now, tick);
-                    self.commands.put_back(bundle);
-                }
-            },
-        }
-    }
-
-    fn handle_appended(&mut self, number: u64, runs: &[Run], bundle: Bundle) {
-        if runs.iter().map(|run| u64::from(run.count)).sum::<u64>() != bundle.callers.len() as u64 {
-            return bundle.fail(&ProposeError::Unknown);
-        }
-        self.requests.backoff.accepted(number);
-        self.commands.appended(runs, bundle.callers, self.core.applied().index);
-    }
-
-    /// Handles the response to a request. [`Rejection::Unknown`] means that none has arrived.
-    pub(crate) fn finish_request(&mut self, kind: RequestKind, result: Result<Reply, Rejection>) {
-        match (kind, result) {
-            (RequestKind::Change(responder), result) => {
-                responder.respond_locally(change_result(result));
-            }
-            (RequestKind::Discover { round, address }, result) => {
-                self.handle_introduction(round, &address, result);
-            }
-            (RequestKind::Join, result) => self.handle_join_response(result),
-            (RequestKind::Progress(responder), result) => {
-                responder.respond_locally(progress_result(result));
-            }
-            (RequestKind::Propose { bundle, .. }, _) => bundle.fail(&ProposeError::Unknown),
-            (RequestKind::ReadIndex(round), Ok(Reply::ReadAt { index })) => {
-                self.leadership_checks.rounds.confirm(round, index);
-            }
-            (RequestKind::ReadIndex(round), result) => {
-                self.leadership_checks.rounds.abandon(round);
-                match result {
-                    Err(Rejection::Removed(removed)) => self.reject_pending(removed),
-                    Err(Rejection::Unknown) => {}
-                    _ => self.requests.pause(),
-                }
-            }
-            (RequestKind::Transfer(responder), result) => {
-                responder.respond_locally(transfer_result(result));
-            }
+impl RequestKind {
+    /// Passes the response to the callers that wait for it. [`Rejection::Unknown`] means that none
+    /// has arrived.
+    pub(crate) fn respond(self, result: Result<Reply, Rejection>) {
+        match self {
+            Self::Change(responder) => responder.respond_locally(change_result(result)),
+            // Their features repeat them.
+            Self::Discover { .. } | Self::Join | Self::ReadIndex(_) => {}
+            Self::Progress(responder) => responder.respond_locally(progress_result(result)),
+            Self::Propose { bundle, .. } => bundle.fail(&ProposeError::Unknown),
+            Self::Transfer(responder) => responder.respond_locally(transfer_result(result)),
         }
     }
 }

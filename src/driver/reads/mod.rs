@@ -1,118 +1,258 @@
-//! Linearizable reads, and other responses that depend on whether this server leads. All features
-//! add them to `checks.rs`. At the end of a turn, the event loop starts a read-index round, unless
-//! the lease in `lease.rs` is valid, and sends the responses that earlier rounds have confirmed.
-//! `rounds.rs` knows which response belongs to which round. Each tick checks that rounds end.
+//! Linearizable reads, and other responses that depend on whether this server leads. At the end of
+//! a turn, the event loop starts a read-index round, unless the lease in `lease.rs` is valid, and
+//! sends the responses that earlier rounds have confirmed. `rounds.rs` knows which response belongs
+//! to which round. Each tick checks that rounds end.
 
 use std::time::Instant;
 
-pub(super) mod checks;
 mod lease;
 mod rounds;
 
-use self::checks::LeadershipChecks;
-use self::lease::LeaseState;
-use super::Driver;
+use self::lease::{Lease, LeaseState};
+use self::rounds::ReadRounds;
 use super::messages::{Completion, RequestKind};
-use crate::transport::RequestBody;
+use super::turn::Turn;
+use crate::core::LeaseGrant;
+use crate::error::{NoLeader, Removed, StopReason};
+use crate::results::operations::ReadError;
+use crate::transport::{Rejection, Reply, RequestBody};
 
-impl Driver {
+/// Delays responses until a read-index round has confirmed that a leader exists, and which entries
+/// it has committed. One round confirms all responses that are pending when it starts.
+///
+/// Reads wait for a round by definition. Results that a leader derives only from its membership,
+/// such as rejected changes, wait too. Otherwise, a replaced leader that does not know its
+/// successor could contradict it: if it does not find a server that has just joined, an operator
+/// concludes that the server was removed.
+#[derive(Debug)]
+pub(super) struct Reads {
+    rounds: ReadRounds<Pending>,
+    lease: Lease,
+    /// The oldest round at the last tick, and for how many ticks it has been in progress.
+    oldest_round: (Option<u64>, u32),
+}
+
+/// A delayed response.
+#[derive(Debug)]
+struct Pending {
+    /// For a read, the index is filled in once it is known.
+    completion: Completion,
+    deadline: Instant,
+}
+
+impl Reads {
+    pub(super) fn new() -> Self {
+        Self { rounds: ReadRounds::new(), lease: Lease::default(), oldest_round: (None, 0) }
+    }
+
     /// Sends a response once a read round has confirmed it: this server still leads or, for a read,
     /// knows what the leader has committed.
-    pub(super) fn complete_when_confirmed(&mut self, completion: Completion, deadline: Instant) {
-        if let Some(rejection) = self.leadership_checks.push(completion, deadline) {
-            self.complete(rejection);
+    pub(super) fn complete_when_confirmed(
+        &mut self,
+        turn: &mut Turn,
+        completion: Completion,
+        deadline: Instant,
+    ) {
+        let limit = turn.env.config.max_pending_requests;
+        match completion {
+            _ if self.rounds.len() < limit => self.rounds.push(Pending { completion, deadline }),
+            Completion::Read(responder, _) => {
+                turn.respond(responder, Err(ReadError::Overloaded { limit }))
+            }
+            other => turn.complete(other.fail(NoLeader::default())),
         }
     }
 
     /// Starts to confirm leadership: on this server if it leads, otherwise with a request to the
     /// leader.
-    pub(super) fn start_read_round(&mut self) {
-        let max_rounds = self.max_read_rounds();
-        if self.core.can_serve() {
-            let round = match self.use_lease() {
+    pub(super) fn start_round(&mut self, turn: &mut Turn) {
+        let max_rounds = max_read_rounds(turn);
+        if turn.core.can_serve() {
+            let round = match self.use_lease(turn) {
                 // The lease has confirmed all reads, so only an ending one needs another round.
-                LeaseState::Ending => self.leadership_checks.rounds.begin_empty(max_rounds),
-                LeaseState::Expired | LeaseState::Valid => {
-                    self.leadership_checks.rounds.begin(max_rounds)
-                }
+                LeaseState::Ending => self.rounds.begin_empty(max_rounds),
+                LeaseState::Expired | LeaseState::Valid => self.rounds.begin(max_rounds),
             };
             let Some(round) = round else { return };
-            self.leadership_checks.lease.round_started(round, self.now);
-            if !self.core.handle_read(self.env.incarnation, round) {
-                self.leadership_checks.rounds.abandon(round);
+            self.lease.round_started(round, turn.now);
+            if !turn.core.handle_read(turn.env.incarnation, round) {
+                self.rounds.abandon(round);
             }
             return;
         }
-        let has_reads = self.leadership_checks.rounds.len() > 0;
-        if !has_reads || self.core.is_leader() || self.requests.is_paused() {
+        let has_reads = self.rounds.len() > 0;
+        if !has_reads || turn.core.is_leader() || turn.requests.is_paused() {
             return;
         }
-        let Some(leader) = self.network.leader(&self.core) else { return };
-        for completion in self.leadership_checks.reject_remote() {
-            self.complete(completion);
-        }
-        let Some(round) = self.leadership_checks.rounds.begin(max_rounds) else { return };
+        let Some(leader) = turn.network.leader(&turn.core) else { return };
+        // Other servers have requested these while this server led.
+        turn.complete_all(self.take(is_remote_read).map(|read| read.fail(NoLeader::default())));
+        let Some(round) = self.rounds.begin(max_rounds) else { return };
         // A replaced leader may have lost the request.
-        let deadline = self.now + self.env.config.election_timeout;
+        let deadline = turn.now + turn.env.config.election_timeout;
         let kind = RequestKind::ReadIndex(round);
-        if self.send_request(&leader, RequestBody::ReadIndex, kind, deadline).is_err() {
-            self.leadership_checks.rounds.abandon(round);
+        if turn.send_request(&leader, RequestBody::ReadIndex, kind, deadline).is_err() {
+            self.rounds.abandon(round);
         }
     }
 
-    /// Returns how many read rounds may be in progress.
-    fn max_read_rounds(&self) -> usize {
-        // A lease needs the promises of a majority for the same round.
-        let is_for_lease = self.env.config.lease_reads && self.core.is_leader();
-        if is_for_lease { 1 } else { MAX_READ_ROUNDS }
+    /// Handles the rounds that a majority has confirmed to the core, and its new lease.
+    pub(super) fn confirm(
+        &mut self,
+        turn: &Turn,
+        rounds: Vec<(u64, u64, u64)>,
+        grant: Option<LeaseGrant>,
+    ) {
+        for (incarnation, round, index) in rounds {
+            if incarnation == turn.env.incarnation {
+                self.rounds.confirm(round, index);
+            }
+        }
+        if let Some(grant) = grant.filter(|grant| grant.incarnation == turn.env.incarnation) {
+            self.lease.granted(grant);
+        }
+    }
+
+    /// Handles the response of the leader to a round. Returns an error if the cluster has removed
+    /// this server.
+    pub(super) fn handle_response(
+        &mut self,
+        turn: &mut Turn,
+        round: u64,
+        result: Result<Reply, Rejection>,
+    ) -> Result<(), Removed> {
+        if let Ok(Reply::ReadAt { index }) = result {
+            self.rounds.confirm(round, index);
+            return Ok(());
+        }
+        self.abandon(round);
+        match result {
+            Err(Rejection::Removed(removed)) => return Err(removed),
+            Err(Rejection::Unknown) => {}
+            _ => turn.requests.pause(),
+        }
+        Ok(())
+    }
+
+    /// Lets the next round confirm the responses of one that has failed.
+    pub(super) fn abandon(&mut self, round: u64) {
+        self.rounds.abandon(round);
+    }
+
+    /// Handles a leader change. The pending rounds may never end, and this server cannot confirm
+    /// its own decisions any more.
+    pub(super) fn handle_leader_change(&mut self, turn: &mut Turn) {
+        self.rounds.abandon_all();
+        let decisions = self.take(|completion| !matches!(completion, Completion::Read(..)));
+        turn.complete_all(decisions.map(|decision| decision.fail(NoLeader::default())));
+    }
+
+    /// Rejects the reads of callers in this process, because the cluster has removed this server.
+    pub(super) fn reject_local(&mut self, turn: &mut Turn, removed: Removed) {
+        turn.complete_all(self.take(is_local_read).map(|read| read.fail(removed)));
+    }
+
+    pub(super) fn expire(&mut self, turn: &mut Turn) {
+        for (confirmed, check) in self.rounds.take_if(|check| check.deadline <= turn.now) {
+            match check.completion {
+                Completion::Read(responder, _) if confirmed => {
+                    turn.respond(responder, Err(ReadError::TimedOut))
+                }
+                other => turn.complete(other.fail(NoLeader::default())),
+            }
+        }
+    }
+
+    /// Fails all responses because the node stops. Reads of other servers get no response.
+    pub(super) fn fail_all(&mut self, turn: &mut Turn, reason: &StopReason) {
+        let others = self.take(|_| true).filter(|completion| !is_remote_read(completion));
+        turn.complete_all(others.map(|completion| completion.fail(reason.clone())));
+    }
+
+    pub(super) fn free_memory(&mut self) {
+        self.rounds.free_memory();
     }
 
     /// Confirms the responses that wait for a read round, if this leader has a lease.
-    fn use_lease(&mut self) -> LeaseState {
-        if !self.env.config.lease_reads || !self.leadership_checks.rounds.has_pending() {
+    fn use_lease(&mut self, turn: &Turn) -> LeaseState {
+        if !turn.env.config.lease_reads || !self.rounds.has_pending() {
             return LeaseState::Expired;
         }
-        // If the process was paused, `self.now` may be older than the reads.
-        let state = self.leadership_checks.lease.state(self.env.runtime.now(), &self.core);
+        // If the process was paused, `turn.now` may be older than the reads.
+        let state = self.lease.state(turn.env.runtime.now(), &turn.core);
         if state != LeaseState::Expired {
-            let count = self.leadership_checks.rounds.confirm_pending(self.core.commit());
-            self.shared.count(|counters| counters.lease_reads += count as u64);
+            let count = self.rounds.confirm_pending(turn.core.commit());
+            turn.shared.count(|counters| counters.lease_reads += count as u64);
         }
         state
     }
 
     /// Returns whether reads are pending, or this leader can still confirm some without messages.
-    pub(super) fn has_reads(&self) -> bool {
-        let LeadershipChecks { rounds, lease, .. } = &self.leadership_checks;
-        rounds.len() > 0
-            || rounds.oldest().is_some()
-            || lease.state(self.now, &self.core) != LeaseState::Expired
+    pub(super) fn is_busy(&self, turn: &Turn) -> bool {
+        self.rounds.len() > 0
+            || self.rounds.oldest().is_some()
+            || self.lease.state(turn.now, &turn.core) != LeaseState::Expired
     }
 
     /// Lets another server lead if this leader reaches a majority, but cannot confirm that it
-    /// leads. Reads would otherwise fail as long as commands keep it in office. Called at every
-    /// tick.
-    pub(super) fn watch_read_rounds(&mut self) {
-        let waited = self.env.config.tick * self.leadership_checks.handle_tick();
-        let is_stalled = waited >= 2 * self.env.config.election_timeout;
-        if is_stalled && self.core.is_leader() && self.core.is_replaceable() {
-            self.core.hand_over();
+    /// leads. Reads would otherwise fail as long as commands keep it in office.
+    pub(super) fn tick(&mut self, turn: &mut Turn) {
+        let (oldest, (last, ticks)) = (self.rounds.oldest(), self.oldest_round);
+        let ticks = if oldest.is_some() && oldest == last { ticks + 1 } else { 0 };
+        self.oldest_round = (oldest, ticks);
+        let waited = turn.env.config.tick * ticks;
+        let is_stalled = waited >= 2 * turn.env.config.election_timeout;
+        if is_stalled && turn.core.is_leader() && turn.core.is_replaceable() {
+            turn.core.hand_over();
         }
     }
 
-    /// Sends the responses that a read round has confirmed.
-    pub(super) fn send_confirmed(&mut self) {
-        for completion in self.leadership_checks.take_confirmed(self.core.applied().index) {
-            if let Completion::Read(responder, _) = &completion {
-                match responder.is_local() {
-                    true => self.group_commit.responses_sent(1),
-                    // The reader waits until its server can apply this index.
-                    false => self.core.note_awaited_commit(),
-                }
-            }
-            self.complete(completion);
+    /// Sends the responses that a read round has confirmed. Returns how many of them are reads of
+    /// callers in this process.
+    pub(super) fn send_confirmed(&mut self, turn: &mut Turn) -> usize {
+        if self.rounds.len() == 0 {
+            return 0;
         }
+        let (applied, mut callers) = (turn.core.applied().index, 0);
+        // A server that forwarded a read waits until it has applied the index itself.
+        let mut confirmed = self.rounds.take_confirmed(|check| !is_local_read(&check.completion));
+        confirmed.extend(self.rounds.take_up_to(applied));
+        for (index, check) in confirmed {
+            match check.completion {
+                Completion::Read(responder, _) if responder.is_local() => {
+                    callers += 1;
+                    responder.respond_locally(Ok(applied.max(index)));
+                }
+                Completion::Read(responder, _) => {
+                    // The reader waits until its server can apply this index.
+                    turn.core.note_awaited_commit();
+                    turn.respond(responder, Ok(index));
+                }
+                decided => turn.complete(decided),
+            }
+        }
+        callers
     }
+
+    fn take(&mut self, filter: impl Fn(&Completion) -> bool) -> impl Iterator<Item = Completion> {
+        let taken = self.rounds.take_if(|check| filter(&check.completion));
+        taken.into_iter().map(|(_, check)| check.completion)
+    }
+}
+
+fn is_local_read(completion: &Completion) -> bool {
+    matches!(completion, Completion::Read(responder, _) if responder.is_local())
+}
+
+fn is_remote_read(completion: &Completion) -> bool {
+    matches!(completion, Completion::Read(responder, _) if !responder.is_local())
+}
+
+/// Returns how many read rounds may be in progress.
+fn max_read_rounds(turn: &Turn) -> usize {
+    // A lease needs the promises of a majority for the same round.
+    let is_for_lease = turn.env.config.lease_reads && turn.core.is_leader();
+    if is_for_lease { 1 } else { MAX_READ_ROUNDS }
 }
 
 /// With one round at a time, a read would wait for the end of the round before its own. With 64

@@ -13,12 +13,14 @@ pub(super) mod status_cell;
 pub(super) mod timings;
 
 use self::reporter::publish_status;
-use super::Driver;
+use self::timings::Timings;
+use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::membership::Member;
 use crate::results::event::EventKind;
+use crate::results::status::Progress;
 
-impl Driver {
+impl Turn {
     pub(super) fn publish(&mut self) {
         let leader = self.network.peers.id(self.core.membership(), self.core.leader());
         let malformed = std::mem::take(&mut self.core.output().malformed);
@@ -34,6 +36,13 @@ impl Driver {
                 self.shared.record_removal(removed);
             }
         }
+    }
+
+    /// Returns whether the status contains the current membership. Until then, no response may
+    /// depend on it: an operator who learns that a server was removed may delete that server.
+    pub(super) fn is_membership_published(&self) -> bool {
+        let published = self.shared.status.get(|status| status.membership.index());
+        published == self.core.membership().index()
     }
 
     /// Publishes which members do not respond, and reports the changes. Called at every tick.
@@ -64,11 +73,10 @@ impl Driver {
     }
 
     /// Publishes the progress of the members, the durations and the metrics. Called at every tick.
-    pub(super) fn publish_progress(&mut self) {
-        let progress = self.progress();
+    pub(super) fn publish_progress(&mut self, progress: Vec<Progress>, timings: &Timings) {
         self.shared.publish(|status| {
             status.progress = progress;
-            self.timings.publish(&mut status.counters);
+            timings.publish(&mut status.counters);
             false
         });
         let is_in_contact = |id| self.network.silence.is_in_contact(id);

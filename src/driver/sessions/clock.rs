@@ -2,6 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use crate::driver::internal_entry::InternalEntry;
+use crate::driver::turn::Turn;
+
 /// Decides when the leader appends the next step of the log time.
 ///
 /// The log time is the sum of all steps. It never goes back, and it stands still while there is no
@@ -15,6 +18,15 @@ pub(crate) struct LogClock {
 }
 
 impl LogClock {
+    /// Advances the log time, which expires sessions.
+    pub(crate) fn tick(&mut self, turn: &mut Turn) {
+        if turn.core.can_serve()
+            && let Some(step) = self.next_step(turn.now)
+        {
+            turn.append_internal(&InternalEntry::AdvanceTime { step });
+        }
+    }
+
     pub(crate) fn set_step(&mut self, step: Option<Duration>) {
         if step.is_none() {
             // The next session starts a new interval.
@@ -34,7 +46,7 @@ impl LogClock {
     }
 
     /// Returns the step to append now, if one is due. Call this once per tick of a leader.
-    pub(crate) fn next_step(&mut self, now: Instant) -> Option<Duration> {
+    fn next_step(&mut self, now: Instant) -> Option<Duration> {
         let step = self.step?;
         let elapsed = now.saturating_duration_since(*self.counted.get_or_insert(now));
         if elapsed < step {

@@ -1,7 +1,7 @@
 //! Groups without traffic sleep on all of their servers, if these run in a [`Host`](crate::Host). A
-//! sleeping node has no ticks and sends nothing, but processes every event. There are two files for
-//! the conditions: `state.rs` measures for how long a node was not in use, and `pending.rs` finds
-//! what needs a tick, now or later. `memory.rs` frees memory.
+//! sleeping node has no ticks and sends nothing, but processes every event. `state.rs` measures for
+//! how long a node was not in use, and `dispatch/features.rs` asks all features whether they need a
+//! tick, now or later.
 //!
 //! 1. The leader asks the other members whether they can sleep (`message.rs`). Until they respond,
 //!    it sends no heartbeats, which would wake them.
@@ -21,9 +21,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-mod memory;
 pub(super) mod message;
-mod pending;
 pub(super) mod state;
 
 use self::message::SleepMessage;
@@ -36,15 +34,15 @@ use crate::transport::{Message, MessageBody, RaftKind};
 impl Driver {
     /// Lets the group sleep if it was not in use for some time. Called at every tick.
     pub(super) fn consider_sleep(&mut self) {
-        if self.env.host.is_none() {
+        if self.turn.env.host.is_none() {
             return;
         }
-        self.sleep.handle_tick(self.core.last());
+        self.sleep.handle_tick(self.turn.core.last());
         if self.sleep.is_attempt_expired() {
             return self.end_attempt();
         }
-        let (election_ticks, seed) = (self.env.ticks.election, self.env.seed);
-        if self.core.is_leader()
+        let (election_ticks, seed) = (self.turn.env.ticks.election, self.turn.env.seed);
+        if self.turn.core.is_leader()
             && !self.sleep.is_active()
             && self.sleep.is_due(election_ticks, seed)
             && !self.has_pending_work()
@@ -76,24 +74,24 @@ impl Driver {
     /// Ends the sleep of this node, or its attempt to let the group sleep.
     pub(super) fn wake_up(&mut self) {
         self.end_attempt();
-        let Some(slept) = self.sleep.wake(self.now) else { return };
-        self.clock.start(&*self.env.runtime, self.now);
-        self.shared.publish(|status| {
+        let Some(slept) = self.sleep.wake(self.turn.now) else { return };
+        self.event_loop.clock.start(&*self.turn.env.runtime, self.turn.now);
+        self.turn.shared.publish(|status| {
             status.is_asleep = false;
             false
         });
-        let missed_ticks = slept.as_nanos() / self.env.config.tick.as_nanos();
-        self.core.wake(usize::try_from(missed_ticks).unwrap_or(usize::MAX));
+        let missed_ticks = slept.as_nanos() / self.turn.env.config.tick.as_nanos();
+        self.turn.core.wake(usize::try_from(missed_ticks).unwrap_or(usize::MAX));
         self.contact_others();
     }
 
     pub(super) fn handle_sleep_message(&mut self, from: NodeId, message: SleepMessage) {
         match message {
-            _ if self.env.host.is_none() => {}
+            _ if self.turn.env.host.is_none() => {}
             SleepMessage::Request { number, last, failed } => {
                 let agrees = self.can_sleep(from, last, &failed);
                 let response = SleepMessage::Response { number, agrees }.encode();
-                self.send_probes(&response, |member| member.id == from);
+                self.turn.send_probes(&response, |member| member.id == from);
                 if !agrees {
                     self.wake_up();
                 } else if !self.sleep.is_asleep() {
@@ -116,12 +114,13 @@ impl Driver {
 
     /// Asks the other members whether they can sleep.
     fn ask_members(&mut self) {
-        let (membership, own, last) = (self.core.membership(), self.env.id, self.core.last());
+        let (membership, own, last) =
+            (self.turn.core.membership(), self.turn.env.id, self.turn.core.last());
         let failed = self.failed_members();
         let others = membership.members().map(|member| member.id).filter(|id| *id != own);
         let asked: BTreeSet<NodeId> = others.filter(|id| !failed.contains(id)).collect();
         let has_all =
-            |id: &NodeId| self.has_all_entries(*id) && self.core.is_reachable(id.raft_id());
+            |id: &NodeId| self.has_all_entries(*id) && self.turn.core.is_reachable(id.raft_id());
         let is_alive = |raft_id| !failed.iter().any(|id| id.raft_id() == raft_id);
         if !asked.iter().all(has_all) || !membership.has_majority(is_alive) {
             return;
@@ -131,24 +130,24 @@ impl Driver {
         }
         // The others wait for an election timeout from this heartbeat on. It must arrive first,
         // because it would wake them.
-        self.core.contact_members();
-        self.stop_if_core_failed();
-        if self.shutdown.has_begun() {
+        self.turn.core.contact_members();
+        self.turn.stop_if_core_failed();
+        if self.turn.shutdown.has_begun() {
             return;
         }
-        self.send_messages();
+        self.turn.send_messages();
         let ticks = self.response_ticks();
-        self.core.pause(ticks);
+        self.turn.core.pause(ticks);
         let number = self.sleep.start_attempt(asked.clone(), ticks);
         let request = SleepMessage::Request { number, last, failed }.encode();
-        self.send_probes(&request, |member| asked.contains(&member.id));
+        self.turn.send_probes(&request, |member| asked.contains(&member.id));
     }
 
     /// Ends an attempt without success, and wakes the members that sleep already.
     fn end_attempt(&mut self) {
         if self.sleep.end_attempt() {
-            self.core.pause(0);
-            self.core.contact_members();
+            self.turn.core.pause(0);
+            self.turn.core.contact_members();
         }
     }
 
@@ -156,8 +155,8 @@ impl Driver {
     /// leader, and `failed` are the members that do not respond to it.
     fn can_sleep(&self, from: NodeId, last: LogId, failed: &[NodeId]) -> bool {
         let known = self.failed_members();
-        from.raft_id() == self.core.leader()
-            && (last.term, last) == (self.core.term(), self.core.last())
+        from.raft_id() == self.turn.core.leader()
+            && (last.term, last) == (self.turn.core.term(), self.turn.core.last())
             && failed.iter().all(|id| known.contains(id))
             // While it sleeps, it may still write to its log.
             && (self.sleep.is_asleep() || !self.has_pending_work())
@@ -166,35 +165,37 @@ impl Driver {
     /// Puts this node to sleep. `is_complete` states whether all members have all entries.
     fn fall_asleep(&mut self, is_complete: bool) {
         // A failed server that lacks many entries gets the snapshot instead.
-        if is_complete || self.core.has_long_log() {
-            self.remove_old_entries();
+        let is_unused = is_complete || self.turn.core.has_long_log();
+        // The node may start from an older snapshot if it keeps one.
+        if is_unused && self.turn.env.config.snapshots_to_keep == 1 {
+            self.turn.core.compact_log();
         }
         self.free_memory();
-        self.core.pause(0);
-        self.clock.stop(&*self.env.runtime, self.now, self.max_sleep());
-        self.sleep.fall_asleep(self.now);
-        self.shared.publish(|status| {
+        self.turn.core.pause(0);
+        self.event_loop.clock.stop(&*self.turn.env.runtime, self.turn.now, self.max_sleep());
+        self.sleep.fall_asleep(self.turn.now);
+        self.turn.shared.publish(|status| {
             status.is_asleep = true;
             false
         });
         // `configure` wakes a node only if its status shows that it sleeps.
-        if self.shared.has_changed_config() {
+        if self.turn.shared.has_changed_config() {
             self.wake_up();
         }
     }
 
     /// Informs the other members that this node is awake. The leader informs all of them.
     fn contact_others(&mut self) {
-        if self.core.is_leader() {
-            return self.core.contact_members();
+        if self.turn.core.is_leader() {
+            return self.turn.core.contact_members();
         }
-        let leader = self.core.membership().by_raft_id(self.core.leader());
-        if leader.is_some_and(|leader| !self.env.is_alive(leader)) {
+        let leader = self.turn.core.membership().by_raft_id(self.turn.core.leader());
+        if leader.is_some_and(|leader| !self.turn.env.is_alive(leader)) {
             self.replace_leader();
-        } else if let Some(leader) = self.network.leader(&self.core) {
+        } else if let Some(leader) = self.turn.network.leader(&self.turn.core) {
             // Gives the leader time to respond before this server campaigns.
-            self.core.pause(self.response_ticks());
-            self.network.send(&leader, MessageBody::Probe(Bytes::new()));
+            self.turn.core.pause(self.response_ticks());
+            self.turn.network.send(&leader, MessageBody::Probe(Bytes::new()));
         }
     }
 
@@ -202,12 +203,12 @@ impl Driver {
     /// Otherwise, some of a thousand groups would need several elections.
     fn replace_leader(&mut self) {
         let order = |voter: &Member| (Reverse(voter.priority), voter.id);
-        let membership = self.core.membership();
-        let Some(own) = membership.member(self.env.id).map(order) else { return };
-        let others = membership.voters().filter(|voter| self.env.is_alive(voter));
+        let membership = self.turn.core.membership();
+        let Some(own) = membership.member(self.turn.env.id).map(order) else { return };
+        let others = membership.voters().filter(|voter| self.turn.env.is_alive(voter));
         match others.filter(|voter| order(voter) < own).count() {
-            0 => self.core.campaign_soon(),
-            earlier => self.core.pause(earlier * self.response_ticks()),
+            0 => self.turn.core.campaign_soon(),
+            earlier => self.turn.core.pause(earlier * self.response_ticks()),
         }
     }
 
@@ -221,7 +222,7 @@ impl Driver {
                     matches!(raft.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse);
                 is_response
                     && !raft.reject
-                    && raft.term == self.core.term()
+                    && raft.term == self.turn.core.term()
                     && self.has_all_entries(message.from)
             }
             _ => false,
@@ -230,25 +231,25 @@ impl Driver {
 
     /// Returns whether this leader knows that a member has all entries.
     fn has_all_entries(&self, id: NodeId) -> bool {
-        let progress = self.core.progress(id.raft_id());
-        progress.is_some_and(|(matched, ..)| matched == self.core.last().index)
+        let progress = self.turn.core.progress(id.raft_id());
+        progress.is_some_and(|(matched, ..)| matched == self.turn.core.last().index)
     }
 
     /// Returns whether this leader knows that all members have all entries.
     fn is_complete(&self) -> bool {
-        self.core.membership().members().all(|member| self.has_all_entries(member.id))
+        self.turn.core.membership().members().all(|member| self.has_all_entries(member.id))
     }
 
     /// Returns the members whose servers have failed.
     fn failed_members(&self) -> Vec<NodeId> {
-        let members = self.core.membership().members();
-        members.filter(|member| !self.env.is_alive(member)).map(|member| member.id).collect()
+        let members = self.turn.core.membership().members();
+        members.filter(|member| !self.turn.env.is_alive(member)).map(|member| member.id).collect()
     }
 
     /// Returns the number of ticks in which a member responds. It is clearly below an election
     /// timeout, because the leader sends no heartbeats in the meantime.
     fn response_ticks(&self) -> usize {
-        let ticks = self.env.ticks;
+        let ticks = self.turn.env.ticks;
         (2 * ticks.heartbeat).min(ticks.election / 4).max(1)
     }
 }

@@ -72,7 +72,8 @@ impl Sleep {
     }
 
     /// Returns whether the node has not been in use for almost as long as required for an attempt.
-    pub(super) fn is_near(&self, election_ticks: usize) -> bool {
+    /// This is never the case outside of a host, where no ticks are counted.
+    pub(crate) fn is_near(&self, election_ticks: usize) -> bool {
         self.idle_ticks >= PREPARATION_TIMEOUTS * election_ticks
     }
 

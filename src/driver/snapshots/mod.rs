@@ -12,94 +12,121 @@ pub(super) mod interrupted;
 mod receive;
 pub(super) mod restore;
 pub(super) mod save;
-pub(super) mod schedule;
+mod schedule;
 pub(super) mod send;
 
-use self::schedule::SnapshotNeed;
-use self::send::send_snapshot;
-use super::Driver;
+use self::schedule::{SnapshotNeed, SnapshotSchedule};
+use self::send::{SnapshotTransfers, send_snapshot};
 use super::jobs::spawn_job;
-use super::messages::{
-    JobDone, ReceivePermit, Responder, SaveError, SnapshotResult, TakenSnapshot,
-};
+use super::messages::{JobDone, Responder, SaveError, SnapshotResult, TakenSnapshot};
+use super::turn::Turn;
 use crate::common::error_chain::Chain;
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::LogId;
 use crate::results::event::EventKind;
 use crate::results::operations::SnapshotError;
+use crate::results::status::Progress;
 use crate::storage::{SnapshotMeta, StorageError};
 use crate::transport::{MessageBody, RaftKind, RaftMessage};
 
-impl Driver {
-    /// Returns the position of the snapshot to take now, if one is due.
-    pub(super) fn due_snapshot(&mut self) -> Option<SnapshotMeta> {
-        // A removed server never learns that an upload has ended, unless it is added again. Then a
-        // leader sends the rest, for which the log must keep the beginning.
-        let is_removed = self.shared.check_member().is_err() && self.core.leader() == 0;
-        if self.state_replacement.blocks_snapshots() && !is_removed {
-            return None;
+pub(super) struct Snapshots {
+    /// The reason why the last snapshot failed, until one succeeds. The node continues to serve,
+    /// but its log grows.
+    problem: Option<SaveError>,
+    /// Callers that wait for a new snapshot, each with the index that it must include.
+    callers: Vec<(u64, Responder<SnapshotResult>)>,
+    schedule: SnapshotSchedule,
+    transfers: SnapshotTransfers,
+}
+
+impl Snapshots {
+    /// `first` is the position of the state with which the node starts.
+    pub(super) fn new(turn: &Turn, first: u64) -> Self {
+        Self {
+            problem: None,
+            callers: Vec::new(),
+            schedule: SnapshotSchedule::new(turn.now, turn.env.seed ^ turn.core.raft_id(), first),
+            transfers: SnapshotTransfers::new(turn.env.config.max_snapshot_rate, turn.now),
         }
+    }
+
+    pub(super) fn settings_changed(&mut self, turn: &Turn) {
+        self.transfers.set_max_rate(turn.env.config.max_snapshot_rate);
+        self.schedule.settings_changed(turn.now);
+    }
+
+    pub(super) fn fail_all(&mut self, error: &SnapshotError) {
+        self.callers.drain(..).for_each(|(_, responder)| responder.fail(error.clone()));
+    }
+
+    /// Cancels all transfers: another server leads, or this one stops.
+    pub(super) fn cancel_transfers(&mut self) {
+        self.transfers.cancel();
+    }
+
+    /// Returns the position of the snapshot to take now, if one is due.
+    pub(super) fn start_due(&mut self, turn: &Turn, will_sleep: bool) -> Option<SnapshotMeta> {
         // Commands may be rejected until a failed snapshot succeeds, so the log may not grow enough
         // for the next one.
-        let must_retry = self.snapshot_health.problem.is_some() && self.shared.takes_snapshots();
-        let need = if self.snapshot_requests.is_pending() || must_retry {
+        let must_retry = self.problem.is_some() && turn.shared.takes_snapshots();
+        let need = if !self.callers.is_empty() || must_retry {
             SnapshotNeed::Requested
-        } else if self.snapshot_transfers.is_active(self.now) {
+        } else if self.transfers.is_active(turn.now) {
             SnapshotNeed::Postponed
-        } else if self.must_shorten_log() {
+        } else if will_sleep && must_shorten_log(turn) {
             SnapshotNeed::Due
         } else {
             SnapshotNeed::Scheduled
         };
-        let due = self.snapshot_schedule.start_due(self.now, &self.core, &self.env.config, need)?;
-        match &self.env.host {
+        let due = self.schedule.start_due(turn, need)?;
+        match &turn.env.host {
             Some(host) => {
-                let permit = host.begin_snapshot_of(&self.shared);
-                self.snapshot_schedule.keep_permit(permit).then_some(due)
+                let permit = host.begin_snapshot_of(&turn.shared);
+                self.schedule.keep_permit(permit).then_some(due)
             }
             None => Some(due),
         }
     }
 
     /// Returns whether a snapshot is pending or due, on this server or to another one.
-    pub(super) fn has_snapshot_work(&self) -> bool {
-        self.snapshot_requests.is_pending()
-            || self.snapshot_health.problem.is_some()
-            || self.snapshot_schedule.must_replace()
-            || !self.snapshot_transfers.is_empty()
-            || self.must_shorten_log()
-            || self.time_to_snapshot() == Some(Duration::ZERO)
+    pub(super) fn is_busy(&self, turn: &Turn, will_sleep: bool) -> bool {
+        !self.callers.is_empty()
+            || self.problem.is_some()
+            || self.schedule.must_replace()
+            || !self.transfers.is_empty()
+            || will_sleep && must_shorten_log(turn)
+            || self.time_to_snapshot(turn) == Some(Duration::ZERO)
     }
 
     /// Returns the time until a snapshot is due because the last one is old, if one will be.
-    pub(super) fn time_to_snapshot(&self) -> Option<Duration> {
-        let has_changed = self.core.commands_since_snapshot() > 0;
-        let time = self.snapshot_schedule.time_to_next(self.now, &self.env.config);
+    pub(super) fn time_to_snapshot(&self, turn: &Turn) -> Option<Duration> {
+        let has_changed = turn.core.commands_since_snapshot() > 0;
+        let time = self.schedule.time_to_next(turn.now, &turn.env.config);
         time.filter(|_| has_changed)
     }
 
     /// Takes a snapshot with all entries that are applied now, unless there already is one.
-    pub(super) fn request_snapshot(&mut self, responder: Responder<SnapshotResult>) {
-        if self.core.snapshot().is_none() {
+    pub(super) fn request(&mut self, turn: &Turn, responder: Responder<SnapshotResult>) {
+        if turn.core.snapshot().is_none() {
             return responder.fail(SnapshotError::Uninitialized);
         }
-        self.snapshot_requests.push(self.core.applied().index, responder);
-        self.complete_snapshot_requests();
+        self.callers.push((turn.core.applied().index, responder));
+        self.complete_requests(turn);
     }
 
-    pub(super) fn snapshot_taken(&mut self, taken: TakenSnapshot) {
+    pub(super) fn taken(&mut self, turn: &mut Turn, taken: TakenSnapshot) {
         let TakenSnapshot { meta, oldest } = taken;
-        self.snapshot_schedule.taken(self.now, &self.core, &self.env.config);
-        self.snapshots_succeed();
+        self.schedule.taken(turn.now, &turn.core, &turn.env.config);
+        self.snapshots_succeed(turn);
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
-        self.shared.record(EventKind::SnapshotTaken { log_id, bytes });
+        turn.shared.record(EventKind::SnapshotTaken { log_id, bytes });
         // The node could start from the oldest snapshot, and then needs the entries after it.
-        let since_oldest = self.core.commands_between(oldest.index, meta.log_id.index);
-        let keep = self.env.config.trailing_entries.max(since_oldest);
-        self.core.handle_snapshot_taken(meta, keep);
+        let since_oldest = turn.core.commands_between(oldest.index, meta.log_id.index);
+        let keep = turn.env.config.trailing_entries.max(since_oldest);
+        turn.core.handle_snapshot_taken(meta, keep);
         // The leader's snapshot may have been installed since this one was started.
-        let newest = self.core.snapshot().map(|meta| meta.log_id);
-        self.complete_snapshot_requests();
-        self.shared.publish(|status| {
+        let newest = turn.core.snapshot().map(|meta| meta.log_id);
+        self.complete_requests(turn);
+        turn.shared.publish(|status| {
             status.counters.snapshots_taken += 1;
             status.snapshot = newest.unwrap_or(status.snapshot);
             true
@@ -107,43 +134,46 @@ impl Driver {
     }
 
     /// Handles a failed snapshot. The log still has all entries, so the node continues.
-    pub(super) fn snapshot_failed(&mut self, error: SaveError) {
-        self.snapshot_requests.fail_all(&error.clone().into());
-        self.snapshot_schedule.not_taken(self.now);
-        self.snapshots_fail(error);
+    pub(super) fn not_taken(&mut self, turn: &Turn, error: SaveError) {
+        self.fail_all(&error.clone().into());
+        self.schedule.not_taken(turn.now);
+        self.snapshots_fail(turn, error);
     }
 
-    pub(super) fn complete_snapshot_requests(&mut self) {
-        if let Some(newest) = self.core.snapshot() {
-            self.snapshot_requests.complete(newest);
+    /// Responds to the callers that the newest snapshot satisfies.
+    fn complete_requests(&mut self, turn: &Turn) {
+        let Some(newest) = turn.core.snapshot() else { return };
+        let included = |(index, _): &mut (u64, _)| *index <= newest.log_id.index;
+        for (_, responder) in self.callers.extract_if(.., included) {
+            responder.respond_locally(Ok(newest.clone()));
         }
     }
 
     /// Reports that no snapshot can be taken.
-    fn snapshots_fail(&mut self, error: SaveError) {
-        self.shared.count_snapshot_failure();
+    fn snapshots_fail(&mut self, turn: &Turn, error: SaveError) {
+        turn.shared.count_snapshot_failure();
         let (reason, is_of_state) = (error.to_string(), matches!(error, SaveError::State(_)));
-        let known = self.snapshot_health.problem.replace(error);
+        let known = self.problem.replace(error);
         let is_new = known.is_none_or(|known| known.to_string() != reason);
         // Each attempt fails in the same way until a command corrects the state.
         if is_new || !is_of_state {
             let reason = reason.clone();
-            self.shared.record(match is_of_state {
+            turn.shared.record(match is_of_state {
                 true => EventKind::StateNotSaved { reason },
                 false => EventKind::SnapshotFailed { reason },
             });
         }
-        self.shared.publish(|status| {
+        turn.shared.publish(|status| {
             status.snapshot_error = Some(reason);
             is_new
         });
     }
 
     /// Reports that the state can be saved.
-    fn snapshots_succeed(&mut self) {
-        if self.snapshot_health.problem.take().is_some() {
-            self.shared.record(EventKind::SnapshotsWork);
-            self.shared.publish(|status| {
+    fn snapshots_succeed(&mut self, turn: &Turn) {
+        if self.problem.take().is_some() {
+            turn.shared.record(EventKind::SnapshotsWork);
+            turn.shared.publish(|status| {
                 status.snapshot_error = None;
                 true
             });
@@ -152,102 +182,135 @@ impl Driver {
 
     /// Handles the result of a test of the state, which says nothing about the store. The result is
     /// `None` if the test was cancelled.
-    pub(super) fn state_tested(&mut self, result: Option<Result<(), String>>) {
+    pub(super) fn state_tested(&mut self, turn: &Turn, result: Option<Result<(), String>>) {
         match result {
-            Some(Err(reason)) => self.snapshots_fail(SaveError::State(reason)),
-            Some(Ok(())) if self.snapshot_health.unreadable_state().is_some() => {
-                self.snapshots_succeed();
+            Some(Err(reason)) => self.snapshots_fail(turn, SaveError::State(reason)),
+            Some(Ok(())) if self.unreadable_state().is_some() => {
+                self.snapshots_succeed(turn);
             }
             Some(Ok(())) | None => {}
         }
     }
 
     /// Starts to send the snapshots that the core has requested.
-    pub(super) fn send_snapshots(&mut self) {
-        for (to, meta) in std::mem::take(&mut self.core.output().snapshots) {
-            let Some(peer) = self.network.peers.find(self.core.membership(), to) else {
-                self.core.handle_snapshot_sent(to, false);
+    pub(super) fn start_transfers(&mut self, turn: &mut Turn, sends: Vec<(u64, SnapshotMeta)>) {
+        for (to, meta) in sends {
+            let Some(peer) = turn.network.peers.find(turn.core.membership(), to) else {
+                turn.core.handle_snapshot_sent(to, false);
                 continue;
             };
             let raft = RaftMessage {
                 kind: RaftKind::Snapshot,
-                term: self.core.term(),
+                term: turn.core.term(),
                 snapshot: Some(meta.clone()),
                 ..RaftMessage::default()
             };
-            let head = self.network.envelope(peer.id, MessageBody::Raft(raft));
-            let snapshots = Arc::clone(&self.env.snapshots);
-            let transport = Arc::clone(self.network.transport());
-            let runtime = Arc::clone(&self.env.runtime);
-            let transfer = self.snapshot_transfers.start(to, &meta, runtime, self.now);
+            let head = turn.network.envelope(peer.id, MessageBody::Raft(raft));
+            let snapshots = Arc::clone(&turn.env.snapshots);
+            let transport = Arc::clone(turn.network.transport());
+            let runtime = Arc::clone(&turn.env.runtime);
+            let transfer = self.transfers.start(to, &meta, runtime, turn.now);
             let number = transfer.number;
             let sending = send_snapshot(snapshots, transport, transfer, meta, peer, head);
-            spawn_job(&*self.env.runtime, &self.shared, async move {
+            spawn_job(&*turn.env.runtime, &turn.shared, async move {
                 JobDone::SnapshotSent { peer: to, number, arrived: sending.await }
             });
         }
     }
 
-    pub(super) fn snapshot_sent(&mut self, peer: u64, number: u64, arrived: bool) {
-        let read_failure = self.snapshot_transfers.read_failure(peer);
-        if self.snapshot_transfers.end(peer, number, arrived, self.now) {
-            self.core.handle_snapshot_sent(peer, arrived);
+    pub(super) fn sent(&mut self, turn: &mut Turn, peer: u64, number: u64, arrived: bool) {
+        let read_failure = self.transfers.read_failure(peer);
+        if self.transfers.end(peer, number, arrived, turn.now) {
+            turn.core.handle_snapshot_sent(peer, arrived);
             match read_failure {
-                Some((at, reason)) => self.snapshot_unreadable(at, &reason),
-                None if arrived => self.snapshot_schedule.was_readable(),
+                Some((at, reason)) => self.snapshot_unreadable(turn, at, &reason),
+                None if arrived => self.schedule.was_readable(),
                 None => {}
             }
         }
     }
 
     /// Replaces the newest snapshot if it cannot be read. Each transfer would fail in the same way.
-    fn snapshot_unreadable(&mut self, at: LogId, reason: &str) {
-        let is_newest = self.core.snapshot().is_some_and(|newest| newest.log_id == at);
-        if is_newest && self.snapshot_schedule.replace_unreadable(self.now) {
+    fn snapshot_unreadable(&mut self, turn: &Turn, at: LogId, reason: &str) {
+        let is_newest = turn.core.snapshot().is_some_and(|newest| newest.log_id == at);
+        if is_newest && self.schedule.replace_unreadable(turn.now) {
             let reason = format!("the snapshot {at} cannot be read, and is replaced: {reason}");
-            self.shared.count_snapshot_failure();
-            self.shared.record(EventKind::SnapshotFailed { reason });
-        }
-    }
-
-    /// Reports a stored snapshot of the leader to the core, which decides whether it is installed.
-    pub(super) fn snapshot_received(
-        &mut self,
-        from: NodeId,
-        message: RaftMessage,
-        permit: ReceivePermit,
-    ) {
-        self.core.handle_snapshot(from.raft_id(), message);
-        if self.core.is_installing() {
-            self.apply_queue.receive_permit = Some(permit);
+            turn.shared.count_snapshot_failure();
+            turn.shared.record(EventKind::SnapshotFailed { reason });
         }
     }
 
     /// Handles an installed snapshot of the leader. The state machine restores it next.
-    pub(super) fn snapshot_installed(&mut self, number: u64) {
-        self.core.handle_installed(number);
-        let Some(meta) = self.core.snapshot().cloned() else { return };
+    pub(super) fn installed(&mut self, turn: &Turn, meta: &SnapshotMeta) {
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
-        self.shared.record(EventKind::SnapshotInstalled { log_id, bytes });
-        self.commands.skip_to(meta.log_id.index, self.core.applied().index);
-        self.shared.publish(|status| {
+        turn.shared.record(EventKind::SnapshotInstalled { log_id, bytes });
+        turn.shared.publish(|status| {
             status.counters.snapshots_installed += 1;
             status.snapshot = meta.log_id;
             true
         });
         // The store has just succeeded, even if it failed before.
-        self.snapshot_schedule.store_succeeded();
-        self.apply_queue.pending_restore = Some(meta);
+        self.schedule.store_succeeded();
+    }
+
+    /// Handles a snapshot of the leader that the state machine has restored.
+    pub(super) fn restored(&mut self, turn: &Turn) {
+        self.schedule.store_succeeded();
+        self.complete_requests(turn);
     }
 
     /// Handles a snapshot of the leader that could not be opened. The state machine waits for the
     /// next attempt.
-    pub(super) fn restore_failed(&mut self, meta: SnapshotMeta, error: &StorageError) {
-        self.apply_queue.finished();
-        // A newer snapshot may have been installed since.
-        self.apply_queue.pending_restore.get_or_insert(meta);
-        self.snapshot_schedule.store_failed(self.now);
-        self.shared.count_snapshot_failure();
-        self.shared.record(EventKind::SnapshotFailed { reason: Chain(error).to_string() });
+    pub(super) fn restore_failed(&mut self, turn: &Turn, error: &StorageError) {
+        self.schedule.store_failed(turn.now);
+        turn.shared.count_snapshot_failure();
+        turn.shared.record(EventKind::SnapshotFailed { reason: Chain(error).to_string() });
+    }
+
+    /// Returns whether the store has failed and may not be used again yet.
+    pub(super) fn must_wait(&self, turn: &Turn) -> bool {
+        self.schedule.must_wait(turn.now)
+    }
+
+    /// Returns the reason why this leader must reject commands: snapshots fail, and the log since
+    /// the last one has reached its limit. Otherwise, the log would fill the disk, and stop the
+    /// server. If only the store of this server fails, the others can continue without it.
+    pub(super) fn full_log(&self, Turn { core, env, .. }: &Turn) -> Option<String> {
+        let problem = self.problem.as_ref()?;
+        let is_full = env.config.snapshot_after_entries > 0
+            && core.bytes_since_snapshot() >= env.config.max_log_bytes;
+        let stops_others = matches!(problem, SaveError::State(_)) || !core.is_replaceable();
+        (is_full && stops_others).then(|| problem.to_string())
+    }
+
+    /// Returns the reason why no new server can receive the state. Another snapshot is unlikely to
+    /// succeed before a command corrects the state.
+    pub(super) fn unreadable_state(&self) -> Option<&str> {
+        match &self.problem {
+            Some(SaveError::State(reason)) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// Fills in how much of its snapshot each member has received.
+    pub(super) fn add_progress(&self, mut members: Vec<Progress>) -> Vec<Progress> {
+        for member in &mut members {
+            (member.sent_bytes, member.snapshot_bytes) =
+                self.transfers.progress(member.id.raft_id());
+        }
+        members
     }
 }
+
+/// Returns whether the entries since the last snapshot are worth another one before a sleep.
+fn must_shorten_log(Turn { core, env, .. }: &Turn) -> bool {
+    let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
+    env.config.snapshot_after_entries > 0
+        && core.commands_since_snapshot() > 0
+        && core.bytes_since_snapshot() > MAX_LOG_BYTES.max(snapshot_bytes / MAX_LOG_PART)
+}
+
+/// The size of the log up to which a node sleeps without a new snapshot.
+const MAX_LOG_BYTES: u64 = 16 << 10;
+/// The same limit for larger states, as a part of the size of the last snapshot.
+const MAX_LOG_PART: u64 = 64;

@@ -1,13 +1,11 @@
-//! Decides when this server takes a snapshot. Tracks the callers that wait for one, and the reason
-//! why none can be taken.
+//! Decides when this server takes a snapshot.
 
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
 use crate::core::Core;
 use crate::driver::host_share::SnapshotPermit;
-use crate::driver::messages::{Responder, SaveError, SnapshotResult};
-use crate::results::operations::SnapshotError;
+use crate::driver::turn::Turn;
 use crate::storage::SnapshotMeta;
 
 /// Whether a snapshot is needed now, apart from the schedule.
@@ -65,13 +63,8 @@ impl SnapshotSchedule {
     }
 
     /// Returns the position of the snapshot to take now, if one is due.
-    pub(super) fn start_due(
-        &mut self,
-        now: Instant,
-        core: &Core,
-        config: &Config,
-        need: SnapshotNeed,
-    ) -> Option<SnapshotMeta> {
+    pub(super) fn start_due(&mut self, turn: &Turn, need: SnapshotNeed) -> Option<SnapshotMeta> {
+        let (now, core, config) = (turn.now, &turn.core, &turn.env.config);
         let applied = core.applied();
         let last = core.snapshot().map_or(0, |meta| meta.log_id.index);
         let behind = core.commands_since_snapshot();
@@ -199,62 +192,6 @@ fn retry_delay(seed: u64, failures: u32) -> Duration {
     let longest = longest.min(MAX_RETRY_DELAY);
     let jitter = fastrand::Rng::with_seed(seed.wrapping_add(u64::from(failures))).f64();
     longest.mul_f64(1.0 - jitter / 2.0)
-}
-
-/// Callers that wait for a new snapshot of this server, each with the index that it must include.
-#[derive(Debug, Default)]
-pub(crate) struct SnapshotRequests(Vec<(u64, Responder<SnapshotResult>)>);
-
-impl SnapshotRequests {
-    /// Adds a request for a snapshot that includes the entry at `index`.
-    pub(super) fn push(&mut self, index: u64, responder: Responder<SnapshotResult>) {
-        self.0.push((index, responder));
-    }
-
-    pub(super) fn is_pending(&self) -> bool {
-        !self.0.is_empty()
-    }
-
-    /// Responds to the requests that the newest snapshot satisfies.
-    pub(super) fn complete(&mut self, newest: &SnapshotMeta) {
-        let included = |(index, _): &mut (u64, _)| *index <= newest.log_id.index;
-        for (_, responder) in self.0.extract_if(.., included) {
-            responder.respond_locally(Ok(newest.clone()));
-        }
-    }
-
-    pub(crate) fn fail_all(&mut self, error: &SnapshotError) {
-        self.0.drain(..).for_each(|(_, responder)| responder.fail(error.clone()));
-    }
-}
-
-/// The reason why the last snapshot failed, until one succeeds. The node continues to serve, but
-/// its log grows.
-#[derive(Debug, Default)]
-pub(crate) struct SnapshotHealth {
-    pub(super) problem: Option<SaveError>,
-}
-
-impl SnapshotHealth {
-    /// Returns the reason why this leader must reject commands: snapshots fail, and the log since
-    /// the last one has reached its limit. Otherwise, the log would fill the disk, and stop the
-    /// server. If only the store of this server fails, the others can continue without it.
-    pub(crate) fn full_log(&self, core: &Core, config: &Config) -> Option<String> {
-        let problem = self.problem.as_ref()?;
-        let is_full = config.snapshot_after_entries > 0
-            && core.bytes_since_snapshot() >= config.max_log_bytes;
-        let stops_others = matches!(problem, SaveError::State(_)) || !core.is_replaceable();
-        (is_full && stops_others).then(|| problem.to_string())
-    }
-
-    /// Returns the reason why no new server can receive the state. Another snapshot is unlikely to
-    /// succeed before a command corrects the state.
-    pub(crate) fn unreadable_state(&self) -> Option<&str> {
-        match &self.problem {
-            Some(SaveError::State(reason)) => Some(reason),
-            _ => None,
-        }
-    }
 }
 
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
