@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 mod links;
 #[path = "tidy/troubleshooting.rs"]
 mod troubleshooting;
+#[path = "tidy/walls.rs"]
+mod walls;
 
 const LINES_PER_FILE: usize = 800;
 const LINES_PER_FUNCTION: usize = 70;
@@ -195,9 +197,8 @@ fn upward_imports(module: &str, text: &str) -> Vec<String> {
 fn modules_import_only_lower_layers() {
     each(sources(&["src"], ".rs"), |path, text| {
         let module = path.iter().nth(1).unwrap().to_string_lossy();
-        let is_test = path.iter().any(|part| part == "tests" || part == "tests.rs");
         let module = module.trim_end_matches(".rs");
-        if is_test || module == "lib" { Vec::new() } else { upward_imports(module, text) }
+        if is_test(path) || module == "lib" { Vec::new() } else { upward_imports(module, text) }
     });
     assert_eq!(upward_imports("core", "use crate::driver::Ask;"), ["core uses driver"]);
     assert_eq!(upward_imports("driver", "use crate::core::Node;"), [""; 0]);
@@ -242,14 +243,20 @@ fn imported_paths(module: &[String], text: &str) -> Vec<Vec<String>> {
     resolved.collect()
 }
 
+/// Returns the path of the module in a file of `src`.
+fn module_of(path: &Path) -> Vec<String> {
+    let path = path.with_extension("");
+    let parts = path.iter().skip(1).map(|part| part.to_string_lossy().into_owned());
+    parts.filter(|part| part != "mod").collect()
+}
+
+fn is_test(path: &Path) -> bool {
+    path.iter().any(|part| part == "tests" || part == "tests.rs")
+}
+
 /// Returns the files that import each other in a circle, and those that depend on one.
 fn circle(files: &[(PathBuf, String)]) -> Vec<String> {
-    let module = |path: &Path| {
-        let path = path.with_extension("");
-        let parts = path.iter().skip(1).map(|part| part.to_string_lossy().into_owned());
-        parts.filter(|part| part != "mod").collect::<Vec<String>>()
-    };
-    let modules: Vec<Vec<String>> = files.iter().map(|(path, _)| module(path)).collect();
+    let modules: Vec<Vec<String>> = files.iter().map(|(path, _)| module_of(path)).collect();
     let file_of = |path: &[String]| {
         let mut prefixes = (0..=path.len()).rev().map(|len| &path[..len]);
         prefixes.find_map(|prefix| modules.iter().position(|module| module == prefix))
@@ -272,7 +279,6 @@ fn circle(files: &[(PathBuf, String)]) -> Vec<String> {
 #[test]
 fn imports_in_the_driver_have_no_circle() {
     let files = sources(&["src/driver"], ".rs").into_iter();
-    let is_test = |path: &Path| path.iter().any(|part| part == "tests" || part == "tests.rs");
     fail_with(circle(&files.filter(|(path, _)| !is_test(path)).collect::<Vec<_>>()));
     let file = |path: &str, text: &str| (PathBuf::from(path), text.to_owned());
     let a = file("src/a.rs", "pub(crate) use super::b::{\n    C, D,\n};");
