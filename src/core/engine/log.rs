@@ -175,6 +175,7 @@ impl LogCache {
     pub(super) fn free_memory(&mut self) {
         self.tail_start = self.last() + 1;
         (self.tail, self.tail_bytes) = (VecDeque::new(), 0);
+        self.missed.get_mut().shrink_to_fit();
         self.runs.shrink_to_fit();
         self.sizes.free_memory();
         self.commands.free_memory();
