@@ -338,7 +338,13 @@ impl Copy {
 fn remove_others(folder: &Path, names: &BTreeSet<PathBuf>) -> std::io::Result<()> {
     let mut present = BTreeSet::new();
     list_files(folder, folder, &mut present)?;
-    present.difference(names).try_for_each(|name| fs::remove_file(folder.join(name)))
+    for path in present.difference(names).map(|name| folder.join(name)) {
+        fs::remove_file(&path)?;
+        // Cargo takes an empty folder in `tests/tools` for a broken package. Others stay.
+        let parents = path.ancestors().skip(1).take_while(|parent| *parent != folder);
+        let _ = parents.map(fs::remove_dir).find(Result::is_err);
+    }
+    Ok(())
 }
 
 /// Adds the names of all files below `folder`, relative to `root`.
