@@ -67,14 +67,6 @@ impl State for Shop {
     }
 }
 
-/// Starts server `n` with a typed state.
-async fn start<S: State>(cluster: &Cluster, n: u64, initial: S) -> Node<S> {
-    let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
-    let (state_machine, state) = typed::machine(initial);
-    let parts = Parts { state_machine, ..cluster.parts(n, &log, &snapshots) };
-    Node::new(Raft::start(parts).await.unwrap(), state)
-}
-
 /// Forms a cluster of three servers with state machines that `create` returns.
 async fn form(cluster: &Cluster, create: impl Fn(u64) -> Box<dyn StateMachine>) -> Vec<Raft> {
     let mut servers = Vec::new();
@@ -93,7 +85,7 @@ async fn form(cluster: &Cluster, create: impl Fn(u64) -> Box<dyn StateMachine>) 
 }
 
 async fn shop(cluster: &Cluster) -> Node<Shop> {
-    let node = start(cluster, 1, Shop::default()).await;
+    let node = cluster.start_with(1, Shop::default()).await;
     node.raft().bootstrap(vec![member(1)], "test").await.unwrap();
     node.ready(Duration::from_secs(10)).await.unwrap();
     node
@@ -143,7 +135,7 @@ pub(crate) async fn unreadable_state_is_noticed_after_the_first_command(cluster:
 
     let error = node.raft().snapshot().await.unwrap_err();
     assert!(matches!(error, SnapshotError::State { .. }), "{error}");
-    let joiner = start(&cluster, 2, Shop::default()).await;
+    let joiner = cluster.start_with(2, Shop::default()).await;
     let error = joiner.raft().join([address(1)]).await.unwrap_err();
     let JoinError::Rejected { source: MembershipError::StateNotSaved { .. }, .. } = error else {
         panic!("{error}")

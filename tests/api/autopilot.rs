@@ -22,10 +22,6 @@ async fn remove_failed(cluster: &Cluster, leader: u64, settings: AutopilotConfig
     cluster.raft(leader).change_membership(Change::SetAutopilot(settings)).await.unwrap();
 }
 
-fn role(cluster: &Cluster, at: u64, n: u64) -> Option<Role> {
-    cluster.raft(at).status().membership.member(id(n)).map(|member| member.role)
-}
-
 /// Each zone has one voter. Another server of the zone replaces it.
 pub(crate) async fn server_in_the_same_zone_replaces_a_failed_voter(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
@@ -41,14 +37,14 @@ pub(crate) async fn server_in_the_same_zone_replaces_a_failed_voter(mut cluster:
     cluster.start(4).await;
     cluster.raft(4).join(&[address(leader)]).await.unwrap();
     cluster.pause(30_000).await;
-    assert_eq!(role(&cluster, leader, 4), Some(Role::Learner), "the zone has a voter");
+    assert_eq!(cluster.role(leader, 4), Some(Role::Learner), "the zone has a voter");
 
     cluster.network.isolate(&address(failed));
     cluster.pause(4_900).await;
-    assert_eq!(role(&cluster, leader, 4), Some(Role::Learner));
+    assert_eq!(cluster.role(leader, 4), Some(Role::Learner));
     cluster.pause(500).await;
-    assert_eq!(role(&cluster, leader, 4), Some(Role::Voter));
-    assert_eq!(role(&cluster, leader, failed), None);
+    assert_eq!(cluster.role(leader, 4), Some(Role::Voter));
+    assert_eq!(cluster.role(leader, failed), None);
     cluster.network.heal();
     let is_removed = |c: &Cluster| match c.raft(failed).status().health() {
         Health::Removed(removed) => removed.by_autopilot,
@@ -71,16 +67,16 @@ pub(crate) async fn restarting_server_is_not_removed(mut cluster: Cluster) {
         cluster.start(other).await;
         cluster.pause(1_000).await;
     }
-    assert_eq!(role(&cluster, leader, other), Some(Role::Voter));
+    assert_eq!(cluster.role(leader, other), Some(Role::Voter));
     // The time begins again with a new leader.
     cluster.network.isolate(&address(other));
     cluster.pause(4_000).await;
     let third = cluster.others(leader)[1];
     cluster.raft(leader).transfer_leadership(id(third)).await.unwrap();
     cluster.pause(4_000).await;
-    assert_eq!(role(&cluster, third, other), Some(Role::Voter));
+    assert_eq!(cluster.role(third, other), Some(Role::Voter));
     cluster.pause(2_000).await;
-    assert_eq!(role(&cluster, third, other), None);
+    assert_eq!(cluster.role(third, other), None);
     cluster.write(third, "the others continue").await;
 }
 
@@ -92,9 +88,9 @@ pub(crate) async fn server_that_was_shut_down_has_more_time(mut cluster: Cluster
     cluster.pause(1_000).await;
     cluster.raft(other).shutdown().await.unwrap();
     cluster.pause(29_000).await;
-    assert_eq!(role(&cluster, leader, other), Some(Role::Voter));
+    assert_eq!(cluster.role(leader, other), Some(Role::Voter));
     cluster.pause(2_000).await;
-    assert_eq!(role(&cluster, leader, other), None);
+    assert_eq!(cluster.role(leader, other), None);
 }
 
 pub(crate) async fn learner_becomes_a_voter_after_the_stabilization_time(mut cluster: Cluster) {
@@ -104,12 +100,12 @@ pub(crate) async fn learner_becomes_a_voter_after_the_stabilization_time(mut clu
     cluster.start(4).await;
     cluster.raft(4).join(&[address(leader)]).await.unwrap();
     cluster.pause(4_000).await;
-    assert_eq!(role(&cluster, leader, 4), Some(Role::Learner));
+    assert_eq!(cluster.role(leader, 4), Some(Role::Learner));
     let progress = cluster.raft(4).progress().await.unwrap();
     let health = |n| progress.iter().find(|one| one.id == id(n)).unwrap().health;
     assert_eq!([health(leader), health(4)], [ServerHealth::Healthy; 2]);
     cluster.pause(2_000).await;
-    assert_eq!(role(&cluster, leader, 4), Some(Role::Voter));
+    assert_eq!(cluster.role(leader, 4), Some(Role::Voter));
 }
 
 /// Scripts restart the next server as soon as all are healthy.
@@ -141,7 +137,7 @@ pub(crate) async fn former_leader_gives_failed_servers_time(mut cluster: Cluster
     cluster.pause(500).await;
     cluster.network.heal();
     cluster.pause(2_000).await;
-    assert_eq!(role(&cluster, leader, other), Some(Role::Voter));
+    assert_eq!(cluster.role(leader, other), Some(Role::Voter));
 }
 
 /// It announces its shutdown to the next leader, which has not observed any server yet.
@@ -152,5 +148,5 @@ pub(crate) async fn leader_that_was_shut_down_has_more_time(mut cluster: Cluster
     cluster.raft(old).shutdown().await.unwrap();
     let leader = cluster.leader().await;
     cluster.pause(29_000).await;
-    assert_eq!(role(&cluster, leader, old), Some(Role::Voter));
+    assert_eq!(cluster.role(leader, old), Some(Role::Voter));
 }

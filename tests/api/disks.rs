@@ -1,45 +1,12 @@
-//! Servers whose disk does not respond.
+//! Servers whose disk is slow or does not respond.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use kontiki::runtime::Runtime;
-use kontiki::storage::{LogReader, LogStore, MemoryLogStore, Recovered, StorageError, WriteBatch};
 use kontiki::{Health, RaftRole};
 
 use crate::harness::{Cluster, on_sim_with_seed};
-
-/// The server whose disk does not respond, or 0. Clones share the value.
-#[derive(Clone, Default)]
-pub(crate) struct StalledDisk(pub(crate) Arc<AtomicU64>);
-
-/// A log whose writes wait while the disk of its server is stalled.
-pub(crate) struct StallingLog {
-    pub(crate) log: MemoryLogStore,
-    pub(crate) server: u64,
-    pub(crate) stalled: StalledDisk,
-    pub(crate) runtime: Arc<dyn Runtime>,
-}
-
-#[async_trait]
-impl LogStore for StallingLog {
-    async fn recover(&mut self) -> Result<Recovered, StorageError> {
-        self.log.recover().await
-    }
-
-    async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
-        while self.stalled.0.load(Ordering::Relaxed) == self.server {
-            self.runtime.timer(self.runtime.now() + Duration::from_millis(10)).await;
-        }
-        self.log.write(batch).await
-    }
-
-    fn reader(&self) -> Arc<dyn LogReader> {
-        self.log.reader()
-    }
-}
 
 /// P4, P61.
 pub(crate) async fn leader_with_stalled_disk_is_replaced(cluster: Cluster) {
@@ -52,7 +19,7 @@ async fn replace_stalled_leader(mut cluster: Cluster) -> Duration {
     cluster.write(old, "a").await;
     let follower = cluster.others(old)[0];
     let began = cluster.runtime.now();
-    cluster.stalled.0.store(old, Ordering::Relaxed);
+    cluster.logs.stalled.store(old, Ordering::Relaxed);
     // The followers commit this command without the disk of the leader.
     cluster.write(follower, "b").await;
     let is_replaced = |cluster: &Cluster| {
@@ -65,7 +32,7 @@ async fn replace_stalled_leader(mut cluster: Cluster) -> Duration {
     let health = cluster.raft(old).status().health();
     assert!(matches!(health, Health::DiskStalled { .. }), "{health}");
 
-    cluster.stalled.0.store(0, Ordering::Relaxed);
+    cluster.logs.stalled.store(0, Ordering::Relaxed);
     cluster.until("the old leader follows", |cluster| cluster.lines(old).len() == 3).await;
     cluster.write(old, "d").await;
     assert_eq!(cluster.lines(old), ["a", "b", "c", "d"]);

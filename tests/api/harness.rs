@@ -11,11 +11,14 @@ use kontiki::runtime::sim::Sim;
 use kontiki::runtime::{AsyncStd, BoxFuture, Net, Runtime, Smol, Tokio};
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::typed::{self, Node, Publish, Shared, State};
-use kontiki::{Config, GroupId, LogId, Member, NodeId, Parts, Raft, RaftRole, Status};
+use kontiki::{
+    Change, Config, GroupId, LogId, Member, NodeId, Parts, Raft, RaftRole, Role, Status,
+};
+use kontiki_transport_memory::Faults;
 
-use crate::disks::{StalledDisk, StallingLog};
 use crate::network::TestNetwork;
 use crate::sockets::{Kind, Sockets};
+use crate::stores::{FaultyLog, FaultySnapshots, LogFaults};
 
 /// A line that stops every server.
 pub(crate) const POISON: &str = "poison";
@@ -52,7 +55,7 @@ pub(crate) struct Cluster {
     pub(crate) network: TestNetwork,
     pub(crate) config: Config,
     pub(crate) servers: BTreeMap<u64, Server>,
-    pub(crate) stalled: StalledDisk,
+    pub(crate) logs: Arc<LogFaults>,
 }
 
 type Test = fn(Cluster) -> Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -166,8 +169,7 @@ impl Cluster {
         config.election_timeout = Duration::from_millis(300);
         config.request_timeout = Duration::from_secs(3);
         config.min_snapshot_interval = Duration::ZERO;
-        let stalled = StalledDisk::default();
-        Self { runtime, network, config, servers: BTreeMap::new(), stalled }
+        Self { runtime, network, config, servers: BTreeMap::new(), logs: Arc::default() }
     }
 
     pub(crate) fn parts(
@@ -190,10 +192,10 @@ impl Cluster {
         config.id = Some(id(n));
         config.name = format!("n{n}");
         config.address.clone_from(&address);
-        let log = StallingLog {
+        let log = FaultyLog {
             log: log.clone(),
             server: n,
-            stalled: self.stalled.clone(),
+            faults: Arc::clone(&self.logs),
             runtime: Arc::clone(&self.runtime),
         };
         Parts {
@@ -229,6 +231,14 @@ impl Cluster {
         self.servers.insert(n, Server { raft, journal, log, snapshots });
     }
 
+    /// Starts server `n` with the state `initial`. It does not become one of `servers`.
+    pub(crate) async fn start_with<S: State>(&self, n: u64, initial: S) -> Node<S> {
+        let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
+        let (state_machine, state) = typed::machine(initial);
+        let parts = Parts { state_machine, ..self.parts(n, &log, &snapshots) };
+        Node::new(Raft::start(parts).await.unwrap(), state)
+    }
+
     /// Starts `count` servers, forms a cluster of them and returns the leader.
     pub(crate) async fn form(&mut self, count: u64) -> u64 {
         let members: Vec<Member> = (1..=count).map(member).collect();
@@ -239,6 +249,50 @@ impl Cluster {
             self.raft(n).bootstrap(members.clone(), "test").await.unwrap();
         }
         self.leader().await
+    }
+
+    /// Forms a cluster that server 1 leads. `change` replaces some of the parts of that server.
+    pub(crate) async fn form_with(&mut self, count: u64, change: impl FnOnce(Parts) -> Parts) {
+        let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
+        let (state_machine, journal) = typed::machine(Journal::default());
+        let parts = Parts { state_machine, ..self.parts(1, &log, &snapshots) };
+        let raft = Raft::start(change(parts)).await.unwrap();
+        self.servers.insert(1, Server { raft, journal, log, snapshots });
+        for n in 2..=count {
+            self.start(n).await;
+        }
+        for n in 1..=count {
+            let members = (1..=count).map(member).collect();
+            self.raft(n).bootstrap(members, "test").await.unwrap();
+        }
+        self.leader().await;
+        self.pause(1_000).await;
+        self.raft(1).transfer_leadership(id(1)).await.unwrap();
+        // The new leader hears of all servers.
+        self.pause(100).await;
+    }
+
+    /// Forms a cluster that server 1 leads, and returns the snapshot store of that server.
+    pub(crate) async fn form_with_faults(&mut self, count: u64) -> Arc<FaultySnapshots> {
+        let store = Arc::new(FaultySnapshots::new(&self.runtime));
+        let snapshots = Arc::clone(&store);
+        self.form_with(count, |parts| Parts { snapshots, ..parts }).await;
+        store
+    }
+
+    /// Starts servers that join as learners, and waits until they have acknowledged entries.
+    pub(crate) async fn add_learners(&mut self, leader: u64, learners: &[u64]) {
+        self.config.role = Role::Learner;
+        for &n in learners {
+            self.start(n).await;
+            self.raft(n).join(&[address(leader)]).await.unwrap();
+            self.write(n, "x").await;
+        }
+    }
+
+    /// Lets all servers that start later belong to one zone.
+    pub(crate) fn use_one_zone(&mut self) {
+        self.config.metadata = [("zone".to_owned(), "a".to_owned())].into();
     }
 
     pub(crate) fn raft(&self, n: u64) -> Raft {
@@ -255,6 +309,36 @@ impl Cluster {
 
     pub(crate) async fn write(&self, n: u64, line: &str) -> usize {
         self.node(n).propose(&line.to_owned()).await.unwrap()
+    }
+
+    /// Writes `lines` lines of `bytes` bytes at server 1.
+    pub(crate) async fn fill(&self, lines: usize, bytes: usize) {
+        for _ in 0..lines {
+            self.write(1, &"x".repeat(bytes)).await;
+        }
+    }
+
+    /// Writes a line, and returns a backup that contains it.
+    pub(crate) async fn back_up(&self, n: u64, line: &str) -> Vec<u8> {
+        self.write(n, line).await;
+        let mut backup = Vec::new();
+        self.raft(n).backup(&mut backup).await.unwrap();
+        backup
+    }
+
+    pub(crate) async fn change(&self, at: u64, change: Change) {
+        self.raft(at).change_membership(change).await.unwrap();
+    }
+
+    /// Returns the role of server `n` in the membership of server `at`.
+    pub(crate) fn role(&self, at: u64, n: u64) -> Option<Role> {
+        self.raft(at).status().membership.member(id(n)).map(|member| member.role)
+    }
+
+    /// Delays all messages by this time.
+    pub(crate) fn delay_messages(&self, ms: u64) {
+        let delay = Duration::from_millis(ms)..Duration::from_millis(ms + 1);
+        self.network.set_faults(Faults { delay, ..Faults::default() });
     }
 
     /// Polls every few milliseconds until `holds` returns `true`. `what` describes the condition.

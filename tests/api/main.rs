@@ -44,6 +44,7 @@ mod simultaneous_calls;
 mod snapshots;
 mod sockets;
 mod storage_gaps;
+mod stores;
 mod targets;
 mod units;
 mod upgrades;

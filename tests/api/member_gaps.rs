@@ -8,33 +8,10 @@ use kontiki::{Change, JoinError, JoinPolicy, Member, MembershipError, Raft, Raft
 
 use crate::harness::{Cluster, Server, address, id, member};
 
-fn role(cluster: &Cluster, at: u64, n: u64) -> Option<Role> {
-    cluster.raft(at).status().membership.member(id(n)).map(|member| member.role)
-}
-
-async fn change(cluster: &Cluster, at: u64, change: Change) {
-    cluster.raft(at).change_membership(change).await.unwrap();
-}
-
-/// Starts servers that join as learners, and waits until they have acknowledged entries.
-async fn add_learners(cluster: &mut Cluster, leader: u64, learners: &[u64]) {
-    cluster.config.role = Role::Learner;
-    for &n in learners {
-        cluster.start(n).await;
-        cluster.raft(n).join(&[address(leader)]).await.unwrap();
-        cluster.write(n, "x").await;
-    }
-}
-
 /// Returns settings that remove servers after five seconds without a response.
 fn cleanup() -> AutopilotConfig {
     let dead_server_timeout = Duration::from_secs(5);
     AutopilotConfig { cleanup_dead_servers: true, dead_server_timeout, ..Default::default() }
-}
-
-/// Lets all servers that start later belong to one zone.
-fn use_one_zone(cluster: &mut Cluster) {
-    cluster.config.metadata = [("zone".to_owned(), "a".to_owned())].into();
 }
 
 /// Any host can learn the ids and addresses. With the id of the cluster, it could act as a member.
@@ -59,7 +36,7 @@ pub(crate) async fn cluster_id_depends_on_the_secret(cluster: Cluster) {
 /// The leader could not even remove it again.
 pub(crate) async fn failed_learner_is_not_promoted(mut cluster: Cluster) {
     let leader = cluster.form(1).await;
-    add_learners(&mut cluster, leader, &[2]).await;
+    cluster.add_learners(leader, &[2]).await;
     cluster.network.isolate(&address(2));
     cluster.pause(1_000).await;
     let promoted = cluster.raft(leader).change_membership(Change::Promote(id(2))).await;
@@ -70,30 +47,30 @@ pub(crate) async fn failed_learner_is_not_promoted(mut cluster: Cluster) {
 /// Otherwise, healthy voters would leave, and the next failure would interrupt the cluster.
 pub(crate) async fn target_waits_for_a_failed_server(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
-    add_learners(&mut cluster, leader, &[4, 5]).await;
+    cluster.add_learners(leader, &[4, 5]).await;
     cluster.network.isolate(&address(5));
     cluster.pause(1_000).await;
     let target = [leader, 4, 5].map(member).into();
-    change(&cluster, leader, Change::SetTarget(target)).await;
+    cluster.change(leader, Change::SetTarget(target)).await;
     cluster.pause(3_000).await;
-    assert_eq!([4, 5].map(|n| role(&cluster, leader, n)), [Some(Role::Learner); 2]);
+    assert_eq!([4, 5].map(|n| cluster.role(leader, n)), [Some(Role::Learner); 2]);
     cluster.network.heal();
-    let has_voters = |c: &Cluster| [4, 5].map(|n| role(c, leader, n)) == [Some(Role::Voter); 2];
+    let has_voters = |c: &Cluster| [4, 5].map(|n| c.role(leader, n)) == [Some(Role::Voter); 2];
     cluster.until("the new servers vote", has_voters).await;
 }
 
 /// With zones, a new server waits while its zone has a voter, but not if that voter is to leave.
 pub(crate) async fn target_replaces_the_voter_of_a_zone(mut cluster: Cluster) {
-    use_one_zone(&mut cluster);
+    cluster.use_one_zone();
     let old = cluster.form(1).await;
     let zones = AutopilotConfig { enable_redundancy_zones: true, ..Default::default() };
-    change(&cluster, old, Change::SetAutopilot(zones)).await;
+    cluster.change(old, Change::SetAutopilot(zones)).await;
     // The old server announces its zone.
     cluster.pause(1_000).await;
-    change(&cluster, old, Change::SetTarget(vec![member(2)])).await;
+    cluster.change(old, Change::SetTarget(vec![member(2)])).await;
     cluster.start(2).await;
     cluster.raft(2).join(&[address(old)]).await.unwrap();
-    cluster.until("the old server has left", |c| role(c, 2, old).is_none()).await;
+    cluster.until("the old server has left", |c| c.role(2, old).is_none()).await;
     cluster.write(2, "the new server serves").await;
 }
 
@@ -102,14 +79,14 @@ pub(crate) async fn autopilot_changes_no_earlier_removal(mut cluster: Cluster) {
     let leader = cluster.form(4).await;
     let others = cluster.others(leader);
     let (removed, failed, last) = (others[0], others[1], others[2]);
-    change(&cluster, leader, Change::SetAutopilot(cleanup())).await;
+    cluster.change(leader, Change::SetAutopilot(cleanup())).await;
     // New servers announce their versions first.
     cluster.pause(1_000).await;
     cluster.network.isolate(&address(removed));
-    change(&cluster, leader, Change::Remove(id(removed))).await;
+    cluster.change(leader, Change::Remove(id(removed))).await;
     cluster.network.isolate(&address(failed));
     cluster.servers.remove(&failed);
-    let has_left = |c: &Cluster| [leader, last].iter().all(|n| role(c, *n, failed).is_none());
+    let has_left = |c: &Cluster| [leader, last].iter().all(|n| c.role(*n, failed).is_none());
     cluster.until("autopilot has removed the failed server", has_left).await;
 
     cluster.network.heal();
@@ -121,17 +98,17 @@ pub(crate) async fn autopilot_changes_no_earlier_removal(mut cluster: Cluster) {
 
 /// An operator has chosen the role, for example because the server is slow.
 pub(crate) async fn permanent_learner_replaces_no_failed_voter(mut cluster: Cluster) {
-    use_one_zone(&mut cluster);
+    cluster.use_one_zone();
     let leader = cluster.form(3).await;
     let settings = AutopilotConfig { enable_redundancy_zones: true, ..cleanup() };
-    change(&cluster, leader, Change::SetAutopilot(settings)).await;
+    cluster.change(leader, Change::SetAutopilot(settings)).await;
     let failed = cluster.others(leader)[0];
-    add_learners(&mut cluster, leader, &[4]).await;
+    cluster.add_learners(leader, &[4]).await;
     cluster.pause(1_000).await;
     cluster.network.isolate(&address(failed));
-    let has_left = |c: &Cluster| role(c, leader, failed).is_none();
+    let has_left = |c: &Cluster| c.role(leader, failed).is_none();
     cluster.until("the failed voter is removed", has_left).await;
-    assert_eq!(role(&cluster, leader, 4), Some(Role::Learner));
+    assert_eq!(cluster.role(leader, 4), Some(Role::Learner));
 }
 
 /// Nomad's tools set the threshold to zero if a request does not contain it.
@@ -142,17 +119,17 @@ pub(crate) async fn low_contact_threshold_prevents_no_promotion(mut cluster: Clu
         server_stabilization_time: Duration::from_secs(2),
         ..Default::default()
     };
-    change(&cluster, leader, Change::SetAutopilot(settings)).await;
+    cluster.change(leader, Change::SetAutopilot(settings)).await;
     cluster.start(4).await;
     cluster.raft(4).join(&[address(leader)]).await.unwrap();
-    let votes = |c: &Cluster| role(c, leader, 4) == Some(Role::Voter);
+    let votes = |c: &Cluster| c.role(leader, 4) == Some(Role::Voter);
     cluster.until("the new server votes", votes).await;
 }
 
 /// Two servers were started with the same name by mistake.
 pub(crate) async fn joining_server_displaces_no_healthy_one(mut cluster: Cluster) {
     let leader = cluster.form(1).await;
-    add_learners(&mut cluster, leader, &[2]).await;
+    cluster.add_learners(leader, &[2]).await;
     let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
     let mut parts = cluster.parts(3, &log, &snapshots);
     parts.config.name = "n2".to_owned();
@@ -160,7 +137,7 @@ pub(crate) async fn joining_server_displaces_no_healthy_one(mut cluster: Cluster
     let joined = raft.join(&[address(leader)]).await;
     let source = MembershipError::NameTaken { name: "n2".to_owned(), id: id(2) };
     assert_eq!(joined, Err(JoinError::Rejected { id: id(3), source }));
-    assert_eq!(role(&cluster, leader, 2), Some(Role::Learner));
+    assert_eq!(cluster.role(leader, 2), Some(Role::Learner));
 }
 
 /// The first request arrives before the others have noticed the failure of the leader.
@@ -238,18 +215,18 @@ pub(crate) async fn founder_with_long_metadata_is_rejected(mut cluster: Cluster)
 pub(crate) async fn new_leader_gives_a_stopped_server_more_time(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let (away, next) = (cluster.others(leader)[0], cluster.others(leader)[1]);
-    change(&cluster, leader, Change::SetAutopilot(cleanup())).await;
+    cluster.change(leader, Change::SetAutopilot(cleanup())).await;
     cluster.pause(1_000).await;
     cluster.raft(away).shutdown().await.unwrap();
     cluster.raft(leader).transfer_leadership(id(next)).await.unwrap();
     cluster.pause(10_000).await;
-    assert_eq!(role(&cluster, next, away), Some(Role::Voter));
+    assert_eq!(cluster.role(next, away), Some(Role::Voter));
 }
 
 /// A server of the same name displaces it.
 pub(crate) async fn displaced_learner_may_join_again(mut cluster: Cluster) {
     let leader = cluster.form(1).await;
-    add_learners(&mut cluster, leader, &[2]).await;
+    cluster.add_learners(leader, &[2]).await;
     cluster.network.isolate(&address(2));
     cluster.pause(1_000).await;
     let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());

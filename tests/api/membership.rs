@@ -312,7 +312,7 @@ fn removal_is_reported_when_the_remaining_voters_know_it() {
 }
 
 async fn repeat_unconfirmed_removal(mut cluster: Cluster, at_leader: bool) {
-    let stall = |cluster: &Cluster, _, other| cluster.stalled.0.store(other, Ordering::Relaxed);
+    let stall = |cluster: &Cluster, _, other| cluster.logs.stalled.store(other, Ordering::Relaxed);
     let (removed, via) = remove_unconfirmed(&mut cluster, at_leader, stall).await;
     let raft = cluster.raft(via);
     let repeat = || raft.change_membership(Change::Remove(id(removed)));
@@ -321,7 +321,7 @@ async fn repeat_unconfirmed_removal(mut cluster: Cluster, at_leader: bool) {
     assert!(error.to_string().contains("do not delete a removed server yet"), "{error}");
     let resume = async {
         cluster.pause(500).await;
-        cluster.stalled.0.store(0, Ordering::Relaxed);
+        cluster.logs.stalled.store(0, Ordering::Relaxed);
     };
     assert_eq!(join(repeat(), resume).await.0, Err(MembershipError::NotFound { id: id(removed) }));
 }

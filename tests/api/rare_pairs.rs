@@ -1,7 +1,6 @@
 //! Two rare events in one operation, for example a snapshot while a command waits for its response.
 
-use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,105 +11,16 @@ use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Cursor};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use kontiki::backup::RestoreError;
 use kontiki::runtime::{ByteReader, Runtime};
-use kontiki::storage::{
-    Entry, LogReader, LogStore, MemoryLogStore, MemorySnapshotStore, Recovered, SnapshotMeta,
-    SnapshotSink, SnapshotStore, StorageError, WriteBatch,
-};
-use kontiki::typed::machine;
+use kontiki::storage::{MemoryLogStore, MemorySnapshotStore, SnapshotMeta};
 use kontiki::{
     BootstrapError, BoxError, Change, Command, Parts, ProposeError, Raft, RaftRole, Snapshot,
     StateMachine,
 };
 use kontiki_transport_memory::Faults;
 
-use crate::harness::{Cluster, Journal, Server, address, id, member};
-use crate::second_terms::{back_up, delay_messages, slow};
-
-/// A log that cannot be read while `is_blocked` is set.
-struct BlockedLog {
-    log: Box<dyn LogStore>,
-    is_blocked: Arc<AtomicBool>,
-    runtime: Arc<dyn Runtime>,
-}
-
-struct BlockedReader {
-    log: Arc<dyn LogReader>,
-    is_blocked: Arc<AtomicBool>,
-    runtime: Arc<dyn Runtime>,
-}
-
-#[async_trait]
-impl LogStore for BlockedLog {
-    async fn recover(&mut self) -> Result<Recovered, StorageError> {
-        self.log.recover().await
-    }
-
-    async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
-        self.log.write(batch).await
-    }
-
-    fn reader(&self) -> Arc<dyn LogReader> {
-        let (log, is_blocked) = (self.log.reader(), Arc::clone(&self.is_blocked));
-        Arc::new(BlockedReader { log, is_blocked, runtime: Arc::clone(&self.runtime) })
-    }
-}
-
-#[async_trait]
-impl LogReader for BlockedReader {
-    async fn read(&self, indexes: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        while self.is_blocked.load(Ordering::SeqCst) {
-            self.runtime.timer(self.runtime.now() + Duration::from_millis(1)).await;
-        }
-        self.log.read(indexes, max_bytes).await
-    }
-}
-
-/// Snapshots that take half a second to open.
-#[derive(Debug)]
-struct SlowSnapshots {
-    store: MemorySnapshotStore,
-    runtime: Arc<dyn Runtime>,
-}
-
-#[async_trait]
-impl SnapshotStore for SlowSnapshots {
-    async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        self.store.create(meta).await
-    }
-
-    async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
-        self.store.list().await
-    }
-
-    async fn open(&self, meta: &SnapshotMeta, from: u64) -> Result<ByteReader, StorageError> {
-        self.runtime.timer(self.runtime.now() + Duration::from_millis(500)).await;
-        self.store.open(meta, from).await
-    }
-
-    async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
-        self.store.remove(meta).await
-    }
-}
-
-/// Forms a cluster that server 1 leads. `change` replaces some of the parts of the last server.
-async fn form(cluster: &mut Cluster, count: u64, change: impl FnOnce(Parts) -> Parts) {
-    let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
-    let (state_machine, journal) = machine(Journal::default());
-    let parts = Parts { state_machine, ..cluster.parts(count, &log, &snapshots) };
-    let raft = Raft::start(change(parts)).await.unwrap();
-    cluster.servers.insert(count, Server { raft, journal, log, snapshots });
-    for n in 1..count {
-        cluster.start(n).await;
-    }
-    for n in 1..=count {
-        let members = (1..=count).map(member).collect();
-        cluster.raft(n).bootstrap(members, "test").await.unwrap();
-    }
-    cluster.leader().await;
-    cluster.pause(1_000).await;
-    cluster.raft(1).transfer_leadership(id(1)).await.unwrap();
-    cluster.pause(100).await;
-}
+use crate::harness::{Cluster, address, id, member};
+use crate::second_terms::slow;
+use crate::stores::FaultySnapshots;
 
 /// A client repeats a superseded command, but this one was applied. The response of the leader
 /// arrives after a snapshot that contains the command.
@@ -120,14 +30,14 @@ pub(crate) async fn command_in_a_snapshot_is_not_superseded(mut cluster: Cluster
     let leader = cluster.form(3).await;
     let late = cluster.others(leader)[0];
     cluster.pause(1_000).await;
-    delay_messages(&cluster, 10);
+    cluster.delay_messages(10);
     let node = cluster.node(leader);
     cluster.spawn(async move { assert_eq!(node.propose(&"earlier".to_owned()).await, Ok(1)) });
     // The server applies the earlier command while the leader receives the next one.
     cluster.pause(25).await;
     let events = async {
         cluster.pause(9).await;
-        delay_messages(&cluster, 1_000);
+        cluster.delay_messages(1_000);
         cluster.pause(6).await;
         cluster.network.set_faults(Faults::default());
         cluster.network.isolate(&address(late));
@@ -147,13 +57,8 @@ pub(crate) async fn command_in_a_snapshot_is_not_superseded(mut cluster: Cluster
 pub(crate) async fn command_in_a_replaced_log_is_not_superseded(mut cluster: Cluster) {
     cluster.config.max_log_cache_bytes = 0;
     cluster.config.trailing_entries = 0;
-    let is_blocked = Arc::<AtomicBool>::default();
-    let blocked = |parts: Parts| {
-        let (is_blocked, runtime) = (Arc::clone(&is_blocked), Arc::clone(&parts.runtime));
-        Parts { log: Box::new(BlockedLog { log: parts.log, is_blocked, runtime }), ..parts }
-    };
-    form(&mut cluster, 3, blocked).await;
-    is_blocked.store(true, Ordering::SeqCst);
+    cluster.form_with(3, |parts| parts).await;
+    cluster.logs.blocked.store(3, Ordering::SeqCst);
     let events = async {
         let reads = |c: &Cluster| c.raft(3).status().commit > c.raft(3).status().applied;
         cluster.until("server 3 reads its log", reads).await;
@@ -163,7 +68,7 @@ pub(crate) async fn command_in_a_replaced_log_is_not_superseded(mut cluster: Clu
         cluster.network.heal();
         let is_installed = |c: &Cluster| c.raft(3).status().counters.snapshots_installed > 0;
         cluster.until("server 3 has a snapshot", is_installed).await;
-        is_blocked.store(false, Ordering::SeqCst);
+        cluster.logs.blocked.store(0, Ordering::SeqCst);
         cluster.until("server 3 has the state", |c| c.lines(3).len() == 2).await;
         cluster.write(1, "last").await;
     };
@@ -174,9 +79,9 @@ pub(crate) async fn command_in_a_replaced_log_is_not_superseded(mut cluster: Clu
 
 /// The newer snapshot replaces the one that the backup is about to read.
 pub(crate) async fn backup_continues_with_a_newer_snapshot(mut cluster: Cluster) {
-    let (store, runtime) = (MemorySnapshotStore::new(), Arc::clone(&cluster.runtime));
-    let snapshots = Arc::new(SlowSnapshots { store, runtime });
-    form(&mut cluster, 1, |parts| Parts { snapshots, ..parts }).await;
+    let snapshots =
+        Arc::new(FaultySnapshots { is_slow: true, ..FaultySnapshots::new(&cluster.runtime) });
+    cluster.form_with(1, |parts| Parts { snapshots, ..parts }).await;
     cluster.write(1, "a").await;
     let raft = cluster.raft(1);
     let newer = async {
@@ -191,7 +96,7 @@ pub(crate) async fn backup_continues_with_a_newer_snapshot(mut cluster: Cluster)
 pub(crate) async fn joining_server_forms_no_cluster(mut cluster: Cluster) {
     cluster.form(1).await;
     cluster.start(2).await;
-    delay_messages(&cluster, 20);
+    cluster.delay_messages(20);
     let raft = cluster.raft(2);
     let joined = cluster.spawn(async move { raft.join([address(1)]).await.unwrap() });
     cluster.pause(10).await;
@@ -207,7 +112,7 @@ pub(crate) async fn snapshot_replaces_a_missed_restoration(mut cluster: Cluster)
     let leader = cluster.form(3).await;
     let late = cluster.others(leader)[0];
     cluster.pause(1_000).await;
-    let backup = back_up(&cluster, leader, "a").await;
+    let backup = cluster.back_up(leader, "a").await;
     let take_snapshot = |cluster: &Cluster| {
         let raft = cluster.raft(late);
         cluster.spawn(async move { drop(raft.snapshot().await.unwrap()) })
@@ -238,7 +143,7 @@ pub(crate) async fn snapshot_replaces_a_missed_restoration(mut cluster: Cluster)
 pub(crate) async fn restoration_survives_the_loss_of_a_leader(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let follower = cluster.others(leader)[0];
-    let backup = back_up(&cluster, leader, "a").await;
+    let backup = cluster.back_up(leader, "a").await;
     cluster.write(leader, "b").await;
     cluster.pause(1_000).await;
     let outage = async {
@@ -276,7 +181,7 @@ pub(crate) async fn backup_does_not_wait_for_a_transfer(mut cluster: Cluster) {
     let joined = cluster.spawn(async move { raft.join([address(1)]).await.unwrap() });
     cluster.pause(1_000).await;
     let began = cluster.runtime.now();
-    back_up(&cluster, 1, "new").await;
+    cluster.back_up(1, "new").await;
     let time = cluster.runtime.now() - began;
     assert!(time < Duration::from_secs(1), "{time:?}");
     assert!(!joined.load(Ordering::SeqCst), "the transfer has ended");
@@ -317,7 +222,7 @@ pub(crate) async fn new_leader_accepts_a_safe_change(mut cluster: Cluster) {
 pub(crate) async fn commands_continue_after_a_failed_restoration(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let follower = cluster.raft(cluster.others(leader)[0]);
-    let mut backup = back_up(&cluster, leader, "a").await;
+    let mut backup = cluster.back_up(leader, "a").await;
     backup.truncate(backup.len() - 9);
     let restored = follower.restore(Box::pin(Cursor::new(backup))).await;
     assert!(matches!(restored, Err(RestoreError::Archive(_))), "{restored:?}");
@@ -328,7 +233,7 @@ pub(crate) async fn commands_continue_after_a_failed_restoration(mut cluster: Cl
 pub(crate) async fn earlier_restoration_does_not_affect_a_later_one(mut cluster: Cluster) {
     let first = cluster.form(3).await;
     let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
-    let backup = back_up(&cluster, first, "a").await;
+    let backup = cluster.back_up(first, "a").await;
     cluster.raft(first).restore(Box::pin(Cursor::new(backup.clone()))).await.unwrap();
     cluster.raft(first).transfer_leadership(id(second)).await.unwrap();
     let raft = cluster.raft(third);
@@ -373,8 +278,8 @@ pub(crate) async fn second_restoration_allows_no_commands(mut cluster: Cluster) 
         let runtime = Arc::clone(&parts.runtime);
         Parts { state_machine: Box::new(SlowMachine(parts.state_machine, runtime)), ..parts }
     };
-    form(&mut cluster, 1, change).await;
-    let backup = back_up(&cluster, 1, "a").await;
+    cluster.form_with(1, change).await;
+    let backup = cluster.back_up(1, "a").await;
     let raft = cluster.raft(1);
     let first = raft.restore(Box::pin(Cursor::new(backup.clone())));
     let second = async {
@@ -393,7 +298,7 @@ pub(crate) async fn dead_restoration_does_not_end_the_current_one(mut cluster: C
     let leader = cluster.form(3).await;
     let (next, third) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     let line: String = (0..10_000).map(|number| number.to_string()).collect();
-    let backup = back_up(&cluster, leader, &line).await;
+    let backup = cluster.back_up(leader, &line).await;
     let (raft, other) = (cluster.raft(leader), cluster.raft(third));
     let first = other.restore(slow(&cluster, backup.clone(), 60_000));
     let second = async {
@@ -516,7 +421,7 @@ pub(crate) async fn ended_restoration_checks_no_other_one(mut cluster: Cluster) 
         rafts[0].propose("x".repeat(900)).await.unwrap();
     }
     rafts[0].backup(&mut long).await.unwrap();
-    delay_messages(&cluster, 10);
+    cluster.delay_messages(10);
     let second = async {
         cluster.pause(1_200).await;
         rafts[1].restore(Box::pin(Cursor::new(long))).await

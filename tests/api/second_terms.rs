@@ -13,23 +13,8 @@ use kontiki::runtime::ByteReader;
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::transport::Bound;
 use kontiki::{CommandId, Freshness, Leadership, ProposeError, Raft, StartError};
-use kontiki_transport_memory::Faults;
 
 use crate::harness::{Cluster, address, id, member};
-
-/// Delays all messages by this time.
-pub(crate) fn delay_messages(cluster: &Cluster, ms: u64) {
-    let delay = Duration::from_millis(ms)..Duration::from_millis(ms + 1);
-    cluster.network.set_faults(Faults { delay, ..Faults::default() });
-}
-
-/// Writes a line, and returns a backup that contains it.
-pub(crate) async fn back_up(cluster: &Cluster, n: u64, line: &str) -> Vec<u8> {
-    cluster.write(n, line).await;
-    let mut backup = Vec::new();
-    cluster.raft(n).backup(&mut backup).await.unwrap();
-    backup
-}
 
 /// Returns a reader that reaches the end of a backup only after this time.
 pub(crate) fn slow(cluster: &Cluster, mut backup: Vec<u8>, ms: u64) -> ByteReader {
@@ -46,7 +31,7 @@ pub(crate) fn slow(cluster: &Cluster, mut backup: Vec<u8>, ms: u64) -> ByteReade
 pub(crate) async fn restoration_continues_under_a_former_leader(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let (next, third) = (cluster.others(leader)[0], cluster.others(leader)[1]);
-    let backup = back_up(&cluster, leader, "a").await;
+    let backup = cluster.back_up(leader, "a").await;
     cluster.write(leader, "b").await;
     let raft = cluster.raft(third);
     let restoring = raft.restore(slow(&cluster, backup, 8_000));
@@ -145,7 +130,7 @@ pub(crate) async fn age_of_a_state_includes_the_read(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let node = cluster.node(cluster.others(leader)[0]);
     cluster.pause(1_000).await;
-    delay_messages(&cluster, 200);
+    cluster.delay_messages(200);
     let writing = async {
         cluster.pause(300).await;
         cluster.write(leader, "a").await;
@@ -162,7 +147,7 @@ pub(crate) async fn backup_contains_acknowledged_commands(mut cluster: Cluster) 
     let leader = cluster.form(3).await;
     let follower = cluster.raft(cluster.others(leader)[0]);
     cluster.pause(1_000).await;
-    delay_messages(&cluster, 20);
+    cluster.delay_messages(20);
     let written = cluster.raft(leader).propose("\"a\"").await.unwrap().log_id;
     let included = follower.backup(&mut Vec::new()).await.unwrap();
     assert!(included >= written, "the backup ends at {included}, before {written}");
@@ -171,7 +156,7 @@ pub(crate) async fn backup_contains_acknowledged_commands(mut cluster: Cluster) 
 /// An operator starts a second restoration, because the first one hangs.
 pub(crate) async fn failed_restoration_does_not_end_another_one(mut cluster: Cluster) {
     cluster.form(1).await;
-    let backup = back_up(&cluster, 1, "a").await;
+    let backup = cluster.back_up(1, "a").await;
     cluster.write(1, "b").await;
     let raft = cluster.raft(1);
     let first = raft.restore(slow(&cluster, backup.clone(), 60_000));
@@ -189,7 +174,7 @@ pub(crate) async fn failed_restoration_does_not_end_another_one(mut cluster: Clu
 pub(crate) async fn preferred_server_leads_after_a_restoration(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let preferred = cluster.others(leader)[0];
-    let backup = back_up(&cluster, leader, "a").await;
+    let backup = cluster.back_up(leader, "a").await;
     cluster.write(leader, "b").await;
     let raft = cluster.raft(leader);
     let restoring = raft.restore(slow(&cluster, backup, 6_000));
@@ -214,7 +199,7 @@ async fn back_up_newer_release(cluster: &mut Cluster) -> Vec<u8> {
     cluster.form(1).await;
     cluster.raft(1).ensure_version(2).await.unwrap();
     cluster.config.application_version = 1;
-    back_up(cluster, 1, "new").await
+    cluster.back_up(1, "new").await
 }
 
 pub(crate) async fn backup_of_a_newer_release_replaces_no_state(mut cluster: Cluster) {

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{AsyncReadExt as _, TryStreamExt as _};
+use futures::AsyncReadExt as _;
 use kontiki::membership::ServerHealth;
 use kontiki::runtime::ByteReader;
-use kontiki::storage::{
-    MemorySnapshotStore, SnapshotMeta, SnapshotSink, SnapshotStore, StorageError,
-};
+use kontiki::storage::{SnapshotMeta, SnapshotStore as _};
 use kontiki::{BoxError, Command, LogId, Parts, Raft, Snapshot, StateMachine, typed};
 
 use crate::harness::{Cluster, Journal, Server, address, id, on_sim};
+use crate::stores::FaultySnapshots;
 
 pub(crate) async fn lagging_server_catches_up_from_a_snapshot(mut cluster: Cluster) {
     cluster.config.snapshot_after_entries = 20;
@@ -111,38 +110,6 @@ pub(crate) async fn restart_loads_the_last_snapshot(mut cluster: Cluster) {
     assert_eq!(cluster.write(1, "y").await, 36);
 }
 
-/// A store in which the snapshot at `damaged` cannot be read completely.
-#[derive(Debug)]
-struct DamagedSnapshots {
-    store: MemorySnapshotStore,
-    damaged: LogId,
-}
-
-#[async_trait]
-impl SnapshotStore for DamagedSnapshots {
-    async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        self.store.create(meta).await
-    }
-
-    async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
-        self.store.list().await
-    }
-
-    async fn open(&self, meta: &SnapshotMeta, from: u64) -> Result<ByteReader, StorageError> {
-        let reader = self.store.open(meta, from).await?;
-        if meta.log_id != self.damaged {
-            return Ok(reader);
-        }
-        let damage = std::io::Error::new(std::io::ErrorKind::InvalidData, "damaged");
-        let rest = futures::stream::iter([Err::<Vec<u8>, _>(damage)]).into_async_read();
-        Ok(Box::pin(reader.take(meta.size_bytes / 2).chain(rest)))
-    }
-
-    async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
-        self.store.remove(meta).await
-    }
-}
-
 /// Stores its state itself, up to `applied`. Records the snapshots that it is restored from.
 struct OnDisk {
     applied: LogId,
@@ -171,7 +138,7 @@ impl StateMachine for OnDisk {
 }
 
 /// Stops a server with two snapshots, the newer of which is damaged.
-async fn damage_snapshot(cluster: &mut Cluster) -> (Server, Arc<DamagedSnapshots>) {
+async fn damage_snapshot(cluster: &mut Cluster) -> (Server, Arc<FaultySnapshots>) {
     cluster.config.snapshot_after_entries = 10;
     cluster.config.trailing_entries = 0;
     cluster.config.snapshots_to_keep = 2;
@@ -183,14 +150,15 @@ async fn damage_snapshot(cluster: &mut Cluster) -> (Server, Arc<DamagedSnapshots
     let server = cluster.servers.remove(&1).unwrap();
     let all = server.snapshots.list().await.unwrap();
     assert_eq!(all.len(), 2);
-    let damaged = all[0].log_id;
-    let snapshots = Arc::new(DamagedSnapshots { store: server.snapshots.clone(), damaged });
+    let (store, damaged) = (server.snapshots.clone(), Some(all[0].log_id));
+    let snapshots =
+        Arc::new(FaultySnapshots { store, damaged, ..FaultySnapshots::new(&cluster.runtime) });
     (server, snapshots)
 }
 
 pub(crate) async fn node_starts_from_the_snapshot_before_a_damaged_one(mut cluster: Cluster) {
     let (server, snapshots) = damage_snapshot(&mut cluster).await;
-    let damaged = snapshots.damaged;
+    let damaged = snapshots.damaged.unwrap();
     let (state_machine, journal) = typed::machine(Journal::default());
     let parts = cluster.parts(1, &server.log, &server.snapshots);
     let raft = Raft::start(Parts { state_machine, snapshots, ..parts }).await.unwrap();
@@ -204,7 +172,7 @@ pub(crate) async fn node_starts_from_the_snapshot_before_a_damaged_one(mut clust
 /// snapshot.
 pub(crate) async fn state_on_disk_is_replaced_after_a_failed_restoration(mut cluster: Cluster) {
     let (server, snapshots) = damage_snapshot(&mut cluster).await;
-    let (damaged, all) = (snapshots.damaged, server.snapshots.list().await.unwrap());
+    let (damaged, all) = (snapshots.damaged.unwrap(), server.snapshots.list().await.unwrap());
     let restored = Arc::<Mutex<Vec<LogId>>>::default();
     let applied = LogId { index: damaged.index - 1, ..damaged };
     let state_machine = Box::new(OnDisk { applied, restored: Arc::clone(&restored) });
