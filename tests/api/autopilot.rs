@@ -150,3 +150,72 @@ pub(crate) async fn leader_that_was_shut_down_has_more_time(mut cluster: Cluster
     cluster.pause(29_000).await;
     assert_eq!(cluster.role(leader, old), Some(Role::Voter));
 }
+
+/// Returns settings that remove servers after five seconds without a response.
+fn cleanup() -> AutopilotConfig {
+    let dead_server_timeout = Duration::from_secs(5);
+    AutopilotConfig { cleanup_dead_servers: true, dead_server_timeout, ..Default::default() }
+}
+
+/// A program may delete the data of a server that autopilot has removed, and let it join again.
+pub(crate) async fn autopilot_changes_no_earlier_removal(mut cluster: Cluster) {
+    let leader = cluster.form(4).await;
+    let others = cluster.others(leader);
+    let (removed, failed, last) = (others[0], others[1], others[2]);
+    cluster.change(leader, Change::SetAutopilot(cleanup())).await;
+    // New servers announce their versions first.
+    cluster.pause(1_000).await;
+    cluster.network.isolate(&address(removed));
+    cluster.change(leader, Change::Remove(id(removed))).await;
+    cluster.network.isolate(&address(failed));
+    cluster.servers.remove(&failed);
+    let has_left = |c: &Cluster| [leader, last].iter().all(|n| c.role(*n, failed).is_none());
+    cluster.until("autopilot has removed the failed server", has_left).await;
+
+    cluster.network.heal();
+    let raft = cluster.raft(removed);
+    let is_informed = |_: &Cluster| raft.status().removed.is_some();
+    cluster.until("the first server learns of its removal", is_informed).await;
+    assert!(!raft.status().removed.unwrap().by_autopilot);
+}
+
+/// An operator has chosen the role, for example because the server is slow.
+pub(crate) async fn permanent_learner_replaces_no_failed_voter(mut cluster: Cluster) {
+    cluster.use_one_zone();
+    let leader = cluster.form(3).await;
+    let settings = AutopilotConfig { enable_redundancy_zones: true, ..cleanup() };
+    cluster.change(leader, Change::SetAutopilot(settings)).await;
+    let failed = cluster.others(leader)[0];
+    cluster.add_learners(leader, &[4]).await;
+    cluster.pause(1_000).await;
+    cluster.network.isolate(&address(failed));
+    let has_left = |c: &Cluster| c.role(leader, failed).is_none();
+    cluster.until("the failed voter is removed", has_left).await;
+    assert_eq!(cluster.role(leader, 4), Some(Role::Learner));
+}
+
+/// Nomad's tools set the threshold to zero if a request does not contain it.
+pub(crate) async fn low_contact_threshold_prevents_no_promotion(mut cluster: Cluster) {
+    let leader = cluster.form(3).await;
+    let settings = AutopilotConfig {
+        last_contact_threshold: Duration::ZERO,
+        server_stabilization_time: Duration::from_secs(2),
+        ..Default::default()
+    };
+    cluster.change(leader, Change::SetAutopilot(settings)).await;
+    cluster.start(4).await;
+    cluster.raft(4).join(&[address(leader)]).await.unwrap();
+    let votes = |c: &Cluster| c.role(leader, 4) == Some(Role::Voter);
+    cluster.until("the new server votes", votes).await;
+}
+
+pub(crate) async fn new_leader_gives_a_stopped_server_more_time(mut cluster: Cluster) {
+    let leader = cluster.form(3).await;
+    let (away, next) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    cluster.change(leader, Change::SetAutopilot(cleanup())).await;
+    cluster.pause(1_000).await;
+    cluster.raft(away).shutdown().await.unwrap();
+    cluster.raft(leader).transfer_leadership(id(next)).await.unwrap();
+    cluster.pause(10_000).await;
+    assert_eq!(cluster.role(next, away), Some(Role::Voter));
+}

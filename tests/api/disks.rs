@@ -57,3 +57,14 @@ fn stalled_leader_is_replaced_in_three_timeouts() {
     let exceeded = EXCEEDED.lock().unwrap().iter().filter(|is_exceeded| **is_exceeded).count();
     assert!(exceeded <= 25, "{exceeded} of 51");
 }
+
+/// The write takes longer than an election timeout, but the disk works.
+pub(crate) async fn long_command_on_a_slow_disk_costs_no_leadership(mut cluster: Cluster) {
+    cluster.config.max_command_bytes = 8 << 20;
+    cluster.logs.slow.store(1, Ordering::SeqCst);
+    cluster.form_with(3, |parts| parts).await;
+    let term = cluster.raft(1).status().term;
+    cluster.fill(1, 4_000_000).await;
+    let status = cluster.raft(1).status();
+    assert_eq!((status.role, status.term), (RaftRole::Leader, term));
+}

@@ -1,7 +1,9 @@
 //! Events of a node, with their reasons.
 
+use std::sync::atomic::Ordering;
+
 use futures::StreamExt as _;
-use kontiki::{Change, Event, EventKind, Raft, StepDownReason, StopReason};
+use kontiki::{Change, Event, EventKind, JoinError, JoinPolicy, Raft, StepDownReason, StopReason};
 
 use crate::harness::{Cluster, address, id};
 
@@ -77,4 +79,21 @@ pub(crate) async fn slow_reader_misses_old_events(mut cluster: Cluster) {
     assert!(numbers[0] > 40 && numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]));
     raft.change_membership(Change::HoldVersion(true)).await.unwrap();
     assert_eq!(events.next().await.unwrap().number, numbers[255] + 1);
+}
+
+/// A rejected server changes nothing else in the status.
+pub(crate) async fn event_wakes_its_reader(mut cluster: Cluster) {
+    cluster.config.join_policy = JoinPolicy::new().with_approval(|_| false);
+    cluster.form(1).await;
+    cluster.pause(1_000).await;
+    let mut events = cluster.raft(1).events();
+    while events.try_next().is_some() {}
+    let is_reported = cluster.spawn(async move {
+        let event = events.next().await.unwrap();
+        assert!(matches!(event.kind, EventKind::JoinRejected { .. }), "{event}");
+    });
+    cluster.start(2).await;
+    assert_eq!(cluster.raft(2).join([address(1)]).await, Err(JoinError::NotApproved));
+    cluster.pause(100).await;
+    assert!(is_reported.load(Ordering::SeqCst));
 }

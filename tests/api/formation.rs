@@ -1,4 +1,6 @@
-//! Forms a new cluster on some servers while others still have the data of the old cluster.
+//! Forms new clusters, also while some servers still have the data of an old one.
+
+use std::sync::atomic::Ordering;
 
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::{BootstrapError, JoinPolicy, Member, Parts, Raft, RaftRole};
@@ -139,4 +141,43 @@ fn late_founder_with_a_fixed_id_replaces_the_first_leader() {
             assert_eq!(cluster.write(3, "b").await, 2);
         })
     });
+}
+
+pub(crate) async fn joining_server_forms_no_cluster(mut cluster: Cluster) {
+    cluster.form(1).await;
+    cluster.start(2).await;
+    cluster.delay_messages(20);
+    let raft = cluster.raft(2);
+    let joined = cluster.spawn(async move { raft.join([address(1)]).await.unwrap() });
+    cluster.pause(10).await;
+    let formed = cluster.raft(2).bootstrap(vec![member(2)], "other").await;
+    assert_eq!(formed, Err(BootstrapError::AlreadyInitialized));
+    cluster.until("the server has joined", |_| joined.load(Ordering::SeqCst)).await;
+}
+
+/// Any host can learn the ids and addresses. With the id of the cluster, it could act as a member.
+pub(crate) async fn cluster_id_depends_on_the_secret(cluster: Cluster) {
+    const SECRET: &str = "the secret of the cluster";
+    let mut rafts = Vec::new();
+    for n in 1..=2 {
+        let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
+        let mut parts = cluster.parts(n, &log, &snapshots);
+        (parts.config.id, parts.config.cluster) = (None, (1..=2).map(address).collect());
+        parts.config.join_policy = JoinPolicy::new().with_secret(SECRET);
+        rafts.push(Raft::start(parts).await.unwrap());
+    }
+    let is_formed = |_: &Cluster| rafts.iter().all(|raft| !raft.status().cluster.is_nil());
+    cluster.until("the servers have formed a cluster", is_formed).await;
+    let founders = (1..).zip(&rafts).map(|(n, raft)| Member::voter(raft.id(), address(n)));
+    let founders: Vec<Member> = founders.collect();
+    assert!(rafts[0].matches_bootstrap(founders.clone(), SECRET));
+    assert!(!rafts[0].matches_bootstrap(founders, ""));
+}
+
+/// No later change would accept it.
+pub(crate) async fn founder_with_long_metadata_is_rejected(mut cluster: Cluster) {
+    cluster.start(1).await;
+    let metadata = [("zone".to_owned(), "x".repeat(5_000))].into();
+    let formed = cluster.raft(1).bootstrap(vec![Member { metadata, ..member(1) }], "test").await;
+    assert!(matches!(formed, Err(BootstrapError::Membership(_))), "{formed:?}");
 }

@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::{Arc, Mutex};
 
+use futures::future::{FutureExt as _, join};
 use kontiki::{Change, Leadership, Member, RaftRole, TransferError};
 
 use crate::harness::{Cluster, address, id};
@@ -63,7 +65,7 @@ pub(crate) async fn task_runs_only_on_the_leader(mut cluster: Cluster) {
                     let mark = Mark(Arc::clone(&running), n);
                     async move {
                         let _mark = mark;
-                        std::future::pending::<()>().await;
+                        pending::<()>().await;
                     }
                 };
                 raft.lead(task).await;
@@ -116,4 +118,56 @@ pub(crate) async fn transfer_to_unsuitable_target_fails(mut cluster: Cluster) {
     let error = cluster.raft(leader).transfer_leadership(id(follower)).await.unwrap_err();
     assert_eq!(error, TransferError::TimedOut);
     cluster.write(leader, "served").await;
+}
+
+/// The executor does not run the task while the server loses its leadership and wins it back.
+pub(crate) async fn leader_task_starts_again_in_each_term(mut cluster: Cluster) {
+    let first = cluster.form(3).await;
+    let second = cluster.others(first)[0];
+    let (raft, terms) = (cluster.raft(first), Mutex::new(Vec::new()));
+    let mut leading = Box::pin(raft.lead(|leadership: Leadership| {
+        terms.lock().unwrap().push(leadership.term);
+        pending::<()>()
+    }));
+    let old = raft.status().term;
+    assert!(leading.as_mut().now_or_never().is_none());
+    for next in [second, first] {
+        raft.transfer_leadership(id(next)).await.unwrap();
+        assert_eq!(cluster.leader().await, next);
+    }
+    assert!(leading.as_mut().now_or_never().is_none());
+    assert_eq!(*terms.lock().unwrap(), [old, raft.status().term]);
+}
+
+/// For example, an operator sends the signal to stop twice.
+pub(crate) async fn second_shutdown_keeps_the_transfer(mut cluster: Cluster) {
+    let leader = cluster.form(3).await;
+    cluster.pause(1_000).await;
+    let raft = cluster.raft(leader);
+    assert_eq!(join(raft.clone().shutdown(), raft.shutdown()).await, (Ok(()), Ok(())));
+    let leads = |n: &u64| cluster.raft(*n).status().role == RaftRole::Leader;
+    assert!(cluster.others(leader).iter().any(leads), "the cluster waits for an election");
+}
+
+pub(crate) async fn shutdown_during_a_transfer_leaves_a_leader(mut cluster: Cluster) {
+    let leader = cluster.form(3).await;
+    let others = cluster.others(leader);
+    cluster.pause(1_000).await;
+    let raft = cluster.raft(leader);
+    let transfer = raft.transfer_leadership(id(others[0]));
+    let (_, stopped) = join(transfer, raft.clone().shutdown()).await;
+    assert_eq!(stopped, Ok(()));
+    assert!(others.iter().any(|n| cluster.raft(*n).status().role == RaftRole::Leader));
+}
+
+/// Without a transfer, the cluster would wait for an election timeout.
+pub(crate) async fn failed_server_is_no_successor(mut cluster: Cluster) {
+    let leader = cluster.form(5).await;
+    cluster.pause(1_000).await;
+    // All servers have the same entries. Then the highest id decides.
+    let others = cluster.others(leader);
+    cluster.network.isolate(&address(others[3]));
+    cluster.pause(1_000).await;
+    cluster.raft(leader).shutdown().await.unwrap();
+    assert!(others.iter().any(|n| cluster.raft(*n).status().role == RaftRole::Leader));
 }

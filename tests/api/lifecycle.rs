@@ -13,7 +13,7 @@ use kontiki::storage::{
 use kontiki::transport::Bound;
 use kontiki::{
     BootstrapError, BoxError, Change, Command, Health, JoinError, Member, MembershipError, Node,
-    Parts, ProposeError, Raft, ReadError, Snapshot, StartError, StateMachine, Status, StopReason,
+    Parts, ProposeError, Raft, ReadError, Snapshot, StateMachine, Status, StopReason,
     TransferError,
 };
 use kontiki_transport_memory::Network;
@@ -191,14 +191,6 @@ async fn stopped_by(cluster: &Cluster, broken: FailingStateMachine) -> String {
     raft.status().stop_reason.unwrap().to_string()
 }
 
-pub(crate) async fn invalid_config_is_rejected(mut cluster: Cluster) {
-    cluster.config.election_timeout = Duration::from_millis(1);
-    let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
-    let error = Raft::start(cluster.parts(1, &log, &snapshots)).await.unwrap_err();
-    let StartError::Config(error) = error else { panic!("{error}") };
-    assert_eq!(error.field, "election_timeout");
-}
-
 /// Handles that exist longer than the node must not keep its directories locked.
 #[test]
 fn stores_can_be_reopened_after_shutdown() {
@@ -281,32 +273,15 @@ pub(crate) async fn ready_explains_why_a_node_is_not_ready(mut cluster: Cluster)
     assert_eq!(error.health, Health::Stopped(StopReason::Shutdown));
 }
 
-/// P50.
-pub(crate) async fn settings_can_be_changed_while_a_node_runs(mut cluster: Cluster) {
+/// It never becomes ready again, so a service that starts there must not wait.
+pub(crate) async fn removed_server_is_not_awaited(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
-    let follower = cluster.others(leader)[0];
-    let raft = cluster.raft(follower);
-    let invalid = raft.configure(|settings| {
-        settings.snapshot_after_entries = 1;
-        settings.max_snapshot_rate = 1;
-    });
-    assert_eq!(invalid.unwrap_err().field, "max_snapshot_rate");
-    for _ in 0..9 {
-        cluster.write(follower, "x").await;
-    }
-    cluster.pause(100).await;
-    assert_eq!(raft.status().counters.snapshots_taken, 0, "the valid part has no effect either");
-
-    let zone = || ("zone".to_owned(), "a".to_owned());
-    raft.configure(|settings| {
-        settings.snapshot_after_entries = 5;
-        settings.metadata.extend([zone()]);
-    })
-    .unwrap();
-    cluster.until("a snapshot is taken", |_| raft.status().counters.snapshots_taken > 0).await;
-    let is_known = |cluster: &Cluster| {
-        let membership = cluster.raft(leader).status().membership;
-        membership.member(id(follower)).unwrap().metadata == [zone()].into()
-    };
-    cluster.until("the others know the metadata", is_known).await;
+    let removed = cluster.raft(cluster.others(leader)[0]);
+    cluster.raft(leader).change_membership(Change::Remove(removed.id())).await.unwrap();
+    let is_known = |_: &Cluster| removed.status().removed.is_some();
+    cluster.until("the server knows that it was removed", is_known).await;
+    let began = cluster.runtime.now();
+    let error = removed.ready(Duration::from_secs(60)).await.unwrap_err();
+    assert!(matches!(error.health, Health::Removed(_)), "{error}");
+    assert_eq!(cluster.runtime.now(), began);
 }

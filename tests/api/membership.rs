@@ -2,10 +2,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join;
-use kontiki::{Change, JoinError, Member, MembershipError, NoLeader, ProposeError, RaftRole, Role};
+use kontiki::{
+    Change, JoinError, Member, MembershipError, NoLeader, ProposeError, Raft, RaftRole, Role,
+};
 use kontiki_transport_memory::Faults;
 
-use crate::harness::{Cluster, address, id, member, on_sim, on_sim_with_seed};
+use crate::harness::{Cluster, Server, address, id, member, on_sim, on_sim_with_seed};
 
 pub(crate) async fn joining_server_becomes_a_voter(mut cluster: Cluster) {
     let leader = cluster.form(1).await;
@@ -334,4 +336,57 @@ fn removal_is_unconfirmed_if_the_leader_is_lost() {
             remove_unconfirmed(&mut cluster, true, isolate).await;
         })
     });
+}
+
+/// The new leader has not heard of the third server yet.
+pub(crate) async fn new_leader_accepts_a_safe_change(mut cluster: Cluster) {
+    let old = cluster.form(3).await;
+    let (new, third) = (cluster.others(old)[0], cluster.others(old)[1]);
+    cluster.pause(1_000).await;
+    cluster.network.partition(&address(new), &address(third));
+    cluster.raft(old).transfer_leadership(id(new)).await.unwrap();
+    let recovery = async {
+        cluster.pause(50).await;
+        cluster.network.heal();
+    };
+    let raft = cluster.raft(new);
+    let (changed, ()) = join(raft.change_membership(Change::Remove(id(old))), recovery).await;
+    changed.unwrap();
+}
+
+/// The leader could not even remove it again.
+pub(crate) async fn failed_learner_is_not_promoted(mut cluster: Cluster) {
+    let leader = cluster.form(1).await;
+    cluster.add_learners(leader, &[2]).await;
+    cluster.network.isolate(&address(2));
+    cluster.pause(1_000).await;
+    let promoted = cluster.raft(leader).change_membership(Change::Promote(id(2))).await;
+    assert_eq!(promoted, Err(MembershipError::WouldLoseQuorum { unreachable: id(2) }));
+    cluster.write(leader, "the cluster continues").await;
+}
+
+/// For example, their disks were exchanged. Each server then has the address and the name of the
+/// other one.
+pub(crate) async fn exchanged_servers_correct_their_entries(mut cluster: Cluster) {
+    let leader = cluster.form(5).await;
+    let (a, b) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    cluster.pause(1_000).await;
+    let stopped = [a, b].map(|n| cluster.servers.remove(&n).unwrap());
+    for server in &stopped {
+        server.raft.clone().shutdown().await.unwrap();
+    }
+    cluster.pause(1).await;
+    for (server, (n, machine)) in stopped.into_iter().zip([(a, b), (b, a)]) {
+        let mut parts = cluster.parts(machine, &server.log, &server.snapshots);
+        parts.config.id = Some(id(n));
+        let raft = Raft::start(parts).await.unwrap();
+        cluster.servers.insert(n, Server { raft, ..server });
+    }
+    let is_correct = |c: &Cluster, n: u64, machine: u64| {
+        let membership = c.raft(leader).status().membership;
+        let entry = membership.member(id(n)).unwrap();
+        entry.address == address(machine) && entry.name == format!("n{machine}")
+    };
+    let are_correct = |c: &Cluster| is_correct(c, a, b) && is_correct(c, b, a);
+    cluster.until("both entries are correct", are_correct).await;
 }

@@ -1,10 +1,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use futures::future::join;
 use kontiki::{NoLeader, ProposeError};
 use kontiki_transport_memory::Faults;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, address};
 
 pub(crate) async fn any_server_accepts_commands(mut cluster: Cluster) {
     cluster.form(3).await;
@@ -37,7 +39,7 @@ pub(crate) async fn concurrent_commands_are_each_applied_once(mut cluster: Clust
 
 pub(crate) async fn duplicate_reordered_requests_are_applied_once(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
-    let delay = std::time::Duration::ZERO..std::time::Duration::from_millis(5);
+    let delay = Duration::ZERO..Duration::from_millis(5);
     cluster.network.set_faults(Faults { duplication: 0.5, delay, ..Faults::default() });
     let follower = cluster.others(leader)[0];
     for number in 0..50 {
@@ -59,7 +61,7 @@ pub(crate) async fn oversized_command_is_rejected(mut cluster: Cluster) {
 
 pub(crate) async fn outcome_is_unknown_without_a_quorum(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
-    cluster.network.isolate(&crate::harness::address(leader));
+    cluster.network.isolate(&address(leader));
     let error = cluster.raft(leader).propose("\"x\"").await.unwrap_err();
     assert!(matches!(error, ProposeError::Unknown | ProposeError::NoLeader(_)), "{error}");
     assert_eq!(error.is_not_applied(), error != ProposeError::Unknown);
@@ -68,7 +70,7 @@ pub(crate) async fn outcome_is_unknown_without_a_quorum(mut cluster: Cluster) {
 pub(crate) async fn command_is_rejected_without_a_leader(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let follower = cluster.others(leader)[0];
-    cluster.network.isolate(&crate::harness::address(follower));
+    cluster.network.isolate(&address(follower));
     let raft = cluster.raft(follower);
     cluster.until("the follower knows no leader", |_| raft.status().leader.is_none()).await;
     assert_eq!(raft.propose("\"x\"").await, Err(ProposeError::NoLeader(NoLeader::default())));
@@ -104,4 +106,68 @@ pub(crate) async fn command_over_pending_limit_is_rejected(mut cluster: Cluster)
         ProposeError::NoLeader(NoLeader::default()),
         "the limit is no longer reached"
     );
+}
+
+/// A client repeats a superseded command, but this one was applied. The response of the leader
+/// arrives after a snapshot that contains the command.
+pub(crate) async fn command_in_a_snapshot_is_not_superseded(mut cluster: Cluster) {
+    cluster.config.election_timeout = Duration::from_secs(3);
+    cluster.config.trailing_entries = 0;
+    let leader = cluster.form(3).await;
+    let late = cluster.others(leader)[0];
+    cluster.pause(1_000).await;
+    cluster.delay_messages(10);
+    let node = cluster.node(leader);
+    cluster.spawn(async move { assert_eq!(node.propose(&"earlier".to_owned()).await, Ok(1)) });
+    // The server applies the earlier command while the leader receives the next one.
+    cluster.pause(25).await;
+    let events = async {
+        cluster.pause(9).await;
+        cluster.delay_messages(1_000);
+        cluster.pause(6).await;
+        cluster.network.set_faults(Faults::default());
+        cluster.network.isolate(&address(late));
+        cluster.until("the leader has applied it", |c| c.lines(leader).len() == 2).await;
+        cluster.raft(leader).snapshot().await.unwrap();
+        cluster.network.heal();
+        cluster.until("the server has the state", |c| c.lines(late).len() == 2).await;
+        cluster.pause(1_000).await;
+        cluster.write(leader, "later").await;
+    };
+    let payment = "payment".to_owned();
+    let (paid, ()) = join(cluster.node(late).propose(&payment), events).await;
+    assert_eq!(paid, Err(ProposeError::Unknown));
+}
+
+/// The command was committed, but a snapshot replaces the log before the server has read it.
+pub(crate) async fn command_in_a_replaced_log_is_not_superseded(mut cluster: Cluster) {
+    cluster.config.max_log_cache_bytes = 0;
+    cluster.config.trailing_entries = 0;
+    cluster.form_with(3, |parts| parts).await;
+    cluster.logs.blocked.store(3, Ordering::SeqCst);
+    let events = async {
+        let reads = |c: &Cluster| c.raft(3).status().commit > c.raft(3).status().applied;
+        cluster.until("server 3 reads its log", reads).await;
+        cluster.network.isolate(&address(3));
+        cluster.write(1, "next").await;
+        cluster.raft(1).snapshot().await.unwrap();
+        cluster.network.heal();
+        let is_installed = |c: &Cluster| c.raft(3).status().counters.snapshots_installed > 0;
+        cluster.until("server 3 has a snapshot", is_installed).await;
+        cluster.logs.blocked.store(0, Ordering::SeqCst);
+        cluster.until("server 3 has the state", |c| c.lines(3).len() == 2).await;
+        cluster.write(1, "last").await;
+    };
+    let payment = "payment".to_owned();
+    let (paid, ()) = join(cluster.node(3).propose(&payment), events).await;
+    assert_eq!(paid, Err(ProposeError::Unknown));
+}
+
+/// The message of the error then names the way to recover the cluster.
+pub(crate) async fn lasting_loss_of_the_leader_is_reported(mut cluster: Cluster) {
+    let leader = cluster.form(3).await;
+    cluster.network.isolate(&address(leader));
+    cluster.pause(65_000).await;
+    let error = cluster.raft(leader).propose("\"x\"").await.unwrap_err();
+    assert!(matches!(error, ProposeError::NoLeader(error) if error.is_lasting), "{error}");
 }

@@ -206,3 +206,18 @@ async fn find_leader(cluster: &Cluster, data: &StoppedServer, n: u64) -> Option<
     let found = data.find_leader(&*cluster.runtime, transport, timeout).await;
     found.map(|member| member.id)
 }
+
+/// The first requests of the recovery tool arrive during an election.
+pub(crate) async fn leader_elected_later_prevents_a_recovery(mut cluster: Cluster) {
+    let old = cluster.form(5).await;
+    let stopped = cluster.others(old)[0];
+    let server = cluster.servers.remove(&stopped).unwrap();
+    server.raft.shutdown().await.unwrap();
+    cluster.pause(1).await;
+    let data = StoppedServer::new(Box::new(server.log), Arc::new(server.snapshots)).await.unwrap();
+    cluster.network.isolate(&address(old));
+    let bound = Bound::new(cluster.network.endpoint(address(stopped)), address(stopped));
+    let found = data.find_leader(&*cluster.runtime, bound, Duration::from_secs(5)).await;
+    let new = cluster.leader().await;
+    assert_eq!(found.map(|member| member.id), Some(id(new)));
+}

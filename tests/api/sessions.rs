@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use futures::io::{AsyncWrite, Cursor};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxError, Command, CommandId, LogId, Parts, ProposeError, Raft, Snapshot};
 use kontiki_transport_memory::Faults;
 
-use crate::harness::{Cluster, address, member};
+use crate::harness::{Cluster, address, id, member};
 
 pub(crate) async fn repeated_command_is_applied_once(mut cluster: Cluster) {
     cluster.config.snapshot_after_entries = 5;
@@ -56,7 +56,7 @@ pub(crate) async fn command_survives_a_leader_failure(mut cluster: Cluster) {
         cluster.pause(100).await;
         cluster.network.isolate(&address(leader));
     };
-    futures::future::join(join_all(commands), failure).await;
+    join(join_all(commands), failure).await;
     let mut numbers: Vec<u64> =
         cluster.lines(follower).iter().map(|line| line.parse().unwrap()).collect();
     numbers.sort_unstable();
@@ -194,4 +194,94 @@ pub(crate) async fn command_of_a_replaced_session_is_not_repeated(mut cluster: C
     cluster.until("the call ends", |_| ended.load(Ordering::SeqCst)).await;
     cluster.pause(1_000).await;
     assert_eq!(cluster.lines(leader), ["first", "payment"]);
+}
+
+/// Two leaders must not count the same time.
+pub(crate) async fn leader_changes_do_not_expire_sessions(mut cluster: Cluster) {
+    cluster.config.sessions.timeout = Duration::from_secs(10);
+    let first = cluster.form(3).await;
+    let second = cluster.others(first)[0];
+    let node = cluster.node(first);
+    let session = node.raft().register_session().await.unwrap();
+    let command = |number| CommandId { session, number };
+    assert_eq!(node.propose_once(command(1), &"a".to_owned()).await, Ok(1));
+    for next in [second, first, second, first] {
+        cluster.pause(2_100).await;
+        node.raft().transfer_leadership(id(next)).await.unwrap();
+    }
+    cluster.pause(1_050).await;
+    assert_eq!(node.propose_once(command(2), &"b".to_owned()).await, Ok(2));
+}
+
+/// All servers apply both commands together. If the first one was reported as superseded, its
+/// client would repeat it.
+pub(crate) async fn repeated_command_supersedes_no_other_one(mut cluster: Cluster) {
+    cluster.form(1).await;
+    let (node, once, other) = (cluster.node(1), "a".to_owned(), "b".to_owned());
+    let session = node.raft().register_session().await.unwrap();
+    let id = CommandId { session, number: 1 };
+    assert_eq!(node.propose_once(id, &once).await, Ok(1));
+    let results = join(node.propose(&other), node.propose_once(id, &once)).await;
+    assert_eq!(results, (Ok(2), Ok(1)));
+}
+
+/// Only one of two commands that are applied together belongs to a session.
+pub(crate) async fn clients_receive_their_own_responses(mut cluster: Cluster) {
+    cluster.form(1).await;
+    let (node, one, other) = (cluster.node(1), "a".to_owned(), "b".to_owned());
+    let session = node.raft().register_session().await.unwrap();
+    let id = CommandId { session, number: 1 };
+    let results = join(node.propose(&one), node.propose_once(id, &other)).await;
+    assert_eq!(results, (Ok(1), Ok(2)));
+}
+
+/// They have different formats in the log, so they cannot be proposed together.
+pub(crate) async fn commands_of_sessions_are_proposed_separately(mut cluster: Cluster) {
+    cluster.form(1).await;
+    let (node, one, other) = (cluster.node(1), "a".to_owned(), "b".to_owned());
+    let session = node.raft().register_session().await.unwrap();
+    let id = CommandId { session, number: 1 };
+    let results = join(node.propose_once(id, &one), node.propose(&other)).await;
+    assert_eq!(results, (Ok(1), Ok(2)));
+}
+
+/// All servers would stop at this command, also after a restart.
+pub(crate) async fn invalid_command_of_a_session_is_rejected(mut cluster: Cluster) {
+    cluster.form(1).await;
+    let node = cluster.node(1);
+    let session = node.raft().register_session().await.unwrap();
+    let id = CommandId { session, number: 1 };
+    let error = node.raft().propose_once(id, "no line").await.unwrap_err();
+    assert!(matches!(error, ProposeError::Encoding { .. }), "{error}");
+    assert_eq!(node.propose_once(id, &"a".to_owned()).await, Ok(1));
+}
+
+/// Otherwise, the commands that wait for a new session would register one each, and these would
+/// replace the sessions of clients.
+pub(crate) async fn one_session_replaces_an_expired_one(mut cluster: Cluster) {
+    cluster.config.exactly_once = true;
+    cluster.config.sessions.timeout = Duration::from_secs(1);
+    cluster.config.sessions.max_sessions = 3;
+    cluster.form(1).await;
+    let (node, line) = (cluster.node(1), "x".to_owned());
+    let session = node.raft().register_session().await.unwrap();
+    let command = |number| CommandId { session, number };
+    node.propose(&line).await.unwrap();
+    // The session of the node expires, and that of the client does not.
+    for number in 1..=4 {
+        cluster.pause(700).await;
+        node.propose_once(command(number), &line).await.unwrap();
+    }
+    let results = join_all((0..10).map(|_| node.propose(&line))).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(node.propose_once(command(5), &line).await, Ok(16));
+}
+
+pub(crate) async fn number_zero_is_rejected(mut cluster: Cluster) {
+    cluster.form(1).await;
+    let node = cluster.node(1);
+    let session = node.raft().register_session().await.unwrap();
+    let id = CommandId { session, number: 0 };
+    let error = node.propose_once(id, &"a".to_owned()).await.unwrap_err();
+    assert!(error.is_not_applied(), "{error}");
 }

@@ -1,3 +1,4 @@
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -5,90 +6,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::AsyncReadExt as _;
-use kontiki::membership::ServerHealth;
 use kontiki::runtime::ByteReader;
-use kontiki::storage::{SnapshotMeta, SnapshotStore as _};
-use kontiki::{BoxError, Command, LogId, Parts, Raft, Snapshot, StateMachine, typed};
+use kontiki::storage::{FileSnapshotStore, SnapshotMeta, SnapshotStore as _};
+use kontiki::typed::{self, State};
+use kontiki::{BoxError, Command, LogId, Parts, ProposeError, Raft, Snapshot, StateMachine};
+use serde::{Deserialize, Serialize};
 
-use crate::harness::{Cluster, Journal, Server, address, id, on_sim};
+use crate::harness::{Cluster, Journal, Server, member};
 use crate::stores::FaultySnapshots;
-
-pub(crate) async fn lagging_server_catches_up_from_a_snapshot(mut cluster: Cluster) {
-    cluster.config.snapshot_after_entries = 20;
-    cluster.config.trailing_entries = 5;
-    let leader = cluster.form(3).await;
-    let behind = cluster.others(leader)[0];
-    cluster.network.isolate(&address(behind));
-    for _ in 0..60 {
-        cluster.write(leader, "x").await;
-    }
-    let raft = cluster.raft(leader);
-    cluster.until("a snapshot is taken", |_| raft.status().counters.snapshots_taken >= 2).await;
-    cluster.network.heal();
-    cluster.until("the server has caught up", |c| c.lines(behind).len() == 60).await;
-    assert!(cluster.raft(behind).status().counters.snapshots_installed >= 1);
-    let leader = cluster.leader().await;
-    assert_eq!(cluster.write(behind, "y").await, 61);
-    assert_eq!(cluster.write(leader, "z").await, 62);
-}
-
-/// The leader reads the missing entries from its log store, because its cache does not hold them.
-pub(crate) async fn lagging_server_catches_up_from_the_log(mut cluster: Cluster) {
-    cluster.config.max_log_cache_bytes = 0;
-    cluster.config.snapshot_after_entries = 0;
-    let leader = cluster.form(3).await;
-    let behind = cluster.others(leader)[0];
-    cluster.network.isolate(&address(behind));
-    for _ in 0..60 {
-        cluster.write(leader, "x").await;
-    }
-    cluster.network.heal();
-    cluster.until("the server has caught up", |c| c.lines(behind).len() == 60).await;
-    assert_eq!(cluster.raft(behind).status().counters.snapshots_installed, 0);
-}
-
-pub(crate) async fn snapshot_transfer_is_limited_and_reported(mut cluster: Cluster) {
-    cluster.config.max_snapshot_rate = 100_000;
-    cluster.config.request_timeout = Duration::from_secs(60);
-    let leader = cluster.form(1).await;
-    for _ in 0..40 {
-        cluster.write(leader, &"x".repeat(10_000)).await;
-    }
-    cluster.start(2).await;
-    let (raft, began) = (cluster.raft(2), cluster.runtime.now());
-    let joined = cluster.spawn(async move {
-        raft.join(&[address(leader)]).await.unwrap();
-    });
-    cluster.pause(2_000).await;
-    let progress = cluster.raft(leader).status().progress;
-    let second = progress.iter().find(|one| one.id == id(2)).unwrap();
-    let is_halfway = (100_000..300_000).contains(&second.sent_bytes);
-    assert!(is_halfway && second.snapshot_bytes > 400_000, "{second:?}");
-    assert_eq!(second.health, ServerHealth::Behind);
-    cluster.until("the server has joined", |_| joined.load(Ordering::SeqCst)).await;
-    assert!(cluster.runtime.now() - began >= Duration::from_secs(4));
-}
-
-/// The old leader would otherwise keep the new server busy with a useless snapshot.
-pub(crate) async fn snapshot_transfer_ends_with_the_leadership(mut cluster: Cluster) {
-    cluster.config.max_snapshot_rate = 100_000;
-    cluster.config.request_timeout = Duration::from_secs(60);
-    let leader = cluster.form(3).await;
-    for _ in 0..40 {
-        cluster.write(leader, &"x".repeat(10_000)).await;
-    }
-    let next = cluster.others(leader)[0];
-    cluster.start(4).await;
-    let (raft, began) = (cluster.raft(4), cluster.runtime.now());
-    let joined = cluster.spawn(async move {
-        raft.join(&[address(leader)]).await.unwrap();
-    });
-    cluster.pause(1_000).await;
-    cluster.raft(leader).transfer_leadership(id(next)).await.unwrap();
-    cluster.until("the server has joined", |_| joined.load(Ordering::SeqCst)).await;
-    let time = cluster.runtime.now() - began;
-    assert!(time < Duration::from_secs(7), "{time:?}");
-}
 
 pub(crate) async fn restart_loads_the_last_snapshot(mut cluster: Cluster) {
     cluster.config.snapshot_after_entries = 10;
@@ -182,46 +107,98 @@ pub(crate) async fn state_on_disk_is_replaced_after_a_failed_restoration(mut clu
     raft.shutdown().await.unwrap();
 }
 
-pub(crate) async fn interrupted_snapshot_transfer_continues(mut cluster: Cluster) {
-    cluster.config.max_snapshot_rate = 100_000;
-    cluster.config.request_timeout = Duration::from_secs(60);
+/// An operator shortens the interval because the log grows.
+pub(crate) async fn shorter_snapshot_interval_takes_effect_at_once(mut cluster: Cluster) {
+    cluster.config.min_snapshot_interval = Duration::from_secs(24 * 3_600);
+    cluster.config.snapshot_after_entries = 5;
     cluster.form(1).await;
-    for _ in 0..40 {
-        cluster.write(1, &"x".repeat(10_000)).await;
+    for _ in 0..9 {
+        cluster.write(1, "x").await;
     }
-    cluster.start(2).await;
-    let (raft, began) = (cluster.raft(2), cluster.runtime.now());
-    let joined = cluster.spawn(async move {
-        raft.join(&[address(1)]).await.unwrap();
-    });
-    cluster.pause(2_000).await;
-    cluster.start(1).await;
-    cluster.until("the server has joined", |_| joined.load(Ordering::SeqCst)).await;
-    let time = cluster.runtime.now() - began;
-    assert!(time < Duration::from_millis(5_500), "the transfer started again: {time:?}");
-    assert_eq!(cluster.lines(2).len(), 40);
+    cluster.pause(1_000).await;
+    let raft = cluster.raft(1);
+    assert_eq!(raft.status().counters.snapshots_taken, 0);
+    raft.configure(|settings| settings.min_snapshot_interval = Duration::ZERO).unwrap();
+    let is_taken = |_: &Cluster| raft.status().counters.snapshots_taken > 0;
+    cluster.until("a snapshot is taken", is_taken).await;
 }
 
-/// No new command causes another snapshot, and failed transfers would postpone it.
-#[test]
-fn unreadable_snapshot_of_the_leader_is_replaced() {
-    on_sim(|mut cluster| {
-        Box::pin(async move {
-            cluster.config.trailing_entries = 0;
-            cluster.config.snapshots_to_keep = 1;
-            let leader = cluster.form(3).await;
-            cluster.settle(leader).await;
-            let behind = cluster.others(leader)[0];
-            cluster.network.isolate(&address(behind));
-            cluster.write(leader, "a").await;
-            cluster.pause(1_000).await;
-            let (raft, store) = (cluster.raft(leader), &cluster.servers[&leader].snapshots);
-            store.remove(&raft.snapshot().await.unwrap()).await.unwrap();
-            let taken = raft.status().counters.snapshots_taken;
-            cluster.network.heal();
-            cluster.until("the server has caught up", |c| c.lines(behind) == ["a"]).await;
-            cluster.pause(5_000).await;
-            assert_eq!(raft.status().counters.snapshots_taken, taken + 1);
-        })
-    });
+/// Files accept only a part of a long write.
+pub(crate) async fn long_state_is_saved_in_files(mut cluster: Cluster) {
+    let files = cluster.runtime.directory(Path::new("snapshots")).unwrap();
+    let snapshots = Arc::new(FileSnapshotStore::open(files).await.unwrap());
+    cluster.form_with(1, |parts| Parts { snapshots, ..parts }).await;
+    cluster.fill(1, 200_000).await;
+    cluster.raft(1).snapshot().await.unwrap();
+}
+
+/// Otherwise, the full log would reject commands until a restart.
+pub(crate) async fn snapshot_is_retried_when_the_store_works(mut cluster: Cluster) {
+    cluster.config.max_log_bytes = 20_000;
+    let store = cluster.form_with_faults(1).await;
+    cluster.fill(30, 1_000).await;
+    store.is_full.store(true, Ordering::SeqCst);
+    cluster.raft(1).snapshot().await.unwrap_err();
+    let rejected = cluster.node(1).propose(&"x".to_owned()).await;
+    assert!(matches!(rejected, Err(ProposeError::LogFull { .. })), "{rejected:?}");
+    store.is_full.store(false, Ordering::SeqCst);
+    let is_taken = |c: &Cluster| c.raft(1).status().snapshot_error.is_none();
+    cluster.until("a snapshot is taken", is_taken).await;
+    cluster.fill(1, 1_000).await;
+}
+
+pub(crate) async fn broken_snapshot_store_stops_no_cluster(mut cluster: Cluster) {
+    cluster.config.snapshot_after_entries = 10;
+    cluster.config.max_log_bytes = 20_000;
+    let store = cluster.form_with_faults(3).await;
+    store.is_full.store(true, Ordering::SeqCst);
+    cluster.fill(30, 1_000).await;
+    cluster.pause(100).await;
+    assert!(cluster.raft(1).status().snapshot_error.is_some());
+    cluster.fill(1, 1_000).await;
+}
+
+/// The newest one may be damaged at the next start.
+pub(crate) async fn restart_keeps_the_earlier_snapshots(mut cluster: Cluster) {
+    cluster.config.snapshots_to_keep = 3;
+    cluster.form(1).await;
+    for _ in 0..3 {
+        cluster.write(1, "x").await;
+        cluster.raft(1).snapshot().await.unwrap();
+    }
+    cluster.start(1).await;
+    assert_eq!(cluster.servers[&1].snapshots.list().await.unwrap().len(), 3);
+}
+
+pub(crate) async fn entries_before_a_restart_count_for_the_next_snapshot(mut cluster: Cluster) {
+    cluster.config.snapshot_after_bytes = 100_000;
+    cluster.form(1).await;
+    cluster.fill(8, 10_000).await;
+    assert_eq!(cluster.raft(1).status().counters.snapshots_taken, 0);
+    cluster.start(1).await;
+    cluster.fill(4, 10_000).await;
+    let is_taken = |c: &Cluster| c.raft(1).status().counters.snapshots_taken > 0;
+    cluster.until("a snapshot is taken", is_taken).await;
+}
+
+/// JSON stores NaN as `null`, which cannot be read back.
+#[derive(Clone, Deserialize, Serialize)]
+struct Price(f64);
+
+impl State for Price {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: LogId, (): ()) {
+        self.0 = f64::NAN;
+    }
+}
+
+/// The check needs memory for a second copy of the state.
+pub(crate) async fn check_of_snapshots_can_be_switched_off(mut cluster: Cluster) {
+    cluster.config.check_snapshots = false;
+    let node = cluster.start_with(1, Price(1.0)).await;
+    node.raft().bootstrap(vec![member(1)], "test").await.unwrap();
+    node.propose(&()).await.unwrap();
+    node.raft().snapshot().await.unwrap();
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kontiki::membership::AutopilotConfig;
 use kontiki::{Change, Member, MembershipError, Role, Settings};
 
 use crate::harness::{Cluster, address, id, member};
@@ -125,4 +126,50 @@ pub(crate) async fn voter_with_a_higher_priority_leads(mut cluster: Cluster) {
     cluster.until("another server leads", another_leads).await;
     cluster.network.heal();
     cluster.until("server 3 leads again", |c| c.raft(3).status().can_serve).await;
+}
+
+/// Otherwise, healthy voters would leave, and the next failure would interrupt the cluster.
+pub(crate) async fn target_waits_for_a_failed_server(mut cluster: Cluster) {
+    let leader = cluster.form(3).await;
+    cluster.add_learners(leader, &[4, 5]).await;
+    cluster.network.isolate(&address(5));
+    cluster.pause(1_000).await;
+    let target = [leader, 4, 5].map(member).into();
+    cluster.change(leader, Change::SetTarget(target)).await;
+    cluster.pause(3_000).await;
+    assert_eq!([4, 5].map(|n| cluster.role(leader, n)), [Some(Role::Learner); 2]);
+    cluster.network.heal();
+    let has_voters = |c: &Cluster| [4, 5].map(|n| c.role(leader, n)) == [Some(Role::Voter); 2];
+    cluster.until("the new servers vote", has_voters).await;
+}
+
+/// With zones, a new server waits while its zone has a voter, but not if that voter is to leave.
+pub(crate) async fn target_replaces_the_voter_of_a_zone(mut cluster: Cluster) {
+    cluster.use_one_zone();
+    let old = cluster.form(1).await;
+    let zones = AutopilotConfig { enable_redundancy_zones: true, ..Default::default() };
+    cluster.change(old, Change::SetAutopilot(zones)).await;
+    // The old server announces its zone.
+    cluster.pause(1_000).await;
+    cluster.change(old, Change::SetTarget(vec![member(2)])).await;
+    cluster.start(2).await;
+    cluster.raft(2).join(&[address(old)]).await.unwrap();
+    cluster.until("the old server has left", |c| c.role(2, old).is_none()).await;
+    cluster.write(2, "the new server serves").await;
+}
+
+/// Each change of the leader interrupts the clients.
+pub(crate) async fn preferred_server_that_fails_leads_rarely(mut cluster: Cluster) {
+    let leader = cluster.form(3).await;
+    let preferred = cluster.raft(cluster.others(leader)[0]);
+    preferred.configure(|settings| settings.priority = 1).unwrap();
+    let mut transfers = 0;
+    for _ in 0..4_000 {
+        cluster.pause(10).await;
+        if preferred.status().can_serve {
+            transfers += 1;
+            preferred.transfer_leadership(id(leader)).await.unwrap();
+        }
+    }
+    assert!((1..=5).contains(&transfers), "{transfers} transfers in 40 s");
 }

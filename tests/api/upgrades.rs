@@ -1,11 +1,17 @@
 //! Rolling upgrades. The servers run releases of an application with different versions.
 
+use std::sync::Arc;
+
+use futures::io::Cursor;
+use kontiki::backup::RestoreError;
+use kontiki::recovery::restore;
+use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::{
     Change, JoinError, Member, MembershipError, ProposeError, Raft, Role, StartError, StopReason,
     UnsupportedVersion, Version,
 };
 
-use crate::harness::{Cluster, address, id};
+use crate::harness::{Cluster, address, id, member};
 
 pub(crate) async fn version_rises_after_the_last_upgrade(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
@@ -121,4 +127,36 @@ fn active(cluster: &Cluster, n: u64) -> Version {
 
 fn is_old(error: UnsupportedVersion) -> bool {
     (error.active.application, error.supported.application) == (2, 1)
+}
+
+/// Returns a backup of server 1, whose application has version 2. Later servers have version 1.
+async fn back_up_newer_release(cluster: &mut Cluster) -> Vec<u8> {
+    cluster.config.application_version = 2;
+    cluster.form(1).await;
+    cluster.raft(1).ensure_version(2).await.unwrap();
+    cluster.config.application_version = 1;
+    cluster.back_up(1, "new").await
+}
+
+pub(crate) async fn backup_of_a_newer_release_replaces_no_state(mut cluster: Cluster) {
+    let backup = back_up_newer_release(&mut cluster).await;
+    cluster.start(2).await;
+    cluster.raft(2).bootstrap(vec![member(2)], "old").await.unwrap();
+    cluster.write(2, "old").await;
+    let result = cluster.raft(2).restore(Box::pin(Cursor::new(backup))).await;
+    let is_rejected = matches!(result, Err(RestoreError::Propose(ProposeError::NotYet { .. })));
+    assert!(is_rejected, "{result:?}");
+    assert_eq!(cluster.lines(2), ["old"]);
+}
+
+pub(crate) async fn old_release_does_not_start_from_a_newer_backup(mut cluster: Cluster) {
+    let backup = Box::pin(Cursor::new(back_up_newer_release(&mut cluster).await));
+    let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
+    let stores = (Box::new(log.clone()), Arc::new(snapshots.clone()));
+    restore(backup, &*cluster.runtime, stores.0, stores.1).await.unwrap();
+    // The harness sets the ids of servers, but this one has a random id.
+    let mut parts = cluster.parts(2, &log, &snapshots);
+    parts.config.id = None;
+    let error = Raft::start(parts).await.unwrap_err();
+    assert!(matches!(error, StartError::UnsupportedVersion(_)), "{error}");
 }
