@@ -8,6 +8,7 @@ mod commit_index;
 mod disk_space;
 mod fairness;
 mod fake_transport;
+mod faulty_snapshots;
 mod forming;
 mod forwarding;
 mod gate;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::server::{Call, TICK, TestServer};
+use super::server::{Call, TICK, TestServer, respond};
 use crate::common::id::LogId;
 use crate::results::operations::{Applied, ProposeError};
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Response};
@@ -30,11 +30,6 @@ fn bytes_of(request: &Request) -> usize {
 fn tick(server: &TestServer) {
     server.ticks(1);
     server.append(server.raft.status().term, &[]);
-}
-
-fn respond(server: &TestServer, request: &Request, result: Result<Reply, Rejection>) {
-    server.deliver(2, MessageBody::Response(Response { id: request.id, result }));
-    server.turn();
 }
 
 fn appended(index: u64) -> Result<Reply, Rejection> {

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 
 use super::fake_transport::FakeTransport;
 use super::gate::{Gate, lock};
@@ -19,15 +20,16 @@ use crate::driver::HostShare;
 use crate::driver::sleep::message::SleepMessage;
 use crate::error::StopReason;
 use crate::membership::{Introduction, Member, Membership};
+use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::sim::Sim;
 use crate::runtime::{ByteReader, Runtime as _};
 use crate::state::machine::{BoxError, Command, Snapshot, StateMachine};
 use crate::storage::{
-    Entry, LogReader, LogStore, MemoryLogStore, MemorySnapshotStore, Recovered, SnapshotMeta,
-    StorageError, WriteBatch,
+    Entry, EntryKind, LogReader, LogStore, MemoryLogStore, MemorySnapshotStore, Recovered,
+    SnapshotMeta, StorageError, WriteBatch,
 };
 use crate::transport::{
-    Inbox, Message, MessageBody, Peer, RaftKind, RaftMessage, Reply, Request, Response,
+    Inbox, Message, MessageBody, Peer, RaftKind, RaftMessage, Rejection, Reply, Request, Response,
 };
 use crate::{BootstrapError, Parts, Raft, StartError};
 
@@ -481,7 +483,7 @@ impl<T> Call<T> {
 }
 
 /// Returns the response of a follower that agrees to sleep.
-fn agreement(probe: bytes::Bytes) -> Option<bytes::Bytes> {
+fn agreement(probe: Bytes) -> Option<Bytes> {
     let SleepMessage::Request { number, .. } = SleepMessage::decode(probe)? else { return None };
     Some(SleepMessage::Response { number, agrees: true }.encode())
 }
@@ -506,7 +508,7 @@ pub(super) fn follower_response(raft: &RaftMessage) -> Option<RaftMessage> {
 
 #[async_trait]
 impl StateMachine for Lengths {
-    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<bytes::Bytes>, BoxError> {
+    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         self.state_machine.wait().await;
         self.fault.check(Fault::Apply);
         if *lock(&self.fault.0) == Some(Fault::Responses) {
@@ -542,4 +544,46 @@ impl Snapshot for Lengths {
         self.fault.check(Fault::WriteSnapshot);
         Ok(futures::io::AsyncWriteExt::write_all(sink, b"state").await?)
     }
+}
+
+pub(super) fn leader() -> TestServer {
+    let server = TestServer::new(|_| {});
+    server.become_leader();
+    server
+}
+
+pub(super) fn propose(
+    server: &TestServer,
+    command: &'static str,
+) -> Call<Result<Applied, ProposeError>> {
+    server.call(move |raft| async move { raft.propose(command).await })
+}
+
+/// Responds, as server 2, to a request of server 1.
+pub(super) fn respond(server: &TestServer, request: &Request, result: Result<Reply, Rejection>) {
+    server.deliver(2, MessageBody::Response(Response { id: request.id, result }));
+    server.turn();
+}
+
+/// Delivers entries of server 2, the leader of `term`, which follow `previous`, and commits them.
+pub(super) fn append(
+    server: &TestServer,
+    term: u64,
+    previous: LogId,
+    entries: Vec<(EntryKind, Bytes)>,
+) {
+    let entries: Vec<Entry> = (previous.index + 1..)
+        .zip(entries)
+        .map(|(index, (kind, data))| Entry { log_id: LogId { term, index }, kind, data })
+        .collect();
+    let append = RaftMessage {
+        kind: RaftKind::Append,
+        term,
+        log_id: previous,
+        commit: previous.index + entries.len() as u64,
+        entries,
+        ..RaftMessage::default()
+    };
+    server.deliver(2, MessageBody::Raft(append));
+    server.turn();
 }

@@ -6,16 +6,14 @@ use bytes::Bytes;
 use futures::executor::block_on;
 use futures::lock::Mutex;
 
-use super::server::{Call, TestServer};
+use super::server::{Call, TestServer, propose, respond};
 use crate::common::id::{LogId, SessionId};
 use crate::error::NoLeader;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::state::sessions::{CommandId, decode_command};
 use crate::storage::{Entry, EntryKind, LogStore as _};
-use crate::transport::{
-    MessageBody, RaftKind, RaftMessage, Rejection, Reply, Request, RequestBody, Response,
-};
+use crate::transport::{MessageBody, RaftKind, RaftMessage, Rejection, Reply, RequestBody};
 
 /// Returns a leader that has applied one command in its own session.
 pub(super) fn leader_with_session() -> TestServer {
@@ -23,15 +21,6 @@ pub(super) fn leader_with_session() -> TestServer {
     server.become_leader();
     server.wait_for(&mut propose(&server, "first")).unwrap();
     server
-}
-
-fn propose(server: &TestServer, command: &'static str) -> Call<Result<Applied, ProposeError>> {
-    server.call(move |raft| async move { raft.propose(command).await })
-}
-
-pub(super) fn respond(server: &TestServer, request: &Request, result: Result<Reply, Rejection>) {
-    server.deliver(2, MessageBody::Response(Response { id: request.id, result }));
-    server.turn();
 }
 
 /// Delivers a committed command of a session, as the leader.

@@ -1,17 +1,15 @@
 //! Effects of single lines that no other quick test noticed, as a search for weak tests has found.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::executor::block_on;
-use futures::io::{AsyncWrite, Cursor};
+use futures::io::Cursor;
 
-use super::server::{Call, TestServer};
+use super::faulty_snapshots::{Faulty, Step};
+use super::server::{TestServer, append, leader, propose, respond};
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::limits::Limits;
 use crate::driver::InternalEntry;
@@ -19,49 +17,13 @@ use crate::error::{Removed, StopReason};
 use crate::handle::Raft;
 use crate::membership::{Change, Cluster, Introduction, Member, MembershipError};
 use crate::results::event::{EventKind, StepDownReason};
-use crate::results::operations::{Applied, ProposeError, TransferError};
+use crate::results::operations::{ProposeError, TransferError};
 use crate::runtime::ByteReader;
-use crate::storage::{
-    Entry, EntryKind, MemorySnapshotStore, SnapshotMeta, SnapshotSink, SnapshotStore, StorageError,
-};
+use crate::storage::{EntryKind, MemorySnapshotStore, SnapshotMeta};
 use crate::transport::{
     Message, MessageBody, RaftKind, RaftMessage, Rejection, Reply, Request, RequestBody, RequestId,
     Response, StreamRejected,
 };
-
-fn leader() -> TestServer {
-    let server = TestServer::new(|_| {});
-    server.become_leader();
-    server
-}
-
-fn propose(server: &TestServer, command: &'static str) -> Call<Result<Applied, ProposeError>> {
-    server.call(move |raft| async move { raft.propose(command).await })
-}
-
-/// Responds, as server 2, to a request of server 1.
-fn respond(server: &TestServer, request: &Request, result: Result<Reply, Rejection>) {
-    server.deliver(2, MessageBody::Response(Response { id: request.id, result }));
-    server.turn();
-}
-
-/// Delivers entries of server 2, the leader of `term`, which follow `previous`, and commits them.
-fn append(server: &TestServer, term: u64, previous: LogId, entries: Vec<(EntryKind, Bytes)>) {
-    let entries: Vec<Entry> = (previous.index + 1..)
-        .zip(entries)
-        .map(|(index, (kind, data))| Entry { log_id: LogId { term, index }, kind, data })
-        .collect();
-    let append = RaftMessage {
-        kind: RaftKind::Append,
-        term,
-        log_id: previous,
-        commit: previous.index + entries.len() as u64,
-        entries,
-        ..RaftMessage::default()
-    };
-    server.deliver(2, MessageBody::Raft(append));
-    server.turn();
-}
 
 /// Streams a snapshot of server 2 to server 1. Its length is eight bytes.
 fn receive(server: &TestServer, index: u64, body: ByteReader) -> Result<(), StreamRejected> {
@@ -98,60 +60,6 @@ fn introduce(server: &TestServer, address: &str, introduction: &Introduction) {
     }
 }
 
-/// Accepts snapshots, but cannot open them. Each snapshot that is being written has a reference to
-/// the value, too.
-#[derive(Debug)]
-struct Unreadable(Arc<()>);
-
-struct Writer {
-    meta: SnapshotMeta,
-    _reference: Arc<()>,
-}
-
-#[async_trait]
-impl SnapshotStore for Unreadable {
-    async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        Ok(Box::new(Writer { meta, _reference: Arc::clone(&self.0) }))
-    }
-
-    async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
-        Ok(Vec::new())
-    }
-
-    async fn open(&self, _: &SnapshotMeta, _: u64) -> Result<ByteReader, StorageError> {
-        Err(StorageError::io("opening a snapshot")(io::Error::other("too many open files")))
-    }
-
-    async fn remove(&self, _: &SnapshotMeta) -> Result<(), StorageError> {
-        Ok(())
-    }
-}
-
-#[async_trait]
-impl SnapshotSink for Writer {
-    async fn commit(self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
-        Ok(self.meta)
-    }
-}
-
-impl AsyncWrite for Writer {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Poll::Ready(Ok(bytes.len()))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-}
-
 /// Otherwise, the second one could overwrite the snapshot that is about to be restored.
 #[test]
 fn no_snapshot_is_received_while_another_one_is_restored() {
@@ -168,7 +76,9 @@ fn no_snapshot_is_received_while_another_one_is_restored() {
 
 #[test]
 fn snapshot_that_cannot_be_restored_counts_as_failure() {
-    let server = TestServer::new(|parts| parts.snapshots = Arc::new(Unreadable(Arc::default())));
+    let store = Faulty::default();
+    store.set(Some(Step::Open));
+    let server = TestServer::new(|parts| parts.snapshots = Arc::new(store));
     server.become_follower(&[]);
     assert_eq!(receive(&server, 100, empty_state()), Ok(()));
     server.ticks(1);
@@ -178,16 +88,15 @@ fn snapshot_that_cannot_be_restored_counts_as_failure() {
 /// The store could not be opened again while handles of the node exist.
 #[test]
 fn stopped_node_drops_the_received_part_of_a_snapshot() {
-    let references = Arc::new(());
-    let store = Arc::new(Unreadable(Arc::clone(&references)));
-    let server = TestServer::new(|parts| parts.snapshots = store);
+    let store = Faulty::default();
+    let server = TestServer::new(|parts| parts.snapshots = Arc::new(store.clone()));
     let lost = io::Error::other("the connection is lost");
     let body = futures::stream::iter([Ok([0_u8; 4]), Err(lost)]).into_async_read();
     let received = receive(&server, 100, Box::pin(body));
     assert!(matches!(received, Err(StreamRejected::Failed(_))), "{received:?}");
-    assert_eq!(Arc::strong_count(&references), 3, "the next transfer continues after this part");
+    assert_eq!(store.references(), 3, "the next transfer continues after this part");
     assert_eq!(server.wait_for(&mut server.call(Raft::shutdown)), Ok(()));
-    assert_eq!(Arc::strong_count(&references), 1);
+    assert_eq!(store.references(), 1);
 }
 
 /// Handles may exist long after the runtime has dropped the tasks of the node.

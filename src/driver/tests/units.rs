@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::server::{Call, TestServer};
-use super::sessions::{leader_with_session, respond};
+use super::server::{Call, TestServer, respond};
+use super::sessions::leader_with_session;
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
 use crate::results::operations::{Applied, ProposeError};
