@@ -1,10 +1,11 @@
 //! Membership changes and leadership transfers at a leader.
 
-use super::server::{TICK, TestServer};
+use super::server::{TICK, TestServer, leader};
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::driver::peers::replies::change_error;
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Change, ChangeOptions, Member, MembershipError};
+use crate::results::event::{EventKind, StepDownReason};
 use crate::results::operations::TransferError;
 use crate::results::status::RaftRole;
 use crate::storage::{Entry, EntryKind};
@@ -268,4 +269,27 @@ fn unconfirmed_rejection_ends_at_shutdown() {
     assert_eq!(shutdown.poll(), Some(Ok(())));
     assert_eq!(change.poll(), Some(Err(StopReason::Shutdown.into())));
     assert_eq!(transfer.poll(), Some(Err(StopReason::Shutdown.into())));
+}
+
+#[test]
+fn address_of_a_member_that_has_not_moved_stays_taken() {
+    let server = leader();
+    let listed = server.raft.status().membership.member(2.into()).cloned().unwrap();
+    let update = Change::Update(Member { address: "a3".into(), ..listed });
+    let mut updated = server.call(|raft| async move { raft.change_membership(update).await });
+    let taken = MembershipError::AddressTaken { address: "a3".into(), id: 3.into() };
+    assert_eq!(server.wait_for(&mut updated), Err(taken));
+}
+
+#[test]
+fn failed_transfer_is_not_the_reason_for_a_later_election() {
+    let server = leader();
+    let mut transfer = server.call(|raft| async move { raft.transfer_leadership(3.into()).await });
+    assert_eq!(server.wait_for(&mut transfer), Err(TransferError::TimedOut));
+    let term = server.raft.status().term;
+    server.become_follower(&[]);
+    let mut events = server.raft.events();
+    let events: Vec<_> = std::iter::from_fn(|| events.try_next()).map(|event| event.kind).collect();
+    let replaced = EventKind::SteppedDown { term, reason: StepDownReason::Replaced };
+    assert!(events.contains(&replaced), "{events:?}");
 }

@@ -1,10 +1,13 @@
 //! The states of a server on its way into a cluster. The test acts as server 2 at the address "a2".
 
+use std::sync::Arc;
+
 use super::server::{Fault, TestServer};
 use crate::common::id::{ClusterId, LogId};
 use crate::membership::{Cluster, Introduction, Member, Membership};
 use crate::results::operations::{BootstrapError, JoinError};
-use crate::transport::{MessageBody, Rejection, Reply, RequestBody, Response};
+use crate::storage::MemorySnapshotStore;
+use crate::transport::{Message, MessageBody, Rejection, Reply, RequestBody, Response};
 use crate::{Parts, Status};
 
 /// Starts a server with the list of "a1", its own address, and "a2".
@@ -134,4 +137,63 @@ fn late_founder_waits_for_the_state_of_the_cluster() {
     restarted.ticks(1);
     let status = restarted.raft.status();
     assert_eq!((status.applied, status.join_error), (9, None));
+}
+
+/// Responds, as server 2 at `address`, to requests for its introduction.
+fn introduce(server: &TestServer, address: &str, introduction: &Introduction) {
+    for (peer, message) in server.sent() {
+        let MessageBody::Request(request) = message.body else { continue };
+        if peer.address != address {
+            continue;
+        }
+        let reply = Reply::Introduced { introduction: introduction.encode() };
+        let response = Response { id: request.id, result: Ok(reply) };
+        let message = server.message(2, MessageBody::Response(response));
+        let (cluster, from_address) = (ClusterId::NIL, "".into());
+        server.deliver_message(Message { cluster, to: None, from_address, ..message });
+    }
+}
+
+#[test]
+fn cluster_is_formed_with_a_server_that_starts_late() {
+    let addresses = ["a1", "a2"].map(str::to_owned).to_vec();
+    let introduction = Introduction { id: 2.into(), addresses: addresses.clone(), cluster: None };
+    let server = TestServer::uninitialized(|parts| {
+        (parts.config.id, parts.config.cluster) = (None, addresses);
+    });
+    // The first round of requests ends after 30 ticks.
+    server.ticks(40);
+    let is_formed = (0..100).any(|_| {
+        server.ticks(1);
+        introduce(&server, "a2", &introduction);
+        !server.raft.status().cluster.is_nil()
+    });
+    assert!(is_formed, "{:?}", server.raft.status().join_error);
+}
+
+/// If both servers have moved, neither can reach the other at the address in the membership.
+#[test]
+fn member_is_found_at_a_listed_address() {
+    let snapshots = Arc::new(MemorySnapshotStore::new());
+    let before = TestServer::new(|parts| parts.snapshots = snapshots.clone());
+    let server = TestServer::new(|parts| {
+        parts.log = Box::new(before.log.clone());
+        parts.snapshots = snapshots;
+        parts.config.id = None;
+        parts.config.cluster = ["a1", "elsewhere"].map(str::to_owned).into();
+    });
+    let status = server.raft.status();
+    let cluster = Some(Cluster { id: status.cluster, membership: status.membership });
+    let introduction = Introduction { id: 2.into(), addresses: Vec::new(), cluster };
+    // A server that receives nothing for 30 ticks contacts the listed addresses.
+    for _ in 0..40 {
+        server.ticks(1);
+        introduce(&server, "elsewhere", &introduction);
+    }
+    server.report_unreachable(2);
+    server.ticks(70);
+    let sent = server.sent().into_iter().filter(|(peer, _)| peer.id == Some(2.into()));
+    let mut addresses: Vec<String> = sent.map(|(peer, _)| peer.address).collect();
+    addresses.dedup();
+    assert_eq!(addresses, ["elsewhere"]);
 }

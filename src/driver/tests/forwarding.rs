@@ -1,9 +1,12 @@
 //! Flow control of commands that a follower forwards to the leader.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::server::{Call, TICK, TestServer, respond};
 use crate::common::id::LogId;
+use crate::common::limits::Limits;
 use crate::results::operations::{Applied, ProposeError};
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Response};
 
@@ -157,3 +160,25 @@ fn leader_reports_its_command_size_limit() {
 const MIB: usize = 1 << 20;
 /// The default of the internal limit.
 const MAX_BYTES: usize = 4 * MIB;
+
+/// The other server can then send them to the new leader. Without a response, their outcome would
+/// be unknown.
+#[test]
+fn replaced_leader_rejects_the_commands_that_still_wait() {
+    let mut limits = Limits::default();
+    limits.max_unapplied_entries.set_max(1);
+    let server = TestServer::new(|parts| parts.config.limits = Arc::new(limits));
+    server.become_leader();
+    let term = server.raft.status().term;
+    let id = |number| RequestId { origin: 2.into(), incarnation: 7, number };
+    for number in 1..=3 {
+        let (id, body) = (id(number), RequestBody::commands(["x"]));
+        let request = Request { id, hops: 2, term, timeout_ms: 1_000, body };
+        server.deliver(2, MessageBody::Request(request));
+        server.turn();
+    }
+    assert_eq!(server.responses().len(), 2, "the last command exceeds the limit");
+    server.become_follower(&[]);
+    let rejected = Response { id: id(3), result: Err(Rejection::NotLeader) };
+    assert_eq!(server.responses(), [rejected]);
+}

@@ -4,8 +4,10 @@ use std::future::Future as _;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
+use bytes::Bytes;
+
 use super::fake_transport::FakeTransport;
-use super::server::TestServer;
+use super::server::{TestServer, propose};
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
 use crate::config::COMMAND_OVERHEAD_BYTES;
@@ -13,7 +15,7 @@ use crate::error::NoLeader;
 use crate::results::operations::{ProposeError, ReadError};
 use crate::results::status::RaftRole;
 use crate::transport::{
-    MessageBody, RaftKind, Rejection, Reply, Request, RequestBody, RequestId, Response,
+    MessageBody, RaftKind, RaftMessage, Rejection, Reply, Request, RequestBody, RequestId, Response,
 };
 
 #[test]
@@ -280,7 +282,7 @@ fn forwarded_requests_are_limited_in_size() {
         .into_iter()
         .map(|request| {
             let RequestBody::Propose { commands, .. } = request.body else { panic!("{request:?}") };
-            (commands.len(), commands.iter().map(bytes::Bytes::len).sum())
+            (commands.len(), commands.iter().map(Bytes::len).sum())
         })
         .collect();
     assert_eq!(bundles, [(2, 1_000), (1, 1), (1, 5_000), (1, 5_000), (max, 0), (1, 0)]);
@@ -298,7 +300,7 @@ fn appends_in_flight_fit_half_of_the_transport_queue() {
     server.turn();
     assert!(formed.poll().unwrap().is_ok());
     server.become_leader();
-    let command = bytes::Bytes::from(vec![0; 1 << 20]);
+    let command = Bytes::from(vec![0; 1 << 20]);
     let propose = |_| {
         let command = command.clone();
         server.call(|raft| async move { raft.propose(command).await })
@@ -327,7 +329,7 @@ fn messages_per_turn_are_limited() {
         assert!(server.wait_for(&mut earlier).is_ok());
         server.responses();
         let last = server.raft.status().last;
-        (0..messages).for_each(|_| server.deliver(3, MessageBody::Probe(bytes::Bytes::new())));
+        (0..messages).for_each(|_| server.deliver(3, MessageBody::Probe(Bytes::new())));
         server.deliver(2, MessageBody::Request(request(last.term, 1, vec!["x".into()])));
         let mut call = server.call(|raft| async move { raft.propose("x").await });
         server.turn();
@@ -346,7 +348,7 @@ fn unapplied_entries_are_limited() {
     let eighth = Limits::default().max_unapplied_entries.max() / 8;
     let mut accepted = 0;
     for number in 1..=10 {
-        let commands = vec![bytes::Bytes::new(); eighth];
+        let commands = vec![Bytes::new(); eighth];
         server.deliver(2, MessageBody::Request(request(term, number, commands)));
         server.turn();
         accepted += server
@@ -365,7 +367,7 @@ fn unapplied_entries_are_limited() {
 }
 
 /// Returns a request of server 2 to the leader of `term`, which was not forwarded.
-fn request(term: u64, number: u64, commands: Vec<bytes::Bytes>) -> Request {
+fn request(term: u64, number: u64, commands: Vec<Bytes>) -> Request {
     Request {
         id: RequestId { origin: 2.into(), incarnation: 7, number },
         hops: 2,
@@ -373,4 +375,46 @@ fn request(term: u64, number: u64, commands: Vec<bytes::Bytes>) -> Request {
         timeout_ms: 1_000,
         body: RequestBody::commands(commands),
     }
+}
+
+#[test]
+fn dropped_messages_are_counted() {
+    let server = TestServer::new(|parts| parts.config.max_inbound_messages = 2);
+    (0..5).for_each(|_| server.deliver(2, MessageBody::Probe(Bytes::new())));
+    server.turn();
+    assert_eq!(server.raft.status().counters.overflowed, 3);
+}
+
+/// Each read that failed would otherwise count as pending, and their number is limited.
+#[cfg(unix)]
+#[test]
+fn follower_catches_up_when_the_leader_has_descriptors_again() {
+    use super::server::Fault;
+    let server = TestServer::new(|parts| parts.config.max_log_cache_bytes = 0);
+    server.become_leader();
+    let mut command = propose(&server, "x");
+    server.turn();
+    while server.respond_as(&[2]) {
+        server.turn();
+    }
+    assert!(command.poll().is_some_and(|result| result.is_ok()));
+    // Server 3 has missed the command, and is reachable again.
+    server.report_unreachable(3);
+    let term = server.raft.status().term;
+    let sends_entries = || {
+        let kind = RaftKind::HeartbeatResponse;
+        let response = RaftMessage { kind, term, ..RaftMessage::default() };
+        server.deliver(3, MessageBody::Raft(response));
+        server.turn();
+        server.sent().into_iter().any(|(peer, message)| {
+            let MessageBody::Raft(raft) = message.body else { return false };
+            peer.id == Some(3.into()) && !raft.entries.is_empty()
+        })
+    };
+    server.fail(Fault::Descriptors);
+    for _ in 0..=Limits::default().max_fetches.max() {
+        assert!(!sends_entries());
+    }
+    server.clear_fault();
+    assert!(sends_entries());
 }

@@ -8,12 +8,13 @@ use bytes::Bytes;
 use futures::io::AsyncWrite;
 
 use super::gate::lock;
-use super::server::{Call, TestServer};
+use super::server::{Call, TestServer, append, leader, propose, respond};
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
 use crate::common::position::Positions;
 use crate::common::version::Version;
 use crate::config::Config;
+use crate::error::Removed;
 use crate::membership::Change;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::ByteReader;
@@ -329,4 +330,44 @@ fn responses_are_needed_where_callers_are() {
     let mut call = server.call(|raft| async move { raft.propose("four").await });
     server.wait_for(&mut call).unwrap();
     assert_eq!(*lock(&receivers), [true]);
+}
+
+/// The response to a read would end the command, too.
+#[test]
+fn command_of_removed_server_fails_without_a_read() {
+    let server = TestServer::new(|_| {});
+    server.become_follower(&[]);
+    let mut command = propose(&server, "x");
+    server.turn();
+    let removed = Removed::new(9, false);
+    respond(&server, &server.requests().remove(0), Err(Rejection::Removed(removed)));
+    assert_eq!(command.poll(), Some(Err(ProposeError::Removed(removed))));
+}
+
+/// Server 2 replaces entries of server 1, and appends commands that server 1 has forwarded.
+#[test]
+fn callers_of_replaced_and_of_later_commands_learn_their_outcome() {
+    let server = leader();
+    let committed = server.raft.status().last;
+    let mut replaced: Vec<_> = (0..6).map(|_| propose(&server, "old")).collect();
+    server.turn();
+    let term = committed.term + 1;
+    append(&server, term, committed, Vec::new());
+    let mut forwarded = [1, 8].map(|offset| {
+        let call = propose(&server, "new");
+        server.turn();
+        let first = LogId { term, index: committed.index + offset };
+        respond(&server, &server.requests().remove(0), Ok(Reply::Appended { first }));
+        call
+    });
+    let mut entries = vec![(EntryKind::Application, Bytes::from("new")); 8];
+    // The state machine receives the commands before and after an internal entry separately.
+    entries[6] = (EntryKind::System, Bytes::new());
+    append(&server, term, committed, entries);
+    for call in &mut forwarded {
+        assert_eq!(call.poll().unwrap().unwrap().response[..], [3]);
+    }
+    for call in &mut replaced {
+        assert_eq!(call.poll(), Some(Err(ProposeError::Superseded)));
+    }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::executor::block_on;
 use futures::future::pending;
 
@@ -353,4 +354,26 @@ fn full_mailbox_causes_a_retry() {
     server.ticks(5);
     assert_eq!(first.poll(), Some(Ok(())));
     assert!(change.poll().is_none() && transfer.poll().is_none());
+}
+
+/// Handles may exist long after the runtime has dropped the tasks of the node.
+#[test]
+fn stopped_node_keeps_no_messages() {
+    let server = TestServer::new(|_| {});
+    let content: Arc<[u8]> = [7; 100].into();
+    let message = || MessageBody::Probe(Bytes::from_owner(Arc::clone(&content)));
+    server.deliver(2, message());
+    server.sim.kill(1);
+    server.deliver(2, message());
+    assert_eq!(Arc::strong_count(&content), 1);
+}
+
+/// The error guarantees that the change was not made.
+#[test]
+fn change_that_a_stopped_node_has_not_started_is_not_unknown() {
+    let server = TestServer::new(|_| {});
+    let change = Change::Remove(3.into());
+    let mut changed = server.call(|raft| async move { raft.change_membership(change).await });
+    server.sim.kill(1);
+    assert_eq!(changed.poll(), Some(Err(MembershipError::Stopped(StopReason::Shutdown))));
 }
