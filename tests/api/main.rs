@@ -11,6 +11,7 @@ mod application_errors;
 mod autopilot;
 mod backups;
 mod batches;
+mod brokers;
 mod builder;
 #[path = "../../cli/src/certificates.rs"]
 mod certificates;

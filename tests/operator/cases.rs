@@ -1,3 +1,6 @@
+use std::sync::Arc;
+
+use kontiki::operator::{Permission, TokenList};
 use kontiki::{Change, Member};
 
 use crate::{ApiResponse, Cluster, acls, address, id, with_cluster};
@@ -427,6 +430,23 @@ fn raft_endpoints_require_a_management_token() {
             assert_eq!(open.status, 200, "no token required");
             let wrong = cluster.request_as(n, "PUT", TRANSFER, acls(), &[]).await;
             assert_eq!(wrong.status, 400, "parameters are checked before the token");
+        }
+    });
+}
+
+/// The program that writes backups every night must not be able to replace the state.
+#[test]
+fn token_for_backups_does_not_permit_a_restoration() {
+    with_cluster(|cluster| async move {
+        let list = Arc::new(TokenList::new(["root"]));
+        list.replace([("backup", Permission::SnapshotSave), ("write", Permission::OperatorWrite)]);
+        let uri = "/v1/operator/snapshot";
+        for (token, saved) in [("none", 403), ("backup", 200), ("write", 200)] {
+            let headers = [("x-nomad-token", token)];
+            for (method, expected) in [("GET", saved), ("PUT", 403), ("POST", 403)] {
+                let found = cluster.request_as(2, method, uri, list.clone(), &headers).await;
+                assert_eq!(found.status, expected, "{method} with the token {token}");
+            }
         }
     });
 }

@@ -20,7 +20,6 @@ mod autopilot;
 mod cases;
 mod console;
 mod forwarding;
-mod gaps;
 mod groups;
 mod metrics;
 mod presentation;

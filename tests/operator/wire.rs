@@ -1,9 +1,11 @@
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig};
 use kontiki::runtime::Net as _;
+use kontiki::runtime::sim::Sim;
 
 use crate::{Cluster, id, with_cluster};
 
@@ -96,5 +98,31 @@ fn unexpected_request_body_is_skipped() {
             assert_eq!(response.matches("HTTP/1.1 200 OK").count(), 2, "{response}");
             assert!(response.contains("\"Noop\":true") && response.ends_with("\"10.0.0.1:4647\""));
         }
+    });
+}
+
+fn in_sim<F: Future<Output = ()> + Send + 'static>(test: fn(Sim) -> F) {
+    let sim = Sim::new(5);
+    sim.run_until(Duration::from_secs(600), test(sim.clone())).unwrap();
+}
+
+/// For example, the process had too many open files for a moment.
+#[test]
+fn http_server_accepts_connections_after_an_error() {
+    in_sim(|sim| async move {
+        let cluster = Cluster::start(&sim).await;
+        let api = Arc::new(cluster.api(1, Arc::new(AllowAll::new()), ApiConfig::default()));
+        let (runtime, net) = (cluster.process.clone(), cluster.process.clone());
+        let server = Server::bind(runtime, net, "api:4646", api, ServerConfig::default()).await;
+        let _server = server.unwrap();
+        sim.set_max_descriptors(0, 0);
+        let mut stream = sim.process(1).dial("api:4646").await.unwrap();
+        let request = "GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).await.unwrap();
+        cluster.pause(1_000).await;
+        sim.set_max_descriptors(0, 10);
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response:?}");
     });
 }

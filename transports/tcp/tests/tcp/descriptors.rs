@@ -3,7 +3,7 @@
 use kontiki::runtime::Net as _;
 use kontiki::transport::Transport as _;
 
-use crate::{in_sim, pause, peer, probe, two};
+use crate::{heartbeat_response, in_sim, pause, peer, probe, two};
 
 /// Members both open and accept connections.
 #[test]
@@ -24,5 +24,25 @@ fn members_connect_when_descriptors_are_exhausted() {
         send_for(10).await;
         assert!(in_one.messages() > 10 && in_two.messages() > 10);
         drop(silent);
+    });
+}
+
+/// The transport closes other connections to make room, but a leader needs these.
+#[test]
+fn members_stay_connected_when_descriptors_are_exhausted() {
+    in_sim(|sim| async move {
+        sim.set_max_descriptors(1, 1);
+        let [(one, _), (_two, in_two)] = two(&sim).await;
+        let send = || one.send(&peer(2, "host-2:1"), heartbeat_response(1, 2)).unwrap();
+        send();
+        pause(&*sim.process(0), 100).await;
+        let _waiting = sim.process(3).dial("host-1:1").await.unwrap();
+        for _ in 0..20 {
+            pause(&*sim.process(0), 100).await;
+            send();
+        }
+        pause(&*sim.process(0), 100).await;
+        assert_eq!((in_two.messages(), one.stats().counters.connected), (21, 1));
+        assert!(sim.descriptors_exhausted() > 10);
     });
 }

@@ -239,3 +239,25 @@ fn peer_without_an_id_cannot_report_a_removal() {
 const CLUSTER_AT: usize = 8 + FRAME_HEAD_LEN + 2;
 /// The length of a handshake. The cluster id is followed by the group and the ids of two servers.
 const HELLO_LEN: usize = CLUSTER_AT + 16 + 8 + 16 + 16;
+
+/// The pauses between failed attempts become longer, but a successful one ends the series.
+#[test]
+fn each_lost_connection_is_replaced_quickly() {
+    in_sim(|sim| async move {
+        let one = bind(&sim.process(1), TcpConfig::default()).await;
+        one.attach(FakeInbox::new(1));
+        let mut listener = sim.process(2).listen("host-2:1").await.unwrap();
+        for round in 0..8 {
+            let began = sim.elapsed();
+            one.send(&peer(2, "host-2:1"), probe(1, 2, b"x")).unwrap();
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let took = sim.elapsed() - began;
+            assert!(took < Duration::from_millis(100), "round {round} took {took:?}");
+            stream.write_all(&frame(2, &[0, 1])).await.unwrap();
+            pause(&*sim.process(0), 10_000).await;
+            drop(stream);
+            // Messages that are sent before the transport notices the loss are dropped.
+            pause(&*sim.process(0), 10).await;
+        }
+    });
+}

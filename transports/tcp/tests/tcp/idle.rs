@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki::transport::Transport as _;
 use kontiki_transport_tcp::TcpConfig;
@@ -86,5 +87,19 @@ fn messages_to_wrong_addresses_open_few_connections() {
         let reported: BTreeSet<_> =
             in_one.received.lock().unwrap().unreachable.iter().copied().collect();
         assert_eq!(reported.len(), 1_000, "each lost message is reported");
+    });
+}
+
+#[test]
+fn connections_may_stay_open_forever() {
+    in_sim(|sim| async move {
+        let config = TcpConfig { idle_timeout: Duration::MAX, ..TcpConfig::default() };
+        let one = bind(&sim.process(1), config).await;
+        one.attach(FakeInbox::new(1));
+        let (two, in_two) = (bind(&sim.process(2), TcpConfig::default()).await, FakeInbox::new(2));
+        two.attach(in_two.clone());
+        one.send(&peer(2, "host-2:1"), probe(1, 2, b"x")).unwrap();
+        pause(&*sim.process(0), 100).await;
+        assert_eq!(in_two.messages(), 1);
     });
 }

@@ -17,9 +17,9 @@ use kontiki::transport::{
 use kontiki::{ClusterId, GroupId, NodeId, Removed};
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
+mod addresses;
 mod descriptors;
 mod dialing;
-mod gaps;
 mod idle;
 mod lanes;
 mod logs;

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use kontiki::ClusterId;
 use kontiki::runtime::sim::{Link, Sim};
 use kontiki::runtime::{Net, Runtime as _, Smol};
 use kontiki::tls::Tls;
 use kontiki::transport::{ConnectionCounters, Transport as _};
+use kontiki::{ClusterId, GroupId};
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 use tempfile::TempDir;
 
+use crate::unacknowledged::{Limits, Recording};
 use crate::{FakeInbox, in_sim, lose_ipv6, pause, peer, probe};
 
 #[path = "../../../../cli/src/certificates.rs"]
-pub(crate) mod certificates;
+mod certificates;
 
 use self::certificates::Authority;
 
@@ -371,5 +372,87 @@ fn stalled_peer_is_reported() {
         }
         pause(&*sim.process(0), 15_000).await;
         assert_eq!(sent.unreachable(), 1);
+    });
+}
+
+/// Writes the files of server `n`, which trusts the authorities in `trusted`.
+fn issue(directory: &TempDir, n: u64, own: &Authority, trusted: &str) -> Tls {
+    let files = directory.path().join(n.to_string());
+    own.issue(&files, vec![format!("n{n}.flags")], 2099).unwrap();
+    std::fs::write(files.join("ca.crt"), trusted).unwrap();
+    Tls::new("flags", files)
+}
+
+/// Starts servers 1 and 2 with certificates of these authorities. Both servers trust only the
+/// first authority. `sockets` are those of server 1.
+async fn start(
+    sim: &Sim,
+    directory: &TempDir,
+    authorities: [&Authority; 2],
+    sockets: Arc<dyn Net>,
+) -> [(Arc<TcpTransport>, Arc<FakeInbox>); 2] {
+    let (trusted, config) = (authorities[0].certificate(), TcpConfig::default());
+    let sockets: [Arc<dyn Net>; 2] = [sockets, sim.process(2)];
+    let mut servers = Vec::new();
+    for ((n, own), sockets) in (1..).zip(authorities).zip(sockets) {
+        let net = issue(directory, n, own, &trusted).wrap(sockets).unwrap();
+        let (process, address) = (sim.process(n), format!("host-{n}:1"));
+        let bound = TcpTransport::bind(process, net, &address, config.clone()).await;
+        let (transport, inbox) = (bound.unwrap(), FakeInbox::new(n));
+        transport.attach(inbox.clone());
+        servers.push((transport, inbox));
+    }
+    servers.try_into().unwrap_or_else(|_| unreachable!())
+}
+
+/// Otherwise, every host that can redirect connections could read all messages.
+#[test]
+fn server_of_another_authority_receives_no_messages() {
+    in_sim(|sim| async move {
+        let directory = tempfile::tempdir().unwrap();
+        let [ours, other] = ["ours", "other"].map(|name| Authority::new(name).unwrap());
+        let servers = start(&sim, &directory, [&ours, &other], sim.process(1)).await;
+        let [(one, in_one), (_two, in_two)] = servers;
+        one.send(&peer(2, "host-2:1"), probe(1, 2, b"x")).unwrap();
+        pause(&*sim.process(0), 100).await;
+        assert_eq!((in_two.messages(), in_one.unreachable()), (0, 1));
+    });
+}
+
+/// The first certificate may have expired by now.
+#[test]
+fn renewed_certificates_apply_to_outgoing_connections() {
+    in_sim(|sim| async move {
+        let directory = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| Authority::new(name).unwrap());
+        let servers = start(&sim, &directory, [&old, &old], sim.process(1)).await;
+        let [(one, _), (_two, in_two)] = servers;
+        let send = || one.send(&peer(2, "host-2:1"), probe(1, 2, b"x")).unwrap();
+        send();
+        pause(&*sim.process(0), 100).await;
+        assert_eq!(in_two.messages(), 1);
+
+        // Another length shows that the file is new, even if the times are not exact.
+        let trusted = format!("renewed\n{}", new.certificate());
+        for n in [1, 2] {
+            issue(&directory, n, &new, &trusted);
+        }
+        one.disconnect(GroupId(0), 2.into());
+        send();
+        pause(&*sim.process(0), 100).await;
+        assert_eq!(in_two.messages(), 2);
+    });
+}
+
+#[test]
+fn stall_timeout_limits_unacknowledged_encrypted_data() {
+    in_sim(|sim| async move {
+        let (directory, limits) = (tempfile::tempdir().unwrap(), Limits::default());
+        let authority = Authority::new("a test").unwrap();
+        let sockets = Arc::new(Recording(sim.process(1), limits.clone()));
+        let servers = start(&sim, &directory, [&authority; 2], sockets).await;
+        servers[0].0.send(&peer(2, "host-2:1"), probe(1, 2, b"x")).unwrap();
+        pause(&*sim.process(0), 100).await;
+        assert_eq!(*limits.lock().unwrap(), [TcpConfig::default().stall_timeout]);
     });
 }
