@@ -30,6 +30,7 @@ mod leadership;
 mod lifecycle;
 mod membership;
 mod metrics;
+mod mixed_runtimes;
 mod network;
 mod proposals;
 mod reads;

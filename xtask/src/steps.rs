@@ -77,7 +77,7 @@ pub(crate) fn nomad_clients(names: &[&str]) -> Result<(), String> {
 
 /// Forms many clusters from lists of addresses, while servers crash and lose their disks.
 pub(crate) fn formation() -> Result<(), String> {
-    let mut tests = cargo_command("test --profile sim --all-features --test formation");
+    let mut tests = cargo_command("test --profile sim --all-features --test faults formation::");
     run(tests.env("FORMATION_SEEDS", "2000"))
 }
 

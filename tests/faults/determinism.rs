@@ -1,8 +1,6 @@
 //! The same seed produces the same trace in every process. The simulator runs the complete
 //! production stack: TCP transport, segmented log and HTTP server.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -160,7 +158,8 @@ fn same_seed_gives_same_trace_in_two_processes() {
     let in_process = || {
         let this = std::env::current_exe().unwrap();
         let mut command = Command::new(this);
-        let output = command.args(["--exact", "prints_hash_of_trace", "--nocapture"]).output();
+        let output =
+            command.args(["--exact", "determinism::prints_hash_of_trace", "--nocapture"]).output();
         let text = String::from_utf8(output.unwrap().stdout).unwrap();
         text.split("hash ").nth(1).unwrap()[..16].to_owned()
     };

@@ -13,7 +13,7 @@ use kontiki::runtime::{BoxStream, Net as _};
 use kontiki::{LogId, Node, State};
 use kontiki_transport_http::Http;
 
-use crate::{Harness, get, pause, read_all, status, with_server};
+use super::{Harness, get, pause, read_all, status, with_server};
 
 const PUT: &str = "PUT / HTTP/1.1\r\nConnection: close\r\nContent-Length: 1\r\n\r\nx";
 /// Requests that occupy their connections.
@@ -65,7 +65,7 @@ fn probes_and_operators_get_responses() {
 fn reserve_includes_the_whole_operator_api() {
     with_server(small(), |harness| async move {
         let _open = occupy(&harness, &get("/wait"), 4).await;
-        let page = include_str!("../../docs/operator-api.md");
+        let page = include_str!("../../../docs/operator-api.md");
         let paths = page.split("`GET ").skip(1).filter_map(|rest| rest.split('`').next());
         for path in paths.filter(|path| !path.ends_with("snapshot")) {
             assert_eq!(status(&harness.request(&get(path)).await), "200", "{path}");

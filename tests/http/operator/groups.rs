@@ -19,7 +19,7 @@ use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde_json::{Value, json};
 
-use crate::{ApiResponse, Nothing, acls, address, get, id, response, with_cluster};
+use super::{ApiResponse, Nothing, acls, address, get, id, response, with_cluster};
 
 const CONFIGURATION: &str = "/v1/operator/raft/configuration";
 const GROUPS: &str = "/v1/kontiki/groups";

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::{acls, address, id, with_cluster};
+use super::{acls, address, id, with_cluster};
 
 const HEALTH: &str = "/v1/agent/health";
 const MEMBERS: &str = "/v1/agent/members";

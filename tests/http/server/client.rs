@@ -4,7 +4,7 @@ use futures::io::{AsyncReadExt as _, repeat};
 use kontiki::http::{Body, Client, ServerConfig};
 use kontiki::runtime::Net as _;
 
-use crate::{ADDRESS, pause, with_server};
+use super::{ADDRESS, pause, with_server};
 
 /// Without a reserve, the server responds before the request, as Nomad does.
 #[test]

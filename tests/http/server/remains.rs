@@ -6,7 +6,7 @@ use futures::io::AsyncWriteExt as _;
 use kontiki::http::{Body, Client, ServerConfig};
 use kontiki::runtime::Runtime as _;
 
-use crate::{ADDRESS, get, pause, read_all, status, with_server};
+use super::{ADDRESS, get, pause, read_all, status, with_server};
 
 /// Each one leaves a connection in another state.
 const BEGINNINGS: [&str; 10] = [

@@ -9,7 +9,7 @@ use kontiki::http::Body;
 use kontiki::operator::{AllowAll, ApiConfig, Permission, TokenList};
 use serde_json::{Value, json};
 
-use crate::{ApiResponse, Cluster, address, id, response, with_cluster};
+use super::{ApiResponse, Cluster, address, id, response, with_cluster};
 
 const HEALTH: &str = "/v1/operator/autopilot/health";
 const SETTINGS: &str = "/v1/operator/autopilot/configuration";

@@ -11,7 +11,7 @@ use kontiki::{NodeId, Role};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::{ApiResponse, Cluster, acls, address, id, response, with_cluster};
+use super::{ApiResponse, Cluster, acls, address, id, response, with_cluster};
 
 const CONSOLE: &str = "/ui/raft";
 const MEMBERSHIP: &str = "/v1/kontiki/membership";

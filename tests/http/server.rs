@@ -1,19 +1,8 @@
 //! Tests of the HTTP server in virtual time, and of the tower adapter.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[path = "../cli/src/certificates.rs"]
-mod certificates;
-#[path = "http/client.rs"]
 mod client;
-#[path = "http/https.rs"]
-mod https;
-#[path = "http/remains.rs"]
 mod remains;
-#[path = "http/reserve.rs"]
 mod reserve;
-#[path = "http/statuses.rs"]
-mod statuses;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

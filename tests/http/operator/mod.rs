@@ -1,7 +1,5 @@
 //! Tests of the operator API on a leader, on a follower, without a leader, and with ACLs.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::sync::Arc;
 use std::time::Duration;
 

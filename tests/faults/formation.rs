@@ -1,9 +1,7 @@
 //! Servers that are started with the same list of addresses form one cluster, even if servers crash
 //! or lose their disks during the formation.
 //!
-//! `FORMATION_SEEDS=1000 cargo test --release --test formation` runs more seeds.
-
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! `FORMATION_SEEDS=1000 cargo test --release --test faults formation::` runs more seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,10 +16,7 @@ use kontiki::{
 };
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
-#[path = "tools/stateless.rs"]
-mod stateless;
-
-use self::stateless::Stateless;
+use crate::stateless::Stateless;
 
 /// Simulated servers. All run the same program with the same list of addresses.
 struct Cluster {

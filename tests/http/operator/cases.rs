@@ -3,7 +3,7 @@ use std::sync::Arc;
 use kontiki::operator::{Permission, TokenList};
 use kontiki::{Change, Member};
 
-use crate::{ApiResponse, Cluster, acls, address, id, with_cluster};
+use super::{ApiResponse, Cluster, acls, address, id, with_cluster};
 
 const TEXT: Option<&str> = Some("text/plain; charset=utf-8");
 const JSON: Option<&str> = Some("application/json");
@@ -32,7 +32,7 @@ const TRANSFER: &str = "/v1/operator/raft/transfer-leadership";
 #[test]
 fn released_routes_exist() {
     with_cluster(|cluster| async move {
-        for route in include_str!("../../tests/tools/released/routes.txt").lines() {
+        for route in include_str!("../../tools/released/routes.txt").lines() {
             let (method, uri) = route.split_once(' ').unwrap();
             let status = cluster.request(2, method, uri).await.status;
             assert!(![404, 405].contains(&status), "{route}: {status}");

@@ -2,8 +2,6 @@
 //! or takes or installs a snapshot. After a restart, the server must have everything that it
 //! acknowledged, and must complete the interrupted operation.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kontiki::Change;
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 
-use crate::{Cluster, acls, address, get, id, response, with_cluster};
+use super::{Cluster, acls, address, get, id, response, with_cluster};
 
 /// Returns the statuses of `/live` and `/ready`, and the text of `/ready`. It sends no token.
 async fn probe(cluster: &Cluster, server: usize) -> (u16, u16, String) {

@@ -9,7 +9,7 @@ use kontiki::operator::{AllowAll, ApiConfig};
 
 use tower_service::Service as _;
 
-use crate::{ApiResponse, Cluster, response, with_cluster};
+use super::{ApiResponse, Cluster, response, with_cluster};
 
 const CONFIGURATION: &str = "/v1/operator/raft/configuration";
 

@@ -1,6 +1,4 @@
-//! Runs one cluster whose nodes use different runtimes. The API tests use one runtime per cluster.
-
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Runs one cluster whose nodes use different runtimes. Other tests use one runtime per cluster.
 
 use std::sync::Arc;
 

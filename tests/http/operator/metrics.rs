@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kontiki::operator::{AllowAll, ApiConfig};
 use serde_json::{Value, json};
 
-use crate::{acls, address, get, response, with_cluster};
+use super::{acls, address, get, response, with_cluster};
 
 const METRICS: &str = "/v1/metrics";
 

@@ -7,7 +7,7 @@ use kontiki::operator::{AllowAll, ApiConfig};
 use kontiki::runtime::Net as _;
 use kontiki::runtime::sim::Sim;
 
-use crate::{Cluster, id, with_cluster};
+use super::{Cluster, id, with_cluster};
 
 /// Sends `request` and returns everything received until the connection is closed.
 async fn send_raw(cluster: &Cluster, address: &str, request: &str) -> String {

@@ -8,7 +8,7 @@ use kontiki::runtime::Runtime as _;
 use kontiki::{Change, Member, RaftRole};
 use kontiki_transport_memory::Faults;
 
-use crate::{Cluster, acls, address, get, id, response, with_cluster};
+use super::{Cluster, acls, address, get, id, response, with_cluster};
 
 const CONFIGURATION: &str = "/v1/operator/raft/configuration";
 

@@ -1,0 +1,11 @@
+//! Servers that crash and restart in the simulated runtime, at many points or with many seeds.
+//!
+//! These tests are not part of `tests/api`, because the nightly run builds them with optimizations.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod crashes;
+mod determinism;
+mod formation;
+#[path = "../tools/stateless.rs"]
+mod stateless;

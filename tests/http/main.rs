@@ -1,0 +1,10 @@
+//! Tests of everything that speaks HTTP: the server, the client and the operator API.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+#[path = "../../cli/src/certificates.rs"]
+mod certificates;
+mod https;
+mod operator;
+mod server;
+mod statuses;
