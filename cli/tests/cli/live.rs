@@ -1,7 +1,5 @@
 //! Runs the tool with a live cluster of one server.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
@@ -15,10 +13,7 @@ use kontiki::typed::State;
 use kontiki::{LogId, Member, Node};
 use kontiki_transport_tcp::Tcp;
 
-#[path = "../src/certificates.rs"]
-mod certificates;
-
-use self::certificates::Authority;
+use crate::certificates::Authority;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Sum(u64);

@@ -1,7 +1,5 @@
 //! Runs the tool with a live host that has many groups.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! Runs `kontiki data` on the data of earlier commits.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;

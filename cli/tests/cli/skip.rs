@@ -1,13 +1,6 @@
 //! A command stops every server of a cluster. Either a corrected release applies it, or the tool
 //! skips it.
 
-#![cfg(unix)]
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod fragile;
-#[path = "../../tests/examples/ports.rs"]
-mod ports;
-
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,7 +8,8 @@ use futures::future::select_all;
 use kontiki::LogId;
 use smol::process::Command;
 
-use self::fragile::{DEADLOCK, POISON, Release, Server, Settings};
+use crate::fragile::{DEADLOCK, POISON, Release, Server, Settings};
+use crate::ports;
 
 /// Runs a test in real time, and fails it if it does not end within two minutes.
 fn with_timeout(test: impl Future<Output = ()>) {

@@ -1,7 +1,5 @@
 //! Runs the commands in the guide, and compares their output with that in the guide.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
