@@ -7,5 +7,5 @@
 mod crashes;
 mod determinism;
 mod formation;
-#[path = "../tools/stateless.rs"]
+#[path = "../tools/sim/src/stateless.rs"]
 mod stateless;

@@ -11,7 +11,7 @@ use kontiki::runtime::sim::Sim;
 
 #[path = "../../memory_cluster.rs"]
 mod memory_cluster;
-#[path = "../../stateless.rs"]
+#[path = "../../sim/src/stateless.rs"]
 mod stateless;
 
 use self::stateless::Stateless;

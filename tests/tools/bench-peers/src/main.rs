@@ -35,7 +35,7 @@ mod process;
 mod released;
 mod requests;
 mod rows;
-#[path = "../../stateless.rs"]
+#[path = "../../sim/src/stateless.rs"]
 mod stateless;
 mod threads;
 
