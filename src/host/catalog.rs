@@ -85,7 +85,7 @@ pub(crate) enum CatalogCommand {
     /// Removes a group.
     Remove { group: u64, token: String },
     /// The members of the group are those that the catalog requires since the command at
-    /// [`placed_at`](Group::placed_at). A later `Place` makes this report obsolete.
+    /// [`placed_at`](GroupPlan::placed_at). A later `Place` makes this report obsolete.
     Settled { group: u64, token: String, placed_at: u64 },
 }
 
