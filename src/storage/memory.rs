@@ -36,11 +36,19 @@ pub struct MemoryLogStore {
 struct MemoryDisk {
     log: MemoryLog,
     generation: u64,
-    /// The log at the last sync and the batches written since. `None` if a crash would lose no
-    /// data.
-    unsynced: Option<(MemoryLog, Vec<WriteBatch>)>,
+    /// `None` if a crash would lose no data.
+    unsynced: Option<Unsynced>,
     fail_next: bool,
     failed: bool,
+}
+
+/// The batches since the last sync, and what they have replaced.
+#[derive(Default)]
+struct Unsynced {
+    batches: Vec<WriteBatch>,
+    hard_state: HardState,
+    /// Copied only if a batch changes more than the hard state. Most only store a commit.
+    log: Option<MemoryLog>,
 }
 
 #[derive(Clone, Default)]
@@ -64,9 +72,10 @@ impl MemoryLogStore {
     #[must_use]
     pub fn crash(&self, keep: usize) -> Self {
         let mut disk = lock(&self.disk);
-        if let Some((mut log, batches)) = disk.unsynced.take() {
-            batches.into_iter().take(keep).for_each(|batch| log.write(batch));
-            disk.log = log;
+        if let Some(Unsynced { batches, hard_state, log }) = disk.unsynced.take() {
+            let log = log.unwrap_or_else(|| std::mem::take(&mut disk.log));
+            disk.log = MemoryLog { hard_state, ..log };
+            batches.into_iter().take(keep).for_each(|batch| disk.log.write(batch));
         }
         disk.generation += 1;
         disk.failed = false;
@@ -78,7 +87,7 @@ impl MemoryLogStore {
     /// Returns the number of batches that a crash could lose.
     #[must_use]
     pub fn unsynced(&self) -> usize {
-        lock(&self.disk).unsynced.as_ref().map_or(0, |(_, batches)| batches.len())
+        lock(&self.disk).unsynced.as_ref().map_or(0, |unsynced| unsynced.batches.len())
     }
 
     /// Makes the next write and all later ones fail, because a write failure is final.
@@ -122,8 +131,12 @@ impl LogStore for MemoryLogStore {
             disk.unsynced = None;
         } else {
             let MemoryDisk { log, unsynced, .. } = &mut *disk;
-            let (_, batches) = unsynced.get_or_insert_with(|| (log.clone(), Vec::new()));
-            batches.push(batch.clone());
+            let hard_state = log.hard_state;
+            let unsynced = unsynced.get_or_insert(Unsynced { hard_state, ..Unsynced::default() });
+            if batch.changes_log() {
+                unsynced.log.get_or_insert_with(|| log.clone());
+            }
+            unsynced.batches.push(batch.clone());
         }
         disk.log.write(batch);
         Ok(())

@@ -102,9 +102,13 @@ pub struct WriteBatch {
 impl WriteBatch {
     #[cfg(feature = "storage-file")]
     pub(crate) fn is_empty(&self) -> bool {
-        let Self { identity, reset_to, compact_to, entries, hard_state, sync: _ } = self;
-        let is_none = reset_to.is_none() && compact_to.is_none() && hard_state.is_none();
-        is_none && identity.is_none() && entries.is_empty()
+        !self.changes_log() && self.hard_state.is_none()
+    }
+
+    /// Returns whether the batch changes more than the hard state.
+    pub(crate) fn changes_log(&self) -> bool {
+        let Self { identity, reset_to, compact_to, entries, hard_state: _, sync: _ } = self;
+        identity.is_some() || reset_to.is_some() || compact_to.is_some() || !entries.is_empty()
     }
 
     /// Returns an error unless the batch can be written to a log that begins after `base` and ends
