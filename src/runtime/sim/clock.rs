@@ -134,18 +134,20 @@ impl Future for SimTimer {
         let this = &mut *self;
         let mut state = this.sim.lock();
         let clock = state.clocks.of(this.process);
-        let old = this.registered_at.take().and_then(|at| state.timers.remove(&(at, this.number)));
-        if clock.local(state.now) >= this.deadline {
-            drop(state);
-            drop(old);
-            return Poll::Ready(());
+        let is_due = clock.local(state.now) >= this.deadline;
+        let at = (!is_due).then(|| clock.virtual_time(this.deadline));
+        let key = |at| (at, this.number);
+        let waker = at.and_then(|at| state.timers.get(&key(at)));
+        // Most polls are caused by other events of the task.
+        if waker.is_some_and(|waker| waker.will_wake(cx.waker())) {
+            return Poll::Pending;
         }
-        let at = clock.virtual_time(this.deadline);
-        state.timers.insert((at, this.number), cx.waker().clone());
-        this.registered_at = Some(at);
+        let old = this.registered_at.and_then(|at| state.timers.remove(&key(at)));
+        state.timers.extend(at.map(|at| (key(at), cx.waker().clone())));
+        this.registered_at = at;
         drop(state);
         drop(old);
-        Poll::Pending
+        if is_due { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 

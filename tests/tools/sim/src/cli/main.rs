@@ -18,6 +18,9 @@ use kontiki_sim::{
 use crate::seeds::{Overrides, Seeds};
 use crate::steps::Steps;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Runs kontiki clusters in virtual time and injects faults.
 #[derive(Parser)]
 struct Arguments {
