@@ -151,6 +151,8 @@ pub struct Options {
     /// `true` if there are no faults, but the clients of each server propose more commands than the
     /// leader accepts.
     pub is_overloaded: bool,
+    /// `true` if the run ends as soon as the healed cluster serves and agrees.
+    pub is_short: bool,
     /// Makes one seed in a hundred fail on purpose, to check that failures are reported.
     pub canary: bool,
 }
@@ -218,6 +220,7 @@ impl Default for Options {
             kinds: BTreeSet::new(),
             trials: BTreeSet::new(),
             is_overloaded: false,
+            is_short: false,
             canary: false,
         }
     }
@@ -299,6 +302,31 @@ impl Options {
         let mut rng = stream(seed, Stream::Units);
         options.unit_commands = *rng.choice([0, 3, 20].iter()).unwrap_or(&0);
         options
+    }
+
+    /// Draws the options of a short run. A few faults of one kind begin as soon as the cluster has
+    /// a leader, and the long checks of the healed cluster are omitted.
+    #[must_use]
+    pub fn short(seed: u64, kind: Kind) -> Self {
+        let mut options = Self::from_seed(seed);
+        if options.is_overloaded {
+            options = Self::draw(seed);
+        }
+        let others = Kind::ALL.into_iter().filter(|&other| other != kind);
+        options.switch_off(&others.collect::<Vec<_>>());
+        options.kinds.insert(kind);
+        if kind == Kind::Message {
+            let mut rng = stream(seed, Stream::Messages);
+            (options.loss_ppm, options.duplication_ppm) = (rng.u32(..100_000), rng.u32(..100_000));
+        }
+        if matches!(kind, Kind::BitFlip | Kind::DiskFailure) {
+            options.disk = DiskKind::Bytes;
+        }
+        // Otherwise, few runs would reach their first snapshot.
+        options.snapshot_after = options.snapshot_after.min(20);
+        options.faults_ms = 12 * options.tick_ms * options.election_ticks;
+        options.fault_every_ms = (options.faults_ms / 3).min(4_000);
+        Self { is_short: true, ..options }
     }
 
     /// Returns the options of a run without faults whose clients overload the cluster.

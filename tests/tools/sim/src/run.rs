@@ -242,6 +242,7 @@ impl Run {
         match options.groups {
             _ if self.has_violation() => {}
             0 if self.is_brief => self.finish_briefly(),
+            0 if options.is_short => self.finish_short_run(),
             0 => self.finish(),
             _ => self.finish_groups(),
         }

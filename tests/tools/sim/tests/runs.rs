@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use kontiki_sim::kit;
-use kontiki_sim::{Case, DiskKind, Invariant, NetworkKind, Options, Plan, run};
+use kontiki_sim::{Case, DiskKind, Invariant, Kind, NetworkKind, Options, Plan, run};
 
-/// Returns a short run, so that the tests are fast without optimization.
+/// Returns a shortened run, so that the tests are fast without optimization.
 fn short(seed: u64, disk: DiskKind, network: NetworkKind) -> Case {
     let mut case = Case::from_seed(seed);
     (case.options.disk, case.options.network) = (disk, network);
@@ -53,6 +53,16 @@ fn runs_with_many_groups_succeed() {
         assert_eq!(report.violation, None, "{network:?}");
         assert!(report.sometimes.contains_key("all groups slept"), "{network:?}");
     }
+}
+
+#[test]
+fn short_runs_reach_their_faults_within_seconds() {
+    let options = Options::short(2, Kind::Crash);
+    let report = run(&options, &Plan::from_options(&options));
+    assert_eq!(report.violation, None);
+    assert!(report.counts.crashes > 0 && report.counts.operations > 0, "{report:?}");
+    assert_eq!(report.counts.partitions, 0);
+    assert!(report.virtual_time < 40 * options.election_timeout(), "{report:?}");
 }
 
 #[test]

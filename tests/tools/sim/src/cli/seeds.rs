@@ -26,6 +26,9 @@ pub(crate) struct Overrides {
     /// Run ten groups on each server.
     #[arg(long, conflicts_with_all = ["bytes", "objects"])]
     groups: bool,
+    /// Make the run short: it begins directly before faults of this kind, for example `Crash`.
+    #[arg(long, value_name = "KIND", value_parser = kind, conflicts_with = "groups")]
+    short: Option<Kind>,
     /// The number of voters.
     #[arg(long)]
     voters: Option<u64>,
@@ -39,14 +42,21 @@ pub(crate) struct Overrides {
 type Setting = (String, Value);
 
 impl Overrides {
-    pub(crate) const BYTES: Self =
-        Self { bytes: true, objects: false, groups: false, voters: None, settings: Vec::new() };
+    pub(crate) const BYTES: Self = Self {
+        bytes: true,
+        objects: false,
+        groups: false,
+        short: None,
+        voters: None,
+        settings: Vec::new(),
+    };
 
     /// Returns the run of a seed.
     pub(crate) fn case(&self, seed: u64) -> Case {
-        let mut options = match self.groups {
-            true => Options::for_groups(seed),
-            false => Options::from_seed(seed),
+        let mut options = match self.short {
+            Some(kind) => Options::short(seed, kind),
+            None if self.groups => Options::for_groups(seed),
+            None => Options::from_seed(seed),
         };
         self.change(&mut options);
         let plan = Plan::from_options(&options);
@@ -79,6 +89,10 @@ impl Overrides {
         let case = self.case(seed);
         run(&case.options, &case.plan).trace
     }
+}
+
+fn kind(name: &str) -> Result<Kind, String> {
+    serde_json::from_value(name.into()).map_err(|error| error.to_string())
 }
 
 /// Parses `NAME=VALUE`. A value that is not JSON is a string.
@@ -195,8 +209,10 @@ impl Seeds {
     fn print_report(&self, totals: &Totals) -> Result<(), Failed> {
         let Totals { seeds, virtual_seconds, times_real, counts, .. } = totals;
         println!(
-            "{seeds} seeds, {:.2} cluster-hours, {times_real:.0} times as fast as real time",
+            "{seeds} seeds, {:.2} cluster-hours, {times_real:.0} times as fast as real time, \
+             {:.3} s of processor time for each seed",
             virtual_seconds / 3600.0,
+            totals.processor_seconds / (*seeds).max(1) as f64,
         );
         println!(
             "{} checks, {} crashes, {} partitions, {} disk faults, {} elections, \

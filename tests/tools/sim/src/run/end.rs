@@ -79,6 +79,15 @@ impl Run {
         }
     }
 
+    /// Ends all faults, and checks the states and the history.
+    pub(super) fn finish_short_run(&mut self) {
+        self.finish_briefly();
+        if !self.has_violation() {
+            self.check_states();
+            self.cluster.check_history();
+        }
+    }
+
     /// Waits until all servers agree. On slow links a follower may need a long time, but it must
     /// make progress.
     pub(super) fn reaches_agreement(&mut self) -> bool {
