@@ -12,7 +12,7 @@ pub(crate) fn forward(arguments: &[&str]) -> Result<(), String> {
     run(simulator().args(arguments))
 }
 
-/// Runs the saved cases, then fixed seeds with both kinds of disk and network and with many groups
+/// Runs fixed seeds with both kinds of disk and network and with many groups
 /// on each server, and 1 % of them again in another process. Also checks that a failure is
 /// reported. Only [`nightly`] uses new seeds, so that the result of CI is deterministic.
 ///
@@ -21,8 +21,6 @@ pub(crate) fn forward(arguments: &[&str]) -> Result<(), String> {
 pub(crate) fn check() -> Result<(), String> {
     patches::build()?;
     let simulator = || patches::simulator("");
-    // Each case violates an invariant if the planted defect of its name is active.
-    run(simulator()?.args(["cases", "tests/tools/sim/mutants"]))?;
     canary()?;
     for (kind, count) in [("objects", "200"), ("bytes", "100"), ("groups", "100")] {
         let report = format!("target/sim-{kind}.json");
@@ -34,6 +32,9 @@ pub(crate) fn check() -> Result<(), String> {
         }
         check_in_other_process(kind, &report)?;
     }
+    for kind in ["AimedCrash", "Membership", "Partition"] {
+        run(simulator()?.args(["seeds", "--short", kind, "--count", "50"]))?;
+    }
     run(simulator()?.args(["steps", "--every", "12"]))
 }
 
@@ -41,6 +42,8 @@ pub(crate) fn check() -> Result<(), String> {
 pub(crate) fn nightly() -> Result<(), String> {
     let seed = first_seed_of_today();
     let mut done = vec![
+        // Each case violates an invariant if the planted defect of its name is active.
+        run(simulator().args(["cases", "tests/tools/sim/mutants"])),
         run(simulator().args(["dark", "--count", "60"])),
         run(simulator().args(["steps", "--seed", &seed])),
     ];

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 type Step = fn() -> Result<(), String>;
 
-/// All steps. The fastest steps are first.
+/// The steps that have a command of their own.
 pub(crate) const STEPS: &[(&str, Step)] = &[
     ("fmt", fmt),
     ("patches", crate::patches::check),
@@ -24,10 +24,6 @@ pub(crate) const STEPS: &[(&str, Step)] = &[
     ("sim", crate::sim::check),
 ];
 
-/// Steps that `check` omits, because they take long and rarely fail, or depend on the compiler. The
-/// nightly run has the first four.
-const OMITTED: [&str; 5] = ["deny", "features", "fuzz", "peers", "instructions"];
-
 /// The comparisons with other libraries, which are a workspace of their own.
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
 
@@ -41,12 +37,34 @@ pub(crate) fn run_step(name: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Runs the steps of CI. Those that take long and rarely fail are part of the nightly run.
 pub(crate) fn check() -> Result<(), String> {
-    let mut now = STEPS.iter().filter(|(name, _)| !OMITTED.contains(name));
-    now.try_for_each(|(name, _)| run_step(name))?;
+    ["fmt", "patches", "tree"].into_iter().try_for_each(run_step)?;
+    std::thread::scope(|scope| {
+        let simulation = scope.spawn(simulate_in_background);
+        let tested = test_everything();
+        let simulated = simulation.join().map_err(|_| "the simulation has panicked")?;
+        simulated.inspect(|log| print!("{log}")).and(tested)
+    })
+}
+
+fn test_everything() -> Result<(), String> {
+    ["clippy", "test"].into_iter().try_for_each(run_step)?;
     crash(&["--cycles", "10"])?;
     replace(&["--rounds", "1"])?;
-    nomad_clients(&["curl"])
+    nomad_clients(&["curl"])?;
+    ["docs", "protoc", "package"].into_iter().try_for_each(run_step)
+}
+
+/// Runs the simulator in the time that the other steps leave idle. Returns its output.
+fn simulate_in_background() -> Result<String, String> {
+    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let step = |name| match cfg!(unix) {
+        // With equal priority, it would delay the tests that use real sockets.
+        true => output(Command::new("nice").args(["-n", "19"]).arg(&program).arg(name)),
+        false => output(Command::new(&program).arg(name)),
+    };
+    Ok(step("mutants")? + &step("sim")?)
 }
 
 /// Runs the chaos tests at night. Outside CI, faults that this machine cannot inject are skipped.
@@ -226,7 +244,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String, String> {
     let output = command.output().map_err(|error| error.to_string())?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() { Ok(stdout) } else { Err(format!("{command:?}: {stderr}")) }
+    if output.status.success() { Ok(stdout) } else { Err(format!("{command:?}: {stdout}{stderr}")) }
 }
 
 pub(crate) fn run(command: &mut Command) -> Result<(), String> {
