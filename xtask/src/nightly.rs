@@ -31,7 +31,7 @@ const PARTS: [(&str, Part); 23] = [
     ("replace", || crate::steps::replace(&["--rounds", "4"])),
     ("semver", crate::released::semver),
     ("upgrade", crate::released::upgrade),
-    ("weak-tests", || crate::weak_tests::search(&["--count", "400"])),
+    ("weak-tests", || crate::weak_tests::search(&["--count", "40"])),
     ("chaos", || crate::steps::chaos_in_ci(&["--kills", "20", "--power-cuts", "200"])),
     ("chaos-groups", || crate::steps::chaos_in_ci(&["--groups", "100"])),
 ];

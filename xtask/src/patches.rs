@@ -373,7 +373,7 @@ fn read(path: &Path) -> Result<String, String> {
 
 /// Returns the directory for the tests of the copy. Cargo would take the artifacts of two copies of
 /// a workspace for the same.
-pub(crate) fn target() -> Result<PathBuf, String> {
+fn target() -> Result<PathBuf, String> {
     absolute(Path::new(FOLDER).join("target"))
 }
 
