@@ -1,4 +1,4 @@
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io;
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -12,8 +12,9 @@ use socket2::SockRef;
 
 use super::async_io::{detached, timer};
 use super::connect::{dial, lookup_host};
+use super::net::{Adapted, StreamAdapter};
 use super::socket::{set_max_unacknowledged, tune};
-use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Stream, Timer};
+use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Timer};
 
 /// Runs nodes on async-std, with its global executor, timers, TCP sockets and thread pool.
 ///
@@ -68,7 +69,7 @@ impl Net for AsyncStd {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let stream = TcpStream::connect(address).await?;
         tune(SockRef::from(&stream))?;
-        Ok(Box::new(AsyncStdStream(stream)))
+        Ok(Box::new(Adapted(AsyncStdStream(stream))))
     }
 }
 
@@ -79,7 +80,7 @@ impl Listener for AsyncStdListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
         let (stream, from) = self.0.accept().await?;
         tune(SockRef::from(&stream))?;
-        Ok((Box::new(AsyncStdStream(stream)), from.to_string()))
+        Ok((Box::new(Adapted(AsyncStdStream(stream))), from.to_string()))
     }
 
     fn local_address(&self) -> io::Result<String> {
@@ -91,52 +92,16 @@ impl Listener for AsyncStdListener {
 /// the end.
 struct AsyncStdStream(TcpStream);
 
-impl AsyncRead for AsyncStdStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
+impl StreamAdapter for AsyncStdStream {
+    fn connection(&mut self) -> Pin<&mut (impl AsyncRead + AsyncWrite)> {
+        Pin::new(&mut self.0)
     }
 
-    fn poll_read_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &mut [IoSliceMut<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_read_vectored(cx, bufs)
-    }
-}
-
-impl Stream for AsyncStdStream {
     fn set_max_unacknowledged(&self, limit: Duration) {
         set_max_unacknowledged(SockRef::from(&self.0), limit);
     }
-}
 
-impl AsyncWrite for AsyncStdStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, bufs)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_close(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.0.shutdown(Shutdown::Write) {
             // The peer has already closed the connection.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => Poll::Ready(Ok(())),

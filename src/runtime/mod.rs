@@ -43,6 +43,8 @@ mod tokio_stream;
 pub use self::async_std::AsyncStd;
 pub use self::connect::{ConnectError, Connector, lookup_host};
 pub use self::files::{FileId, FileOp, Files, OpenMode};
+#[cfg(feature = "tls")]
+pub(crate) use self::net::{Adapted, StreamAdapter};
 pub use self::net::{BoxStream, ByteReader, FailedStream, Listener, Net, Stream, boxed_stream};
 #[cfg(feature = "storage-file")]
 pub(crate) use self::os_directory::Owner;

@@ -124,47 +124,83 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
 /// }
 /// ```
 pub fn boxed_stream(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> BoxStream {
-    Box::new(Unnamed(stream))
+    Box::new(Adapted(Unnamed(stream)))
 }
 
 /// A connection whose peer has no proven name.
 struct Unnamed<S>(S);
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for Unnamed<S> {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> StreamAdapter for Unnamed<S> {
+    fn connection(&mut self) -> Pin<&mut (impl AsyncRead + AsyncWrite)> {
+        Pin::new(&mut self.0)
+    }
+}
 
-impl<S: AsyncRead + Unpin> AsyncRead for Unnamed<S> {
+/// Wraps a connection. An implementation overrides the methods in which its [`Stream`] differs.
+pub(crate) trait StreamAdapter: Send + Unpin {
+    fn connection(&mut self) -> Pin<&mut (impl AsyncRead + AsyncWrite)>;
+
+    fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.connection().poll_read(cx, into)
+    }
+
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.connection().poll_close(cx)
+    }
+
+    fn peer_name(&self) -> Option<&str> {
+        None
+    }
+
+    fn set_max_unacknowledged(&self, _: Duration) {}
+}
+
+/// The stream of an adapter.
+pub(crate) struct Adapted<A>(pub(crate) A);
+
+impl<A: StreamAdapter> Stream for Adapted<A> {
+    fn peer_name(&self) -> Option<&str> {
+        self.0.peer_name()
+    }
+
+    fn set_max_unacknowledged(&self, limit: Duration) {
+        self.0.set_max_unacknowledged(limit);
+    }
+}
+
+impl<A: StreamAdapter> AsyncRead for Adapted<A> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_read(cx, into)
+        self.0.poll_read(cx, into)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Unnamed<S> {
+impl<A: StreamAdapter> AsyncWrite for Adapted<A> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        self.0.connection().poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        bytes: &[io::IoSlice<'_>],
+        parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, bytes)
+        self.0.connection().poll_write_vectored(cx, parts)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        self.0.connection().poll_flush(cx)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_close(cx)
+        self.0.poll_close(cx)
     }
 }
 

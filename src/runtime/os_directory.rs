@@ -77,36 +77,27 @@ pub(super) fn create(
     Ok(())
 }
 
-#[cfg(unix)]
 pub(super) fn open(directory: &Path) -> io::Result<Option<File>> {
+    if cfg!(windows) {
+        return Ok(None);
+    }
     File::open(directory).map(Some).map_err(failed("opening", directory))
 }
 
-#[cfg(windows)]
-pub(super) fn open(_: &Path) -> io::Result<Option<File>> {
-    Ok(None)
-}
-
 /// Makes the names in a directory durable. `opened` avoids that the directory is opened again.
-#[cfg(unix)]
 pub(super) fn sync(directory: &Path, opened: Option<&File>) -> io::Result<()> {
     let synced = match opened {
+        // Windows has no operation that syncs a directory. The store relies on the journal of NTFS,
+        // which keeps the order of changes.
+        _ if cfg!(windows) => Ok(()),
         Some(opened) => opened.sync_all(),
         None => File::open(directory)?.sync_all(),
     };
     synced.map_err(|error| sync_failed(directory, &error))
 }
 
-/// Windows has no operation that syncs a directory. The store relies on the journal of NTFS, which
-/// keeps the order of changes.
-#[cfg(windows)]
-pub(super) fn sync(_: &Path, _: Option<&File>) -> io::Result<()> {
-    Ok(())
-}
-
 /// Explains the error of a file system that cannot sync directories, such as some network file
 /// systems. A power loss could remove the name of a file with acknowledged commands there.
-#[cfg(unix)]
 fn sync_failed(directory: &Path, error: &io::Error) -> io::Error {
     use io::ErrorKind::{InvalidInput, Unsupported};
     let advice = match error.kind() {

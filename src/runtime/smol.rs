@@ -10,6 +10,7 @@ use socket2::SockRef;
 
 use super::async_io::{detached, timer};
 use super::connect::{dial, lookup_host};
+use super::net::Adapted;
 use super::smol_stream::SmolStream;
 use super::socket::{set_max_unacknowledged, tune};
 use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Stream, Timer};
@@ -76,7 +77,7 @@ impl Net for Smol {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let stream = TcpStream::connect(address).await?;
         tune(SockRef::from(&stream))?;
-        Ok(Box::new(SmolStream::new(stream)))
+        Ok(Box::new(Adapted(SmolStream::new(stream))))
     }
 }
 
@@ -93,7 +94,7 @@ impl Listener for SmolListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
         let (stream, from) = self.0.accept().await?;
         tune(SockRef::from(&stream))?;
-        Ok((Box::new(SmolStream::new(stream)), from.to_string()))
+        Ok((Box::new(Adapted(SmolStream::new(stream))), from.to_string()))
     }
 
     fn local_address(&self) -> io::Result<String> {

@@ -11,6 +11,7 @@ use smol::Async;
 use smol::net::TcpStream;
 
 use super::Stream;
+use super::net::StreamAdapter;
 
 /// Waits for the next data after a read that did not fill the buffer. smol alone would first make
 /// another attempt, which is a system call for each message. tokio avoids it in the same way.
@@ -28,18 +29,16 @@ impl SmolStream {
     }
 }
 
-impl Stream for SmolStream {
+impl StreamAdapter for SmolStream {
+    fn connection(&mut self) -> Pin<&mut (impl AsyncRead + AsyncWrite)> {
+        Pin::new(&mut self.stream)
+    }
+
     fn set_max_unacknowledged(&self, limit: Duration) {
         self.stream.set_max_unacknowledged(limit);
     }
-}
 
-impl AsyncRead for SmolStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
+    fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         if std::mem::take(&mut self.is_drained) {
             // An old event may be reported first. The socket wakes the task also if data has
             // arrived in the meantime, and the next call makes an attempt.
@@ -52,32 +51,6 @@ impl AsyncRead for SmolStream {
     }
 }
 
-impl AsyncWrite for SmolStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_close(cx)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Write as _;
@@ -85,6 +58,7 @@ mod tests {
     use futures::io::AsyncReadExt as _;
 
     use super::*;
+    use crate::runtime::net::Adapted;
 
     /// The peer sends before, between and after the reads, and then closes the connection.
     #[test]
@@ -92,7 +66,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         smol::block_on(async {
-            let mut stream = SmolStream::new(TcpStream::connect(address).await.unwrap());
+            let mut stream = Adapted(SmolStream::new(TcpStream::connect(address).await.unwrap()));
             let (mut peer, _) = listener.accept().unwrap();
             let mut into = [0; 8];
             for _ in 0..100 {

@@ -1,6 +1,6 @@
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::pin::{Pin, pin};
 use std::time::Instant;
 
 use async_trait::async_trait;
@@ -90,8 +90,15 @@ impl Net for Tokio {
 }
 
 impl Tokio {
-    fn inside<F>(&self, future: F) -> Inside<'_, F> {
-        Inside { runtime: &self.0, future: Box::pin(future) }
+    /// Polls a future within the context of the runtime, because a new socket registers with the
+    /// current runtime.
+    async fn inside<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        let poll = poll_fn(|cx| {
+            let _guard = self.0.enter();
+            future.as_mut().poll(cx)
+        });
+        poll.await
     }
 }
 
@@ -110,22 +117,6 @@ impl Listener for TokioListener {
 
     fn local_address(&self) -> io::Result<String> {
         Ok(self.listener.local_addr()?.to_string())
-    }
-}
-
-/// Polls a future within the context of a runtime, because a new socket registers with the current
-/// runtime.
-struct Inside<'a, F> {
-    runtime: &'a Handle,
-    future: Pin<Box<F>>,
-}
-
-impl<F: Future> Future for Inside<'_, F> {
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let _guard = self.runtime.enter();
-        self.future.as_mut().poll(cx)
     }
 }
 

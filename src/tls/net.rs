@@ -46,7 +46,7 @@ impl TlsNet {
         };
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await?;
-        Ok(Box::new(TlsStream::new(stream.into(), tls)?))
+        TlsStream::boxed(stream.into(), tls)
     }
 }
 
@@ -129,12 +129,8 @@ impl TlsListener {
         let address = from.clone();
         let connection = Box::pin(async move {
             let accepted = accepting.await;
-            let stream: BoxStream =
-                match accepted.and_then(|stream| TlsStream::new(stream.into(), tls.as_ref())) {
-                    Ok(stream) => Box::new(stream),
-                    Err(error) => Box::new(FailedStream::new(&error)),
-                };
-            (stream, from)
+            let stream = accepted.and_then(|stream| TlsStream::boxed(stream.into(), tls.as_ref()));
+            (stream.unwrap_or_else(|error| Box::new(FailedStream::new(&error))), from)
         });
         self.handshakes.push_back(Handshake { host, from: address, connection });
         Ok(evicted)
@@ -147,15 +143,13 @@ impl Listener for TlsListener {
         loop {
             let handshakes = &mut self.handshakes;
             let complete = poll_fn(|cx| {
-                let done = handshakes.iter_mut().enumerate().find_map(|(position, handshake)| {
-                    match handshake.connection.as_mut().poll(cx) {
-                        Poll::Ready(connection) => Some((position, connection)),
-                        Poll::Pending => None,
+                for (position, handshake) in handshakes.iter_mut().enumerate() {
+                    if let Poll::Ready(connection) = handshake.connection.as_mut().poll(cx) {
+                        drop(handshakes.remove(position));
+                        return Poll::Ready(connection);
                     }
-                });
-                let Some((position, connection)) = done else { return Poll::Pending };
-                drop(handshakes.remove(position));
-                Poll::Ready(connection)
+                }
+                Poll::Pending
             });
             let accepted = match select(complete, self.listener.accept()).await {
                 Either::Left((connection, _)) => return Ok(connection),

@@ -1,6 +1,6 @@
 //! An encrypted connection.
 
-use std::io::{self, ErrorKind, IoSlice};
+use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -8,13 +8,13 @@ use std::time::Duration;
 use futures::io::{AsyncRead, AsyncWrite};
 
 use super::Tls;
-use crate::runtime::{BoxStream, Stream};
+use crate::runtime::{Adapted, BoxStream, StreamAdapter};
 
 pub(super) type Open = futures_rustls::TlsStream<BoxStream>;
 
 /// A connection after its handshake.
 pub(super) struct TlsStream {
-    stream: Box<Open>,
+    stream: Open,
     /// The name in the certificate of the peer.
     peer: Option<String>,
 }
@@ -22,9 +22,9 @@ pub(super) struct TlsStream {
 impl TlsStream {
     /// `tls` contains the names of the servers that may connect. It is `None` for connections of
     /// clients.
-    pub(super) fn new(stream: Open, tls: Option<&Tls>) -> io::Result<Self> {
+    pub(super) fn boxed(stream: Open, tls: Option<&Tls>) -> io::Result<BoxStream> {
         let Some(tls) = tls else {
-            return Ok(Self { stream: Box::new(stream), peer: None });
+            return Ok(Box::new(Adapted(Self { stream, peer: None })));
         };
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let peer = certificates.first().and_then(|own| tls.name_in(own));
@@ -33,15 +33,15 @@ impl TlsStream {
             let reason = "the certificate of the peer has no name of this cluster";
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
-        Ok(Self { stream: Box::new(stream), peer })
-    }
-
-    fn inner(&mut self) -> Pin<&mut Open> {
-        Pin::new(&mut *self.stream)
+        Ok(Box::new(Adapted(Self { stream, peer })))
     }
 }
 
-impl Stream for TlsStream {
+impl StreamAdapter for TlsStream {
+    fn connection(&mut self) -> Pin<&mut (impl AsyncRead + AsyncWrite)> {
+        Pin::new(&mut self.stream)
+    }
+
     fn peer_name(&self) -> Option<&str> {
         self.peer.as_deref()
     }
@@ -49,45 +49,13 @@ impl Stream for TlsStream {
     fn set_max_unacknowledged(&self, limit: Duration) {
         self.stream.get_ref().0.set_max_unacknowledged(limit);
     }
-}
 
-impl AsyncRead for TlsStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
-        match ready!(self.inner().poll_read(cx, into)) {
+    fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        match ready!(self.connection().poll_read(cx, into)) {
             // The peer has dropped the connection without a message. The users of a `Stream`
             // recognize incomplete data themselves.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Poll::Ready(Ok(0)),
             read => Poll::Ready(read),
         }
-    }
-}
-
-impl AsyncWrite for TlsStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.inner().poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.inner().poll_write_vectored(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.inner().poll_flush(cx)
-    }
-
-    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.inner().poll_close(cx)
     }
 }

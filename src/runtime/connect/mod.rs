@@ -13,6 +13,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures::channel::oneshot;
+use futures::future::{Either, select};
 
 use super::{BoxFuture, BoxStream, Net, Runtime, Timer, is_out_of_files};
 use crate::common::lock::lock;
@@ -323,15 +324,10 @@ async fn within<T>(
     limit: Duration,
     task: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    let mut task = pin!(task);
-    let mut timer = runtime.timer(runtime.now() + limit);
-    poll_fn(|cx| {
-        if let Poll::Ready(done) = task.as_mut().poll(cx) {
-            return Poll::Ready(done);
-        }
-        timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
-    })
-    .await
+    match select(pin!(task), runtime.timer(runtime.now() + limit)).await {
+        Either::Left((done, _)) => done,
+        Either::Right(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
 }
 
 /// The time after which the next address is tried, as RFC 8305 recommends.
