@@ -17,7 +17,8 @@ use futures::stream;
 use serde::{Deserialize, Serialize};
 
 use crate::common::id::{GroupId, NodeId};
-use crate::runtime::{BoxFuture, ByteReader, FileId, FileOp, Files, OpenMode};
+use crate::runtime::{BoxFuture, ByteReader, FileOp, Files, OpenMode};
+use crate::storage::OpenFile;
 
 #[derive(Debug)]
 pub(crate) struct GroupBackups {
@@ -92,13 +93,13 @@ impl GroupBackups {
 
     async fn create_file(&self, name: String) -> io::Result<NewFile> {
         let id = self.files.open(&unfinished(&name), OpenMode::Create).await?;
-        let file = BackupFile { files: Arc::clone(&self.files), id };
+        let file = OpenFile { files: Arc::clone(&self.files), id };
         Ok(NewFile { file: Arc::new(file), name, at: 0, writing: None })
     }
 
     async fn read_file(&self, name: &str) -> io::Result<ByteReader> {
         let id = self.files.open(name, OpenMode::Read).await?;
-        let file = BackupFile { files: Arc::clone(&self.files), id };
+        let file = OpenFile { files: Arc::clone(&self.files), id };
         let parts = stream::try_unfold((file, 0), |(file, at)| async move {
             let bytes = file.files.read(file.id, at, READ_BYTES).await?;
             let next = at + bytes.len() as u64;
@@ -111,7 +112,7 @@ impl GroupBackups {
 /// A file that gets its name when it is complete. If it is dropped before, the next attempt
 /// replaces it.
 pub(crate) struct NewFile {
-    file: Arc<BackupFile>,
+    file: Arc<OpenFile>,
     name: String,
     /// The length of everything that was written.
     at: u64,
@@ -169,18 +170,6 @@ impl AsyncWrite for NewFile {
 
     fn poll_close(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_flush(cx)
-    }
-}
-
-/// A file that is closed when its last user drops it.
-struct BackupFile {
-    files: Arc<dyn Files>,
-    id: FileId,
-}
-
-impl Drop for BackupFile {
-    fn drop(&mut self) {
-        self.files.close(self.id);
     }
 }
 

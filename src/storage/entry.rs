@@ -190,6 +190,19 @@ impl HardState {
 #[expect(clippy::exhaustive_structs, reason = "it has no content")]
 pub struct MalformedRecord;
 
+/// Returns the first entries whose total size is at most `max_bytes`, but at least one.
+pub(crate) fn take_bytes<T>(
+    entries: impl Iterator<Item = T>,
+    max_bytes: u64,
+    size: impl Fn(&T) -> u64,
+) -> impl Iterator<Item = T> {
+    let (mut bytes, mut is_first) = (0, true);
+    entries.take_while(move |entry| {
+        bytes += size(entry);
+        std::mem::take(&mut is_first) || bytes <= max_bytes
+    })
+}
+
 /// Copies a short payload. Otherwise, it would keep the received message or the log record in
 /// memory. An application may keep a few short values for a long time.
 pub(crate) fn copy_if_short(payload: Bytes) -> Bytes {

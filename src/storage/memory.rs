@@ -5,17 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::io::{AsyncWrite, Cursor};
+use futures::io::{AllowStdIo, Cursor};
 
 use super::{
     Base, Entry, HardState, Identity, LogReader, LogStore, Recovered, SnapshotMeta, SnapshotSink,
-    SnapshotStore, StorageError, WriteBatch,
+    SnapshotStore, StorageError, WriteBatch, take_bytes,
 };
 use crate::common::id::LogId;
 use crate::common::lock::lock;
@@ -162,9 +160,7 @@ impl MemoryLog {
             self.base = base;
         }
         if let Some(base) = batch.compact_to {
-            let count = base.log_id.index.saturating_sub(self.base.log_id.index);
-            let count = usize::try_from(count).unwrap_or(usize::MAX).min(self.entries.len());
-            self.entries.drain(..count);
+            self.entries.drain(..self.position(base.log_id.index + 1));
             self.base = base;
         }
         if let Some(first) = batch.entries.first() {
@@ -179,18 +175,11 @@ impl MemoryLog {
         if indexes.start < first {
             return Err(StorageError::Compacted { first });
         }
-        let mut bytes = 0;
-        let mut read = Vec::new();
+
         let count =
             usize::try_from(indexes.end.saturating_sub(indexes.start)).unwrap_or(usize::MAX);
-        for entry in self.entries.iter().skip(self.position(indexes.start)).take(count) {
-            bytes += entry.encoded_len() as u64;
-            if bytes > max_bytes && !read.is_empty() {
-                break;
-            }
-            read.push(entry.clone());
-        }
-        Ok(read)
+        let entries = self.entries.iter().skip(self.position(indexes.start)).take(count);
+        Ok(take_bytes(entries, max_bytes, |entry| entry.encoded_len() as u64).cloned().collect())
     }
 
     fn recovered(&self) -> Recovered {
@@ -231,7 +220,7 @@ impl MemorySnapshotStore {
 #[async_trait]
 impl SnapshotStore for MemorySnapshotStore {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        Ok(Box::new(MemorySink { store: self.clone(), meta, bytes: Vec::new() }))
+        Ok(Box::new(AllowStdIo::new(MemorySink { store: self.clone(), meta, bytes: Vec::new() })))
     }
 
     async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
@@ -260,32 +249,23 @@ struct MemorySink {
     bytes: Vec<u8>,
 }
 
-#[async_trait]
-impl SnapshotSink for MemorySink {
-    async fn commit(self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
-        let meta = SnapshotMeta { size_bytes: self.bytes.len() as u64, ..self.meta };
-        let snapshot = (meta.clone(), Bytes::from(self.bytes));
-        lock(&self.store.snapshots).insert(meta.log_id, snapshot);
-        Ok(meta)
+impl io::Write for MemorySink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.bytes.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
-impl AsyncWrite for MemorySink {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.bytes.extend_from_slice(bytes);
-        Poll::Ready(Ok(bytes.len()))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+#[async_trait]
+impl SnapshotSink for AllowStdIo<MemorySink> {
+    async fn commit(self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
+        let MemorySink { store, meta, bytes } = self.into_inner();
+        let meta = SnapshotMeta { size_bytes: bytes.len() as u64, ..meta };
+        lock(&store.snapshots).insert(meta.log_id, (meta.clone(), bytes.into()));
+        Ok(meta)
     }
 }
 

@@ -25,7 +25,9 @@ mod memory;
 pub(crate) mod shared;
 
 pub use self::entry::{Entry, HardState, MalformedRecord};
-pub(crate) use self::entry::{EntryKind, copy_if_short};
+pub(crate) use self::entry::{EntryKind, copy_if_short, take_bytes};
+#[cfg(all(feature = "backup", feature = "storage-file", feature = "typed"))]
+pub(crate) use self::file::OpenFile;
 #[cfg(feature = "storage-file")]
 pub use self::file::{FileLogStore, FileSnapshotStore, FileStoreConfig};
 #[cfg(feature = "storage-file")]

@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::core::command_counts::CommandCounts;
 use crate::core::sizes::Sizes;
 use crate::membership::{ChangeRecord, Membership};
-use crate::storage::{self, SnapshotMeta};
+use crate::storage::{self, SnapshotMeta, take_bytes};
 
 /// The log. The rest of the core can only read it, in kontiki's types.
 pub(crate) struct LogCache {
@@ -318,12 +318,13 @@ impl LogCache {
     }
 
     fn payloads(&self, range: Range<u64>, max_bytes: u64) -> Option<Vec<Entry>> {
+        let size = |entry: &&Entry| cost(entry);
         if range.start >= self.tail_start {
-            return Some(within(self.cached(range), max_bytes));
+            return Some(take_bytes(self.cached(range), max_bytes, size).cloned().collect());
         }
         let at = self.staged.iter().position(|entry| entry.index == range.start)?;
         let count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-        Some(within(self.staged[at..].iter().take(count), max_bytes))
+        Some(take_bytes(self.staged[at..].iter().take(count), max_bytes, size).cloned().collect())
     }
 }
 
@@ -397,19 +398,6 @@ impl raft::Storage for LogCache {
         };
         Ok(snapshot.clone())
     }
-}
-
-fn within<'a>(entries: impl Iterator<Item = &'a Entry>, max_bytes: u64) -> Vec<Entry> {
-    let mut bytes = 0;
-    let mut taken = Vec::new();
-    for entry in entries {
-        bytes += cost(entry);
-        if bytes > max_bytes && !taken.is_empty() {
-            break;
-        }
-        taken.push(entry.clone());
-    }
-    taken
 }
 
 /// Returns the size of an entry for all byte limits: its payload plus a fixed overhead.

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::{Metadata, record};
 use crate::common::id::LogId;
-use crate::storage::{Entry, Recovered, StorageError, WriteBatch};
+use crate::storage::{Entry, Recovered, StorageError, WriteBatch, take_bytes};
 
 /// The location of each entry.
 #[derive(Debug)]
@@ -142,17 +142,10 @@ impl Index {
         if indexes.start < self.start {
             return Err(StorageError::Compacted { first: self.start });
         }
-        let mut bytes = 0;
-        let mut found = Vec::new();
+
         let skip = usize::try_from(indexes.start - self.start).unwrap_or(usize::MAX);
-        for (index, location) in indexes.zip(self.locations.iter().skip(skip)) {
-            bytes += location.entry_bytes();
-            if bytes > max_bytes && !found.is_empty() {
-                break;
-            }
-            found.push((index, *location));
-        }
-        Ok(found)
+        let locations = indexes.zip(self.locations.iter().skip(skip).copied());
+        Ok(take_bytes(locations, max_bytes, |(_, location)| location.entry_bytes()).collect())
     }
 
     /// Returns the state of the log without its membership changes, and the indexes of these.

@@ -31,6 +31,8 @@ pub(super) mod writer;
 pub(crate) use self::directory::{LOG, SNAPSHOTS, lock_directory, open_for_tool};
 use self::reader::LogFileReader;
 pub use self::snapshot::FileSnapshotStore;
+#[cfg(all(feature = "backup", feature = "typed"))]
+pub(crate) use self::snapshot::OpenFile;
 #[cfg(feature = "typed")]
 pub(super) use self::unfinished::UnfinishedSnapshots;
 use self::writer::{CurrentSegment, SegmentWriter, UnusedSegment, Written};

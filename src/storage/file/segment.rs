@@ -1,9 +1,10 @@
 //! Segment files: names, headers and creation.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 
 use super::record::{self, Payload};
 use super::writer::{CurrentSegment, SpareSegment};
+use crate::common::codec::Encoder;
 use crate::runtime::{FileOp, Files, OpenMode};
 use crate::storage::{MAX_INDEX, StorageError};
 
@@ -125,15 +126,11 @@ pub(super) fn first_parts(number: u64, start: SegmentStart, first: &Payload) -> 
 }
 
 fn header(number: u64, start: SegmentStart) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(HEADER_LEN);
-    bytes.put_slice(MAGIC);
-    bytes.put_u32_le(start.format as u32);
-    bytes.put_u64_le(number);
-    bytes.put_u64_le(start.sequence);
-    bytes.put_u64_le(start.last_index);
-    let checksum = crc32c::crc32c(&bytes);
-    bytes.put_u32_le(checksum);
-    bytes.freeze()
+    let mut out = Encoder::default();
+    out.put(MAGIC).put(&(start.format as u32)).put(&number);
+    out.put(&start.sequence).put(&start.last_index);
+    out.put(&crc32c::crc32c(&out.open));
+    out.into_bytes()
 }
 
 /// The content of the records. The number is the format version of the segment.

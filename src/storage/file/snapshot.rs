@@ -6,7 +6,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use async_trait::async_trait;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -258,9 +258,9 @@ impl SnapshotStore for FileSnapshotStore {
 }
 
 /// A file that is closed when its last user drops it.
-pub(super) struct OpenFile {
-    pub(super) files: Arc<dyn Files>,
-    pub(super) id: FileId,
+pub(crate) struct OpenFile {
+    pub(crate) files: Arc<dyn Files>,
+    pub(crate) id: FileId,
 }
 
 impl Drop for OpenFile {
@@ -343,12 +343,7 @@ impl AsyncWrite for FileSink {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(Err(error)) = self.poll_writing(cx) {
-            return Poll::Ready(Err(error));
-        }
-        if self.writing.is_some() {
-            return Poll::Pending;
-        }
+        ready!(self.poll_writing(cx))?;
         let len = bytes.len().min(CHUNK_BYTES - self.buffer.len());
         self.buffer.put_slice(&bytes[..len]);
         if self.buffer.len() == CHUNK_BYTES {

@@ -91,7 +91,7 @@ impl SharedLog {
     /// dropped, another one can be opened.
     pub(crate) fn log(&self, key: LogKey) -> Box<dyn LogStore> {
         match self.client() {
-            Some(client) => Box::new(Store::new(client.logs.open(key), client)),
+            Some(client) => Box::new(Store { log: client.logs.open(key), client, failed: false }),
             None => {
                 // All calls of this store return errors.
                 let closed = MemoryLogStore::new();

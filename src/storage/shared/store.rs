@@ -31,15 +31,9 @@ impl WriterHandle {
 }
 
 pub(super) struct Store {
-    log: Arc<GroupLog>,
-    client: WriterHandle,
-    failed: bool,
-}
-
-impl Store {
-    pub(super) fn new(log: Arc<GroupLog>, client: WriterHandle) -> Self {
-        Self { log, client, failed: false }
-    }
+    pub(super) log: Arc<GroupLog>,
+    pub(super) client: WriterHandle,
+    pub(super) failed: bool,
 }
 
 #[async_trait]
