@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
+use crate::common::codec::{Encoder, Field, fields, read};
 use crate::common::id::SessionId;
 use crate::error::DecodeError;
 use crate::state::sessions::{CommandId, Outcome, SessionLimits, read_session};
@@ -94,27 +95,22 @@ impl SessionTable {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
         if self.sessions.is_empty() {
-            return out.freeze();
+            return Bytes::new();
         }
-        self.limits.write(&mut out);
-        write_time(self.now, &mut out);
-        out.put_u64_le(self.sessions.len() as u64);
+        let mut out = Encoder::default();
+        self.limits.write(&mut out.open);
+        out.put(&self.now).put(&self.sessions.len());
         for (id, session) in &self.sessions {
-            out.put_slice(&id.to_bytes());
-            out.put_u64_le(session.last_use);
-            write_time(session.used_at, &mut out);
-            session.applied.write(&mut out);
+            out.put(id).put(session);
         }
         for id in &self.responses.order {
             if let Some(response) = self.responses.by_id.get(id) {
-                id.write(&mut out);
-                out.put_u64_le(response.len() as u64);
-                out.put_slice(response);
+                id.write(&mut out.open);
+                out.put(&response.len()).raw(response);
             }
         }
-        out.freeze()
+        out.into_bytes()
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
@@ -123,11 +119,10 @@ impl SessionTable {
             return Ok(table);
         }
         table.limits = SessionLimits::read(&mut bytes)?;
-        table.now = read_time(&mut bytes)?;
-        for _ in 0..bytes.try_get_u64_le()? {
+        table.now = read(&mut bytes)?;
+        for _ in 0..read::<u64>(&mut bytes)? {
             let id = read_session(&mut bytes)?;
-            let (last_use, used_at) = (bytes.try_get_u64_le()?, read_time(&mut bytes)?);
-            let session = Session { last_use, used_at, applied: AppliedNumbers::read(&mut bytes)? };
+            let session @ Session { last_use, used_at, .. } = read(&mut bytes)?;
             let is_repeated = table.by_last_use.insert(last_use, id).is_some()
                 || table.sessions.insert(id, session).is_some();
             if is_repeated || used_at > table.now || !(1..u64::MAX).contains(&last_use) {
@@ -135,9 +130,9 @@ impl SessionTable {
             }
             table.uses = table.uses.max(last_use);
         }
-        while bytes.has_remaining() {
+        while !bytes.is_empty() {
             let id = CommandId::read(&mut bytes)?;
-            let len = usize::try_from(bytes.try_get_u64_le()?).unwrap_or(usize::MAX);
+            let len = read(&mut bytes)?;
             if len > bytes.len() {
                 return Err(DecodeError::Truncated);
             }
@@ -239,30 +234,23 @@ impl AppliedNumbers {
         let word = usize::try_from(word).ok().and_then(|word| self.words.get(word));
         word.is_some_and(|word| word & 1 << (number % 64) != 0)
     }
+}
 
-    fn write(&self, out: &mut BytesMut) {
-        out.put_u64_le(self.first_word);
-        out.put_u64_le(self.words.len() as u64);
-        self.words.iter().for_each(|&word| out.put_u64_le(word));
+fields! { Session { last_use, used_at, applied } }
+
+impl Field for AppliedNumbers {
+    fn write(&self, out: &mut Encoder) {
+        out.put(&self.first_word).put(&self.words.len());
+        self.words.iter().for_each(|word| word.write(out));
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let first_word = bytes.try_get_u64_le()?;
-        let len = bytes.try_get_u64_le()?;
-        if len > MAX_WORDS as u64 {
+        let (first_word, len): (u64, usize) = read(bytes)?;
+        if len > MAX_WORDS {
             return Err(DecodeError::Invalid { field: "the numbers of a session" });
         }
-        let words: Result<_, _> = (0..len).map(|_| bytes.try_get_u64_le()).collect();
-        Ok(Self { first_word, words: words? })
+        Ok(Self { first_word, words: (0..len).map(|_| read(bytes)).collect::<Result<_, _>>()? })
     }
-}
-
-fn write_time(time: Duration, out: &mut BytesMut) {
-    out.put_u64_le(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-}
-
-fn read_time(bytes: &mut Bytes) -> Result<Duration, DecodeError> {
-    Ok(Duration::from_millis(bytes.try_get_u64_le()?))
 }
 
 /// The memory of a stored response in addition to its bytes.
