@@ -1,7 +1,9 @@
 //! A bounded queue whose consumer takes all items at once.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
+
+use crate::common::lock::lock;
 
 /// A queue with many producers and one consumer. A batch costs one lock and at most one wake-up,
 /// which ordinary channels cannot offer. Producers never wait: an item that does not fit is
@@ -37,7 +39,7 @@ impl<T> Mailbox<T> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().items.len()
+        lock(&self.state).items.len()
     }
 
     pub(crate) fn push(&self, item: T) -> Result<(), Rejected<T>> {
@@ -51,7 +53,7 @@ impl<T> Mailbox<T> {
     }
 
     fn push_below(&self, item: T, max_items: usize) -> Result<(), Rejected<T>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.closed {
             return Err(Rejected::Closed(item));
         }
@@ -69,7 +71,7 @@ impl<T> Mailbox<T> {
 
     /// Swaps all items into `into`, which must be empty. Returns `Pending` if there are none.
     pub(crate) fn poll_take(&self, cx: &Context<'_>, into: &mut Vec<T>) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.items.is_empty() {
             match &mut state.waker {
                 Some(waker) => waker.clone_from(cx.waker()),
@@ -83,19 +85,14 @@ impl<T> Mailbox<T> {
 
     /// Drops spare capacity.
     pub(crate) fn free_memory(&self) {
-        self.lock().items.shrink_to_fit();
+        lock(&self.state).items.shrink_to_fit();
     }
 
     /// Rejects further items, and returns those that were not taken.
     pub(crate) fn close(&self) -> Vec<T> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.closed = true;
         std::mem::take(&mut state.items)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        // No foreign code runs under the lock, so the value is complete even after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

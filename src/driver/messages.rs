@@ -1,6 +1,5 @@
 //! What the features of the driver, its handles and its tasks pass to each other.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -491,18 +490,14 @@ pub(super) struct TakenSnapshot {
 }
 
 /// The reason why a snapshot was not written. The log still has all entries, so nothing is lost.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum SaveError {
     /// The state cannot be written, or not be read back.
+    #[error("{0}")]
     State(String),
     /// The store failed.
-    Store(StorageError),
-}
-
-impl From<StorageError> for SaveError {
-    fn from(error: StorageError) -> Self {
-        Self::Store(error)
-    }
+    #[error("{}", Chain(.0))]
+    Store(#[from] StorageError),
 }
 
 impl From<SaveError> for SnapshotError {
@@ -510,15 +505,6 @@ impl From<SaveError> for SnapshotError {
         match error {
             SaveError::State(reason) => Self::State { reason },
             SaveError::Store(error) => error.into(),
-        }
-    }
-}
-
-impl fmt::Display for SaveError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::State(reason) => f.write_str(reason),
-            Self::Store(error) => write!(f, "{}", Chain(error)),
         }
     }
 }

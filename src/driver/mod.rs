@@ -76,6 +76,8 @@ pub(crate) use self::sessions::table::SessionTable;
 pub(crate) use self::shared::SharedNode;
 use self::sleep::state::Sleep;
 use self::snapshots::Snapshots;
+#[cfg(feature = "operator")]
+pub(crate) use self::snapshots::checked_write::Inspect;
 use self::turn::Turn;
 use crate::runtime::yield_now;
 

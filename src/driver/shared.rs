@@ -186,8 +186,13 @@ impl SharedNode {
 
     /// Changes a counter of the status, without a notification.
     pub(super) fn count(&self, change: impl FnOnce(&mut Counters)) {
+        self.update(|status| change(&mut status.counters));
+    }
+
+    /// Changes a part of the status that does not wake its watchers.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Status)) {
         self.publish(|status| {
-            change(&mut status.counters);
+            change(status);
             false
         });
     }

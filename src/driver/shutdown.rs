@@ -97,10 +97,5 @@ pub(super) async fn detach(
     group: GroupId,
     deadline: &mut ShutdownDeadline,
 ) {
-    let mut detached = transport.detach(group);
-    poll_fn(|cx| match detached.as_mut().poll(cx) {
-        Poll::Ready(()) => Poll::Ready(()),
-        Poll::Pending => deadline.as_mut().poll(cx),
-    })
-    .await;
+    select(transport.detach(group), deadline).await;
 }

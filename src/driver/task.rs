@@ -57,8 +57,7 @@ impl Driver {
             _user: StoreUser::new(&self.turn.shared),
         };
         // The future of an async function contains each value that is passed on several times.
-        let driver = Box::new(self);
-        let event_loop = Guarded { task: Box::pin(driver.run()), guard };
+        let event_loop = Guarded { task: Box::pin(self.run()), guard };
         runtime.spawn(Box::pin(async move { drop(event_loop.run().await) }.instrument(span)));
     }
 

@@ -53,10 +53,7 @@ impl Turn {
         let is_following = has_other_leader || self.shared.check_member().is_err();
         let events = self.network.silence.handle_tick(membership, is_following);
         let silent = self.network.silence.silent();
-        self.shared.publish(|status| {
-            status.silent = silent;
-            false
-        });
+        self.shared.update(|status| status.silent = silent);
         // The cluster of the servers reports a failed server once for all groups.
         if self.env.host.is_some() {
             return;
@@ -74,10 +71,9 @@ impl Turn {
 
     /// Publishes the progress of the members, the durations and the metrics. Called at every tick.
     pub(super) fn publish_progress(&mut self, progress: Vec<Progress>, timings: &Timings) {
-        self.shared.publish(|status| {
+        self.shared.update(|status| {
             status.progress = progress;
             timings.publish(&mut status.counters);
-            false
         });
         let is_in_contact = |id| self.network.silence.is_in_contact(id);
         self.metrics.publish(self.now, &self.shared, &**self.network.transport(), &is_in_contact);

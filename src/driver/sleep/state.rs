@@ -7,7 +7,7 @@ use crate::common::id::{LogId, NodeId};
 
 /// For how long a node was not in use, whether it sleeps, and the attempt of a leader to let its
 /// group sleep.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Sleep {
     /// The time at which the node fell asleep.
     since: Option<Instant>,
@@ -36,15 +36,7 @@ struct Attempt {
 impl Sleep {
     /// `first_number` should differ from that of an earlier process.
     pub(crate) fn new(first_number: u64) -> Self {
-        Self {
-            since: None,
-            idle_ticks: 0,
-            last: LogId::default(),
-            attempt: None,
-            last_number: first_number,
-            failures: 0,
-            failed_at: 0,
-        }
+        Self { last_number: first_number, ..Self::default() }
     }
 
     /// Records a call or a request.

@@ -38,11 +38,9 @@ pub(crate) struct SnapshotTransfers {
 
 #[derive(Debug)]
 struct Progress {
-    number: u64,
-    sent: Arc<AtomicU64>,
+    transfer: Transfer,
     log_id: LogId,
     size_bytes: u64,
-    read_failure: Arc<OnceLock<ReadFailure>>,
     /// The last observed number of sent bytes, and since when it has been the same.
     last: (u64, Instant),
 }
@@ -88,14 +86,8 @@ impl SnapshotTransfers {
             sent: Arc::default(),
             read_failure: Arc::default(),
         };
-        let progress = Progress {
-            number: self.number,
-            sent: Arc::clone(&transfer.sent),
-            log_id: meta.log_id,
-            size_bytes: meta.size_bytes,
-            read_failure: Arc::clone(&transfer.read_failure),
-            last: (0, now),
-        };
+        let (log_id, size_bytes) = (meta.log_id, meta.size_bytes);
+        let progress = Progress { transfer: transfer.clone(), log_id, size_bytes, last: (0, now) };
         self.progress.insert(peer, progress);
         transfer
     }
@@ -105,7 +97,7 @@ impl SnapshotTransfers {
     /// transfer of another snapshot starts at its first byte.
     pub(crate) fn read_failure(&mut self, peer: u64) -> Option<(LogId, String)> {
         let progress = self.progress.get(&peer)?;
-        let failure = progress.read_failure.get()?;
+        let failure = progress.transfer.read_failure.get()?;
         let is_repeated = self.last_unreadable.replace(progress.log_id) == Some(progress.log_id);
         (is_repeated || !failure.may_be_temporary)
             .then(|| (progress.log_id, failure.reason.clone()))
@@ -113,7 +105,7 @@ impl SnapshotTransfers {
 
     /// Records the end of a transfer. Returns `false` if it was cancelled before.
     pub(crate) fn end(&mut self, peer: u64, number: u64, arrived: bool, now: Instant) -> bool {
-        let is_current = self.progress.get(&peer).is_some_and(|current| current.number == number);
+        let is_current = self.progress.get(&peer).is_some_and(|one| one.transfer.number == number);
         if is_current {
             self.progress.remove(&peer);
             self.failed_at = if arrived { self.failed_at } else { Some(now) };
@@ -130,12 +122,12 @@ impl SnapshotTransfers {
     pub(crate) fn is_active(&mut self, now: Instant) -> bool {
         let is_recent = |at| now.saturating_duration_since(at) < RETRY_TIME;
         let mut is_active = self.failed_at.is_some_and(is_recent);
-        for transfer in self.progress.values_mut() {
+        for Progress { transfer, last, .. } in self.progress.values_mut() {
             let sent = transfer.sent.load(Ordering::Relaxed);
-            if sent != transfer.last.0 {
-                transfer.last = (sent, now);
+            if sent != last.0 {
+                *last = (sent, now);
             }
-            is_active |= is_recent(transfer.last.1);
+            is_active |= is_recent(last.1);
         }
         is_active
     }
@@ -143,7 +135,7 @@ impl SnapshotTransfers {
     /// Returns the number of sent bytes and the size of the snapshot, or zeros without a transfer.
     pub(crate) fn progress(&self, peer: u64) -> (u64, u64) {
         let progress = self.progress.get(&peer);
-        progress.map_or((0, 0), |one| (one.sent.load(Ordering::Relaxed), one.size_bytes))
+        progress.map_or((0, 0), |one| (one.transfer.sent.load(Ordering::Relaxed), one.size_bytes))
     }
 }
 
@@ -157,7 +149,7 @@ struct RateLimit {
 }
 
 /// The state that one transfer shares with the node.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Transfer {
     pub(crate) number: u64,
     runtime: Arc<dyn Runtime>,
