@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,7 +11,7 @@ use super::catalog::Catalog;
 use super::link::{BeatTimings, HostLink};
 use super::shared::{EndGuard, HostParts, OnDeleted, SharedHost};
 use super::stores::Stores;
-use super::{Host, Kind, reconcile};
+use super::{Host, HostHandle, Kind, reconcile};
 use crate::common::id::NodeId;
 use crate::config::{Config, ConfigError};
 use crate::driver::HostShare;
@@ -170,15 +170,11 @@ impl HostBuilder {
     pub async fn start(self) -> Result<Host, StartError> {
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
-        let directory = match &self.place {
-            Some(DataPlace::Directory(path)) => Some(path.clone()),
-            _ => None,
-        };
-        let stores = match self.place.ok_or_else(|| missing("data_dir"))? {
+        let (stores, directory) = match self.place.ok_or_else(|| missing("data_dir"))? {
             DataPlace::Directory(path) => {
-                Stores::in_directory(&self.runtime, path, self.store_config).await?
+                (Stores::in_directory(&self.runtime, &path, self.store_config).await?, Some(path))
             }
-            DataPlace::Memory => Stores::in_memory(),
+            DataPlace::Memory => (Stores::Memory(Mutex::default()), None),
         };
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
@@ -219,7 +215,7 @@ impl HostBuilder {
         #[cfg(feature = "metrics")]
         runtime.spawn(Box::pin(super::gauges::publish(Arc::downgrade(&shared))));
         runtime.spawn(Box::pin(reconcile::run(EndGuard(Arc::clone(&shared)))));
-        Ok(Host::new(shared))
+        Ok(Host { handle: Arc::new(HostHandle { shared }) })
     }
 
     fn with(self, change: impl FnOnce(Builder<Node<Catalog>>) -> Builder<Node<Catalog>>) -> Self {

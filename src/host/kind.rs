@@ -16,11 +16,12 @@ use crate::typed::{self, State};
 /// program has a kind with this name, so add a new kind to all servers before you use it.
 pub struct Kind {
     pub(super) name: String,
-    open: Open,
+    pub(super) open: Open,
     version: u32,
-    size: usize,
+    /// The number of replicas that a new group should have.
+    pub(super) size: usize,
     changes: Vec<ConfigChange>,
-    wrap: Box<dyn Fn(Parts) -> Parts + Send + Sync>,
+    pub(super) wrap: Box<dyn Fn(Parts) -> Parts + Send + Sync>,
 }
 
 type Open = Box<dyn Fn(GroupId, NodeId) -> Opened + Send + Sync>;
@@ -94,14 +95,6 @@ impl Kind {
         self
     }
 
-    pub(super) fn wrap(&self, parts: Parts) -> Parts {
-        (self.wrap)(parts)
-    }
-
-    pub(super) fn open(&self, group: GroupId, replica: NodeId) -> Opened {
-        (self.open)(group, replica)
-    }
-
     /// Returns the settings of a group of this kind.
     pub(super) fn config(&self, host: &Config) -> Config {
         let mut config = Config {
@@ -111,11 +104,6 @@ impl Kind {
         };
         self.changes.iter().for_each(|change| change(&mut config));
         config
-    }
-
-    /// Returns the number of replicas that a new group should have.
-    pub(super) fn size(&self) -> usize {
-        self.size
     }
 }
 

@@ -108,10 +108,6 @@ impl Host {
         HostBuilder::new(runtime)
     }
 
-    fn new(shared: Arc<SharedHost>) -> Self {
-        Self { handle: Arc::new(HostHandle { shared }) }
-    }
-
     /// Returns the handle of the cluster that all servers form. Use it to list the servers, to
     /// remove one, and for the status and the events of this cluster.
     ///

@@ -180,6 +180,6 @@ impl SharedHost {
 
 /// Returns the number of replicas of a new group.
 fn size(shared: &SharedHost, kind: &str) -> Result<usize, GroupError> {
-    let known = shared.kinds.get(kind).map(super::Kind::size);
+    let known = shared.kinds.get(kind).map(|kind| kind.size);
     known.ok_or_else(|| GroupError::UnknownKind { kind: kind.to_owned() })
 }

@@ -107,7 +107,7 @@ impl SharedHost {
         }
         let stores = self.stores.open(LogKey::from(replica.id)).await;
         let (log, snapshots) = stores.map_err(|error| text(&error.into()))?;
-        let opened = kind.open(number, replica.id);
+        let opened = (kind.open)(number, replica.id);
         let priority = priority(group, replica.id);
         let config = Config {
             id: Some(replica.id),
@@ -130,7 +130,7 @@ impl SharedHost {
             snapshots,
             state_machine: opened.state_machine,
         };
-        let started = Raft::start_in_host(kind.wrap(parts), Arc::clone(&self.limits)).await;
+        let started = Raft::start_in_host((kind.wrap)(parts), Arc::clone(&self.limits)).await;
         let raft = started.map_err(|error| text(&error))?;
         if raft.with_status(|status| status.cluster == ClusterId::NIL) {
             match raft.bootstrap(members, &group.token).await {

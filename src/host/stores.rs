@@ -1,7 +1,7 @@
 //! The stores of all replicas of a server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,22 +31,18 @@ type MemoryStores = (MemoryLogStore, Arc<MemorySnapshotStore>);
 pub(super) type Opened = (Box<dyn LogStore>, Arc<dyn SnapshotStore>);
 
 impl Stores {
-    pub(super) fn in_memory() -> Self {
-        Self::Memory(Mutex::default())
-    }
-
     /// Opens a directory. If it is in use, waits for a host that may be stopping.
     pub(super) async fn in_directory(
         runtime: &Arc<dyn Runtime>,
-        path: PathBuf,
+        path: &Path,
         config: FileStoreConfig,
     ) -> Result<Self, StartError> {
         let end = runtime.now() + STOP_TIMEOUT;
         loop {
-            match Self::open_files(runtime, &path, config).await {
+            match Self::open_files(runtime, path, config).await {
                 Ok(stores) => return Ok(stores),
                 Err(StorageError::Busy { .. }) if runtime.now() < end => {}
-                Err(source) => return Err(StartError::DataDir { path, source }),
+                Err(source) => return Err(StartError::DataDir { path: path.into(), source }),
             }
             runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
         }
@@ -149,7 +145,8 @@ mod tests {
         let sim = Sim::new(1);
         let runtime = sim.process(1) as Arc<dyn Runtime>;
         let test = async move {
-            let open = || Stores::in_directory(&runtime, "data".into(), FileStoreConfig::default());
+            let open =
+                || Stores::in_directory(&runtime, Path::new("data"), FileStoreConfig::default());
             let first = open().await.unwrap();
             // The handle of a stopped node keeps its snapshots, but not its log.
             let (_, snapshots) = first.open(LogKey::CATALOG).await.unwrap();

@@ -16,13 +16,7 @@ use crate::transport::{
 
 /// The transport of the servers, as the node of the catalog sees it.
 pub(super) struct CatalogTransport {
-    link: Arc<HostLink>,
-}
-
-impl CatalogTransport {
-    pub(super) fn new(link: Arc<HostLink>) -> Self {
-        Self { link }
-    }
+    pub(super) link: Arc<HostLink>,
 }
 
 #[async_trait]

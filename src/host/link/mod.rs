@@ -92,7 +92,7 @@ impl HostLink {
     /// Returns the transport for the node of the catalog. It must be attached before the groups can
     /// send anything.
     pub(crate) fn for_catalog(self: &Arc<Self>) -> Arc<dyn Transport> {
-        Arc::new(CatalogTransport::new(Arc::clone(self)))
+        Arc::new(CatalogTransport { link: Arc::clone(self) })
     }
 
     /// Returns a transport for one replica of a group. Each replica needs its own. The address of a
