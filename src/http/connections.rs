@@ -8,22 +8,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use super::ServerConfig;
 use super::request_clock::RequestClock;
 
 /// The open connections, by number. The task of a connection closes it when it is missing here.
 pub(super) struct Connections {
-    limits: HttpLimits,
+    config: ServerConfig,
     ordinary: BTreeMap<u64, Connection>,
     /// The number of ordinary connections of each client.
     clients: BTreeMap<String, usize>,
     reserve: BTreeMap<u64, Connection>,
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct HttpLimits {
-    pub(super) max_ordinary: usize,
-    pub(super) max_per_client: usize,
-    pub(super) max_reserved: usize,
 }
 
 struct Connection {
@@ -59,9 +53,9 @@ pub(super) struct Admitted {
 }
 
 impl Connections {
-    pub(super) fn new(limits: HttpLimits) -> Self {
+    pub(super) fn new(config: ServerConfig) -> Self {
         let (ordinary, reserve) = (BTreeMap::new(), BTreeMap::new());
-        Self { limits, ordinary, clients: BTreeMap::new(), reserve }
+        Self { config, ordinary, clients: BTreeMap::new(), reserve }
     }
 
     /// Adds a connection. Returns `None` if there is no room.
@@ -77,7 +71,7 @@ impl Connections {
             self.add_ordinary(number, connection);
             return Some(admitted);
         }
-        let is_full = self.reserve.len() >= self.limits.max_reserved;
+        let is_full = self.reserve.len() >= self.config.max_reserved_connections;
         let evicted = if is_full { Some(self.least_needed()?) } else { None };
         evicted.into_iter().for_each(|number| self.close(number));
         self.reserve.insert(number, connection);
@@ -100,7 +94,7 @@ impl Connections {
         match (is_reserved, purpose) {
             (true, Purpose::Other | Purpose::Write) => self.leave_reserve(number),
             (false, Purpose::NewServer | Purpose::Path(_))
-                if self.reserve.len() < self.limits.max_reserved =>
+                if self.reserve.len() < self.config.max_reserved_connections =>
             {
                 // Otherwise, a client could replace the connection between two requests.
                 let connection = self.remove_ordinary(number)?;
@@ -141,8 +135,8 @@ impl Connections {
         }
         // Long polls must not prevent the change for which they wait.
         let writes = self.reserve.values().filter(|other| other.purpose == Purpose::Write).count();
-        let may_stay =
-            connection.purpose == Purpose::Write && writes < self.limits.max_reserved / WRITE_SHARE;
+        let may_stay = connection.purpose == Purpose::Write
+            && writes < self.config.max_reserved_connections / WRITE_SHARE;
         if !may_stay {
             connection.purpose = Purpose::Other;
         }
@@ -153,8 +147,9 @@ impl Connections {
     /// Makes room for an ordinary connection of `client`, if necessary by removing the one that is
     /// idle for the longest time.
     fn make_room(&mut self, client: &str, now: Instant) -> Option<Admitted> {
-        let is_crowded = self.clients.get(client).unwrap_or(&0) >= &self.limits.max_per_client;
-        if !is_crowded && self.ordinary.len() < self.limits.max_ordinary {
+        let is_crowded =
+            self.clients.get(client).unwrap_or(&0) >= &self.config.max_connections_per_client;
+        if !is_crowded && self.ordinary.len() < self.config.max_connections {
             return Some(Admitted { is_reserved: false, evicted: None });
         }
         let candidates = self.ordinary.iter().filter(|(_, other)| {
@@ -211,7 +206,12 @@ mod tests {
 
     /// Returns a table with room for one connection, which is idle.
     fn full(sim: &Sim) -> Connections {
-        let limits = HttpLimits { max_ordinary: 1, max_per_client: 1, max_reserved: 0 };
+        let limits = ServerConfig {
+            max_connections: 1,
+            max_connections_per_client: 1,
+            max_reserved_connections: 0,
+            ..ServerConfig::default()
+        };
         let mut connections = Connections::new(limits);
         open(sim, &mut connections, 1).unwrap();
         sim.run_for(FIRST_REQUEST_TIME * 2);
@@ -239,7 +239,12 @@ mod tests {
     #[test]
     fn servers_are_replaced_last() {
         let sim = Sim::new(1);
-        let limits = HttpLimits { max_ordinary: 0, max_per_client: 0, max_reserved: 3 };
+        let limits = ServerConfig {
+            max_connections: 0,
+            max_connections_per_client: 0,
+            max_reserved_connections: 3,
+            ..ServerConfig::default()
+        };
         let mut connections = Connections::new(limits);
         (1..=3).for_each(|number| _ = open(&sim, &mut connections, number));
         (1..=2).for_each(|number| connections.confirm_server(number));
@@ -249,7 +254,12 @@ mod tests {
     #[test]
     fn any_sequence_keeps_limits_and_leaves_nothing() {
         let (sim, mut rng) = (Sim::new(1), fastrand::Rng::with_seed(1));
-        let limits = HttpLimits { max_ordinary: 5, max_per_client: 3, max_reserved: 4 };
+        let limits = ServerConfig {
+            max_connections: 5,
+            max_connections_per_client: 3,
+            max_reserved_connections: 4,
+            ..ServerConfig::default()
+        };
         let mut connections = Connections::new(limits);
         let purposes = [Purpose::NewServer, Purpose::Other, Purpose::Path(0), Purpose::Write];
         for number in 20..5_000 {

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -153,11 +153,9 @@ impl http_body::Body for Body {
             Self::Full(bytes) => frame(std::mem::take(bytes)),
             Self::Stream(stream) => {
                 let mut chunk = BytesMut::zeroed(CHUNK_BYTES);
-                match stream.as_mut().poll_read(cx, &mut chunk) {
-                    Poll::Pending => Poll::Pending,
-                    Poll::Ready(Ok(0)) => Poll::Ready(None),
-                    Poll::Ready(Ok(read)) => frame(chunk.split_to(read).freeze()),
-                    Poll::Ready(Err(error)) => Poll::Ready(Some(Err(error))),
+                match ready!(stream.as_mut().poll_read(cx, &mut chunk))? {
+                    0 => Poll::Ready(None),
+                    read => frame(chunk.split_to(read).freeze()),
                 }
             }
         }

@@ -17,7 +17,7 @@ use http::header::{CONNECTION, CONTENT_TYPE, DATE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
-use super::connections::{Admitted, Connections, HttpLimits, Purpose};
+use super::connections::{Admitted, Connections, Purpose};
 use super::io_adapter::HyperIo;
 use super::request_clock::{RequestClock, RequestTimer};
 use super::stall_timeout::{StallTimeout, TimeoutBody};
@@ -142,11 +142,7 @@ impl Server {
             closing: false,
             running: 1,
             idle_timeout: IDLE_TIMEOUT.max(config.header_timeout),
-            connections: Connections::new(HttpLimits {
-                max_ordinary: config.max_connections,
-                max_per_client: config.max_connections_per_client,
-                max_reserved: config.max_reserved_connections,
-            }),
+            connections: Connections::new(config.clone()),
             wakers: BTreeMap::new(),
             accepted: 0,
         });

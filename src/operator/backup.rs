@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use futures::io::{AllowStdIo, AsyncRead, AsyncWrite};
+use futures::io::{AllowStdIo, AsyncRead};
 use sha2::{Digest as _, Sha256};
 
 use super::OperatorApi;
@@ -17,6 +17,7 @@ use super::nomad::ApiError;
 use crate::backup::archive;
 use crate::common::error_chain::Chain;
 use crate::common::lock::lock;
+use crate::driver::Inspect;
 use crate::http::Body;
 use crate::results::operations::ReadError;
 use crate::runtime::{BoxFuture, ByteReader};
@@ -31,10 +32,10 @@ impl OperatorApi {
         mut deadline: Instant,
     ) -> Option<Result<u64, ReadError>> {
         if !matches!(operation, Operation::RestoreBackup | Operation::SaveBackup) {
-            return self.with_deadline(deadline, self.raft.ensure_linearizable()).await;
+            return self.raft.until(deadline, self.raft.ensure_linearizable()).await;
         }
         loop {
-            let read = self.with_deadline(deadline, self.raft.catch_up()).await;
+            let read = self.raft.until(deadline, self.raft.catch_up()).await;
             let status = self.raft.status();
             if read.is_some() || status.leader.is_none() || status.applied >= status.commit {
                 return read;
@@ -58,7 +59,8 @@ impl OperatorApi {
         })?;
         let digest = format!("sha-256={}", STANDARD.encode(hash.into_inner().finalize()));
         let buffer = Buffer::default();
-        let mut to = buffer.clone();
+        let shared = buffer.clone();
+        let mut to = Inspect(move |_: &mut Context<'_>, bytes: &[u8]| shared.poll_write(bytes));
         let writing = Box::pin(async move { archive::write(&meta, second, now, &mut to).await });
         Ok(ApiReply::Archive {
             digest,
@@ -122,14 +124,8 @@ impl Buffer {
         bytes.drain(..len);
         len
     }
-}
 
-impl AsyncWrite for Buffer {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
+    fn poll_write(&self, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut buffer = lock(&self.0);
         if !buffer.is_empty() {
             // The reader polls the task again when it has read the buffer.
@@ -137,13 +133,5 @@ impl AsyncWrite for Buffer {
         }
         buffer.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
     }
 }

@@ -143,7 +143,7 @@ impl OperatorApi {
         let mut progress = None;
         if self.raft.status().leader.is_some() {
             let soon = self.raft.runtime().now() + PROGRESS_TIMEOUT;
-            let known = self.with_deadline(deadline.min(soon), self.raft.progress()).await;
+            let known = self.raft.until(deadline.min(soon), self.raft.progress()).await;
             progress = known.and_then(Result::ok);
         }
         let status = self.raft.status();
@@ -271,7 +271,7 @@ impl OperatorApi {
             Some(id) => Err(self.removal_timed_out(id)),
             None => Err(MembershipError::Unknown),
         };
-        let changed = self.with_deadline(deadline, changed).await.unwrap_or_else(timed_out);
+        let changed = self.raft.until(deadline, changed).await.unwrap_or_else(timed_out);
         let after = changed.map_err(|error| rejected(&error))?;
         let contacts = self.contacts(deadline).await;
         let servers: Vec<Value> = after.members().map(|member| server(member, &after)).collect();

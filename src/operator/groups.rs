@@ -133,7 +133,7 @@ impl Groups {
         let membership = api.raft.status().membership;
         let servers = change.servers().iter().map(|text| find(&membership, text));
         let servers: Vec<NodeId> = servers.collect::<Result<_, _>>()?;
-        let is_done = match api.with_deadline(deadline, self.apply(&change, &servers)).await {
+        let is_done = match api.raft.until(deadline, self.apply(&change, &servers)).await {
             Some(Ok(())) => true,
             Some(Err(GroupError::Pending { .. })) => false,
             Some(Err(error)) => return Err(rejected(&error)),
@@ -217,9 +217,7 @@ fn state(
 }
 
 fn rejected(error: &GroupError) -> ApiError {
-    use GroupError::{
-        Elsewhere, Exists, Invalid, NotFound, NotOpen, Propose, Read, UnknownKind, UnknownServer,
-    };
+    use GroupError::{Elsewhere, Pending, Propose, Read};
     let status = match error {
         Elsewhere { group, servers } => {
             let servers: Vec<String> = servers.iter().map(describe_server).collect();
@@ -228,11 +226,8 @@ fn rejected(error: &GroupError) -> ApiError {
         }
         Propose(ProposeError::NoLeader(_)) => return ApiError::no_leader(),
         Read(error) => return ApiError::read(error.clone()),
-        Exists { .. } => StatusCode::CONFLICT,
-        Invalid { .. } | UnknownKind { .. } | UnknownServer { .. } => StatusCode::BAD_REQUEST,
-        NotFound { .. } => StatusCode::NOT_FOUND,
-        NotOpen { .. } => StatusCode::SERVICE_UNAVAILABLE,
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
+        Pending { .. } | Propose(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => error.http_status(),
     };
     ApiError::new(status, Chain(error).to_string())
 }

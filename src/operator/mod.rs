@@ -7,12 +7,10 @@
 // `nomad` turns each request into a call, and the result into a response. The API calls `Raft`
 // directly, because its tests use a simulated cluster, which is as fast as a stub.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use futures::future::{Either, select};
 use http::StatusCode;
 use http::request::Parts;
 
@@ -236,18 +234,6 @@ impl OperatorApi {
         self.raft.runtime().now() + self.config.leader_wait_timeout.min(LONGEST)
     }
 
-    /// Awaits `future`. Returns `None` if the deadline passes first.
-    async fn with_deadline<T>(
-        &self,
-        deadline: Instant,
-        future: impl Future<Output = T>,
-    ) -> Option<T> {
-        match select(pin!(future), self.raft.runtime().timer(deadline)).await {
-            Either::Left((output, _)) => Some(output),
-            Either::Right(_) => None,
-        }
-    }
-
     /// Waits for a leader that is ready to serve.
     async fn wait_for_leader(&self, deadline: Instant) -> Result<(), ApiError> {
         let mut watch = self.raft.watch();
@@ -267,7 +253,7 @@ impl OperatorApi {
                 return Err(if leads { ApiError::not_ready() } else { ApiError::no_leader() });
             }
             // The next turn checks the deadline.
-            let _ = self.with_deadline(deadline, watch.changed()).await;
+            let _ = self.raft.until(deadline, watch.changed()).await;
         }
     }
 
@@ -287,7 +273,7 @@ impl OperatorApi {
             return Err(not_found());
         };
         let change = self.raft.change_membership(Change::Remove(member.id));
-        let changed = self.with_deadline(deadline, change).await;
+        let changed = self.raft.until(deadline, change).await;
         match changed.unwrap_or_else(|| Err(self.removal_timed_out(member.id))) {
             Ok(_) => Ok(ApiReply::Empty),
             Err(MembershipError::NotFound { .. }) => Err(not_found()),
@@ -301,7 +287,7 @@ impl OperatorApi {
     async fn confirm_removals(&self, deadline: Instant) -> Result<(), MembershipError> {
         let Some(last) = self.raft.status().membership.last_removed() else { return Ok(()) };
         let repeated = self.raft.preview_membership_change(Change::Remove(last));
-        match self.with_deadline(deadline, repeated).await {
+        match self.raft.until(deadline, repeated).await {
             Some(Ok(_) | Err(MembershipError::NotFound { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
             None if self.raft.status().leader.is_none() => Err(NoLeader::default().into()),
@@ -330,7 +316,7 @@ impl OperatorApi {
         let mut attempt = 1;
         loop {
             let transfer = self.raft.transfer_leadership(to.id);
-            let Some(result) = self.with_deadline(deadline, transfer).await else {
+            let Some(result) = self.raft.until(deadline, transfer).await else {
                 return Err(ApiError::transfer_failed(attempt, &TransferError::Unknown));
             };
             match result {

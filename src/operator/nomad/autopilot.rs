@@ -180,7 +180,7 @@ impl OperatorApi {
             config.dead_server_timeout = timeout.unwrap_or(current);
             let change = Change::SetAutopilot(config.clone());
             let change = self.raft.change_membership_from(membership.index(), change);
-            let changed = self.with_deadline(deadline, change).await;
+            let changed = self.raft.until(deadline, change).await;
             match changed.unwrap_or(Err(MembershipError::Unknown)) {
                 Ok(_) => return Ok(ApiReply::Json(true.into())),
                 // Another change of the membership was made, perhaps not of these settings.
@@ -197,7 +197,7 @@ impl OperatorApi {
 
     /// Returns the health of all servers. The status of the response is 429 if one is unhealthy.
     pub(crate) async fn autopilot_health(&self, deadline: Instant) -> Result<ApiReply, ApiError> {
-        let progress = self.with_deadline(deadline, self.raft.progress()).await;
+        let progress = self.raft.until(deadline, self.raft.progress()).await;
         let mut progress = progress.ok_or_else(ApiError::no_leader)?.map_err(ApiError::read)?;
         let status = self.status();
         let is_healthy = |one: &Progress| one.health == ServerHealth::Healthy;
