@@ -16,30 +16,18 @@ use http::{Method, StatusCode};
 use kontiki::http::{Body, Client};
 use kontiki::runtime::{BoxStream, Listener, Net, Runtime, Stream};
 
-use crate::protocol::{Id, MAX_DATA_BYTES, Part, Secret, SessionKey};
-use crate::server::Sessions;
+use crate::Http;
+use crate::protocol::{Id, MAX_DATA_BYTES, Part, SessionKey};
 use crate::session::MAX_OUTPUT;
 
 /// Connections that consist of HTTP requests.
 pub(crate) struct HttpNet {
-    runtime: Arc<dyn Runtime>,
-    net: Arc<dyn Net>,
-    path: Arc<str>,
-    secret: Secret,
-    sessions: Arc<Sessions>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) net: Arc<dyn Net>,
+    pub(crate) settings: Http,
 }
 
 impl HttpNet {
-    pub(crate) fn new(
-        runtime: Arc<dyn Runtime>,
-        net: Arc<dyn Net>,
-        path: &str,
-        secret: Secret,
-        sessions: Arc<Sessions>,
-    ) -> Self {
-        Self { runtime, net, path: path.into(), secret, sessions }
-    }
-
     /// Opens a session with the server at `address`, whose first request uses `stream`.
     async fn open(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
         let random = || u128::from(self.runtime.random());
@@ -51,11 +39,11 @@ impl HttpNet {
         let server = Server {
             client: Arc::new(client),
             address: address.into(),
-            path: Arc::clone(&self.path),
+            path: self.settings.path.as_str().into(),
         };
-        let response = server.post(self.secret.open(nonce)).await?;
-        let id = self.secret.check_opened(nonce, response)?;
-        let key = self.secret.session_key(nonce, id);
+        let response = server.post(self.settings.secret.open(nonce)).await?;
+        let id = self.settings.secret.check_opened(nonce, response)?;
+        let key = self.settings.secret.session_key(nonce, id);
         let runtime = Arc::clone(&self.runtime);
         Ok(Box::new(ClientStream {
             session: Session { server, id, key },
@@ -84,7 +72,7 @@ impl Net for HttpNet {
     }
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        Ok(Box::new(self.sessions.listen(Arc::clone(&self.runtime), address.to_owned())))
+        Ok(Box::new(self.settings.sessions.listen(Arc::clone(&self.runtime), address.to_owned())))
     }
 
     async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {

@@ -147,8 +147,7 @@ impl Http {
             Some(ca) => kontiki::tls::https_client(net, ca)?,
             None => net,
         };
-        let (secret, sessions) = (self.secret.clone(), Arc::clone(&self.sessions));
-        let net = HttpNet::new(Arc::clone(&runtime), net, &self.path, secret, sessions);
+        let net = HttpNet { runtime: Arc::clone(&runtime), net, settings: self.clone() };
         let config = self.config.clone();
         let transport = TcpTransport::bind(runtime, Arc::new(net), &self.address, config).await?;
         Ok(Bound::new(transport, &self.address))

@@ -9,6 +9,7 @@ use kontiki::http::{Body, Handler as _, Server, ServerConfig};
 use kontiki::runtime::sim::{Sim, SimProcess};
 use kontiki::runtime::{BoxStream, Connector, Listener as _, Net as _, Runtime as _};
 
+use crate::Http;
 use crate::client::HttpNet;
 use crate::protocol::Secret;
 use crate::server::{Peers, Sessions};
@@ -21,14 +22,15 @@ fn lost_address_and_slow_lookup_only_delay_a_session() {
     sim.set_lookup_time(Duration::from_millis(3_500));
     let (server, client) = (sim.process(1), sim.process(2));
     let run = async move {
-        let secret = Secret::new(b"a secret of the servers");
-        let sessions = Arc::new(Sessions::new(secret.clone()));
+        let settings = Http::new("a secret of the servers");
+        let sessions = Arc::clone(&settings.sessions);
         let (handler, config) = (Arc::new(Peers(Arc::clone(&sessions))), ServerConfig::default());
         let http = Server::bind(server.clone(), server.clone(), "db-1:80", handler, config);
         let _http = http.await.unwrap();
-        let net = |process: &Arc<SimProcess>| {
-            let (secret, sessions) = (secret.clone(), Arc::clone(&sessions));
-            HttpNet::new(process.clone(), process.clone(), "/raft", secret, sessions)
+        let net = |process: &Arc<SimProcess>| HttpNet {
+            runtime: process.clone(),
+            net: process.clone(),
+            settings: settings.clone(),
         };
         let mut listener = net(&server).listen("db-1:80").await.unwrap();
         let connector = Connector::new(client.clone(), Arc::new(net(&client)));
@@ -50,13 +52,13 @@ fn ended_sessions_leave_nothing() {
     let sim = Sim::new(1);
     let (server, client, simulation) = (sim.process(1), sim.process(2), sim.clone());
     let run = async move {
-        let secret = Secret::new(b"a secret of the servers");
-        let sessions = Arc::new(Sessions::new(secret.clone()));
+        let settings = Http::new("a secret of the servers");
+        let sessions = Arc::clone(&settings.sessions);
         let (handler, config) = (Arc::new(Peers(Arc::clone(&sessions))), ServerConfig::default());
         let http = Server::bind(server.clone(), server.clone(), "db-1:80", handler, config);
         let _http = http.await.unwrap();
         let mut listener = sessions.listen(server.clone(), "db-1:80".to_owned());
-        let net = HttpNet::new(client.clone(), client.clone(), "/raft", secret, sessions.clone());
+        let net = HttpNet { runtime: client.clone(), net: client.clone(), settings };
         let usage = || [1, 2].map(|n| (simulation.tasks(n), simulation.descriptors(n)));
         let before = usage();
         for round in 0..30 {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::FutureExt as _;
 use futures::future::{Either, select};
 use futures::stream::{self, BoxStream as Streams, SelectAll, StreamExt as _};
 use kontiki::runtime::{BoxStream, FailedStream, Listener, Runtime};
@@ -49,45 +50,34 @@ impl QuicListener {
         }
         self.handshakes.insert(host, Arc::downgrade(&token));
         let config = Arc::new(server_config(&self.tls)?);
-        let first = State::Connecting(incoming.into(), config, token);
-        let (tls, from) = (self.tls.clone(), String::new());
-        self.accepted.push(stream::unfold((first, tls, from), next_stream).boxed());
+        let streams = accept_streams(incoming, config, self.tls.clone(), token);
+        self.accepted.push(streams.flatten_stream().boxed());
         Ok(())
     }
 }
 
-/// A connection between two of its streams.
-enum State {
-    Closed,
-    Connecting(Box<Incoming>, Arc<ServerConfig>, Arc<()>),
-    Open(Arc<Link>),
+/// Completes the handshake, during which it holds the token of the host. Returns the streams that
+/// the peer opens, or a single failed one.
+async fn accept_streams(
+    incoming: Incoming,
+    config: Arc<ServerConfig>,
+    tls: Tls,
+    _token: Arc<()>,
+) -> Streams<'static, (BoxStream, String)> {
+    let from = incoming.remote_address().to_string();
+    let connected = async { incoming.accept_with(config)?.await };
+    let connected = connected.await.map_err(io::Error::from);
+    let streams = match connected.and_then(|connection| Link::new(connection, &tls)) {
+        Ok(link) => stream::unfold(Arc::new(link), next_stream).boxed(),
+        Err(error) => stream::iter([Box::new(FailedStream::new(&error)) as BoxStream]).boxed(),
+    };
+    streams.map(move |stream| (stream, from.clone())).boxed()
 }
 
-type Connection = (State, Tls, String);
-
 /// Waits for the next stream of a connection. Returns `None` when the connection has ended.
-async fn next_stream(
-    (state, tls, mut from): Connection,
-) -> Option<((BoxStream, String), Connection)> {
-    let link = match state {
-        State::Closed => return None,
-        State::Open(link) => link,
-        State::Connecting(incoming, config, _handshake) => {
-            from = incoming.remote_address().to_string();
-            let connected = async { incoming.accept_with(config)?.await };
-            let connected = connected.await.map_err(io::Error::from);
-            match connected.and_then(|connection| Link::new(connection, &tls)) {
-                Ok(link) => Arc::new(link),
-                Err(error) => {
-                    let failed: BoxStream = Box::new(FailedStream::new(&error));
-                    return Some(((failed, from.clone()), (State::Closed, tls, from)));
-                }
-            }
-        }
-    };
+async fn next_stream(link: Arc<Link>) -> Option<(BoxStream, Arc<Link>)> {
     let (send, receive) = link.connection.accept_bi().await.ok()?;
-    let stream = QuicStream { send, receive, link: Arc::clone(&link) };
-    Some(((Box::new(stream), from.clone()), (State::Open(link), tls, from)))
+    Some((Box::new(QuicStream { send, receive, link: Arc::clone(&link) }), link))
 }
 
 #[async_trait]

@@ -242,25 +242,17 @@ async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
     parts: Vec<Bytes>,
 ) -> io::Result<()> {
-    let mut parts: std::collections::VecDeque<Bytes> = parts.into();
-    while !parts.is_empty() {
-        let slices: Vec<IoSlice<'_>> =
-            parts.iter().take(MAX_SLICES).map(|part| IoSlice::new(part)).collect();
-        let writing = stream.write_vectored(&slices);
+    let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        let writing = stream.write_vectored(&rest[..rest.len().min(MAX_SLICES)]);
         let stalled = || io::Error::from(io::ErrorKind::TimedOut);
         let written = timeout(&shared.runtime, shared.config.stall_timeout, writing).await;
-        let mut written = written.ok_or_else(stalled)??;
+        let written = written.ok_or_else(stalled)??;
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        while let Some(first) = parts.front_mut() {
-            if written < first.len() {
-                bytes::Buf::advance(first, written);
-                break;
-            }
-            written -= first.len();
-            parts.pop_front();
-        }
+        IoSlice::advance_slices(&mut rest, written);
     }
     // An encrypted connection may still have to write all of it.
     let flushed = timeout(&shared.runtime, shared.config.stall_timeout, stream.flush()).await;

@@ -68,9 +68,7 @@ impl Hello {
         bytes.put_u64_le(self.group.0);
         bytes.put_slice(&self.from.to_bytes());
         bytes.put_slice(&self.to.map_or([0; 16], NodeId::to_bytes));
-        let mut whole = MAGIC.to_vec();
-        whole.extend_from_slice(&frame(KIND_HELLO, &bytes));
-        stream.write_all(&whole).await?;
+        stream.write_all(&[&MAGIC[..], &frame(KIND_HELLO, &bytes)].concat()).await?;
         stream.flush().await
     }
 

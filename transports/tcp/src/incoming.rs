@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::Shared;
+use crate::lock;
 use crate::signal::Signal;
 use crate::stats::Rejection;
 
@@ -45,7 +46,7 @@ pub(crate) struct Slot {
 impl Incoming {
     /// Registers a connection. Returns `None` if there is no room for it.
     pub(crate) fn open(shared: &Arc<Shared>, host: String) -> Option<Slot> {
-        let mut state = shared.incoming.lock();
+        let mut state = lock(&shared.incoming.state);
         if state.closed {
             return None;
         }
@@ -64,23 +65,18 @@ impl Incoming {
 
     /// Closes a connection of an unidentified peer, if there is one.
     pub(crate) fn evict(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let evicted = state.least_needed(None).and_then(|number| state.connections.remove(&number));
         drop(state);
         evicted.into_iter().for_each(|connection| connection.closing.set());
     }
 
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.closed = true;
         let connections = std::mem::take(&mut state.connections);
         drop(state);
         connections.values().for_each(|connection| connection.closing.set());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The code under the lock does not panic halfway through a change, so the data stays valid.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -124,7 +120,9 @@ impl Slot {
     /// Marks the peer as a member of the cluster, so that the connection is not closed to make
     /// room.
     pub(crate) fn identify(&self) {
-        if let Some(connection) = self.shared.incoming.lock().connections.get_mut(&self.number) {
+        if let Some(connection) =
+            lock(&self.shared.incoming.state).connections.get_mut(&self.number)
+        {
             connection.is_identified = true;
         }
     }
@@ -132,6 +130,6 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.shared.incoming.lock().connections.remove(&self.number);
+        lock(&self.shared.incoming.state).connections.remove(&self.number);
     }
 }

@@ -290,7 +290,7 @@ impl Drop for TcpTransport {
     fn drop(&mut self) {
         self.shared.closed.set();
         self.shared.incoming.close();
-        self.shared.lock().groups.values().for_each(|group| group.ended.set());
+        lock(&self.shared.state).groups.values().for_each(|group| group.ended.set());
     }
 }
 
@@ -318,7 +318,7 @@ impl Transport for TcpTransport {
     fn attach(&self, inbox: Arc<dyn Inbox>) {
         let id = inbox.local().group;
         let group = Group { inbox, outboxes: BTreeMap::new(), ended: Signal::default() };
-        if let Some(previous) = self.shared.lock().groups.insert(id, group) {
+        if let Some(previous) = lock(&self.shared.state).groups.insert(id, group) {
             previous.ended.set();
         }
     }
@@ -331,7 +331,7 @@ impl Transport for TcpTransport {
             return Err(TransportError::TooLarge { bytes, max_bytes });
         }
         let (config, now) = (&self.shared.config, self.shared.runtime.now());
-        let mut state = self.shared.lock();
+        let mut state = lock(&self.shared.state);
         let State { groups, rng, .. } = &mut *state;
         let group = groups.get_mut(&message.group()).ok_or(TransportError::Detached)?;
         let (outbox, added) = match group.outboxes.get(peer) {
@@ -369,13 +369,13 @@ impl Transport for TcpTransport {
     }
 
     fn disconnect(&self, group: GroupId, peer: NodeId) {
-        let mut state = self.shared.lock();
+        let mut state = lock(&self.shared.state);
         let Some(group) = state.groups.get_mut(&group) else { return };
         group.close_outboxes(|to| to.id == Some(peer));
     }
 
     fn stats(&self) -> TransportStats {
-        let groups = self.shared.lock();
+        let groups = lock(&self.shared.state);
         let outboxes = groups.groups.values().flat_map(|group| &group.outboxes);
         let peers = outboxes.map(|(peer, outbox)| outbox.stats(peer)).collect();
         drop(groups);
@@ -385,7 +385,7 @@ impl Transport for TcpTransport {
     }
 
     async fn detach(&self, group: GroupId) {
-        let removed = self.shared.lock().groups.remove(&group);
+        let removed = lock(&self.shared.state).groups.remove(&group);
         if let Some(removed) = removed {
             removed.ended.set();
             removed.ended.all_ended().await;
@@ -427,7 +427,7 @@ impl Shared {
         if !cfg!(unix) || !codes.any(|code| matches!(code, 23 | 24)) {
             return;
         }
-        for group in self.lock().groups.values_mut() {
+        for group in lock(&self.state).groups.values_mut() {
             let others = group.outboxes.iter().filter(|(_, outbox)| !outbox.usage().is_member);
             let least = others.min_by_key(|(_, outbox)| outbox.usage()).map(|(to, _)| to.clone());
             group.close_outboxes(|to| Some(to) == least.as_ref());
@@ -436,12 +436,12 @@ impl Shared {
     }
 
     fn enter(&self, id: GroupId) -> Option<GroupTask> {
-        self.lock().groups.get(&id).map(Group::enter)
+        lock(&self.state).groups.get(&id).map(Group::enter)
     }
 
     /// Removes an outbox if it is empty. Returns whether it was.
     fn remove_if_empty(&self, group: GroupId, outbox: &Arc<Outbox>) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let is_empty = outbox.is_empty();
         if is_empty && let Some(group) = state.groups.get_mut(&group) {
             group.outboxes.retain(|_, other| !Arc::ptr_eq(other, outbox));
@@ -453,7 +453,7 @@ impl Shared {
     /// logged only once per [`WARNING_INTERVAL`]. [`Transport::stats`] counts all.
     fn may_warn(&self, kind: &'static str) -> bool {
         let now = self.runtime.now();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let last = state.warnings.get(kind);
         let may = last.is_none_or(|last| now >= *last + WARNING_INTERVAL);
         if may {
@@ -473,13 +473,13 @@ impl Shared {
 
     fn stats(&self) -> MutexGuard<'_, Stats> {
         // The code under the lock does not panic.
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.stats)
     }
+}
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The code under the lock does not panic halfway through a change, so the data stays valid.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // The code under the lock does not panic halfway through a change, so the data stays valid.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The minimum time between two warnings of the same kind.

@@ -1,9 +1,9 @@
 //! The queue of messages to one peer.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use kontiki::transport::frame::frame_head;
@@ -11,6 +11,7 @@ use kontiki::transport::{Frame, Message, Peer, PeerStats, RaftKind, Traffic, Tra
 
 use crate::TcpConfig;
 use crate::handshake::KIND_MESSAGE;
+use crate::lock;
 use crate::signal::Signal;
 
 /// A bounded queue with three lanes. Heartbeats, votes and acknowledgements are sent first, because
@@ -45,22 +46,13 @@ impl Lane {
 }
 
 struct State {
-    control: Queue,
-    appends: Queue,
-    requests: Queue,
+    /// The queue of each [`Lane`].
+    queues: [Queue; 3],
     waker: Option<Waker>,
     closed: bool,
     usage: Usage,
-    link: Link,
-}
-
-/// The measured properties of the connection.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Link {
-    pub(crate) connections: u64,
-    pub(crate) sent: Traffic,
-    pub(crate) round_trip: Option<Duration>,
-    pub(crate) version: Option<u8>,
+    /// The statistics of the connections. [`Outbox::stats`] adds the peer and the queued messages.
+    link: PeerStats,
 }
 
 /// The priority of an outbox. If there are too many, the one with the lowest priority is closed.
@@ -105,29 +97,27 @@ impl Queue {
 
 impl State {
     fn queued(&self) -> Traffic {
-        let queues = [&self.control, &self.appends, &self.requests];
         Traffic {
-            messages: queues.iter().map(|queue| queue.frames.len() as u64).sum(),
-            bytes: queues.iter().map(|queue| queue.bytes as u64).sum(),
+            messages: self.queues.iter().map(|queue| queue.frames.len() as u64).sum(),
+            bytes: self.queues.iter().map(|queue| queue.bytes as u64).sum(),
         }
     }
 
     /// Moves the next message of the consensus engine to `parts`, and returns its length.
     fn next_of_consensus(&mut self, parts: &mut Vec<Bytes>) -> Option<usize> {
-        self.control.pop_into(parts).or_else(|| self.appends.pop_into(parts))
+        let [control, appends, _] = &mut self.queues;
+        control.pop_into(parts).or_else(|| appends.pop_into(parts))
     }
 }
 
 impl Outbox {
     pub(crate) fn new(config: &TcpConfig, now: Instant) -> Self {
         let state = State {
-            control: Queue::default(),
-            appends: Queue::default(),
-            requests: Queue::default(),
+            queues: Default::default(),
             waker: None,
             closed: false,
             usage: Usage { is_member: false, last_push: now },
-            link: Link::default(),
+            link: PeerStats::default(),
         };
         Self {
             state: Mutex::new(state),
@@ -144,17 +134,13 @@ impl Outbox {
         frame: Frame,
         now: Instant,
     ) -> Result<Option<Waker>, TransportError> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.usage.last_push = now;
         state.usage.is_member |= lane != Lane::Requests;
         if !self.has_room(&state, lane, frame.len()) {
             return Err(TransportError::Full);
         }
-        match lane {
-            Lane::Control => state.control.push(frame),
-            Lane::Appends => state.appends.push(frame),
-            Lane::Requests => state.requests.push(frame),
-        }
+        state.queues[lane as usize].push(frame);
         Ok(state.waker.take())
     }
 
@@ -162,7 +148,7 @@ impl Outbox {
     /// of the queue. An empty lane accepts a message of any size. Otherwise, one that is larger
     /// than the queue could never be sent, and an entry of the log would block all later ones.
     fn has_room(&self, state: &State, lane: Lane, bytes: usize) -> bool {
-        let State { control, appends, requests, .. } = state;
+        let [control, appends, requests] = &state.queues;
         let queued = state.queued();
         if queued.messages >= self.max_messages as u64 {
             return false;
@@ -185,7 +171,7 @@ impl Outbox {
     /// Each write ends with a request if there is one, so that a long series of appends does not
     /// block requests and responses.
     pub(crate) fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<Batch>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.closed {
             return Poll::Ready(None);
         }
@@ -195,7 +181,7 @@ impl Outbox {
         {
             batch.size.add(1, bytes as u64);
         }
-        while let Some(bytes) = state.requests.pop_into(&mut batch.parts) {
+        while let Some(bytes) = state.queues[Lane::Requests as usize].pop_into(&mut batch.parts) {
             batch.size.add(1, bytes as u64);
             if batch.size.bytes >= WRITE_BYTES {
                 break;
@@ -210,29 +196,25 @@ impl Outbox {
 
     /// Drops all queued messages, because they were intended for a connection that has failed.
     pub(crate) fn clear(&self) {
-        let mut state = self.lock();
-        state.control = Queue::default();
-        state.appends = Queue::default();
-        state.requests = Queue::default();
+        lock(&self.state).queues = Default::default();
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().queued().messages == 0
+        lock(&self.state).queued().messages == 0
     }
 
     pub(crate) fn usage(&self) -> Usage {
-        self.lock().usage
+        lock(&self.state).usage
     }
 
-    pub(crate) fn update_link(&self, change: impl FnOnce(&mut Link)) {
-        change(&mut self.lock().link);
+    pub(crate) fn update_link(&self, change: impl FnOnce(&mut PeerStats)) {
+        change(&mut lock(&self.state).link);
     }
 
     pub(crate) fn stats(&self, peer: &Peer) -> PeerStats {
-        let state = self.lock();
-        let Link { connections, sent, round_trip, version } = state.link;
+        let state = lock(&self.state);
         let (id, address, queued) = (peer.id, peer.address.clone(), state.queued());
-        PeerStats { id, address, queued, sent, connections, round_trip, version }
+        PeerStats { id, address, queued, ..state.link }
     }
 
     /// Runs `task` until the outbox is closed.
@@ -242,7 +224,7 @@ impl Outbox {
 
     /// Ends the task that sends the messages, after the current write.
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.closed = true;
         let waker = state.waker.take();
         drop(state);
@@ -250,11 +232,6 @@ impl Outbox {
         if let Some(waker) = waker {
             waker.wake();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The code under the lock does not panic halfway through a change, so the data stays valid.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

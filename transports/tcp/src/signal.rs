@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use kontiki::runtime::Runtime;
+
+use crate::lock;
 
 /// A flag that stops tasks, and a counter of the tasks that are still running. Clones share the
 /// same state.
@@ -35,13 +37,13 @@ impl State {
 
 impl Signal {
     pub(crate) fn set(&self) {
-        self.lock().set = true;
+        lock(&self.state).set = true;
         self.wake();
     }
 
     /// Counts a task as running until the returned value is dropped.
     pub(crate) fn enter(&self) -> Running {
-        self.lock().running += 1;
+        lock(&self.state).running += 1;
         Running(self.clone())
     }
 
@@ -50,7 +52,7 @@ impl Signal {
         let watching = self.watching();
         let mut task = Box::pin(task);
         let done = poll_fn(|cx| {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             if state.set {
                 return Poll::Ready(None);
             }
@@ -68,7 +70,7 @@ impl Signal {
     pub(crate) async fn all_ended(&self) {
         let watching = self.watching();
         poll_fn(|cx| {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             if state.running == 0 {
                 return Poll::Ready(());
             }
@@ -79,19 +81,14 @@ impl Signal {
     }
 
     fn watching(&self) -> Watching<'_> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.count += 1;
         Watching { signal: self, number: state.count }
     }
 
     fn wake(&self) {
-        let watchers = std::mem::take(&mut self.lock().watchers);
+        let watchers = std::mem::take(&mut lock(&self.state).watchers);
         watchers.into_values().for_each(Waker::wake);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The code under the lock does not panic halfway through a change, so the data stays valid.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -102,7 +99,7 @@ struct Watching<'a> {
 
 impl Drop for Watching<'_> {
     fn drop(&mut self) {
-        let waker = self.signal.lock().watchers.remove(&self.number);
+        let waker = lock(&self.signal.state).watchers.remove(&self.number);
         // Drop it after releasing the lock: it may hold the last reference to its task.
         drop(waker);
     }
@@ -113,7 +110,7 @@ pub(crate) struct Running(Signal);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = lock(&self.0.state);
         state.running -= 1;
         let last = state.running == 0;
         drop(state);
@@ -172,7 +169,7 @@ mod tests {
             }
         };
         block_on(ends);
-        assert_eq!(signal.lock().watchers.len(), 1, "only the waiting task");
+        assert_eq!(lock(&signal.state).watchers.len(), 1, "only the waiting task");
         let running = signal.enter();
         signal.set();
         assert_eq!(block_on(waiting), None);
@@ -181,6 +178,6 @@ mod tests {
         assert!(block_on(poll), "a task is still running");
         drop(running);
         block_on(all);
-        assert!(signal.lock().watchers.is_empty());
+        assert!(lock(&signal.state).watchers.is_empty());
     }
 }

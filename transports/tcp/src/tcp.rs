@@ -85,16 +85,11 @@ impl Tcp {
 
 impl Tcp {
     /// Returns the sockets to use, and the name in the certificate of this server.
-    #[cfg(feature = "tls")]
     fn secure(&self, net: Arc<dyn Net>) -> io::Result<(Arc<dyn Net>, Option<String>)> {
-        Ok(match &self.tls {
-            Some(tls) => (tls.wrap(net)?, Some(tls.name()?)),
-            None => (net, None),
-        })
-    }
-
-    #[cfg(not(feature = "tls"))]
-    fn secure(&self, net: Arc<dyn Net>) -> io::Result<(Arc<dyn Net>, Option<String>)> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.tls {
+            return Ok((tls.wrap(net)?, Some(tls.name()?)));
+        }
         Ok((net, None))
     }
 }
