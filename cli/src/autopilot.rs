@@ -83,11 +83,8 @@ impl Changes {
             ("DisableUpgradeMigration", self.disable_upgrade_migration.map(Value::from)),
             ("EnableCustomUpgrades", self.enable_custom_upgrades.map(Value::from)),
         ];
-        for (name, value) in changes {
-            if let Some(value) = value {
-                settings.insert(name.to_owned(), value);
-            }
-        }
+        let given = changes.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+        settings.extend(given);
     }
 }
 

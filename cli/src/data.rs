@@ -104,33 +104,31 @@ struct ListedPeer {
     non_voter: bool,
 }
 
-pub(crate) fn run(command: &Command) -> Result<(), Box<dyn Error>> {
-    smol::block_on(async {
-        match command {
-            Command::Inspect { directory, group } => match open(directory, *group).await? {
-                Data::Host(host) => host::inspect(&host, directory, *group).await,
-                Data::Server(server) => inspect(&server, snapshot_files(directory, "")?).await,
-            },
-            Command::Recover(options) => match open(&options.directory, options.group).await? {
-                Data::Host(host) => host::recover(options, host).await,
-                Data::Server(server) => recover(options, *server).await,
-            },
-            Command::Restore { file, directory } => {
-                let name = file.display();
-                let opened = smol::fs::File::open(file).await;
-                let backup = opened.map_err(|error| format!("{name}: {error}"))?;
-                recovery::restore_directory(Box::pin(backup), &Smol::new(), directory).await?;
-                println!("restored {name} to {}", directory.display());
-                Ok(())
-            }
-            Command::Reset { directory } => {
-                let old = recovery::move_aside(directory).await?;
-                println!("moved the data to {}", old.display());
-                println!("The server joins as a new one at its next start.");
-                Ok(())
-            }
+pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
+    match command {
+        Command::Inspect { directory, group } => match open(directory, *group).await? {
+            Data::Host(host) => host::inspect(&host, directory, *group).await,
+            Data::Server(server) => inspect(&server, directory, "").await,
+        },
+        Command::Recover(options) => match open(&options.directory, options.group).await? {
+            Data::Host(host) => host::recover(options, host).await,
+            Data::Server(server) => recover(options, *server).await,
+        },
+        Command::Restore { file, directory } => {
+            let name = file.display();
+            let opened = smol::fs::File::open(file).await;
+            let backup = opened.map_err(|error| format!("{name}: {error}"))?;
+            recovery::restore_directory(Box::pin(backup), &Smol::new(), directory).await?;
+            println!("restored {name} to {}", directory.display());
+            Ok(())
         }
-    })
+        Command::Reset { directory } => {
+            let old = recovery::move_aside(directory).await?;
+            println!("moved the data to {}", old.display());
+            println!("The server joins as a new one at its next start.");
+            Ok(())
+        }
+    }
 }
 
 /// The data of a stopped server, which has one group or many.
@@ -149,12 +147,14 @@ async fn open(directory: &Path, group: Option<u64>) -> Result<Data, Box<dyn Erro
     }
 }
 
-/// Prints the data of a server, or of one of its groups. `files` are its snapshots, including
-/// damaged ones.
+/// Prints the data of a server, or of one of its groups. The names of the snapshot files of a
+/// group begin with the id of its replica, which is the `prefix`.
 async fn inspect(
     server: &StoppedServer,
-    mut files: BTreeSet<String>,
+    directory: &Path,
+    prefix: &str,
 ) -> Result<(), Box<dyn Error>> {
+    let mut files = snapshot_files(directory, prefix)?;
     let membership = server.membership();
     println!("server      {}", server.id());
     println!("cluster     {}", server.cluster());
@@ -347,7 +347,8 @@ mod tests {
     #[test]
     fn data_is_moved_once() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let reset = || run(&Command::Reset { directory: directory.path().to_owned() });
+        let reset =
+            || smol::block_on(run(&Command::Reset { directory: directory.path().to_owned() }));
         assert!(reset().is_err(), "there is no data");
         fs::create_dir(directory.path().join("log")).expect("the directory is writable");
         fs::write(directory.path().join("log/file"), "").expect("the directory is writable");

@@ -100,24 +100,22 @@ struct Server {
     responds: Option<bool>,
 }
 
-pub(crate) fn run(options: &Options) -> Result<(), Box<dyn Error>> {
-    smol::block_on(async {
-        match &options.change {
-            None => list(options).await,
-            Some(Change::Create { group, kind, servers, endpoint }) => {
-                let create = json!({ "ID": group.to_string(), "Kind": kind, "Servers": servers });
-                match change(endpoint, json!({ "Create": create })).await? {
-                    true => println!("Created group {group}"),
-                    false => println!("Created group {group}, which has no leader yet"),
-                }
-                Ok(())
+pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
+    match &options.change {
+        None => list(options).await,
+        Some(Change::Create { group, kind, servers, endpoint }) => {
+            let create = json!({ "ID": group.to_string(), "Kind": kind, "Servers": servers });
+            match change(endpoint, json!({ "Create": create })).await? {
+                true => println!("Created group {group}"),
+                false => println!("Created group {group}, which has no leader yet"),
             }
-            Some(Change::Place { group, servers, yes, endpoint }) => {
-                place(*group, servers, *yes, endpoint).await
-            }
-            Some(Change::Remove { group, yes, endpoint }) => remove(*group, *yes, endpoint).await,
+            Ok(())
         }
-    })
+        Some(Change::Place { group, servers, yes, endpoint }) => {
+            place(*group, servers, *yes, endpoint).await
+        }
+        Some(Change::Remove { group, yes, endpoint }) => remove(*group, *yes, endpoint).await,
+    }
 }
 
 async fn list(options: &Options) -> Result<(), Box<dyn Error>> {
@@ -188,14 +186,14 @@ async fn remove(group: u64, yes: bool, endpoint: &Endpoint) -> Result<(), Box<dy
 }
 
 async fn fetch(endpoint: &Endpoint) -> Result<Value, Box<dyn Error>> {
-    let groups = endpoint.get(PATH).await;
+    let groups = endpoint.connection().get(PATH).await;
     Ok(groups.map_err(failed("Error querying groups"))?)
 }
 
 /// Makes a change. Returns whether the servers have completed it.
 async fn change(endpoint: &Endpoint, change: Value) -> Result<bool, Box<dyn Error>> {
     let body = json!({ "Change": change }).to_string().into();
-    let response = endpoint.send(Method::PUT, PATH, body).await;
+    let response = endpoint.connection().send(Method::PUT, PATH, body).await;
     let response = response.map_err(failed("Error changing groups"))?;
     let body: Value = serde_json::from_slice(&response.into_body().collect(MAX_BYTES).await?)?;
     Ok(body["Done"] == true)

@@ -68,12 +68,12 @@ fn main() -> ExitCode {
             clap_complete::generate(shell, &mut command, "kontiki", &mut script);
             output::write(&script).map_err(Into::into)
         }
-        Command::Data(command) => data::run(&command),
+        Command::Data(command) => smol::block_on(data::run(&command)),
         Command::DevCerts(options) => dev_certs::run(&options),
-        Command::Groups(options) => groups::run(&options),
-        Command::Operator(command) => operator::run(&command),
-        Command::Server(command) => server::run(&command),
-        Command::Status(options) => status::run(&options),
+        Command::Groups(options) => smol::block_on(groups::run(&options)),
+        Command::Operator(command) => smol::block_on(operator::run(&command)),
+        Command::Server(command) => smol::block_on(server::run(&command)),
+        Command::Status(options) => smol::block_on(status::run(&options)),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

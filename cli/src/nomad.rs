@@ -26,42 +26,8 @@ pub(crate) struct Connection {
     pub(crate) group: Option<u64>,
 }
 
-impl Connection {
-    /// Sends a request. Returns an error unless the response has the status 200.
-    pub(crate) async fn send(
-        &self,
-        method: Method,
-        path: &str,
-        body: Body,
-    ) -> Result<Response<Body>, Box<dyn Error>> {
-        self.endpoint.send(method, &self.for_group(path), body).await
-    }
-
-    /// Sends a request, and returns any response.
-    pub(crate) async fn open(
-        &self,
-        method: Method,
-        path: &str,
-        body: Body,
-    ) -> Result<Response<Body>, Box<dyn Error>> {
-        self.endpoint.open(method, &self.for_group(path), body).await
-    }
-
-    /// Requests an object.
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Box<dyn Error>> {
-        self.endpoint.get(&self.for_group(path)).await
-    }
-
-    fn for_group(&self, path: &str) -> String {
-        match self.group {
-            Some(group) => with_parameter(path, "group", &group.to_string()),
-            None => path.to_owned(),
-        }
-    }
-}
-
 /// The server that receives the requests. Empty values count as missing, as in Nomad.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct Endpoint {
     /// The address of a server, by default `http://127.0.0.1:4646`. Without a port, it is 80 for
     /// http and 443 for https.
@@ -80,6 +46,13 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns a connection that selects no group.
+    pub(crate) fn connection(&self) -> Connection {
+        Connection { endpoint: self.clone(), group: None }
+    }
+}
+
+impl Connection {
     /// Sends a request. Returns an error unless the response has the status 200.
     pub(crate) async fn send(
         &self,
@@ -116,13 +89,16 @@ impl Endpoint {
         let Server { is_https, host, address } = Server::parse(self.address().unwrap_or(ADDRESS))?;
         if is_https {
             let system = system_authorities();
-            let ca = self.ca_cert.as_deref().filter(|file| !file.is_empty()).map(Path::new);
-            let ca = ca.or(system.as_deref());
+            let ca = self.endpoint.ca_cert.as_deref().filter(|file| !file.is_empty());
+            let ca = ca.map(Path::new).or(system.as_deref());
             net = https_client(net, ca.ok_or("no trusted authorities were found: set -ca-cert")?)?;
         }
         let mut uri = path.to_owned();
-        if let Some(region) = self.region.as_deref().filter(|region| !region.is_empty()) {
-            uri = with_parameter(path, "region", region);
+        if let Some(group) = self.group {
+            uri = with_parameter(&uri, "group", &group.to_string());
+        }
+        if let Some(region) = self.endpoint.region.as_deref().filter(|region| !region.is_empty()) {
+            uri = with_parameter(&uri, "region", region);
         }
         let mut request = Request::builder().method(method).uri(uri).header(HOST, host);
         if let Some(token) = self.token() {
@@ -145,11 +121,11 @@ impl Endpoint {
     }
 
     fn address(&self) -> Option<&str> {
-        self.address.as_deref().filter(|address| !address.is_empty())
+        self.endpoint.address.as_deref().filter(|address| !address.is_empty())
     }
 
     fn token(&self) -> Option<&str> {
-        self.token.as_deref().filter(|token| !token.is_empty())
+        self.endpoint.token.as_deref().filter(|token| !token.is_empty())
     }
 
     /// Requests an object.
@@ -254,7 +230,8 @@ mod tests {
         for (address, has_hint) in [(None, true), (Some(""), true), (Some("http://a"), false)] {
             let address = address.map(str::to_owned);
             let endpoint = Endpoint { address, region: None, token: None, ca_cert: None };
-            let text = endpoint.explain("a:80", &io::ErrorKind::ConnectionRefused.into());
+            let text =
+                endpoint.connection().explain("a:80", &io::ErrorKind::ConnectionRefused.into());
             assert_eq!(text.contains("--address or NOMAD_ADDR"), has_hint, "{text}");
         }
     }

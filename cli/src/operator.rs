@@ -124,24 +124,22 @@ struct Peer {
     voter: bool,
 }
 
-pub(crate) fn run(command: &Command) -> Result<(), Box<dyn Error>> {
-    smol::block_on(async {
-        match command {
-            Command::Api { path, connection } => {
-                let response = connection.open(Method::GET, path, Body::empty()).await?;
-                let body = response.into_body().collect(usize::MAX - 1).await?;
-                Ok(output::write(&body)?)
-            }
-            Command::Autopilot(command) => autopilot::run(command).await,
-            Command::Raft(command) => raft(command).await,
-            Command::Snapshot(Snapshot::Restore { file, connection }) => {
-                restore(file, connection).await
-            }
-            Command::Snapshot(Snapshot::Save { file, stale, connection }) => {
-                save(file.clone(), *stale, connection).await
-            }
+pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
+    match command {
+        Command::Api { path, connection } => {
+            let response = connection.open(Method::GET, path, Body::empty()).await?;
+            let body = response.into_body().collect(usize::MAX - 1).await?;
+            Ok(output::write(&body)?)
         }
-    })
+        Command::Autopilot(command) => autopilot::run(command).await,
+        Command::Raft(command) => raft(command).await,
+        Command::Snapshot(Snapshot::Restore { file, connection }) => {
+            restore(file, connection).await
+        }
+        Command::Snapshot(Snapshot::Save { file, stale, connection }) => {
+            save(file.clone(), *stale, connection).await
+        }
+    }
 }
 
 async fn raft(command: &Raft) -> Result<(), Box<dyn Error>> {

@@ -37,12 +37,8 @@ struct Member {
     tags: BTreeMap<String, String>,
 }
 
-pub(crate) fn run(command: &Command) -> Result<(), Box<dyn Error>> {
+pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
     let Command::Members { format, connection } = command;
-    smol::block_on(members(format, connection))
-}
-
-async fn members(format: &Format, connection: &Connection) -> Result<(), Box<dyn Error>> {
     let members = connection.get("/v1/agent/members").await;
     let members: Value = members.map_err(failed("Error querying servers"))?;
     if format.json {

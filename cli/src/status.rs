@@ -59,28 +59,26 @@ struct Server {
     role: String,
 }
 
-pub(crate) fn run(options: &Options) -> Result<(), Box<dyn Error>> {
-    smol::block_on(async {
-        if !options.watch {
-            return print(options).await;
+pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
+    if !options.watch {
+        return print(options).await;
+    }
+    loop {
+        if stdout().is_terminal() {
+            // Clears the terminal.
+            output::print(format_args!("\x1b[2J\x1b[H"));
         }
-        loop {
-            if stdout().is_terminal() {
-                // Clears the terminal.
-                output::print(format_args!("\x1b[2J\x1b[H"));
-            }
-            match print(options).await {
-                // Programs read the output.
-                Err(error) if options.format.json => eprintln!("{}", Chain(&*error)),
-                Err(error) => println!("{}", Chain(&*error)),
-                Ok(()) => {}
-            }
-            if !output::end_paragraph() {
-                return Ok(());
-            }
-            smol::Timer::after(Duration::from_secs(1)).await;
+        match print(options).await {
+            // Programs read the output.
+            Err(error) if options.format.json => eprintln!("{}", Chain(&*error)),
+            Err(error) => println!("{}", Chain(&*error)),
+            Ok(()) => {}
         }
-    })
+        if !output::end_paragraph() {
+            return Ok(());
+        }
+        smol::Timer::after(Duration::from_secs(1)).await;
+    }
 }
 
 async fn print(options: &Options) -> Result<(), Box<dyn Error>> {

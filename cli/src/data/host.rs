@@ -7,7 +7,7 @@ use kontiki::host::{StoppedGroup, StoppedHost};
 use kontiki::recovery::StoppedServer;
 use kontiki::{GroupId, Membership};
 
-use super::{Recover, check_others, new_cluster, print_next_steps, snapshot_files};
+use super::{Recover, check_others, new_cluster, print_next_steps};
 use crate::skip::{self, Selection};
 
 /// Prints the data of one group, or that of the server and the list of its groups.
@@ -18,7 +18,7 @@ pub(super) async fn inspect(
 ) -> Result<(), Box<dyn Error>> {
     let Some(group) = group else {
         let server = host.server().await?;
-        let inspected = inspect_one(&server, directory, &"0".repeat(32)).await;
+        let inspected = super::inspect(&server, directory, &("0".repeat(32) + "-")).await;
         for group in host.groups().await? {
             let last = match group.last {
                 Some(last) => format!("last entry {last}"),
@@ -29,16 +29,7 @@ pub(super) async fn inspect(
         return inspected;
     };
     let replica = host.group(GroupId(group)).await?;
-    inspect_one(&replica, directory, &replica.id().to_string().replace('-', "")).await
-}
-
-/// The names of the files of a group begin with the id of its replica.
-async fn inspect_one(
-    server: &StoppedServer,
-    directory: &Path,
-    id: &str,
-) -> Result<(), Box<dyn Error>> {
-    super::inspect(server, snapshot_files(directory, &format!("{id}-"))?).await
+    super::inspect(&replica, directory, &(replica.id().to_string().replace('-', "") + "-")).await
 }
 
 pub(super) async fn recover(options: &Recover, host: StoppedHost) -> Result<(), Box<dyn Error>> {
