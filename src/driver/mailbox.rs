@@ -10,12 +10,12 @@ use crate::common::lock::lock;
 /// returned.
 #[derive(Debug)]
 pub(crate) struct Mailbox<T> {
-    state: Mutex<State<T>>,
+    state: Mutex<MailboxState<T>>,
     max_items: usize,
 }
 
 #[derive(Debug)]
-struct State<T> {
+struct MailboxState<T> {
     items: Vec<T>,
     waker: Option<Waker>,
     closed: bool,
@@ -30,7 +30,7 @@ pub(crate) enum Rejected<T> {
 
 impl<T> Mailbox<T> {
     pub(crate) fn new(max_items: usize) -> Self {
-        let state = State { items: Vec::new(), waker: None, closed: false };
+        let state = MailboxState { items: Vec::new(), waker: None, closed: false };
         Self { state: Mutex::new(state), max_items }
     }
 

@@ -386,7 +386,7 @@ impl Bundle {
 
 /// The reason for a transfer, which determines the next step.
 #[derive(Debug)]
-pub(super) enum Purpose {
+pub(super) enum Trigger {
     /// This leader is to be removed from the cluster, or to become a learner. The change continues
     /// when another server leads, or on this server if no other can lead.
     Change(ChangeRequest),

@@ -30,7 +30,7 @@ pub(crate) struct Status<'a> {
 }
 
 /// What a leader knows about a member.
-pub(crate) struct Progress {
+pub(crate) struct PeerProgress {
     /// The last entry that the member has acknowledged.
     pub(crate) matched: u64,
     pub(crate) receives_snapshot: bool,
@@ -67,10 +67,10 @@ impl Engine {
     }
 
     /// Returns the progress of a member, or `None` for other servers.
-    pub(crate) fn progress(&self, id: u64) -> Option<Progress> {
+    pub(crate) fn progress(&self, id: u64) -> Option<PeerProgress> {
         let progress = self.raw.raft.prs().get(id)?;
         let receives_snapshot = progress.state == ProgressState::Snapshot;
-        Some(Progress { matched: progress.matched, receives_snapshot })
+        Some(PeerProgress { matched: progress.matched, receives_snapshot })
     }
 
     /// Returns the last entry that all selected members have acknowledged. There is no limit on

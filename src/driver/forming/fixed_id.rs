@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::FirstWrite;
-use super::state::{Checking, Forming, State};
+use super::state::{Checking, Forming, Phase};
 use crate::driver::messages::{BootstrapResult, RequestKind, Responder};
 use crate::driver::turn::Turn;
 use crate::membership::{Cluster, Introduction, Member};
@@ -42,7 +42,7 @@ impl Forming {
             }
         }
         let checking = Checking { cluster, responder, pending, deadline };
-        self.state = State::Checking(Box::new(checking));
+        self.state = Phase::Checking(Box::new(checking));
         self.continue_checking(turn)
     }
 
@@ -53,7 +53,7 @@ impl Forming {
         address: &str,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
-        let State::Checking(checking) = &mut self.state else { return None };
+        let Phase::Checking(checking) = &mut self.state else { return None };
         // `Unknown` means that no response has arrived, or that the node stops.
         if round != self.checks || result == Err(Rejection::Unknown) {
             return None;
@@ -66,7 +66,7 @@ impl Forming {
             && found.announced(turn.env.id).is_some()
         {
             let responder = checking.responder.take();
-            self.state = State::Searching;
+            self.state = Phase::Searching;
             responder.fail(BootstrapError::LostData { id: turn.env.id });
             return None;
         }
@@ -75,9 +75,9 @@ impl Forming {
 
     /// Forms the cluster when all founders have responded, or at the deadline.
     pub(super) fn continue_checking(&mut self, turn: &Turn) -> Option<FirstWrite> {
-        let State::Checking(checking) = &self.state else { return None };
+        let Phase::Checking(checking) = &self.state else { return None };
         if (checking.pending.is_empty() || checking.deadline <= turn.now)
-            && let State::Checking(checking) = self.take_state()
+            && let Phase::Checking(checking) = self.take_state()
         {
             return Some(self.found(checking.cluster, checking.responder));
         }

@@ -1,6 +1,6 @@
 //! Makes this server part of a cluster, and introduces it to other servers that look for one.
 //!
-//! One state machine ([`State`]) does this. Its events are ticks, calls, responses, finished
+//! One state machine ([`Phase`]) does this. Its events are ticks, calls, responses, finished
 //! writes and an applied membership:
 //!
 //! | from | event | to |
@@ -31,7 +31,7 @@ mod fixed_id;
 pub(super) mod state;
 
 use self::first_members::{check_first_members, cluster_of};
-use self::state::{CatchingUp, Forming, Founding, Joining, State, no_response};
+use self::state::{CatchingUp, Forming, Founding, Joining, Phase, no_response};
 use super::messages::{
     BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
 };
@@ -57,12 +57,12 @@ impl Forming {
     /// Takes the next step into a cluster. `is_applying` states whether the state machine works.
     pub(super) fn tick(&mut self, turn: &mut Turn, is_applying: bool) -> Option<FirstWrite> {
         match self.state {
-            State::Searching => return self.search(turn),
-            State::Checking(_) => return self.continue_checking(turn),
-            State::Founding(_) => self.expire_founding(turn),
-            State::Joining(_) => self.request_join(turn),
-            State::CatchingUp(_) => self.catch_up(turn, is_applying),
-            State::Member => {}
+            Phase::Searching => return self.search(turn),
+            Phase::Checking(_) => return self.continue_checking(turn),
+            Phase::Founding(_) => self.expire_founding(turn),
+            Phase::Joining(_) => self.request_join(turn),
+            Phase::CatchingUp(_) => self.catch_up(turn, is_applying),
+            Phase::Member => {}
         }
         None
     }
@@ -127,7 +127,7 @@ impl Forming {
         address: &str,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
-        if matches!(self.state, State::Checking(_)) {
+        if matches!(self.state, Phase::Checking(_)) {
             return self.handle_founder(turn, round, address, result);
         }
         let Some(search) = &mut self.search else {
@@ -157,7 +157,7 @@ impl Forming {
         token: &str,
         responder: Responder<BootstrapResult>,
     ) -> Option<FirstWrite> {
-        let error = if !matches!(self.state, State::Searching) {
+        let error = if !matches!(self.state, Phase::Searching) {
             BootstrapError::AlreadyInitialized
         } else if self.search.is_some() {
             // The other listed servers may be forming a cluster with this one.
@@ -184,7 +184,7 @@ impl Forming {
     fn found(&mut self, cluster: Cluster, responder: Responder<BootstrapResult>) -> FirstWrite {
         let system = cluster.membership.encode();
         let founding = Founding { cluster, responder, log_write: None };
-        self.state = State::Founding(Box::new(founding));
+        self.state = Phase::Founding(Box::new(founding));
         FirstWrite::Snapshot(SnapshotMeta { log_id: FIRST, system, size_bytes: 0 })
     }
 
@@ -194,13 +194,13 @@ impl Forming {
         turn: &Turn,
         result: Result<TakenSnapshot, SaveError>,
     ) -> Option<FirstWrite> {
-        let State::Founding(founding) = &mut self.state else { return None };
+        let Phase::Founding(founding) = &mut self.state else { return None };
         let meta = match result {
             Ok(taken) => taken.meta,
             Err(error) => {
                 // The log was not written, so this server may form a cluster later.
                 let (responder, reason) = (founding.responder.take(), error.to_string());
-                self.state = State::Searching;
+                self.state = Phase::Searching;
                 turn.shared.count_snapshot_failure();
                 self.report_join_error(turn, Some(JoinError::Snapshot { reason: reason.clone() }));
                 responder.fail(BootstrapError::Snapshot { reason });
@@ -223,7 +223,7 @@ impl Forming {
     ///
     /// The state machine has no time limit, because its first state may be large.
     fn expire_founding(&mut self, turn: &Turn) {
-        let State::Founding(founding) = &mut self.state else { return };
+        let Phase::Founding(founding) = &mut self.state else { return };
         let log_write = founding.log_write.as_ref().map(|(_, began)| *began);
         let began = log_write.or_else(|| turn.shared.store_call());
         if began.is_some_and(|began| turn.now >= began + turn.env.config.request_timeout) {
@@ -239,10 +239,10 @@ impl Forming {
         responder: Responder<JoinResult>,
         deadline: Instant,
     ) {
-        if !matches!(self.state, State::Searching) {
+        if !matches!(self.state, Phase::Searching) {
             return responder.fail(JoinError::AlreadyInitialized);
         }
-        self.state = State::Joining(Joining {
+        self.state = Phase::Joining(Joining {
             addresses,
             requests: 0,
             next_request: turn.now,
@@ -259,7 +259,7 @@ impl Forming {
 
     /// Sends a request to join to the next address, if one is due.
     fn request_join(&mut self, turn: &mut Turn) {
-        let State::Joining(joining) = &mut self.state else { return };
+        let Phase::Joining(joining) = &mut self.state else { return };
         let config = &turn.env.config;
         if joining.deadline <= turn.now || joining.addresses.is_empty() {
             let (addresses, transport) = (joining.addresses.clone(), &**turn.network.transport());
@@ -281,7 +281,7 @@ impl Forming {
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
         // After one request was accepted, the responses to the others do not matter.
-        let State::Joining(joining) = &mut self.state else { return None };
+        let Phase::Joining(joining) = &mut self.state else { return None };
         let error = match result {
             Ok(Reply::Joined { cluster }) => {
                 let (responder, deadline) = (joining.responder.take(), joining.deadline);
@@ -312,7 +312,7 @@ impl Forming {
     /// Returns to the search. Reports the error to the caller, or in the status if a listed server
     /// has reported the cluster.
     fn fail_joining(&mut self, turn: &Turn, error: JoinError) {
-        let State::Joining(joining) = self.take_state() else { return };
+        let Phase::Joining(joining) = self.take_state() else { return };
         match joining.responder {
             Responder::None => self.report_join_error(turn, Some(error)),
             caller => caller.fail(error),
@@ -328,7 +328,7 @@ impl Forming {
         caller: Responder<JoinResult>,
         deadline: Instant,
     ) -> FirstWrite {
-        self.state = State::CatchingUp(CatchingUp::new(cluster, caller, deadline, turn.now));
+        self.state = Phase::CatchingUp(CatchingUp::new(cluster, caller, deadline, turn.now));
         let identity = Some(turn.env.identity(cluster));
         // The log is idle, because an uninitialized server writes nothing else.
         FirstWrite::Log(Box::new(WriteBatch { identity, sync: true, ..WriteBatch::default() }))
@@ -338,19 +338,19 @@ impl Forming {
     /// position of the first state if it has formed one.
     pub(super) fn initialized(&mut self, turn: &mut Turn) -> Option<LogId> {
         match self.state {
-            State::Founding(_) => return self.founded(turn),
-            State::CatchingUp(CatchingUp { cluster, .. }) => {
+            Phase::Founding(_) => return self.founded(turn),
+            Phase::CatchingUp(CatchingUp { cluster, .. }) => {
                 turn.shared.set_cluster(cluster);
                 warn_if_open(turn);
             }
-            State::Searching | State::Checking(_) | State::Joining(_) | State::Member => {}
+            Phase::Searching | Phase::Checking(_) | Phase::Joining(_) | Phase::Member => {}
         }
         None
     }
 
     /// Starts the core on the first state of a cluster, which is durable now.
     fn founded(&mut self, turn: &mut Turn) -> Option<LogId> {
-        let State::Founding(founding) = self.take_state() else { return None };
+        let Phase::Founding(founding) = self.take_state() else { return None };
         let Founding { cluster: Cluster { id, membership }, responder, log_write } = *founding;
         let recovered = Recovered {
             identity: Some(turn.env.identity(id)),
@@ -396,7 +396,7 @@ impl Forming {
         let is_restoring = turn.core.is_installing() || is_applying;
         let is_in_contact = turn.network.take_contact();
         let (now, timeout) = (turn.now, turn.env.config.request_timeout);
-        let State::CatchingUp(state) = &mut self.state else { return };
+        let Phase::CatchingUp(state) = &mut self.state else { return };
         if is_restoring || received != state.received.0 {
             state.received = (received, now);
         }
@@ -416,7 +416,7 @@ impl Forming {
     /// names this server. A command proposed earlier could be part of the first snapshot, and its
     /// response would be lost.
     pub(super) fn finish_joining(&mut self, turn: &Turn, has_restore: bool) {
-        if !matches!(self.state, State::CatchingUp(_)) {
+        if !matches!(self.state, Phase::CatchingUp(_)) {
             return;
         }
         let membership = turn.core.membership();
@@ -425,7 +425,7 @@ impl Forming {
             && !turn.core.is_installing()
             && !has_restore
             && turn.is_membership_published();
-        if is_ready && let State::CatchingUp(joined) = self.take_state() {
+        if is_ready && let Phase::CatchingUp(joined) = self.take_state() {
             self.become_member(turn);
             joined.responder.respond_locally(Ok(()));
         }
@@ -434,7 +434,7 @@ impl Forming {
     /// Ends the search for a cluster.
     fn become_member(&mut self, turn: &Turn) {
         self.report_join_error(turn, None);
-        (self.state, self.search) = (State::Member, None);
+        (self.state, self.search) = (Phase::Member, None);
     }
 
     /// Publishes and logs why a server that is started with a list is not part of a cluster yet,
@@ -481,10 +481,10 @@ impl Forming {
     /// servers must not form another cluster in the meantime.
     fn known_cluster(&self, turn: &Turn) -> Option<Cluster> {
         let id = match &self.state {
-            State::Searching | State::Checking(_) | State::Joining(_) => return None,
-            State::Founding(founding) => return Some(founding.cluster.clone()),
-            State::CatchingUp(catching_up) => catching_up.cluster,
-            State::Member => turn.shared.local().cluster,
+            Phase::Searching | Phase::Checking(_) | Phase::Joining(_) => return None,
+            Phase::Founding(founding) => return Some(founding.cluster.clone()),
+            Phase::CatchingUp(catching_up) => catching_up.cluster,
+            Phase::Member => turn.shared.local().cluster,
         };
         Some(Cluster { id, membership: turn.shared.status().membership })
     }

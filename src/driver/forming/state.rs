@@ -16,17 +16,17 @@ use crate::transport::Transport;
 /// How far this server is on its way into a cluster.
 #[derive(Debug)]
 pub(crate) struct Forming {
-    pub(super) state: State,
+    pub(super) state: Phase,
     /// The search for the servers in [`Config::cluster`](crate::Config::cluster). `None` once this
     /// server is a member, or if no servers are listed.
     pub(super) search: Option<Search>,
-    /// The number of times that this server has begun [`State::Checking`].
+    /// The number of times that this server has begun [`Phase::Checking`].
     pub(super) checks: u64,
 }
 
 /// The transitions are listed in `mod.rs`.
 #[derive(Debug)]
-pub(super) enum State {
+pub(super) enum Phase {
     /// The server is not part of a cluster. It searches for the listed servers, or waits for a
     /// call.
     Searching,
@@ -108,14 +108,14 @@ impl Forming {
     /// Returns the state in which a server starts. `cluster` is nil if it is uninitialized.
     pub(crate) fn new(cluster: ClusterId, core: &Core, env: &Env, now: Instant) -> Self {
         let state = if cluster.is_nil() {
-            State::Searching
+            Phase::Searching
         } else if core.membership().members().next().is_some() {
-            State::Member
+            Phase::Member
         } else {
-            State::CatchingUp(CatchingUp::new(cluster, Responder::None, now, now))
+            Phase::CatchingUp(CatchingUp::new(cluster, Responder::None, now, now))
         };
         let (address, listed) = (&env.config.address, &env.config.cluster);
-        let is_searching = !listed.is_empty() && !matches!(state, State::Member);
+        let is_searching = !listed.is_empty() && !matches!(state, Phase::Member);
         let search = is_searching.then(|| Search {
             formation: Formation::new(env.id, address, listed),
             is_requesting: false,
@@ -128,12 +128,12 @@ impl Forming {
 
     /// Returns whether this server is part of a cluster and has its state.
     pub(crate) fn is_member(&self) -> bool {
-        matches!(self.state, State::Member)
+        matches!(self.state, Phase::Member)
     }
 
     /// Returns the state, and continues the search.
-    pub(super) fn take_state(&mut self) -> State {
-        std::mem::replace(&mut self.state, State::Searching)
+    pub(super) fn take_state(&mut self) -> Phase {
+        std::mem::replace(&mut self.state, Phase::Searching)
     }
 
     /// Drops the responder of a pending call, because the node stops. The call returns the reason
@@ -144,7 +144,7 @@ impl Forming {
 
     /// Returns whether this server writes the first state of a cluster.
     pub(crate) fn is_founding(&self) -> bool {
-        matches!(self.state, State::Founding(_))
+        matches!(self.state, Phase::Founding(_))
     }
 }
 

@@ -11,7 +11,7 @@ mod preferred_leader;
 
 use self::preferred_leader::{PreferredLeader, find_preferred};
 use super::messages::{
-    ChangeRequest, Completion, Next, Purpose, RequestKind, Responder, TransferResult,
+    ChangeRequest, Completion, Next, RequestKind, Responder, TransferResult, Trigger,
 };
 use super::peers::probes::REQUEST_APPLIED;
 use super::turn::Turn;
@@ -25,15 +25,15 @@ use crate::transport::RequestBody;
 #[derive(Default)]
 pub(super) struct Leadership {
     /// There is at most one. It is pending until the target leads or this server serves again.
-    transfer: Option<Transfer>,
+    transfer: Option<PendingTransfer>,
     preferred_leader: PreferredLeader,
     /// The time at which a leader whose state machine hangs contacts the other voters again.
     next_applied_request: Option<Instant>,
 }
 
-struct Transfer {
+struct PendingTransfer {
     target: NodeId,
-    purpose: Purpose,
+    trigger: Trigger,
     /// The time until which this server waits for a new leader after it has stepped down.
     deadline: Instant,
 }
@@ -73,7 +73,7 @@ impl Leadership {
             Some(_) if self.transfer.is_some() => Err(TransferError::InProgress),
             Some(_) if target == turn.env.id => Ok(()),
             Some(_) => {
-                self.start(turn, target, Purpose::Request(responder), deadline);
+                self.start(turn, target, Trigger::Request(responder), deadline);
                 return Next::Nothing;
             }
         };
@@ -90,14 +90,14 @@ impl Leadership {
         let target = best_target(turn, after).filter(|_| !self.is_busy());
         let Some(target) = target else { return Next::Propose(request) };
         let deadline = request.deadline;
-        self.start(turn, target, Purpose::Change(request), deadline);
+        self.start(turn, target, Trigger::Change(request), deadline);
         Next::Nothing
     }
 
     /// Shuts the node down for a caller. A leader transfers its leadership first, so that the
     /// cluster does not wait for an election timeout.
     pub(super) fn request_shutdown(&mut self, turn: &mut Turn) {
-        if matches!(self.transfer, Some(Transfer { purpose: Purpose::Shutdown, .. })) {
+        if matches!(self.transfer, Some(PendingTransfer { trigger: Trigger::Shutdown, .. })) {
             return;
         }
         if turn.core.can_serve()
@@ -106,7 +106,7 @@ impl Leadership {
             // It would otherwise stop before the target of an earlier transfer can campaign.
             self.fail_all(turn, &StopReason::Shutdown);
             let deadline = turn.now + turn.env.config.election_timeout;
-            return self.start(turn, target, Purpose::Shutdown, deadline);
+            return self.start(turn, target, Trigger::Shutdown, deadline);
         }
         turn.shutdown.begin(StopReason::Shutdown);
     }
@@ -114,19 +114,19 @@ impl Leadership {
     /// Fails the transfer because the node stops. Another server that requested it gets no
     /// response.
     pub(super) fn fail_all(&mut self, turn: &mut Turn, reason: &StopReason) {
-        match self.transfer.take().map(|transfer| transfer.purpose) {
-            Some(Purpose::Change(request)) => {
+        match self.transfer.take().map(|transfer| transfer.trigger) {
+            Some(Trigger::Change(request)) => {
                 turn.respond(request.responder, Err(MembershipError::Stopped(reason.clone())))
             }
-            Some(Purpose::Request(responder)) => responder.fail(reason.clone()),
-            Some(Purpose::Shutdown) | None => {}
+            Some(Trigger::Request(responder)) => responder.fail(reason.clone()),
+            Some(Trigger::Shutdown) | None => {}
         }
     }
 
-    fn start(&mut self, turn: &mut Turn, target: NodeId, purpose: Purpose, deadline: Instant) {
+    fn start(&mut self, turn: &mut Turn, target: NodeId, trigger: Trigger, deadline: Instant) {
         // After this leader has stepped down, a new one should be elected soon.
         let deadline = deadline.min(turn.now + 3 * turn.env.config.election_timeout);
-        self.transfer = Some(Transfer { target, purpose, deadline });
+        self.transfer = Some(PendingTransfer { target, trigger, deadline });
         turn.reporter.transfer_started(target, turn.core.term());
         turn.core.handle_transfer(target.raft_id());
     }
@@ -134,21 +134,21 @@ impl Leadership {
     /// Responds to the caller of a transfer that has ended, or continues with the removal of this
     /// server.
     pub(super) fn finish_transfer(&mut self, turn: &mut Turn) -> Next {
-        let Some((purpose, result)) = self.take_ended(turn.now, &turn.core) else {
+        let Some((trigger, result)) = self.take_ended(turn.now, &turn.core) else {
             return Next::Nothing;
         };
         if result.is_err() {
             turn.reporter.transfer_failed();
         }
-        match purpose {
+        match trigger {
             // No other server can lead. This leader commits its own removal and steps down.
-            Purpose::Change(request) if turn.core.is_leader() => Next::Propose(request),
-            Purpose::Change(request) if request.responder.is_local() => Next::Change(request),
+            Trigger::Change(request) if turn.core.is_leader() => Next::Propose(request),
+            Trigger::Change(request) if request.responder.is_local() => Next::Change(request),
             // The server that sent the request sends it to the new leader.
-            Purpose::Change(request) => request.reject(NoLeader::default()),
-            Purpose::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
+            Trigger::Change(request) => request.reject(NoLeader::default()),
+            Trigger::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
             // Another server leads now, or no other server can.
-            Purpose::Shutdown => {
+            Trigger::Shutdown => {
                 turn.shutdown.begin(StopReason::Shutdown);
                 Next::Nothing
             }
@@ -156,7 +156,7 @@ impl Leadership {
     }
 
     /// Returns the purpose and the result of a transfer that has ended.
-    fn take_ended(&mut self, now: Instant, core: &Core) -> Option<(Purpose, TransferResult)> {
+    fn take_ended(&mut self, now: Instant, core: &Core) -> Option<(Trigger, TransferResult)> {
         let transfer = self.transfer.as_ref()?;
         let result = if core.is_leader() {
             match core.transfer_target() {
@@ -171,7 +171,7 @@ impl Leadership {
         } else {
             return None;
         };
-        self.transfer.take().map(|transfer| (transfer.purpose, result))
+        self.transfer.take().map(|transfer| (transfer.trigger, result))
     }
 
     /// Reports a state machine that hangs. A leader also requests the last applied entry of the
@@ -194,7 +194,7 @@ impl Leadership {
         let has_applied = stall.is_some_and(|stall| stall.at.index <= applied);
         if has_applied && self.may_transfer(turn) && turn.core.membership().is_voter(from) {
             let deadline = turn.now + turn.env.config.request_timeout;
-            self.start(turn, from, Purpose::Request(Responder::None), deadline);
+            self.start(turn, from, Trigger::Request(Responder::None), deadline);
         }
     }
 

@@ -14,7 +14,7 @@ type LogBox = Box<dyn LogStore>;
 ///
 /// While a write is pending, the core merges all further changes into the next one.
 pub(crate) struct LogWriter {
-    state: State,
+    state: StoreState,
     /// The write in progress.
     write: Write,
     /// `true` if the store had little space after the last write.
@@ -36,7 +36,7 @@ pub(crate) enum Write {
     SpaceCheck,
 }
 
-enum State {
+enum StoreState {
     Idle(LogBox),
     Writing(BoxFuture<'static, (LogBox, Result<(), StorageError>)>),
     /// The write has ended, and the event loop has not taken its result yet.
@@ -49,7 +49,7 @@ impl LogWriter {
     pub(crate) fn new(log: LogBox) -> Self {
         Self {
             reader: log.reader(),
-            state: State::Idle(log),
+            state: StoreState::Idle(log),
             write: Write::Initialization,
             is_full: false,
             space_checked_at: None,
@@ -89,25 +89,25 @@ impl LogWriter {
 
     /// Lets the current write make progress. [`poll`](Self::poll) returns its result.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) {
-        if let State::Writing(write) = &mut self.state
+        if let StoreState::Writing(write) = &mut self.state
             && let Poll::Ready((log, result)) = write.as_mut().poll(cx)
         {
-            self.state = State::Written(log, result);
+            self.state = StoreState::Written(log, result);
         }
     }
 
     /// Returns the write that has finished.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Write, StorageError>> {
         self.advance(cx);
-        let (log, result) = match std::mem::replace(&mut self.state, State::Taken) {
-            State::Written(log, result) => (log, result),
+        let (log, result) = match std::mem::replace(&mut self.state, StoreState::Taken) {
+            StoreState::Written(log, result) => (log, result),
             unfinished => {
                 self.state = unfinished;
                 return Poll::Pending;
             }
         };
         self.is_full = log.is_full();
-        self.state = State::Idle(log);
+        self.state = StoreState::Idle(log);
         self.current = None;
         Poll::Ready(result.map(|()| std::mem::replace(&mut self.write, Write::Initialization)))
     }
@@ -125,7 +125,7 @@ impl LogWriter {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        matches!(self.state, State::Idle(_))
+        matches!(self.state, StoreState::Idle(_))
     }
 
     pub(crate) fn reader(&self) -> Arc<dyn LogReader> {
@@ -134,10 +134,11 @@ impl LogWriter {
 
     fn start(&mut self, write: Write, batch: WriteBatch) {
         self.write = write;
-        let State::Idle(mut log) = std::mem::replace(&mut self.state, State::Taken) else {
+        let StoreState::Idle(mut log) = std::mem::replace(&mut self.state, StoreState::Taken)
+        else {
             unreachable!("a write starts only while the writer is idle");
         };
-        self.state = State::Writing(Box::pin(async move {
+        self.state = StoreState::Writing(Box::pin(async move {
             let result = log.write(batch).await;
             (log, result)
         }));

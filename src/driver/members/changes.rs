@@ -20,12 +20,12 @@ pub(crate) struct MembershipChanges {
 struct PendingChange {
     responder: Responder<ChangeResult>,
     deadline: Instant,
-    step: Step,
+    step: ChangeStage,
 }
 
 /// What the caller of a change waits for.
 #[derive(Debug)]
-enum Step {
+enum ChangeStage {
     Commit {
         needs_confirmation: bool,
     },
@@ -41,14 +41,14 @@ impl MembershipChanges {
         deadline: Instant,
         needs_confirmation: bool,
     ) {
-        let step = Step::Commit { needs_confirmation };
+        let step = ChangeStage::Commit { needs_confirmation };
         self.pending = Some(PendingChange { responder, deadline, step });
     }
 
     /// Records the repeated removal of a server. The handle sends it again when the voters have
     /// confirmed the membership.
     pub(crate) fn postpone(&mut self, responder: Responder<ChangeResult>, deadline: Instant) {
-        let step = Step::Confirmation(Box::new(Err(MembershipError::InProgress)));
+        let step = ChangeStage::Confirmation(Box::new(Err(MembershipError::InProgress)));
         self.pending = Some(PendingChange { responder, deadline, step });
     }
 
@@ -66,7 +66,7 @@ impl MembershipChanges {
     /// confirm it first.
     pub(crate) fn complete(&mut self, outcome: ChangeOutcome) -> Option<Completion> {
         let change = self.pending.as_mut()?;
-        let Step::Commit { needs_confirmation } = change.step else { return None };
+        let ChangeStage::Commit { needs_confirmation } = change.step else { return None };
         let result = match outcome {
             ChangeOutcome::Done(membership) => Ok(*membership),
             ChangeOutcome::Superseded => Err(NoLeader::default().into()),
@@ -74,7 +74,7 @@ impl MembershipChanges {
         };
         let has_caller = !matches!(change.responder, Responder::None);
         if needs_confirmation && has_caller && result.is_ok() {
-            change.step = Step::Confirmation(Box::new(result));
+            change.step = ChangeStage::Confirmation(Box::new(result));
             return None;
         }
         self.pending.take().map(|change| Completion::change(change.responder, result))
@@ -84,7 +84,7 @@ impl MembershipChanges {
     /// time has ended.
     pub(crate) fn take_confirmed(&mut self, turn: &Turn) -> Option<Completion> {
         let change = self.pending.as_mut()?;
-        let Step::Confirmation(result) = &change.step else { return None };
+        let ChangeStage::Confirmation(result) = &change.step else { return None };
         if !turn.core.is_leader() {
             // Only the responses to its last messages can still arrive.
             change.deadline = change.deadline.min(turn.now + turn.env.config.election_timeout);
@@ -121,7 +121,7 @@ impl MembershipChanges {
     }
 }
 
-impl Step {
+impl ChangeStage {
     /// Returns the error for a caller that cannot wait any longer.
     fn error(&self) -> MembershipError {
         match self {

@@ -13,11 +13,11 @@ use crate::transport::Rejection;
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
     /// `None` while the leader accepts commands.
-    rejected: Option<Rejected>,
+    rejected: Option<BackoffState>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Rejected {
+struct BackoffState {
     /// The limit that the leader has reached, if it is overloaded.
     limit: Option<usize>,
     pause: Duration,
@@ -69,7 +69,7 @@ impl Backoff {
             Rejection::Overloaded { limit } => Some(*limit),
             _ => None,
         };
-        self.rejected = Some(Rejected { limit, pause, next_probe: now + pause, probe: None });
+        self.rejected = Some(BackoffState { limit, pause, next_probe: now + pause, probe: None });
     }
 }
 

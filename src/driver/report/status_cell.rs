@@ -16,7 +16,7 @@ use crate::results::status::Status;
 /// Holds the latest status. Readers never wait for the event loop.
 #[derive(Debug)]
 pub(crate) struct StatusCell {
-    state: Mutex<State>,
+    state: Mutex<WatchedStatus>,
     /// Copies of some fields, for reads of the local state without a lock.
     applied: AtomicU64,
     lag: AtomicU64,
@@ -35,7 +35,7 @@ pub(crate) struct Position {
 }
 
 #[derive(Debug)]
-struct State {
+struct WatchedStatus {
     status: Status,
     /// Counts the changes that watchers are notified of.
     version: u64,
@@ -51,7 +51,7 @@ struct State {
 impl StatusCell {
     pub(in crate::driver) fn new(status: Status) -> Arc<Self> {
         let cell = Self {
-            state: Mutex::new(State {
+            state: Mutex::new(WatchedStatus {
                 status,
                 version: 0,
                 wakers: BTreeMap::new(),
@@ -121,7 +121,7 @@ impl StatusCell {
     }
 }
 
-impl State {
+impl WatchedStatus {
     /// Drops the oldest events, so that at most `max` stay.
     fn drop_events(&mut self, max: usize) {
         let surplus = self.events.len().saturating_sub(max);

@@ -18,7 +18,7 @@ pub(crate) struct SessionTable {
     /// The log time. Only entries of the leader advance it, because the clocks of the servers
     /// differ.
     now: Duration,
-    sessions: BTreeMap<SessionId, Session>,
+    sessions: BTreeMap<SessionId, StoredSession>,
     /// The sessions in order of their last use.
     by_last_use: BTreeMap<u64, SessionId>,
     /// The number of uses of all sessions.
@@ -27,7 +27,7 @@ pub(crate) struct SessionTable {
 }
 
 #[derive(Debug, Default)]
-struct Session {
+struct StoredSession {
     /// The number of the last use, which is unique among all sessions.
     last_use: u64,
     /// The log time of the last use.
@@ -122,7 +122,7 @@ impl SessionTable {
         table.now = read(&mut bytes)?;
         for _ in 0..read::<u64>(&mut bytes)? {
             let id = read_session(&mut bytes)?;
-            let session @ Session { last_use, used_at, .. } = read(&mut bytes)?;
+            let session @ StoredSession { last_use, used_at, .. } = read(&mut bytes)?;
             let is_repeated = table.by_last_use.insert(last_use, id).is_some()
                 || table.sessions.insert(id, session).is_some();
             if is_repeated || used_at > table.now || !(1..u64::MAX).contains(&last_use) {
@@ -142,7 +142,7 @@ impl SessionTable {
     }
 
     /// Records a use of a session, if it exists.
-    fn touch(&mut self, id: SessionId) -> Option<&mut Session> {
+    fn touch(&mut self, id: SessionId) -> Option<&mut StoredSession> {
         let session = self.sessions.get_mut(&id)?;
         self.uses += 1;
         self.by_last_use.remove(&session.last_use);
@@ -236,7 +236,7 @@ impl AppliedNumbers {
     }
 }
 
-fields! { Session { last_use, used_at, applied } }
+fields! { StoredSession { last_use, used_at, applied } }
 
 impl Field for AppliedNumbers {
     fn write(&self, out: &mut Encoder) {

@@ -27,7 +27,7 @@ pub(crate) struct SnapshotTransfers {
     /// Set when the current transfers are cancelled.
     is_cancelled: Arc<AtomicBool>,
     /// The sent bytes and the size of each snapshot, by its receiver.
-    progress: BTreeMap<u64, Progress>,
+    progress: BTreeMap<u64, TransferProgress>,
     /// The number of the last transfer.
     number: u64,
     /// The time at which the last transfer has failed.
@@ -37,8 +37,8 @@ pub(crate) struct SnapshotTransfers {
 }
 
 #[derive(Debug)]
-struct Progress {
-    transfer: Transfer,
+struct TransferProgress {
+    transfer: SnapshotTransfer,
     log_id: LogId,
     size_bytes: u64,
     /// The last observed number of sent bytes, and since when it has been the same.
@@ -76,9 +76,9 @@ impl SnapshotTransfers {
         meta: &SnapshotMeta,
         runtime: Arc<dyn Runtime>,
         now: Instant,
-    ) -> Transfer {
+    ) -> SnapshotTransfer {
         self.number += 1;
-        let transfer = Transfer {
+        let transfer = SnapshotTransfer {
             number: self.number,
             runtime,
             limit: Arc::clone(&self.limit),
@@ -87,7 +87,8 @@ impl SnapshotTransfers {
             read_failure: Arc::default(),
         };
         let (log_id, size_bytes) = (meta.log_id, meta.size_bytes);
-        let progress = Progress { transfer: transfer.clone(), log_id, size_bytes, last: (0, now) };
+        let progress =
+            TransferProgress { transfer: transfer.clone(), log_id, size_bytes, last: (0, now) };
         self.progress.insert(peer, progress);
         transfer
     }
@@ -122,7 +123,7 @@ impl SnapshotTransfers {
     pub(crate) fn is_active(&mut self, now: Instant) -> bool {
         let is_recent = |at| now.saturating_duration_since(at) < RETRY_TIME;
         let mut is_active = self.failed_at.is_some_and(is_recent);
-        for Progress { transfer, last, .. } in self.progress.values_mut() {
+        for TransferProgress { transfer, last, .. } in self.progress.values_mut() {
             let sent = transfer.sent.load(Ordering::Relaxed);
             if sent != last.0 {
                 *last = (sent, now);
@@ -150,7 +151,7 @@ struct RateLimit {
 
 /// The state that one transfer shares with the node.
 #[derive(Clone, Debug)]
-pub(crate) struct Transfer {
+pub(crate) struct SnapshotTransfer {
     pub(crate) number: u64,
     runtime: Arc<dyn Runtime>,
     limit: Arc<RateLimit>,
@@ -168,7 +169,7 @@ struct ReadFailure {
     may_be_temporary: bool,
 }
 
-impl Transfer {
+impl SnapshotTransfer {
     /// Opens the snapshot, and records if it is unreadable.
     async fn open(
         &self,
@@ -205,7 +206,7 @@ impl Transfer {
 /// A snapshot that is being sent.
 struct SentSnapshot {
     body: ByteReader,
-    transfer: Transfer,
+    transfer: SnapshotTransfer,
     pause: Option<Pin<Box<dyn Timer>>>,
 }
 
@@ -235,7 +236,7 @@ impl AsyncRead for SentSnapshot {
 pub(crate) async fn send_snapshot(
     snapshots: Arc<dyn SnapshotStore>,
     transport: Arc<dyn Transport>,
-    transfer: Transfer,
+    transfer: SnapshotTransfer,
     meta: SnapshotMeta,
     peer: Peer,
     head: Message,
@@ -279,7 +280,7 @@ async fn begins_with(
     store: &dyn SnapshotStore,
     meta: &SnapshotMeta,
     part: ReceivedPart,
-    transfer: &Transfer,
+    transfer: &SnapshotTransfer,
 ) -> bool {
     let Ok(snapshot) = store.open(meta, 0).await else { return false };
     let (mut snapshot, mut hash) = (snapshot.take(part.bytes), Sha256::new());
