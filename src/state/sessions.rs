@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
-use crate::common::codec::{Encoder, Field, encode, fields, read};
+use crate::common::codec::{Encoder, Field, fields, read};
 use crate::common::id::SessionId;
 use crate::error::DecodeError;
 
@@ -20,16 +20,7 @@ pub struct CommandId {
     pub number: u64,
 }
 
-impl CommandId {
-    pub(crate) fn write(self, out: &mut BytesMut) {
-        out.put_slice(&self.session.to_bytes());
-        out.put_u64_le(self.number);
-    }
-
-    pub(crate) fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok(Self { session: read(bytes)?, number: read(bytes)? })
-    }
-}
+fields! { CommandId { session, number } }
 
 /// Limits of the sessions of a cluster.
 ///
@@ -59,14 +50,6 @@ impl Default for SessionLimits {
 }
 
 impl SessionLimits {
-    pub(crate) fn write(&self, out: &mut BytesMut) {
-        out.put_slice(&encode(self));
-    }
-
-    pub(crate) fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        read(bytes)
-    }
-
     /// Returns the interval at which the leader advances the log time.
     pub(crate) fn step(&self) -> Duration {
         self.timeout / 10
@@ -76,14 +59,14 @@ impl SessionLimits {
 fields! { SessionLimits { timeout, max_sessions, max_response_bytes } }
 
 pub(crate) fn encode_command(id: CommandId, command: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(COMMAND_HEAD_BYTES + command.len());
-    id.write(&mut out);
-    out.put_slice(command);
-    out.freeze()
+    let mut out = Encoder::default();
+    out.open.reserve(COMMAND_HEAD_BYTES + command.len());
+    out.put(&id).raw(command);
+    out.into_bytes()
 }
 
 pub(crate) fn decode_command(mut bytes: Bytes) -> Result<(CommandId, Bytes), DecodeError> {
-    Ok((CommandId::read(&mut bytes)?, bytes))
+    Ok((read(&mut bytes)?, bytes))
 }
 
 /// The result of a command of a session.
@@ -113,10 +96,6 @@ impl Outcome {
             _ => Self::Expired,
         }
     }
-}
-
-pub(crate) fn read_session(bytes: &mut Bytes) -> Result<SessionId, DecodeError> {
-    read(bytes)
 }
 
 /// The length of the id before a command.

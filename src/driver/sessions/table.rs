@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::common::codec::{Encoder, Field, fields, read};
 use crate::common::id::SessionId;
 use crate::error::DecodeError;
-use crate::state::sessions::{CommandId, Outcome, SessionLimits, read_session};
+use crate::state::sessions::{CommandId, Outcome, SessionLimits};
 
 /// The sessions of a cluster, and the commands that were applied in them.
 #[derive(Debug, Default)]
@@ -99,15 +99,13 @@ impl SessionTable {
             return Bytes::new();
         }
         let mut out = Encoder::default();
-        self.limits.write(&mut out.open);
-        out.put(&self.now).put(&self.sessions.len());
+        out.put(&self.limits).put(&self.now).put(&self.sessions.len());
         for (id, session) in &self.sessions {
             out.put(id).put(session);
         }
         for id in &self.responses.order {
             if let Some(response) = self.responses.by_id.get(id) {
-                id.write(&mut out.open);
-                out.put(&response.len()).raw(response);
+                out.put(id).put(&response.len()).raw(response);
             }
         }
         out.into_bytes()
@@ -118,10 +116,10 @@ impl SessionTable {
         if bytes.is_empty() {
             return Ok(table);
         }
-        table.limits = SessionLimits::read(&mut bytes)?;
+        table.limits = read(&mut bytes)?;
         table.now = read(&mut bytes)?;
         for _ in 0..read::<u64>(&mut bytes)? {
-            let id = read_session(&mut bytes)?;
+            let id = read(&mut bytes)?;
             let session @ StoredSession { last_use, used_at, .. } = read(&mut bytes)?;
             let is_repeated = table.by_last_use.insert(last_use, id).is_some()
                 || table.sessions.insert(id, session).is_some();
@@ -131,7 +129,7 @@ impl SessionTable {
             table.uses = table.uses.max(last_use);
         }
         while !bytes.is_empty() {
-            let id = CommandId::read(&mut bytes)?;
+            let id = read(&mut bytes)?;
             let len = read(&mut bytes)?;
             if len > bytes.len() {
                 return Err(DecodeError::Truncated);
