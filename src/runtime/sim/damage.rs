@@ -39,12 +39,8 @@ impl SimFiles {
             }
             let (from, to) = (rng.usize(..sectors.len()), rng.usize(..sectors.len()));
             let ((from, from_at), (to, to_at)) = (sectors[from], sectors[to]);
-            let read = |disk: &Disk, node, at: usize| {
-                disk.nodes.get(&node).map(|node| node.durable[at..at + SECTOR].to_vec())
-            };
-            let (Some(new), Some(old)) = (read(disk, from, from_at), read(disk, to, to_at)) else {
-                return false;
-            };
+            let read = |node, at: usize| disk.nodes[&node].durable[at..at + SECTOR].to_vec();
+            let (new, old) = (read(from, from_at), read(to, to_at));
             for (at, byte) in new.iter().enumerate() {
                 disk.change(to, to_at + at, |_| *byte);
             }

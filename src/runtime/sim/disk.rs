@@ -273,9 +273,8 @@ impl Drop for HeldLock {
 
 impl SimFiles {
     pub(super) fn open(process: Arc<SimProcess>, directory: &str) -> Arc<Self> {
-        let directory = SimDirectory { process, name: directory.to_owned() };
-        let key = (directory.process.id, directory.name.clone());
-        directory.process.sim.lock().disks.entry(key).or_default();
+        let directory = SimDirectory { key: (process.id, directory.to_owned()), process };
+        directory.process.sim.lock().disks.entry(directory.key.clone()).or_default();
         Arc::new(Self { directory, held_lock: Mutex::default() })
     }
 
@@ -342,9 +341,8 @@ impl SimFiles {
     /// Changes the disk even if its process has ended, because damage can also occur then.
     pub(super) fn at_rest<T>(&self, act: impl FnOnce(&mut Disk, &mut fastrand::Rng) -> T) -> T {
         let mut state = self.directory.process.sim.lock();
-        let key = (self.directory.process.id, self.directory.name.clone());
         let super::SimState { disks, rng, .. } = &mut *state;
-        act(disks.entry(key).or_default(), rng)
+        act(disks.entry(self.directory.key.clone()).or_default(), rng)
     }
 }
 
@@ -352,7 +350,8 @@ impl SimFiles {
 #[derive(Clone)]
 struct SimDirectory {
     process: Arc<SimProcess>,
-    name: String,
+    /// The id of the process and the name of the directory.
+    key: (u64, String),
 }
 
 impl SimDirectory {
@@ -361,8 +360,7 @@ impl SimDirectory {
         if !self.process.is_current(&state) {
             return Err(killed());
         }
-        let key = (self.process.id, self.name.clone());
-        act(state.disks.entry(key).or_default())
+        act(state.disks.entry(self.key.clone()).or_default())
     }
 
     /// Does nothing if the process has ended.
@@ -376,9 +374,8 @@ impl SimDirectory {
     async fn pause(&self, nanos: std::ops::Range<u64>) {
         let nanos = {
             let mut state = self.process.sim.lock();
-            let key = (self.process.id, self.name.clone());
-            let slowness = state.disks.get(&key).map_or(1, |disk| u64::from(disk.slowness.max(1)));
-            state.rng.u64(nanos) * slowness
+            let slowness = state.disks.get(&self.key).map_or(1, |disk| disk.slowness.max(1));
+            state.rng.u64(nanos) * u64::from(slowness)
         };
         self.process.timer(self.process.now() + Duration::from_nanos(nanos)).await;
         while self.with(|disk| Ok(disk.stalled)).unwrap_or(false) {
@@ -386,20 +383,13 @@ impl SimDirectory {
         }
     }
 
-    fn trace(&self, event: TraceEvent, numbers: &[u64]) {
-        let mut state = self.process.sim.lock();
-        let mut all = vec![self.process.id];
-        all.extend(numbers);
-        state.trace.event(event, &all);
-    }
-
     async fn run(&self, ops: Vec<FileOp>) -> io::Result<()> {
         for op in ops {
             let sync = matches!(op, FileOp::SyncData { .. } | FileOp::SyncDir);
             self.pause(if sync { SYNC_NANOS } else { WRITE_NANOS }).await;
-            self.trace(TraceEvent::FileOperation, &op_numbers(&op));
             let (killed_now, done) = {
                 let mut state = self.process.sim.lock();
+                state.trace.event(TraceEvent::FileOperation, &op_numbers(self.process.id, &op));
                 (state.faults.count_operation(self.process.id), state.rng.bool())
             };
             if !killed_now || done {
@@ -417,7 +407,7 @@ impl SimDirectory {
 
 impl fmt::Debug for SimFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SimFiles({}/{})", self.directory.process.id, self.directory.name)
+        write!(f, "SimFiles({}/{})", self.directory.process.id, self.directory.key.1)
     }
 }
 
@@ -443,8 +433,9 @@ impl Files for SimFiles {
 
     async fn open(&self, name: &str, mode: OpenMode) -> io::Result<FileId> {
         self.directory.pause(WRITE_NANOS).await;
-        self.directory.trace(TraceEvent::OpenFile, &[Trace::digest(name.as_bytes())]);
-        self.directory.process.sim.lock().check_descriptors(self.directory.process.id)?;
+        let SimProcess { sim, id, .. } = &*self.directory.process;
+        sim.lock().trace.event(TraceEvent::OpenFile, &[*id, Trace::digest(name.as_bytes())]);
+        sim.lock().check_descriptors(*id)?;
         self.directory.with(|disk| {
             let node = match (disk.names.get(name).copied(), mode) {
                 (Some(node), _) => node,
@@ -502,16 +493,16 @@ fn killed() -> io::Error {
     io::Error::other("the process was killed")
 }
 
-fn op_numbers(op: &FileOp) -> [u64; 3] {
+fn op_numbers(process: u64, op: &FileOp) -> [u64; 4] {
     match op {
-        FileOp::Remove { name } => [0, name.len() as u64, 0],
-        FileOp::Rename { from, to } => [1, from.len() as u64, to.len() as u64],
-        FileOp::SetLen { file, len } => [2, file.0, *len],
-        FileOp::SyncData { file } => [3, file.0, 0],
-        FileOp::SyncDir => [4, 0, 0],
+        FileOp::Remove { name } => [process, 0, name.len() as u64, 0],
+        FileOp::Rename { from, to } => [process, 1, from.len() as u64, to.len() as u64],
+        FileOp::SetLen { file, len } => [process, 2, file.0, *len],
+        FileOp::SyncData { file } => [process, 3, file.0, 0],
+        FileOp::SyncDir => [process, 4, 0, 0],
         FileOp::Write { at, parts, .. } => {
             let digest = parts.iter().fold(0, |d, part| d ^ Trace::digest(part));
-            [5, *at, digest]
+            [process, 5, *at, digest]
         }
     }
 }

@@ -97,8 +97,7 @@ struct SimTask {
 
 /// The tasks that can run. They have their own lock, so that a waker can be used while the
 /// simulation is locked.
-#[derive(Default)]
-struct Ready(Mutex<Vec<u64>>);
+type Ready = Mutex<Vec<u64>>;
 
 struct TaskWaker {
     id: u64,
@@ -107,7 +106,7 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        let mut ready = lock(&self.ready.0);
+        let mut ready = lock(&self.ready);
         if !ready.contains(&self.id) {
             ready.push(self.id);
         }
@@ -258,18 +257,18 @@ impl Sim {
     /// every machine.
     #[must_use]
     pub fn trace_hash(&self) -> u64 {
-        self.lock().trace.hash()
+        self.lock().trace.hash
     }
 
     /// Also records the trace as text from now on.
     pub fn keep_trace(&self) {
-        self.lock().trace.keep();
+        self.lock().trace.lines.get_or_insert_default();
     }
 
     /// Returns the recorded lines.
     #[must_use]
     pub fn trace(&self) -> Vec<String> {
-        self.lock().trace.lines()
+        self.lock().trace.lines.clone().unwrap_or_default()
     }
 
     /// Adds a line to the trace. The hash does not cover it.
@@ -286,19 +285,18 @@ impl Sim {
     /// possible before `end`.
     fn step(&self, end: Duration) -> bool {
         let mut state = self.lock();
-        let mut ready = lock(&self.ready.0);
+        let mut ready = lock(&self.ready);
         if ready.is_empty() {
             drop(ready);
-            let Some((&(at, number), _)) = state.timers.first_key_value() else { return false };
-            if at > end {
+            let next = state.timers.first_entry().filter(|timer| timer.key().0 <= end);
+            let Some(((at, _), waker)) = next.map(|timer| timer.remove_entry()) else {
                 return false;
-            }
-            let waker = state.timers.remove(&(at, number));
+            };
             state.now = state.now.max(at);
             let nanos = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
             state.trace.event(TraceEvent::Timer, &[nanos]);
             drop(state);
-            waker.into_iter().for_each(Waker::wake);
+            waker.wake();
             return true;
         }
         let pick = state.rng.usize(..ready.len());

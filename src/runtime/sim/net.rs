@@ -149,7 +149,8 @@ pub(super) async fn connect(process: &SimProcess, address: &str) -> io::Result<B
     let (latency, cut) = {
         let mut state = process.sim.lock();
         let peer = state.net.listeners.get(address).map(|queue| queue.process);
-        let latency = latency(&mut state, process.id, peer.unwrap_or(process.id));
+        let link = state.net.link(process.id, peer.unwrap_or(process.id));
+        let latency = draw(&mut state.rng, &link.latency);
         let cut = |a, b| state.net.is_cut(a, b) || state.net.is_cut(b, a);
         (latency, peer.is_some_and(|peer| cut(process.id, peer)))
     };
@@ -270,9 +271,8 @@ impl AsyncRead for SimStream {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.sim.lock();
         let SimState { net, now, .. } = &mut *state;
-        let Some(pipe) = net.pipes.get(&self.reads) else { return Poll::Ready(Ok(0)) };
-        let cut = net.is_cut(pipe.from, pipe.to);
         let Some(pipe) = net.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(0)) };
+        let cut = net.cuts.contains(&(pipe.from, pipe.to));
         // A partition also delays a reset. Until it arrives, the connection is half open.
         if pipe.reset && !cut {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
@@ -386,11 +386,6 @@ impl Drop for SimStream {
             pipe.wake();
         }
     }
-}
-
-fn latency(state: &mut SimState, from: u64, to: u64) -> Duration {
-    let link = state.net.link(from, to);
-    draw(&mut state.rng, &link.latency)
 }
 
 fn draw(rng: &mut fastrand::Rng, range: &Range<Duration>) -> Duration {

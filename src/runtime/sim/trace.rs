@@ -2,8 +2,9 @@
 
 #[derive(Debug)]
 pub(super) struct Trace {
-    hash: u64,
-    lines: Option<Vec<String>>,
+    pub(super) hash: u64,
+    /// `None` unless the text is kept.
+    pub(super) lines: Option<Vec<String>>,
 }
 
 impl Default for Trace {
@@ -35,18 +36,6 @@ impl Trace {
     /// Returns a hash of some bytes, for events with much data.
     pub(super) fn digest(bytes: &[u8]) -> u64 {
         bytes.iter().fold(FNV_OFFSET, |hash, &byte| fnv(hash, byte))
-    }
-
-    pub(super) fn keep(&mut self) {
-        self.lines.get_or_insert_default();
-    }
-
-    pub(super) fn lines(&self) -> Vec<String> {
-        self.lines.clone().unwrap_or_default()
-    }
-
-    pub(super) fn hash(&self) -> u64 {
-        self.hash
     }
 
     fn number(&mut self, number: u64) {
