@@ -197,6 +197,14 @@ impl SharedNode {
         });
     }
 
+    /// Changes the status, and wakes its watchers.
+    pub(super) fn announce(&self, change: impl FnOnce(&mut Status)) {
+        self.publish(|status| {
+            change(status);
+            true
+        });
+    }
+
     /// Passes a result to the event loop. After the event loop has stopped, no result matters.
     pub(super) fn job_done(&self, done: JobDone) {
         let _ = self.jobs.push(done);

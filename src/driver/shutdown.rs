@@ -10,11 +10,9 @@ use futures::future::select;
 
 use super::Driver;
 use super::jobs::{ShutdownDeadline, finish_jobs};
-use crate::common::id::GroupId;
 use crate::error::StopReason;
 use crate::results::event::EventKind;
 use crate::results::status::RaftRole;
-use crate::transport::Transport;
 
 impl Driver {
     /// Fails all calls, stops all tasks, and releases the stores. Callers of `shutdown` wait until
@@ -28,14 +26,13 @@ impl Driver {
         self.turn.shared.record(EventKind::Stopped(reason.clone()));
         self.turn.shared.set_stop_reason(reason.clone());
         // Pending writes can take a while to finish, but this server no longer leads.
-        self.turn.shared.publish(|status| {
+        self.turn.shared.announce(|status| {
             status.role = RaftRole::Follower;
             status.leader = None;
             status.no_leader_since = Some(start);
             status.can_serve = false;
             status.is_asleep = false;
             status.silent.clear();
-            true
         });
         self.fail_all(&reason);
         self.turn.shared.inbound.close();
@@ -58,9 +55,9 @@ impl Driver {
     /// Waits for the tasks of the node, at most for one request timeout from `start` on.
     async fn finish(&mut self, start: Instant, has_failed: bool) {
         let timeout = self.turn.env.config.request_timeout;
-        // Leaves time for the last write if the transport hangs.
+        // Leaves time for the last write if the transport hangs. Its tasks may then still run.
         let mut deadline = self.turn.env.runtime.timer(start + timeout / 2);
-        detach(&**self.turn.network.transport(), self.turn.env.group, &mut deadline).await;
+        select(self.turn.network.transport().detach(self.turn.env.group), &mut deadline).await;
         deadline.as_mut().reset(start + timeout);
         self.finish_writes(has_failed, &mut deadline).await;
         self.snapshots.cancel_transfers();
@@ -89,13 +86,4 @@ impl Driver {
             }
         }
     }
-}
-
-/// Detaches from the transport. After the deadline, tasks of the transport may still run.
-pub(super) async fn detach(
-    transport: &dyn Transport,
-    group: GroupId,
-    deadline: &mut ShutdownDeadline,
-) {
-    select(transport.detach(group), deadline).await;
 }

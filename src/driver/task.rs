@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures::future::select;
 use tracing::Instrument as _;
 
 use super::Driver;
@@ -11,7 +12,6 @@ use super::machine::applier::Applier;
 use super::mailbox::Mailbox;
 use super::messages::ApplyTask;
 use super::shared::SharedNode;
-use super::shutdown::detach;
 use crate::error::StopReason;
 use crate::results::event::EventKind;
 
@@ -79,6 +79,6 @@ impl Driver {
         finish_jobs(&shared, &mut deadline).await;
         // Callers must not wait for a transport that hangs.
         shared.publish_stop();
-        detach(&*transport, group, &mut deadline).await;
+        select(transport.detach(group), &mut deadline).await;
     }
 }

@@ -59,10 +59,7 @@ impl LogWriter {
         let timeout = turn.env.config.election_timeout;
         let stalled_since = self.stalled_since(turn.now, timeout);
         if turn.shared.status.get(|status| status.disk_stalled_since) != stalled_since {
-            turn.shared.publish(|status| {
-                status.disk_stalled_since = stalled_since;
-                true
-            });
+            turn.shared.announce(|status| status.disk_stalled_since = stalled_since);
             turn.shared.record(match stalled_since {
                 Some(_) => EventKind::DiskStalled,
                 None => EventKind::DiskResponds,

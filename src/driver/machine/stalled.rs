@@ -18,10 +18,7 @@ impl SharedNode {
         let stall = self.applying.stalled(self.now(), timeout);
         let at = stall.map(|stall| stall.at);
         if self.status.get(|status| status.stalled_at) != at {
-            self.publish(|status| {
-                status.stalled_at = at;
-                true
-            });
+            self.announce(|status| status.stalled_at = at);
             self.record(match at {
                 Some(at) => EventKind::StateMachineStalled { at },
                 None => EventKind::StateMachineWorks,

@@ -126,10 +126,9 @@ impl Snapshots {
         // The leader's snapshot may have been installed since this one was started.
         let newest = turn.core.snapshot().map(|meta| meta.log_id);
         self.complete_requests(turn);
-        turn.shared.publish(|status| {
+        turn.shared.announce(|status| {
             status.counters.snapshots_taken += 1;
             status.snapshot = newest.unwrap_or(status.snapshot);
-            true
         });
     }
 
@@ -173,10 +172,7 @@ impl Snapshots {
     fn snapshots_succeed(&mut self, turn: &Turn) {
         if self.problem.take().is_some() {
             turn.shared.record(EventKind::SnapshotsWork);
-            turn.shared.publish(|status| {
-                status.snapshot_error = None;
-                true
-            });
+            turn.shared.announce(|status| status.snapshot_error = None);
         }
     }
 
@@ -244,10 +240,9 @@ impl Snapshots {
     pub(super) fn installed(&mut self, turn: &Turn, meta: &SnapshotMeta) {
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
         turn.shared.record(EventKind::SnapshotInstalled { log_id, bytes });
-        turn.shared.publish(|status| {
+        turn.shared.announce(|status| {
             status.counters.snapshots_installed += 1;
             status.snapshot = meta.log_id;
-            true
         });
         // The store has just succeeded, even if it failed before.
         self.schedule.store_succeeded();
