@@ -21,11 +21,7 @@ pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)?;
-        let mut next = self.0.source();
-        while let Some(source) = next {
-            write!(f, ": {source}")?;
-            next = source.source();
-        }
-        Ok(())
+        let mut sources = std::iter::successors(self.0.source(), |&error| error.source());
+        sources.try_for_each(|source| write!(f, ": {source}"))
     }
 }

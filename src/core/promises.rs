@@ -8,6 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Buf as _;
+
 use super::Core;
 use crate::config::{Config, Ticks};
 use crate::transport::{RaftKind, RaftMessage};
@@ -117,10 +119,8 @@ impl Core {
 }
 
 /// Decodes the context of a read round: the start number of the leader, and the round.
-pub(super) fn read_round(context: &[u8]) -> Option<(u64, u64)> {
-    let (incarnation, round) = context.split_at_checked(8)?;
-    let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_le_bytes);
-    Some((number(incarnation)?, number(round)?))
+pub(super) fn read_round(mut context: &[u8]) -> Option<(u64, u64)> {
+    (context.len() == ROUND_BYTES).then(|| (context.get_u64_le(), context.get_u64_le()))
 }
 
 /// The length of the start number of the leader and the number of its read round.

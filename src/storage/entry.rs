@@ -1,6 +1,6 @@
 //! Entries of the log and the hard state.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 
 use crate::common::id::{LogId, NodeId};
 
@@ -99,10 +99,7 @@ impl Entry {
     /// Encodes the entry: term and index (little-endian `u64` each), kind (one byte), payload.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(self.encoded_len());
-        bytes.put_slice(&self.head());
-        bytes.put_slice(&self.data);
-        bytes.freeze()
+        [&self.head()[..], &self.data].concat().into()
     }
 
     /// Decodes an entry. A payload of 4 KiB or more shares the memory of `bytes`. A shorter one is

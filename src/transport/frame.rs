@@ -54,10 +54,8 @@ pub fn frame_head(kind: u8, parts: &[Bytes]) -> Bytes {
 /// Returns a whole frame in one buffer.
 #[must_use]
 pub fn frame(kind: u8, payload: &[u8]) -> Bytes {
-    let payload = Bytes::copy_from_slice(payload);
-    let mut whole = BytesMut::from(&frame_head(kind, std::slice::from_ref(&payload))[..]);
-    whole.put_slice(&payload);
-    whole.freeze()
+    let head = frame_head(kind, &[Bytes::copy_from_slice(payload)]);
+    [&head[..], payload].concat().into()
 }
 
 /// Reads a frame and returns its kind and its payload.

@@ -1,6 +1,6 @@
 //! Passes the messages of other servers to the core, or to the feature that they concern.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 
 use super::write_first;
 use crate::common::id::NodeId;
@@ -56,11 +56,10 @@ impl Driver {
                 self.members.autopilot.shutdown_announced(&self.turn, id);
             }
         } else if content == REQUEST_APPLIED {
-            let mut applied = BytesMut::from(APPLIED);
-            applied.put_u64_le(self.turn.core.applied().index);
+            let applied = [APPLIED, &self.turn.core.applied().index.to_le_bytes()].concat();
             let peer = self.turn.network.peers.find(self.turn.core.membership(), from.raft_id());
             if let Some(peer) = peer {
-                self.turn.network.send(&peer, MessageBody::Probe(applied.freeze()));
+                self.turn.network.send(&peer, MessageBody::Probe(applied.into()));
             }
         } else if content.starts_with(APPLIED) {
             content.advance(APPLIED.len());

@@ -1,5 +1,6 @@
 //! The first membership of a cluster, and the id that follows from it.
 
+use bytes::Buf as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::common::id::{ClusterId, NodeId};
@@ -40,9 +41,6 @@ pub(crate) fn cluster_of(membership: &Membership, token: impl AsRef<[u8]>) -> Cl
         .chain_update(&membership)
         .chain_update(token)
         .finalize();
-    let mut halves = hash
-        .chunks_exact(8)
-        .map(|bytes| bytes.iter().fold(0, |number, &byte| (number << 8) | u64::from(byte)));
-    let mut half = || halves.next().expect("a SHA-256 hash has 32 bytes");
-    ClusterId::from_random(half(), half())
+    let mut hash = &hash[..];
+    ClusterId::from_random(hash.get_u64(), hash.get_u64())
 }

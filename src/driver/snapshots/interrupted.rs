@@ -30,10 +30,7 @@ impl InterruptedSnapshot {
 
     /// Discards the part unless it is newer than the entry at `commit`.
     pub(crate) fn discard_up_to(&self, commit: u64) {
-        let mut part = lock(&self.0);
-        if part.as_ref().is_some_and(|part| part.meta.log_id.index <= commit) {
-            *part = None;
-        }
+        lock(&self.0).take_if(|part| part.meta.log_id.index <= commit);
     }
 }
 
