@@ -207,7 +207,7 @@ impl Decompressor {
         if header.path_bytes()[..] != *name.as_bytes() {
             return Err(ArchiveError::invalid(format!("{name} is missing")));
         }
-        header.entry_size().map_err(|error| ArchiveError::invalid(error.to_string()))
+        header.entry_size().map_err(damaged)
     }
 
     /// Reads the end of the archive, which contains only zeros.

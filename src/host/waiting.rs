@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::catalog::GroupPlan;
-use super::shared::{HostState, SharedHost};
+use super::shared::{HostState, OpenReplica, SharedHost};
 use crate::common::id::GroupId;
 use crate::common::lock::lock;
 use crate::common::oneshot;
@@ -131,10 +131,8 @@ impl SharedHost {
     /// Returns whether this server has a replica of a group, but has not tried to open it yet.
     fn is_opening(&self, group: &GroupPlan) -> bool {
         let own = group.replicas.iter().find(|replica| replica.server == self.id());
-        own.is_some_and(|own| match self.replicas().get(&own.id) {
-            Some(known) => matches!(known.state, HostState::Opening),
-            None => true,
-        })
+        let is_opening = |known: &OpenReplica| matches!(known.state, HostState::Opening);
+        own.is_some_and(|own| self.replicas().get(&own.id).is_none_or(is_opening))
     }
 }
 

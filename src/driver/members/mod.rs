@@ -19,9 +19,9 @@ use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
 use super::messages::{ChangeRequest, Completion, Next, RequestKind, Responder};
 use super::turn::Turn;
-use crate::common::id::NodeId;
 use crate::core::ChangeOutcome;
 use crate::error::{NoLeader, StopReason};
+use crate::membership::MembershipError::{AddressTaken, NameTaken};
 use crate::membership::{Change, ChangeOptions, ChangeRecord, Membership, MembershipError};
 use crate::results::event::EventKind;
 use crate::results::status::Progress;
@@ -106,8 +106,8 @@ impl Members {
         if self.changes.is_pending() {
             planned = Err(MembershipError::InProgress);
         }
-        if let (Change::Update(_), Err(error)) = (&change, &planned)
-            && let Some(holder) = holder_of(error)
+        if let Change::Update(_) = change
+            && let Err(AddressTaken { id: holder, .. } | NameTaken { id: holder, .. }) = planned
         {
             match locate(turn, holder) {
                 Location::Known => {}
@@ -119,11 +119,9 @@ impl Members {
                 Location::Unknown => planned = Err(MembershipError::InProgress),
             }
         }
-        let changes_voters = planned.as_ref().is_ok_and(|record| {
-            record
-                .as_ref()
-                .is_some_and(|record| !turn.core.membership().has_voters_of(&record.after))
-        });
+        let now = turn.core.membership();
+        let changes_voters =
+            matches!(&planned, Ok(Some(record)) if !now.has_voters_of(&record.after));
         let proposed = planned
             .and_then(|record| record.map(|record| turn.core.handle_change(&record)).transpose());
         let result = match proposed {
@@ -285,14 +283,4 @@ fn is_repeated_removal(request: &ChangeRequest, membership: &Membership) -> bool
     };
     let has_caller = !matches!(request.responder, Responder::None);
     has_caller && !request.options.is_forced && membership.removal(id).is_some()
-}
-
-/// Returns the member that already has the address or the name of another one.
-fn holder_of(error: &MembershipError) -> Option<NodeId> {
-    match error {
-        MembershipError::AddressTaken { id, .. } | MembershipError::NameTaken { id, .. } => {
-            Some(*id)
-        }
-        _ => None,
-    }
 }

@@ -137,10 +137,8 @@ impl SharedNode {
 
 /// Returns whether a message responds to a [`RequestBody::Discover`].
 fn is_introduction(body: &MessageBody) -> bool {
-    let introduced = |response: &Response| {
-        matches!(response.result, Ok(Reply::Introduced { .. }) | Err(Rejection::WrongSecret))
-    };
-    matches!(body, MessageBody::Response(response) if introduced(response))
+    let MessageBody::Response(Response { result, .. }) = body else { return false };
+    matches!(result, Ok(Reply::Introduced { .. }) | Err(Rejection::WrongSecret))
 }
 
 #[cfg(test)]

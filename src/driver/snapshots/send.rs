@@ -170,20 +170,6 @@ struct ReadFailure {
 }
 
 impl SnapshotTransfer {
-    /// Opens the snapshot, and records if it is unreadable.
-    async fn open(
-        &self,
-        store: &dyn SnapshotStore,
-        meta: &SnapshotMeta,
-        from: u64,
-    ) -> Result<ByteReader, StorageError> {
-        store.open(meta, from).await.inspect_err(|error| {
-            if !error.is_out_of_files() {
-                self.read_failed(error, false);
-            }
-        })
-    }
-
     fn read_failed(&self, error: &(dyn std::error::Error + 'static), may_be_temporary: bool) {
         let reason = Chain(error).to_string();
         self.read_failure.get_or_init(|| ReadFailure { reason, may_be_temporary });
@@ -243,7 +229,11 @@ pub(crate) async fn send_snapshot(
 ) -> bool {
     let send_from = async |from: Option<u64>| {
         let at = from.unwrap_or_default();
-        let body = transfer.open(&*snapshots, &meta, at).await?;
+        let body = snapshots.open(&meta, at).await.inspect_err(|error| {
+            if !error.is_out_of_files() {
+                transfer.read_failed(error, false);
+            }
+        })?;
         transfer.sent.store(at, Ordering::Relaxed);
         let body = SentSnapshot { body, transfer: transfer.clone(), pause: None };
         let mut head = head.clone();

@@ -80,7 +80,7 @@ impl Inbox for SharedInbox {
     fn deliver(&self, message: Message) {
         let Some(link) = self.link(&message) else { return self.node.deliver(message) };
         if let Some((receiver, message)) = link.open(&*self.node, message) {
-            receiver.inbox().deliver(message);
+            receiver.inbox.deliver(message);
         }
     }
 

@@ -59,7 +59,7 @@ impl Transport for GroupTransport {
         let replica = self.replica()?;
         let Some(route) = self.link.route(&peer.address)? else {
             if let Some(receiver) = self.link.receiver(&message) {
-                receiver.inbox().deliver(message);
+                receiver.inbox.deliver(message);
             }
             return Ok(());
         };

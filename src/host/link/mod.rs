@@ -191,7 +191,7 @@ impl HostLink {
         let replicas = lock(&self.replicas).all();
         for replica in replicas {
             let peers = replica.recent_receivers(server, now);
-            peers.into_iter().for_each(|peer| replica.inbox().unreachable(peer));
+            peers.into_iter().for_each(|peer| replica.inbox.unreachable(peer));
         }
     }
 }

@@ -50,7 +50,7 @@ impl Replicas {
 pub(super) struct AttachedReplica {
     id: NodeId,
     group: GroupId,
-    inbox: Arc<dyn Inbox>,
+    pub(super) inbox: Arc<dyn Inbox>,
     /// The replicas on other servers to which this one has recently sent messages.
     receivers: Mutex<Vec<ReplicaReceiver>>,
     /// Completes when the replica is detached.
@@ -103,10 +103,6 @@ impl Attachment {
 }
 
 impl AttachedReplica {
-    pub(super) fn inbox(&self) -> &dyn Inbox {
-        &*self.inbox
-    }
-
     /// Delivers a stream. `self` is dropped after everything else.
     pub(super) async fn receive_stream(
         self: Arc<Self>,
