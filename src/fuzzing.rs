@@ -86,7 +86,7 @@ impl Core {
     ///
     /// Call it only while [`awaits_batches`](Self::awaits_batches) returns `false`.
     pub fn propose(&mut self, commands: Vec<Bytes>) -> Option<Vec<LogId>> {
-        let runs = self.node.handle_commands(EntryKind::Application, commands)?;
+        let runs = self.node.handle_commands(None, EntryKind::Application, commands)?;
         Some(runs.into_iter().flat_map(Run::positions).collect())
     }
 

@@ -70,6 +70,8 @@ pub mod transport;
 #[cfg(feature = "typed")]
 pub mod typed;
 
+pub use bytes::Bytes;
+
 pub use self::common::error_chain::Chain;
 pub use self::common::id::{ClusterId, GroupId, InvalidId, LogId, NodeId, SessionId};
 #[doc(hidden)]
@@ -97,7 +99,10 @@ pub use self::results::status::{Counters, Health, Progress, RaftRole, Status, Wa
 #[cfg(feature = "typed")]
 pub use self::results::subscription::SubscriptionError;
 pub use self::state::blocking;
-pub use self::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
+pub use self::state::machine::{BoxError, BoxResult, Command, Decoder, Snapshot, StateMachine};
 pub use self::state::sessions::{CommandId, SessionLimits};
+pub use self::state::time::LogTime;
 #[cfg(feature = "typed")]
-pub use self::typed::{Node, Publish, Published, State, Subscription};
+pub use self::typed::{
+    Format, Node, Publish, Published, State, Subscription,
+};

@@ -159,8 +159,8 @@ const LAYERS: &[&str] = &[
     "tls",
     "storage",
     "error",
-    "state",
     "membership",
+    "state",
     "format_0",
     "transport",
     "config",
@@ -359,7 +359,7 @@ fn runtime_adapters_and_the_readme_are_short() {
             text.split_once("\nuse ").unwrap().1.split_once("\n#[derive").unwrap();
         let main = rest.split_once("\n}\n\n").unwrap().1;
         let lines = [imports, main].map(|part| part.lines().filter(|l| !l.is_empty()).count());
-        assert!(lines.iter().sum::<usize>() <= 25, "{name}: {lines:?}");
+        assert!(lines.iter().sum::<usize>() <= 26, "{name}: {lines:?}");
     }
 }
 

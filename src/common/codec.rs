@@ -236,6 +236,9 @@ numbers!(u8: try_get_u8, u32: try_get_u32_le, i32: try_get_i32_le, u64: try_get_
 fields! { LogId { term, index } }
 fields! { Version { kontiki, application } }
 
+/// The layout of a time in nanoseconds, instead of milliseconds.
+pub(crate) struct Nanos;
+
 conversions! {
     bool => u8 {
         |flag| u8::from(*flag),
@@ -246,6 +249,10 @@ conversions! {
     Duration => u64 {
         |time| time.as_millis().try_into().unwrap_or(u64::MAX),
         |millis| Ok(Self::from_millis(millis)),
+    }
+    Duration as Nanos => u64 {
+        |time| time.as_nanos().try_into().unwrap_or(u64::MAX),
+        |nanos| Ok(Self::from_nanos(nanos)),
     }
     GroupId => u64 { |id| id.0, |number| Ok(Self(number)) }
     ClusterId => [u8; 16] { |id| id.to_bytes(), |id| Ok(Self::from_bytes(id)) }

@@ -146,6 +146,7 @@ impl fmt::Display for GroupId {
 /// entry. In a `LogStore`, this type identifies entries instead, and these have consecutive
 /// indexes.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "typed", derive(serde::Deserialize, serde::Serialize))]
 #[expect(
     clippy::exhaustive_structs,
     reason = "users create it with a struct literal; Raft has no third field"

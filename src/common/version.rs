@@ -28,9 +28,12 @@ impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
     /// The newest version of kontiki's data that this release supports.
-    pub(crate) const KONTIKI: u32 = Self::BATCHES;
+    pub(crate) const KONTIKI: u32 = Self::TIME;
     /// The first version of kontiki's data in which an entry can contain several commands.
     pub(crate) const BATCHES: u32 = 2;
+    /// The first version in which the state has a clock and learns of membership changes, and in
+    /// which typed values can be MessagePack.
+    pub(crate) const TIME: u32 = 3;
 
     /// Returns whether both versions are at least those of `other`.
     #[must_use]

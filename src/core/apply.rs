@@ -5,6 +5,8 @@ use std::ops::Range;
 use super::Core;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions};
+use crate::common::version::Version;
+use crate::membership::Membership;
 use crate::storage::Entry;
 
 /// Entries to apply. Entries in `missing` come first and must be read from the log.
@@ -12,6 +14,8 @@ use crate::storage::Entry;
 pub(crate) struct ApplyJob {
     pub(crate) missing: Range<EntryIndex>,
     pub(crate) entries: Vec<Entry>,
+    /// The results of the changes among them of which the state machine is informed.
+    pub(crate) memberships: Vec<Membership>,
     pub(crate) positions: Positions,
     /// The first position.
     pub(crate) first: u64,
@@ -42,8 +46,12 @@ impl Core {
         self.applying = last;
         let term = self.engine.log().term_of(last).unwrap_or_default();
         let missing = EntryIndex(from)..EntryIndex(cached_from);
-        let (positions, last) = (self.positions, LogId { term, index: last });
-        Some(ApplyJob { missing, entries, positions, first, last: positions.of_id(last) })
+        // Older servers would not inform their state machines, so the states would differ.
+        let is_reported = |new: &&Membership| new.version().kontiki >= Version::TIME;
+        let changes = self.engine.status().history.changes(from..=last);
+        let memberships = changes.filter(is_reported).cloned().collect();
+        let (positions, last) = (self.positions, self.positions.of_id(LogId { term, index: last }));
+        Some(ApplyJob { missing, entries, memberships, positions, first, last })
     }
 
     /// Records that the state machine has applied all entries up to `applied`.

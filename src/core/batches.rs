@@ -16,8 +16,11 @@ use crate::storage::EntryKind;
 impl Core {
     /// Like [`handle_proposal`](Self::handle_proposal), but short commands share entries if the
     /// version of the cluster permits it. Returns the positions of all commands.
+    ///
+    /// The internal entry `first` precedes them in the same messages. It needs batches.
     pub(crate) fn handle_commands(
         &mut self,
+        first: Option<Bytes>,
         kind: EntryKind,
         commands: Vec<Bytes>,
     ) -> Option<Vec<Run>> {
@@ -27,6 +30,8 @@ impl Core {
             return self.handle_proposal(kind, commands).map(|first| vec![Run { first, count }]);
         }
         let (mut entries, mut counts) = (Proposal::default(), Vec::new());
+        let skipped = u64::from(first.is_some());
+        first.into_iter().for_each(|first| entries.push(EntryKind::System, first));
         let (mut rest, max_commands) = (&commands[..], &self.limits.max_entry_commands);
         while let Some(command) = rest.first() {
             let max = if kind.is_command() { max_commands.cap(rest.len()) } else { 1 };
@@ -40,7 +45,7 @@ impl Core {
             rest = later;
         }
         let entry = self.step(|engine| engine.propose(entries))?;
-        let runs = (entry.index..).zip(counts).map(|(index, count)| {
+        let runs = (entry.index + skipped..).zip(counts).map(|(index, count)| {
             let last = self.positions.of(EntryIndex(index));
             let first = LogId { term: entry.term, index: last - u64::from(count - 1) };
             Run { first, count }

@@ -1,6 +1,7 @@
 //! The membership at each index of the log, starting at the base of the log.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use crate::membership::{ChangeRecord, Member, Membership, Role};
 use crate::storage::{Recovered, SnapshotMeta};
@@ -44,6 +45,11 @@ impl History {
     pub(super) fn at(&self, index: u64) -> &Membership {
         let newest = self.0.range(..=index).next_back();
         newest.or_else(|| self.0.iter().next()).expect("the history is never empty").1
+    }
+
+    /// Returns the memberships that these entries have put into force.
+    pub(super) fn changes(&self, at: RangeInclusive<u64>) -> impl Iterator<Item = &Membership> {
+        self.0.range(at).map(|(_, membership)| membership)
     }
 
     /// Removes memberships that were replaced before `index`.

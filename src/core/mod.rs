@@ -38,7 +38,7 @@ use self::confirmations::Confirmations;
 #[cfg(test)]
 pub(crate) use self::engine::tests::check_config as check_engine;
 use self::engine::{Engine, Proposal};
-pub(crate) use self::engine::{Fetch, WriteJob, is_valid_snapshot};
+pub(crate) use self::engine::{Fetch, HeadStart, WriteJob, is_valid_snapshot};
 pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;
@@ -121,6 +121,11 @@ impl Core {
         };
         core.update_positions();
         Ok(core)
+    }
+
+    /// Lets this node campaign before its election timeout, now or at a later tick.
+    pub(crate) fn give_head_start(&mut self, head_start: HeadStart) {
+        self.step(|engine| engine.give_head_start(head_start));
     }
 
     /// Advances the time by one tick.

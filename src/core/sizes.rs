@@ -66,6 +66,11 @@ impl Sizes {
         self.totals.shrink_to_fit();
     }
 
+    /// Returns the size of all entries.
+    pub(super) fn sum(&self) -> u64 {
+        self.totals[self.totals.len() - 1].bytes - self.totals[0].bytes
+    }
+
     /// Returns the size of the entries after `from`, up to and including `to`.
     pub(super) fn between(&self, from: u64, to: u64) -> u64 {
         self.total(to).saturating_sub(self.total(from))

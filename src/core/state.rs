@@ -73,6 +73,15 @@ impl Core {
         self.positions
     }
 
+    /// Returns the position before the first one in the log.
+    pub(crate) fn base(&self) -> LogId {
+        self.positions.of_id(self.engine.log().base())
+    }
+
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.engine.log().sizes.sum()
+    }
+
     pub(crate) fn last(&self) -> LogId {
         self.positions.of_id(self.engine.log().last_id())
     }

@@ -81,11 +81,11 @@ impl Driver {
 
     pub(super) fn handle_job(&mut self, job: JobDone) {
         self.wake_up();
-        let Self { turn, commands, forming, log, machine, sessions, snapshots, .. } = self;
+        let Self { turn, commands, forming, log, log_time, machine, snapshots, .. } = self;
         match job {
             JobDone::Applied(entries) => {
                 machine.applied(turn, &entries);
-                sessions.set_step(entries.time_step);
+                log_time.applied(turn, &entries);
                 commands.own.applied(turn.core.applied().index, entries.responses, &turn.shared);
                 self.send_confirmed();
             }
@@ -171,13 +171,14 @@ impl Driver {
 
     /// Proposes the commands in the queues, or forwards them to the leader.
     pub(super) fn propose_queued(&mut self) {
-        let Self { turn, commands, log, machine, snapshots, .. } = self;
+        let Self { turn, commands, log, log_time, machine, snapshots, .. } = self;
         if !turn.core.can_propose() {
             return commands.forward(turn);
         }
         if turn.core.awaits_batches() {
             return;
         }
+        let mut clock = Some(log_time);
         while let Some(proposal) = commands.next_proposal(turn, log.is_full()) {
             let (kind, config) = (proposal.kind, &turn.env.config);
             if kind.is_command() && machine.replacement.rejects_commands(turn.now) {
@@ -191,7 +192,8 @@ impl Driver {
                 for entry in proposal.commands.iter().take_while(|_| kind == EntryKind::System) {
                     machine.replacement.proposed(entry, turn.now, config.request_timeout);
                 }
-                commands.propose(turn, proposal);
+                let time = clock.take().and_then(|clock| clock.before_commands(turn));
+                commands.propose(turn, time, proposal);
             }
         }
     }

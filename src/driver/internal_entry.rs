@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::messages::StateDigest;
-use crate::common::codec::{Encoder, Field, Rest, conversions, encode, read, variants};
+use crate::common::codec::{Encoder, Field, Nanos, Rest, conversions, encode, read, variants};
 use crate::common::id::SessionId;
 use crate::error::DecodeError;
 use crate::state::sessions::SessionLimits;
@@ -14,7 +14,13 @@ use crate::state::sessions::SessionLimits;
 /// a random number.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum InternalEntry {
-    /// Advances the log time, which expires sessions.
+    /// Advances the time of the state. Then calls it, if `may_expire` is set and its deadline has
+    /// passed.
+    AdvanceStateTime {
+        step: Duration,
+        may_expire: bool,
+    },
+    /// Advances the time of the sessions, which expires them.
     AdvanceTime {
         step: Duration,
     },
@@ -84,6 +90,7 @@ variants! { InternalEntry, "internal entry" {
     [6] => Self::CompareStates,
     [7, server, at, digest] => Self::ReportState { server, at, digest },
     [8, upload] => Self::Check { upload },
+    [10, step as Nanos, may_expire] => Self::AdvanceStateTime { step, may_expire },
 }}
 
 /// The layout of an optional number without a flag.
@@ -129,6 +136,7 @@ mod tests {
             InternalEntry::CompareStates,
             InternalEntry::ReportState { server: 5, at: 6, digest: [8; 32] },
             InternalEntry::Check { upload: 9 },
+            InternalEntry::AdvanceStateTime { step: Duration::from_nanos(4), may_expire: true },
         ];
         let fixtures = "
             00 0900000000000000;
@@ -141,7 +149,8 @@ mod tests {
             06;
             07 0500000000000000 0600000000000000
                0808080808080808080808080808080808080808080808080808080808080808;
-            08 0900000000000000;";
+            08 0900000000000000;
+            0a 0400000000000000 01;";
         fixture::check(fixtures, &entries, InternalEntry::encode, InternalEntry::decode);
     }
 }

@@ -477,8 +477,10 @@ pub(super) struct AppliedEntries {
     pub(super) upload: Option<u64>,
     /// An upload was put into force, or should have been, but was interrupted before.
     pub(super) has_upload_ended: bool,
-    /// The interval at which the leader advances the log time, if there are sessions.
+    /// The interval at which the leader advances the time of the sessions, if there are any.
     pub(super) time_step: Option<Duration>,
+    /// The time until the deadline of the state, if it has one.
+    pub(super) time_to_deadline: Option<Duration>,
 }
 
 /// A snapshot that this server has taken.

@@ -31,6 +31,7 @@ mod internal_entry;
 pub(crate) mod jobs;
 mod leadership;
 mod log;
+mod log_time;
 mod machine;
 mod mailbox;
 mod members;
@@ -61,6 +62,7 @@ pub(crate) use self::internal_entry::EFFECTIVE;
 pub(crate) use self::internal_entry::InternalEntry;
 use self::leadership::Leadership;
 use self::log::writer::LogWriter;
+use self::log_time::LogClock;
 use self::machine::Machine;
 pub(crate) use self::mailbox::Rejected;
 use self::members::Members;
@@ -70,7 +72,6 @@ use self::peers::duplicates::RequestDeduplicator;
 use self::reads::Reads;
 pub use self::report::status_cell::{Events, StatusWatch};
 use self::report::timings::Timings;
-use self::sessions::clock::LogClock;
 #[cfg(feature = "fuzzing")]
 pub(crate) use self::sessions::table::SessionTable;
 pub(crate) use self::shared::SharedNode;
@@ -88,10 +89,10 @@ struct Driver {
     forming: Forming,
     leadership: Leadership,
     log: LogWriter,
+    log_time: LogClock,
     machine: Machine,
     members: Members,
     reads: Reads,
-    sessions: LogClock,
     sleep: Sleep,
     snapshots: Snapshots,
     event_loop: EventLoop,

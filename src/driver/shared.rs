@@ -84,8 +84,13 @@ impl SharedNode {
         budget: Arc<Budget>,
     ) -> Self {
         let name = config.name.as_str();
+        // Without a subscriber, the feature `log` of `tracing` would report the span as an error.
+        let span = match tracing::span_enabled!(tracing::Level::ERROR, node, name) {
+            true => tracing::error_span!("raft", node = %local.node, name),
+            false => Span::none(),
+        };
         Self {
-            span: tracing::error_span!("raft", node = %local.node, name),
+            span,
             calls: Mailbox::new(config.max_pending_requests),
             budget,
             max_command_bytes: config.max_command_bytes,

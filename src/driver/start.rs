@@ -9,11 +9,11 @@ use futures::lock::Mutex;
 use tracing::Instrument as _;
 
 use super::env::Env;
-use super::machine::applier::Applier;
+use super::machine::applier::{Applier, Notices};
 use super::machine::queue::ApplyQueue;
 use super::machine::state_test::StateTests;
 use super::mailbox::Mailbox;
-use super::messages::{ApplyTask, Budget};
+use super::messages::{ApplyTask, Budget, Call};
 use super::peers::network::Network;
 use super::peers::pending_requests::PendingRequests;
 use super::report::metrics::{Metrics, Timer};
@@ -31,7 +31,7 @@ use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, Ticks};
-use crate::core::{Core, Start, committed_membership};
+use crate::core::{Core, HeadStart, Start, committed_membership};
 use crate::format_0;
 use crate::membership::Membership;
 use crate::results::operations::StartError;
@@ -53,7 +53,8 @@ pub(crate) async fn start(
     for address in &parts.config.cluster {
         parts.transport.check(address, 0)?;
     }
-    let max_inflight_appends = parts.config.max_inflight_appends;
+    let (max_inflight_appends, is_in_memory) =
+        (parts.config.max_inflight_appends, parts.log.is_in_memory());
     parts.config.limit_appends_in_flight(queue_bytes);
     let mut recovered = parts.log.recover().await?;
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
@@ -79,13 +80,13 @@ pub(crate) async fn start(
         snapshot,
         applied: restored.replayed.last,
     };
-    let core = Core::start(start).map_err(StartError::Inconsistent)?;
+    let mut core = Core::start(start).map_err(StartError::Inconsistent)?;
+    core.give_head_start(if is_in_memory { HeadStart::AtOnce } else { HeadStart::Restart });
     let local = Local { cluster: identity.cluster, group: parts.group, node: identity.node };
     let mut status = first_status(&core, &local, parts.runtime.now());
     // The state machine may still have to apply the membership again, but that is no joining.
     status.has_joined |= membership.member(identity.node).is_some();
-    let snapshots = Arc::clone(&parts.snapshots);
-    let runtime = Arc::clone(&parts.runtime);
+    let (snapshots, runtime) = (Arc::clone(&parts.snapshots), Arc::clone(&parts.runtime));
     let decoder = parts.state_machine.decoder();
     let budget = match &host {
         Some(host) => host.budget.part(),
@@ -181,10 +182,13 @@ fn first_status(core: &Core, local: &Local, now: Instant) -> Status {
         disk_stalled_since: None,
         can_serve: false,
         membership: core.membership().clone(),
+        base: core.base(),
         last: core.last(),
+        log_bytes: core.log_bytes(),
         commit: core.commit(),
         applied: core.applied().index,
         snapshot: core.snapshot().map_or_else(LogId::default, |meta| meta.log_id),
+        snapshot_bytes: core.snapshot().map_or(0, |meta| meta.size_bytes),
         snapshot_error: None,
         stalled_at: None,
         progress: Vec::new(),
@@ -230,6 +234,10 @@ async fn spawn(
     let count = applier.restore_sessions(restored.replayed).await?;
     core.count_commands(snapshot, core.applied().index, count);
     parts.transport.attach(Arc::clone(shared) as _);
+    if core.is_leader() {
+        // The first turn would otherwise wait for a tick.
+        let _ = shared.calls.push(Call::Wake);
+    }
     let turn = Turn {
         now,
         shared: Arc::clone(shared),
@@ -253,10 +261,10 @@ fn new_driver(turn: Turn, log: LogWriter, apply_queue: ApplyQueue, state: u64) -
         forming: Forming::new(shared.local().cluster, core, env, *now),
         leadership: Leadership::default(),
         log,
+        log_time: LogClock::default(),
         machine: Machine::new(apply_queue),
         members: Members::new(&turn),
         reads: Reads::new(),
-        sessions: LogClock::default(),
         sleep: Sleep::new(env.incarnation),
         snapshots: Snapshots::new(&turn, state),
         event_loop: EventLoop {
@@ -299,6 +307,7 @@ fn new_applier(
         range: 0..u64::MAX,
         count: 0,
         sessions,
+        notices: Notices::default(),
         is_digesting: Arc::default(),
         apply_time: Timer::for_apply(env),
         last_at_start: entry_at(core.last().index),

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::stores::{Place, StoreOptions};
 use crate::common::id::GroupId;
+use crate::common::version::Version;
 use crate::config::{Config, ConfigError};
 use crate::handle::{Parts, Raft};
-use crate::membership::{Member, Role};
+use crate::membership::{Change, Member, Role};
 use crate::results::operations::{BootstrapError, StartError};
 use crate::runtime::{Net, Runtime};
 use crate::state::machine::StateMachine;
@@ -133,7 +134,8 @@ impl<H> Builder<H> {
     }
 
     /// Forms a cluster of this server alone at its first start, for example for development and
-    /// tests. It needs no known address.
+    /// tests. It needs no known address, and leads when [`start`](Self::start) returns. After a
+    /// restart, it leads after three heartbeat intervals.
     ///
     /// Other servers join if their [`cluster`](Self::cluster) contains the address of this one.
     /// Then start this server with such a list, too, and without this method: it would otherwise
@@ -148,6 +150,7 @@ impl<H> Builder<H> {
     ///     .in_memory()
     ///     .transport(Tcp::listen("127.0.0.1:0"))
     ///     .single_server()
+    ///     .exactly_once()
     ///     .start()
     ///     .await?;
     /// # Ok(())
@@ -272,7 +275,7 @@ impl<H> Builder<H> {
         if config.name.is_empty() {
             config.name.clone_from(&config.address);
         }
-        let name = config.name.clone();
+        let (name, version) = (config.name.clone(), config.version());
         let parts = Parts {
             config,
             group: GroupId::default(),
@@ -285,7 +288,7 @@ impl<H> Builder<H> {
         let raft = Raft::start_with((self.wrap)(parts), None, directory.as_deref()).await?;
         raft.shared().warn_of_ignored(&ignored);
         if self.is_single {
-            form_cluster(&raft, name).await?;
+            form_cluster(&raft, name, version).await?;
         }
         Ok((self.into_handle)(raft))
     }
@@ -318,13 +321,15 @@ fn ignored_in(config: &Config, address: &str, state_version: Option<u32>) -> Vec
 }
 
 /// Forms a cluster of this server, unless it is part of one already.
-async fn form_cluster(raft: &Raft, name: String) -> Result<(), BootstrapError> {
+async fn form_cluster(raft: &Raft, name: String, version: Version) -> Result<(), BootstrapError> {
     if raft.status().cluster.is_nil() {
-        let member = Member::voter(raft.id(), raft.address()).with_name(name);
+        let member = Member { version, ..Member::voter(raft.id(), raft.address()).with_name(name) };
         // Random, because unknown hosts must not be able to compute the id of the cluster, and
         // because a server with a fixed id needs a new token for each cluster.
         let [high, low] = [(); 2].map(|()| raft.runtime().random());
         raft.bootstrap(vec![member], &format!("{high:x}{low:x}")).await?;
+        // Otherwise, the leader does this at its next tick, and the first commands have no clock.
+        let _ = raft.change_membership(Change::RaiseVersion).await;
     }
     Ok(())
 }

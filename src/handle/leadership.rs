@@ -42,11 +42,14 @@ impl Raft {
 
     /// Runs `task` while this server leads the cluster. Returns when the node stops.
     ///
+    /// [`spawn_while_leading`](Self::spawn_while_leading) does the same in a task of the node. With
+    /// this method, `task` can borrow values.
+    ///
     /// `task` starts each time this server becomes the leader and can serve requests. The future is
     /// dropped when leadership is lost. If it ends earlier, it starts again only after this server
     /// has become the leader again.
     ///
-    /// Use it for work that one server does for the whole cluster, such as removing expired data.
+    /// Use it for work that one server does for the whole cluster, such as sending reports.
     /// **Two servers may run their tasks at the same time for a moment**, because an old leader
     /// needs up to two election timeouts to notice that it was replaced. Pass [`Leadership::term`]
     /// to external systems, and let them reject lower terms than the highest known one.

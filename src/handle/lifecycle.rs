@@ -94,6 +94,7 @@ impl Raft {
             own_session: config.exactly_once.then(Arc::<OwnSession>::default),
             runtime,
             transport,
+            is_owner: true,
         };
         Ok(Self { handle: Arc::new(handle) })
     }

@@ -16,6 +16,7 @@ mod reads;
 mod sessions;
 #[cfg(feature = "storage-file")]
 mod stores;
+mod tasks;
 #[cfg(feature = "typed")]
 pub(crate) mod typed;
 mod units;
@@ -37,7 +38,8 @@ use crate::transport::{Transport, TransportStats};
 
 /// A handle of a running node. Clones refer to the same node.
 ///
-/// The node stops after [`shutdown`](Self::shutdown), or when the last handle is dropped.
+/// The node stops after [`shutdown`](Self::shutdown), or when the last handle is dropped. Those of
+/// its [tasks](Self::spawn) do not count.
 ///
 /// [`Builder`](crate::Builder) starts a node that stores its data in files, and
 /// [`start`](Self::start) a node with other [`Parts`].
@@ -72,6 +74,8 @@ struct Handle {
     own_session: Option<Arc<OwnSession>>,
     /// The node owns the transport until it stops.
     transport: Weak<dyn Transport>,
+    /// The node stops when this value is dropped. The tasks of the node have other ones.
+    is_owner: bool,
 }
 
 impl Raft {
@@ -172,7 +176,9 @@ impl Raft {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // The node may have stopped already.
-        let _ = self.shared.calls.push_last(Call::Shutdown);
+        if self.is_owner {
+            // The node may have stopped already.
+            let _ = self.shared.calls.push_last(Call::Shutdown);
+        }
     }
 }

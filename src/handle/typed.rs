@@ -1,9 +1,10 @@
 //! What a typed node needs to wait for changes of its state.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use super::Raft;
+use crate::common::version::Version;
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::results::operations::{Freshness, ReadError};
 use crate::runtime::Runtime;
@@ -28,6 +29,32 @@ impl Raft {
     /// Returns the runtime for a task that may exist longer than this handle.
     pub(crate) fn shared_runtime(&self) -> Arc<dyn Runtime> {
         Arc::clone(&self.handle.runtime)
+    }
+
+    pub(crate) fn max_command_bytes(&self) -> usize {
+        self.shared().max_command_bytes
+    }
+
+    pub(crate) fn active_version(&self) -> Version {
+        self.shared().status.get(|status| status.membership.version())
+    }
+
+    /// Returns whether a version is active. A new cluster activates it within a few ticks, so the
+    /// first callers wait for this. `end` is the end of their wait.
+    pub(crate) async fn becomes_active(
+        &self,
+        needs: Version,
+        end: &OnceLock<Instant>,
+    ) -> Result<bool, ReadError> {
+        let mut watch = self.watch();
+        if end.get().is_none() {
+            // There may be no cluster yet.
+            self.ensure_linearizable().await?;
+        }
+        let end = *end.get_or_init(|| self.runtime().now() + ACTIVATION_TICKS * self.handle.tick);
+        let is_active = || self.active_version().includes(needs);
+        while !is_active() && self.wait_for_change(&mut watch, end).await {}
+        Ok(is_active())
     }
 
     /// Waits until this server applies no further commands, and returns the reason. Unlike a
@@ -72,3 +99,6 @@ impl Raft {
         }
     }
 }
+
+/// Each member announces its version with a change, which may take a tick or two.
+const ACTIVATION_TICKS: u32 = 20;

@@ -157,7 +157,7 @@ pub(super) fn only(results: Results) -> Result<Applied, ProposeError> {
 }
 
 /// The limits of a unit. It must fit in one proposal, and in the limit on pending bytes.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct UnitLimits {
     max_commands: usize,
     max_bytes: usize,

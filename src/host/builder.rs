@@ -233,6 +233,7 @@ fn slow_down(config: &mut Config) {
 }
 
 fn by_name(kinds: Vec<Kind>) -> Result<BTreeMap<String, Kind>, ConfigError> {
+    kinds.iter().try_for_each(Kind::check)?;
     let count = kinds.len();
     let kinds: BTreeMap<_, _> = kinds.into_iter().map(|kind| (kind.name.clone(), kind)).collect();
     match kinds.len() == count && count > 0 {

@@ -56,6 +56,9 @@ pub(crate) struct GroupPlan {
     pub(crate) is_settled: bool,
     /// The position of the command that has determined the members.
     pub(crate) placed_at: u64,
+    /// The version of kontiki's data that the founders support, if it is 3 or higher.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) version: Option<u32>,
 }
 
 /// A member of a group.
@@ -73,7 +76,15 @@ pub(crate) struct PlannedReplica {
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) enum CatalogCommand {
     /// Creates a group.
-    Create { group: u64, kind: String, token: String, replicas: Vec<PlannedReplica>, size: usize },
+    Create {
+        group: u64,
+        kind: String,
+        token: String,
+        replicas: Vec<PlannedReplica>,
+        size: usize,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        version: Option<u32>,
+    },
     /// The data of these discarded replicas was deleted, or their servers have left the cluster.
     Deleted {
         #[serde(serialize_with = "encoding::write_ids", deserialize_with = "encoding::read_ids")]
@@ -106,7 +117,7 @@ impl State for Catalog {
 
     fn apply(&mut self, at: LogId, command: CatalogCommand) -> Self::Response {
         match command {
-            CatalogCommand::Create { group, kind, token, replicas, size } => {
+            CatalogCommand::Create { group, kind, token, replicas, size, version } => {
                 let new = GroupPlan {
                     kind,
                     token,
@@ -117,6 +128,7 @@ impl State for Catalog {
                     is_formed: false,
                     is_settled: false,
                     placed_at: at.index,
+                    version,
                 };
                 self.create(group, new)?;
             }
@@ -147,9 +159,10 @@ impl State for Catalog {
 impl Catalog {
     /// Returns the first members of a group, which are the same on all servers.
     pub(crate) fn first_members(group: &GroupPlan) -> Vec<Member> {
-        // All releases with this catalog support it. Otherwise, each member would announce it with
-        // a change of its own.
-        let version = Version { kontiki: Version::BATCHES, application: 1 };
+        // All releases with this catalog support batches. Without a version, each member would
+        // announce it with a change of its own.
+        let version =
+            Version { kontiki: group.version.unwrap_or(Version::BATCHES), application: 1 };
         let members = group.founders.iter().enumerate().map(|(at, founder)| Member {
             priority: i32::from(at == 0),
             version,

@@ -1,14 +1,14 @@
 //! The kinds of groups that a program supports.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::fmt;
 use std::sync::Arc;
 
 use crate::common::id::{GroupId, NodeId};
-use crate::config::Config;
-use crate::handle::Parts;
+use crate::config::{Config, ConfigError};
+use crate::handle::{Parts, Raft};
 use crate::state::machine::StateMachine;
-use crate::typed::{self, State};
+use crate::typed::{self, Node, State};
 
 /// A kind of groups: the type of their state, and their settings.
 ///
@@ -21,10 +21,16 @@ pub struct Kind {
     /// The number of replicas that a new group should have.
     pub(super) size: usize,
     changes: Vec<ConfigChange>,
+    /// The type of the handles of these groups.
+    handle: TypeId,
+    /// Each with the type of the handle that it expects.
+    on_start: Vec<(TypeId, OnStart)>,
     pub(super) wrap: Box<dyn Fn(Parts) -> Parts + Send + Sync>,
 }
 
 type Open = Box<dyn Fn(GroupId, NodeId) -> Opened + Send + Sync>;
+type OnStart = Box<dyn Fn(GroupId, &dyn Any) + Send + Sync>;
+type IntoHandle = Box<dyn FnOnce(Raft) -> Box<dyn Any> + Send>;
 type ConfigChange = Box<dyn Fn(&mut Config) + Send + Sync>;
 
 /// A new state machine, and the handle of a typed state.
@@ -32,6 +38,7 @@ pub(super) struct Opened {
     pub(super) state_machine: Box<dyn StateMachine>,
     /// A [`typed::Shared`], or nothing.
     pub(super) state: Arc<dyn Any + Send + Sync>,
+    pub(super) into_handle: IntoHandle,
 }
 
 impl Kind {
@@ -43,9 +50,12 @@ impl Kind {
     ) -> Self {
         let open = move |group, _replica| {
             let (state_machine, state) = typed::machine(initial(group));
-            Opened { state_machine, state: Arc::new(state) }
+            let shared = Arc::new(state.clone());
+            let into_handle: IntoHandle = Box::new(|raft| Box::new(Node::new(raft, state)));
+            Opened { state_machine, state: shared, into_handle }
         };
-        Self { version: S::VERSION, ..Self::with(name.into(), Box::new(open)) }
+        let (version, handle) = (S::VERSION, TypeId::of::<Node<S>>());
+        Self { version, handle, ..Self::with(name.into(), Box::new(open)) }
     }
 
     /// Creates a kind with any [`StateMachine`]. `open` gets the group and the id of the replica.
@@ -60,13 +70,15 @@ impl Kind {
         let open = move |group, replica| Opened {
             state_machine: open(group, replica),
             state: Arc::new(()),
+            into_handle: Box::new(|raft| Box::new(raft)),
         };
         Self::with(name.into(), Box::new(open))
     }
 
     fn with(name: String, open: Open) -> Self {
         let wrap = Box::new(|parts| parts);
-        Self { name, open, version: 1, size: DEFAULT_SIZE, changes: Vec::new(), wrap }
+        let (changes, handle, on_start) = (Vec::new(), TypeId::of::<Raft>(), Vec::new());
+        Self { name, open, version: 1, size: DEFAULT_SIZE, changes, handle, on_start, wrap }
     }
 
     /// Sets the number of replicas of each new group. Default: 3. With fewer servers, a group has
@@ -86,6 +98,35 @@ impl Kind {
         self
     }
 
+    /// Calls `started` each time this server starts a replica of such a group, also after a restart
+    /// and after the group has moved here. Spawn the [tasks](Node::spawn) of the group in it. They
+    /// end when the replica stops or leaves.
+    ///
+    /// The handle is a [`Node`] for [`new`](Self::new), and a [`Raft`] for
+    /// [`state_machine`](Self::state_machine). With another type, the host does not start.
+    ///
+    /// ```
+    /// # use kontiki::{Node, State, host::Kind};
+    /// # fn kind<Shard: State + Default>() -> Kind {
+    /// Kind::new("shard", |_| Shard::default()).on_start(|group, node: &Node<Shard>| {
+    ///     node.spawn_while_leading(move |_node, leadership| async move {
+    ///         println!("this server leads group {group} in term {}", leadership.term);
+    ///     });
+    /// })
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn on_start<H: Any>(
+        mut self,
+        started: impl Fn(GroupId, &H) + Send + Sync + 'static,
+    ) -> Self {
+        let started = move |group, handle: &dyn Any| {
+            started(group, handle.downcast_ref().expect("the host has checked the type"));
+        };
+        self.on_start.push((TypeId::of::<H>(), Box::new(started)));
+        self
+    }
+
     /// Changes the components of each node before it starts. Only the simulator uses it. Not part
     /// of the API.
     #[doc(hidden)]
@@ -93,6 +134,18 @@ impl Kind {
     pub fn wrap_parts(mut self, wrap: impl Fn(Parts) -> Parts + Send + Sync + 'static) -> Self {
         self.wrap = Box::new(wrap);
         self
+    }
+
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
+        if self.on_start.iter().all(|(handle, _)| *handle == self.handle) {
+            return Ok(());
+        }
+        let rule = "must take a Node with the state of its kind, or a Raft for a state machine";
+        Err(ConfigError { field: "on_start", rule })
+    }
+
+    pub(super) fn started(&self, group: GroupId, handle: &dyn Any) {
+        self.on_start.iter().for_each(|(_, started)| started(group, handle));
     }
 
     /// Returns the settings of a group of this kind.

@@ -70,6 +70,7 @@ use crate::typed::{Node, State};
 ///     .data_dir("data")
 ///     .transport(Tcp::listen("10.0.0.1:4647"))
 ///     .cluster(["10.0.0.1:4647", "10.0.0.2:4647", "10.0.0.3:4647"])
+///     .exactly_once()
 ///     .kind(Kind::new("shard", |_group| S::default()))
 ///     .start()
 ///     .await?;

@@ -10,6 +10,7 @@ use super::shared::SharedHost;
 use super::waiting::Goal;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
+use crate::common::version::Version;
 use crate::results::group::GroupError;
 
 impl Host {
@@ -144,6 +145,9 @@ impl SharedHost {
             token,
             replicas: replicas.collect(),
             size,
+            // Older servers would drop the field, and compute another id for the group.
+            version: Some(self.catalog.raft().active_version().kontiki)
+                .filter(|active| *active >= Version::TIME),
         };
         match self.propose(group, command).await {
             Ok(()) => self.reached(group, Goal::Formed).await,

@@ -241,9 +241,15 @@ impl SharedHost {
     }
 
     /// Holds the versions of all groups while that of the cluster is held, or while this server
-    /// does not know whether it is.
+    /// does not know whether it is. Also while a server has an older release of kontiki: it must be
+    /// able to receive every group, and the others to return to its release.
     fn hold_version(&self, is_current: bool) {
-        let is_held = |status: &crate::Status| status.membership.is_version_held();
+        let is_older = |server: &crate::Member| {
+            !server.version.is_unknown() && server.version.kontiki < self.config.kontiki_version
+        };
+        let is_held = |status: &crate::Status| {
+            status.membership.is_version_held() || status.membership.members().any(is_older)
+        };
         let is_held = !is_current || self.catalog.raft().with_status(is_held);
         if self.limits.hold_version(is_held) && !is_held {
             self.wake_groups();

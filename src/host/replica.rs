@@ -142,6 +142,7 @@ impl SharedHost {
                 }
             }
         }
+        kind.started(number, &*(opened.into_handle)(raft.clone()));
         Ok(Running { raft, state: opened.state, priority })
     }
 

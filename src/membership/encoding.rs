@@ -1,7 +1,6 @@
 //! Encodes and decodes members, memberships and changes, as `docs/formats.md` describes.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -10,7 +9,7 @@ use super::{
     AutopilotConfig, Change, Leaving, Member, Membership, Role, ServerHealth, StepKind, Tombstone,
 };
 use crate::common::codec::{
-    Encoder, Field, Rest, conversions, encode, fields, invalid, read, read_version, variants,
+    Encoder, Field, Nanos, Rest, conversions, encode, fields, invalid, read, read_version, variants,
 };
 use crate::common::id::NodeId;
 use crate::common::version::Version;
@@ -142,14 +141,7 @@ variants! { Change, "change" {
     [10, config] => Self::SetAutopilot(config),
 }}
 
-/// The layout of a time in nanoseconds.
-struct Nanos;
-
 conversions! {
-    Duration as Nanos => u64 {
-        |time| time.as_nanos().try_into().unwrap_or(u64::MAX),
-        |nanos| Ok(Self::from_nanos(nanos)),
-    }
     // The flags follow later in a membership.
     Tombstone => (u64, u64) {
         |removed| (removed.id, removed.index),

@@ -1,5 +1,6 @@
 //! Results and errors of the operations of a node.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,23 @@ use crate::state::machine::BoxError;
 use crate::storage::StorageError;
 use crate::transport::{BindError, TransportError};
 
+/// Lets `{:?}` print the variant and its message, such as `Unknown("the outcome is unknown")`. Many
+/// programs log errors in this way.
+macro_rules! debug_with_message {
+    ($error:ty: $($variant:ident),+) => {
+        impl fmt::Debug for $error {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                let name = match self {
+                    $(Self::$variant { .. } => stringify!($variant),)+
+                };
+                f.debug_tuple(name).field(&Chain(self).to_string()).finish()
+            }
+        }
+    };
+}
+
 /// The error of [`Raft::start`](crate::Raft::start) and [`Builder::start`](crate::Builder::start).
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The transport cannot listen for other servers.
@@ -61,6 +77,12 @@ pub enum StartError {
     /// ([`Builder::single_server`](crate::Builder::single_server)).
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
+}
+
+debug_with_message! {
+    StartError:
+    Bind, Bootstrap, Config, DataDir, Inconsistent, StateMachine, Storage, Transport,
+    UnsupportedVersion, WrongGroup
 }
 
 impl StartError {
@@ -224,7 +246,7 @@ pub enum Outcome {
 /// [`outcome`](Self::outcome) returns whether the command had an effect.
 ///
 /// [`Node::propose`]: crate::Node::propose
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[derive(Clone, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 #[doc(alias("ClientWriteError", "ErrLeadershipLost", "ErrNotLeader", "ForwardToLeader"))]
 pub enum ProposeError {
@@ -320,9 +342,9 @@ pub enum ProposeError {
     #[error("superseded by another leader's entry")]
     Superseded,
     /// The command exceeds the maximum size.
-    #[error("command is {bytes} bytes long, the limit is {max_bytes}")]
+    #[error("command is at least {bytes} bytes long, the limit is {max_bytes}")]
     TooLarge {
-        /// The size of the command.
+        /// The size of the command. A typed command is encoded only until it exceeds the limit.
         bytes: usize,
         /// The limit.
         max_bytes: usize,
@@ -334,6 +356,13 @@ pub enum ProposeError {
     /// idempotent. Otherwise, read the state first.
     #[error("the outcome is unknown")]
     Unknown,
+}
+
+debug_with_message! {
+    ProposeError:
+    AlreadyApplied, Encoding, InsideApply, LogFull, NoLeader, NotYet, Overloaded, Removed, Response,
+    SessionExpired, Skipped, StateMachine, StateReplaced, Stopped, StorageFull, Superseded,
+    TooLarge, Unknown
 }
 
 impl ProposeError {
@@ -417,7 +446,7 @@ pub enum Freshness {
 /// The error of [`Raft::ensure_linearizable`](crate::Raft::ensure_linearizable),
 /// [`Node::read`](crate::Node::read) and [`Node::wait_until`](crate::Node::wait_until). A retry is
 /// always safe.
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[derive(Clone, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// The state did not satisfy the condition of the caller before the timeout.
@@ -445,6 +474,11 @@ pub enum ReadError {
     /// This server did not apply the required log entries before the timeout.
     #[error("this server did not catch up in time")]
     TimedOut,
+}
+
+debug_with_message! {
+    ReadError:
+    ConditionNotMet, InsideApply, NoLeader, Overloaded, Removed, Stopped, TimedOut
 }
 
 /// The error of [`Raft::snapshot`](crate::Raft::snapshot).

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::time::LogTime;
 use crate::common::id::LogId;
 
 /// The progress of the state machine of a node.
@@ -22,6 +23,9 @@ pub(crate) struct Applying {
     /// The state machine reports each command. Otherwise, the position is that of the first of
     /// several commands.
     is_exact: AtomicBool,
+    /// The time of the current command in nanoseconds, if `has_time` is set.
+    time: AtomicU64,
+    has_time: AtomicBool,
     /// The last position that [`stalled`](Self::stalled) has seen, and the time of the first call
     /// that has seen it. The state machine itself therefore needs no clock.
     seen: Mutex<Option<Stall>>,
@@ -45,6 +49,12 @@ impl Applying {
             work.as_mut().poll(cx)
         });
         run.await
+    }
+
+    /// Sets the time for the next call of [`run`](Self::run).
+    pub(crate) fn set_time(&self, time: Option<LogTime>) {
+        self.time.store(time.unwrap_or_default().as_nanos(), Ordering::Relaxed);
+        self.has_time.store(time.is_some(), Ordering::Relaxed);
     }
 
     /// Records that the state machine has returned or panicked. Returns its last command, and
@@ -92,6 +102,14 @@ pub(crate) fn started(at: LogId) {
             applying.set(at);
         }
     });
+}
+
+/// Returns the time of the command that this thread applies.
+pub(super) fn time() -> Option<LogTime> {
+    THREAD.with_borrow(|thread| {
+        let applying = thread.as_ref().filter(|one| one.has_time.load(Ordering::Relaxed))?;
+        Some(LogTime::from_nanos(applying.time.load(Ordering::Relaxed)))
+    })
 }
 
 /// Returns the state machine that this thread runs, to [`enter`] another thread with it.

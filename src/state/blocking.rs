@@ -1,6 +1,7 @@
 //! State machines with blocking I/O, such as databases.
 //!
-//! [`machine`] runs the methods of a [`BlockingStateMachine`] on threads that may block.
+//! [`machine`] runs the methods of a [`BlockingStateMachine`] on threads that may block. With
+//! [`block_on`], ordinary threads call a node.
 
 use std::io::{Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -13,10 +14,13 @@ use futures::io::AsyncWrite;
 
 use crate::common::id::LogId;
 use crate::error::panic_text;
+use crate::membership::Membership;
 use crate::runtime::{ByteReader, Runtime};
 use crate::state::applying;
 use crate::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
 use crate::state::offload;
+pub use crate::state::offload::block_on;
+use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
 /// A [`StateMachine`] whose methods may block, for example because they use a database.
@@ -53,6 +57,34 @@ pub trait BlockingStateMachine: Send + 'static {
     /// An error stops the node. If the application rejects a command, return that as a response.
     fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError>;
 
+    /// Returns the time at which the node should call [`expire`](Self::expire); see
+    /// [`StateMachine::next_deadline`]. It is called after each call that may change the state.
+    ///
+    /// # Errors
+    ///
+    /// An error stops the node.
+    fn next_deadline(&mut self) -> Result<Option<LogTime>, BoxError> {
+        Ok(None)
+    }
+
+    /// Removes what has expired; see [`StateMachine::expire`].
+    ///
+    /// # Errors
+    ///
+    /// An error stops the node.
+    fn expire(&mut self, _at: LogId, _now: LogTime) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    /// Receives the new membership; see [`StateMachine::membership_changed`].
+    ///
+    /// # Errors
+    ///
+    /// An error stops the node.
+    fn membership_changed(&mut self, _at: LogId, _membership: &Membership) -> Result<(), BoxError> {
+        Ok(())
+    }
+
     /// Captures the current state, and returns a function that writes it. The function runs on
     /// another thread while later commands are applied, and must write the captured state.
     ///
@@ -77,16 +109,29 @@ pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError> 
 /// Creates a state machine that calls `machine` on threads that may block.
 #[must_use]
 pub fn machine(machine: impl BlockingStateMachine) -> Box<dyn StateMachine> {
-    Box::new(Adapter { machine: Arc::new(Mutex::new(machine)), runtime: None })
+    Box::new(Adapter { machine: Arc::new(Mutex::new(machine)), runtime: None, deadline: None })
 }
 
 struct Adapter<M> {
     machine: Arc<Mutex<M>>,
     /// `None` before `attach`, as in tests without a node. Methods then run on the caller's thread.
     runtime: Option<Arc<dyn Runtime>>,
+    /// The deadline after the last change. The executor must not wait for the state machine.
+    deadline: Option<LogTime>,
 }
 
 impl<M: BlockingStateMachine> Adapter<M> {
+    /// Like [`call`](Self::call), for a method after which there may be another deadline.
+    async fn change<T: Send + 'static>(
+        &mut self,
+        change: impl FnOnce(&mut M) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, BoxError> {
+        let both = |machine: &mut M| Ok((change(machine)?, machine.next_deadline()?));
+        let (result, deadline) = self.call(both).await?;
+        self.deadline = deadline;
+        Ok(result)
+    }
+
     /// Runs `call` on a thread that may block.
     async fn call<T: Send + 'static>(
         &self,
@@ -122,11 +167,24 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
     }
 
     async fn applied(&mut self) -> Result<LogId, BoxError> {
-        self.call(M::applied).await
+        self.change(M::applied).await
     }
 
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        self.call(|machine| machine.apply(commands)).await
+        self.change(|machine| machine.apply(commands)).await
+    }
+
+    fn next_deadline(&self) -> Option<LogTime> {
+        self.deadline
+    }
+
+    async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
+        self.change(move |machine| machine.expire(at, now)).await
+    }
+
+    async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
+        let new = new.clone();
+        self.change(move |machine| machine.membership_changed(at, &new)).await
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
@@ -141,8 +199,13 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
         let (machine, meta) = (Arc::clone(&self.machine), meta.clone());
-        let restore = move |from: &mut dyn Read| lock(&machine)?.restore(&meta, from);
-        offload::read(self.runtime.as_deref(), from, restore).await
+        let restore = move |from: &mut dyn Read| {
+            let mut machine = lock(&machine)?;
+            machine.restore(&meta, from)?;
+            machine.next_deadline()
+        };
+        self.deadline = offload::read(self.runtime.as_deref(), from, restore).await?;
+        Ok(())
     }
 }
 

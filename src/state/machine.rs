@@ -8,24 +8,30 @@ use bytes::Bytes;
 use futures::io::AsyncWrite;
 
 use crate::common::id::LogId;
+use crate::membership::Membership;
 use crate::runtime::{ByteReader, Runtime};
 use crate::state::applying;
+use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
 /// An error of the application.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The result of a method of a state machine. Many programs have a `Result` of their own.
+pub type BoxResult<T> = Result<T, BoxError>;
 
 /// The replicated state of the application. Only committed commands change it.
 ///
 /// # Implementing
 ///
 /// `apply` must be deterministic: on every server, the same commands in the same order must produce
-/// the same state and the same responses. It must not depend on the clock, on random numbers, or on
-/// the iteration order of a hash map.
+/// the same state and the same responses. It must not depend on random numbers, on the iteration
+/// order of a hash map, or on another clock than [`LogTime::now`]. The same applies to
+/// `next_deadline`, `expire` and `membership_changed`.
 ///
-/// An error or a panic of `apply`, `applied` or `restore` stops the node, because its state could
-/// differ from that of the other servers. If the application rejects a command, return that as a
-/// *response*.
+/// An error or a panic of these methods, of `applied` or of `restore` stops the node, because its
+/// state could differ from that of the other servers. If the application rejects a command, return
+/// that as a *response*.
 ///
 /// If a snapshot fails, the node continues, and tries again later. Until then its log grows; see
 /// [`Config::max_log_bytes`](crate::Config::max_log_bytes).
@@ -34,7 +40,10 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// A state machine may keep its state on disk. It must then store its state and the position that
 /// [`applied`](Self::applied) returns in one transaction. The changes need not be durable when
-/// `apply` returns: after a restart, the node applies all later commands again.
+/// `apply` returns: after a restart, the node applies all later commands again. If `expire` or
+/// `membership_changed` changes the state, it stores its position like a command.
+///
+/// A state machine that wraps another one must pass on all methods, also those with a default.
 #[async_trait]
 #[doc(alias("BatchingFSM", "IConcurrentStateMachine", "RaftStateMachine"))]
 pub trait StateMachine: Send + 'static {
@@ -85,6 +94,38 @@ pub trait StateMachine: Send + 'static {
     /// be the same as after `apply`, which the default implementation calls.
     async fn apply_without_responses(&mut self, commands: Vec<Command>) -> Result<(), BoxError> {
         self.apply(commands).await.map(drop)
+    }
+
+    /// Returns the time at which the node should call [`expire`](Self::expire). The default is
+    /// `None`. The [clock](LogTime) runs only while there is a deadline.
+    ///
+    /// The node calls this method after each group of commands, so it must be fast.
+    fn next_deadline(&self) -> Option<LogTime> {
+        None
+    }
+
+    /// Removes what has expired. All servers call it at the same position `at`, soon after
+    /// [`next_deadline`](Self::next_deadline) has passed.
+    ///
+    /// If the deadline is not later than `now` afterwards, another call follows, a
+    /// [tick](crate::Config::tick) later at the earliest.
+    async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
+        let _ = (at, now);
+        Ok(())
+    }
+
+    /// Receives the membership that is in force from the position `at` on. It cannot reject it.
+    ///
+    /// The first call is for the change that activates version 3 of kontiki's data, which follows
+    /// soon after a cluster is formed or upgraded. There is no call for changes that are part of a
+    /// snapshot, and none after a backup has replaced the state. [`LogTime::now`] is not available.
+    async fn membership_changed(
+        &mut self,
+        at: LogId,
+        membership: &Membership,
+    ) -> Result<(), BoxError> {
+        let _ = (at, membership);
+        Ok(())
     }
 
     /// Captures the current state. This must be fast, because no command is applied in the
@@ -172,3 +213,7 @@ impl Command {
         applying::started(self.log_id);
     }
 }
+
+/// The beginning of a typed value in MessagePack. The first byte says that the value names its
+/// format: it is valid neither in JSON nor in MessagePack.
+pub(crate) const MESSAGE_PACK: [u8; 2] = [0xc1, 1];

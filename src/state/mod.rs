@@ -6,3 +6,4 @@ pub mod blocking;
 pub(crate) mod machine;
 pub(crate) mod offload;
 pub(crate) mod sessions;
+pub(crate) mod time;

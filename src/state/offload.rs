@@ -134,8 +134,12 @@ async fn join<T>(thread: ThreadResult<T>) -> Result<T, BoxError> {
     }
 }
 
-/// Blocks this thread, which is not one of the executor, until the future is ready.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+/// Blocks this thread until the future is ready, so that a program without async code can use a
+/// node: `block_on(node.propose(&command))`.
+///
+/// The node needs a runtime with threads of its own, such as `runtime::Smol::new()`. Never call
+/// this function in an async task, because it would block the tasks of the node.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {

@@ -143,6 +143,10 @@ impl LogStore for MemoryLogStore {
     fn reader(&self) -> Arc<dyn LogReader> {
         Arc::new(self.clone())
     }
+
+    fn is_in_memory(&self) -> bool {
+        true
+    }
 }
 
 #[async_trait]

@@ -68,6 +68,13 @@ pub trait LogStore: Send + 'static {
     fn is_full(&self) -> bool {
         false
     }
+
+    /// Returns whether the data ends with the process, so that it cannot be an old image of a disk.
+    /// The only voter then leads at once after its start. The default implementation returns
+    /// `false`.
+    fn is_in_memory(&self) -> bool {
+        false
+    }
 }
 
 /// Reads entries while the store may be writing.

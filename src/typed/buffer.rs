@@ -1,21 +1,32 @@
 //! Encodes commands and responses.
 
 use std::cell::Cell;
+use std::io::{self, Write};
 
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::State;
-use crate::state::machine::BoxError;
+use super::{Format, State};
+use crate::results::operations::ProposeError;
 
-/// Encodes a value. A short one gets memory of exactly its size, with one allocation.
+/// Encodes a value, and stops when it exceeds `max_bytes`. A short one gets memory of exactly its
+/// size, with one allocation.
 ///
 /// Each thread therefore encodes all values in the same buffer. A new buffer would be allocated
 /// several times while it grows, and keep unused memory until the value is dropped.
-pub(super) fn encode<S: State, T: Serialize>(value: &T) -> Result<Bytes, BoxError> {
+pub(super) fn encode<S: State>(
+    format: Format,
+    value: &impl Serialize,
+    max_bytes: usize,
+) -> Result<Bytes, ProposeError> {
     // After an error or a panic, the next value gets a new buffer.
-    let mut buffer = BUFFER.take();
-    S::encode(value, &mut buffer)?;
+    let mut limited = Limited { buffer: BUFFER.take(), max_bytes, rejected_len: None };
+    let encoded = format.encode::<S>(value, &mut limited);
+    if let Some(bytes) = limited.rejected_len {
+        return Err(ProposeError::TooLarge { bytes, max_bytes });
+    }
+    encoded.map_err(|error| ProposeError::Encoding { reason: error.to_string() })?;
+    let mut buffer = limited.buffer;
     if buffer.len() > MAX_COPIED_BYTES {
         return Ok(buffer.into());
     }
@@ -27,6 +38,35 @@ pub(super) fn encode<S: State, T: Serialize>(value: &T) -> Result<Bytes, BoxErro
     buffer.clear();
     BUFFER.set(buffer);
     Ok(bytes)
+}
+
+/// A buffer that rejects bytes beyond a limit.
+struct Limited {
+    buffer: Vec<u8>,
+    max_bytes: usize,
+    /// The length that it would have after the first rejected write.
+    rejected_len: Option<usize>,
+}
+
+impl Write for Limited {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let len = self.buffer.len() + bytes.len();
+        if len > self.max_bytes {
+            self.rejected_len.get_or_insert(len);
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.buffer.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 thread_local! {
@@ -54,17 +94,34 @@ mod tests {
         fn apply(&mut self, _: LogId, (): ()) {}
     }
 
+    fn json(value: &impl Serialize) -> Result<Bytes, ProposeError> {
+        encode::<Empty>(Format::Json, value, usize::MAX)
+    }
+
+    #[test]
+    fn encoding_stops_at_the_limit() {
+        struct Endless;
+        impl Serialize for Endless {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                to.collect_seq(std::iter::repeat(7).filter(|_| true))
+            }
+        }
+        let too_large = ProposeError::TooLarge { bytes: 11, max_bytes: 10 };
+        assert_eq!(encode::<Empty>(Format::Json, &Endless, 10), Err(too_large));
+        assert_eq!(encode::<Empty>(Format::Json, &"12345678", 10).unwrap().len(), 10);
+    }
+
     #[test]
     fn values_of_a_thread_do_not_mix() {
         let long = "x".repeat(MAX_COPIED_BYTES);
         // In JSON, keys are strings. The encoder has already written the first one.
         let invalid = BTreeMap::from([("a", BTreeMap::from([((1, 2), 3)]))]);
         for _ in 0..2 {
-            assert_eq!(encode::<Empty, _>(&()).unwrap(), "null");
-            assert_eq!(encode::<Empty, _>(&7).unwrap(), "7");
-            encode::<Empty, _>(&invalid).unwrap_err();
-            assert_eq!(encode::<Empty, _>(&"x").unwrap(), "\"x\"");
-            assert_eq!(encode::<Empty, _>(&long).unwrap(), format!("\"{long}\""));
+            assert_eq!(json(&()).unwrap(), "null");
+            assert_eq!(json(&7).unwrap(), "7");
+            json(&invalid).unwrap_err();
+            assert_eq!(json(&"x").unwrap(), "\"x\"");
+            assert_eq!(json(&long).unwrap(), format!("\"{long}\""));
         }
     }
 }

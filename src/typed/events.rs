@@ -71,6 +71,11 @@ impl EventLog {
         }
     }
 
+    /// Returns the position after which all events are retained.
+    pub(super) fn complete_after(&self) -> u64 {
+        lock(&self.retained).complete_after
+    }
+
     /// Returns the events of the first command after a position that has published some, or `None`
     /// if there is none yet.
     pub(super) fn next(&self, after: u64) -> Result<Option<CommandEvents>, Incomplete> {

@@ -42,7 +42,7 @@ pub(super) fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError
             // A state contains values of commands at a deeper level. They must stay readable, so
             // only the stack of the thread limits the depth.
             decoder.disable_recursion_limit();
-            let value = if WITH_PATHS.get() {
+            let value = if has_paths() {
                 serde_path_to_error::deserialize(&mut decoder).map_err(|error| explain(&error))?
             } else {
                 T::deserialize(&mut decoder)?
@@ -63,6 +63,11 @@ pub(super) fn with_paths<T>(f: impl FnOnce() -> T) -> T {
     }
     let _reset = Reset(WITH_PATHS.replace(true));
     f()
+}
+
+/// Returns whether this call is inside [`with_paths`].
+pub(super) fn has_paths() -> bool {
+    WITH_PATHS.get()
 }
 
 /// Logs a warning, once for each process, if this build cannot decode all numbers.

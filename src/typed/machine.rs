@@ -11,15 +11,19 @@ use std::vec::IntoIter;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use serde::de::IgnoredAny;
 
-use super::{Input, Shared, State, buffer, json};
+use super::{Format, Input, Shared, State, buffer, json};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::error::panic_text;
+use crate::membership::Membership;
+use crate::results::operations::ProposeError;
 use crate::runtime::{ByteReader, Runtime, yield_now};
 use crate::state::blocking::Captured;
 use crate::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
 use crate::state::offload;
+use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
 /// Creates a state machine with the state `initial`, and a handle that reads the state.
@@ -32,12 +36,15 @@ pub fn machine<S: State>(initial: S) -> (Box<dyn StateMachine>, Shared<S>) {
     json::warn_about_features();
     let shared = Shared::new(initial);
     let state = shared.clone();
-    let machine = Machine { state, checked: None, runtime: None, has_panicked: false };
+    let format = S::FORMAT;
+    let machine = Machine { state, format, checked: None, runtime: None, has_panicked: false };
     (Box::new(machine), shared)
 }
 
 struct Machine<S> {
     state: Shared<S>,
+    /// The format of responses and snapshots, which all servers can read at this position.
+    format: Format,
     /// The state that `check` has accepted last, until the next command.
     checked: Option<S>,
     runtime: Option<Arc<dyn Runtime>>,
@@ -100,12 +107,27 @@ impl<S: State> Machine<S> {
         self.has_panicked = false;
         result
     }
+
+    /// Changes the state at a position without a command.
+    fn change(&mut self, at: LogId, change: impl FnOnce(&mut S)) -> Result<(), BoxError> {
+        if std::mem::replace(&mut self.has_panicked, true) {
+            return Err("an earlier command panicked".into());
+        }
+        self.state.write(|state| {
+            change(state);
+            self.state.progress().command_applied(at);
+        });
+        self.has_panicked = false;
+        Ok(())
+    }
 }
 
 #[async_trait]
 impl<S: State> StateMachine for Machine<S> {
     fn attach(&mut self, runtime: Arc<dyn Runtime>) {
         self.runtime = Some(runtime);
+        // A cluster begins with the first version.
+        self.format = Format::Json;
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
@@ -119,7 +141,8 @@ impl<S: State> StateMachine for Machine<S> {
 
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
-        let respond = |response: S::Response| responses.push(encode_response::<S>(&response));
+        let format = self.format;
+        let respond = |one: S::Response| responses.push(encode_response::<S>(format, &one));
         self.apply_all(commands, respond).await?;
         Ok(responses)
     }
@@ -129,13 +152,27 @@ impl<S: State> StateMachine for Machine<S> {
         self.apply_all(commands, drop).await
     }
 
+    fn next_deadline(&self) -> Option<LogTime> {
+        self.state.read(S::next_deadline)
+    }
+
+    async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
+        self.change(at, |state| state.expire(at, now))
+    }
+
+    async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
+        self.format = Format::of::<S>(new.version());
+        self.change(at, |state| state.membership_changed(at, new))
+    }
+
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
-        let state = self.state.read(S::clone);
+        let (state, format) = (self.state.read(S::clone), self.format);
         let runtime = self.runtime.clone();
         // The thread also drops the state, because that may take long.
         let write = Box::new(move |to: &mut dyn Write| {
             let mut to = BufWriter::new(to);
-            S::encode(&state, &mut to)
+            format
+                .encode::<S>(&state, &mut to)
                 .map_err(|error| format!("the state cannot be encoded: {error}"))?;
             Ok(to.flush()?)
         });
@@ -171,6 +208,11 @@ impl<S: State> StateMachine for Machine<S> {
             Ok(())
         };
         offload::read(self.runtime.as_deref(), from, decode).await?;
+        // A backup does not change the version of the cluster.
+        if !meta.system.is_empty() {
+            let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+            self.format = Format::of::<S>(membership.version());
+        }
         self.has_panicked = false;
         Ok(())
     }
@@ -184,6 +226,10 @@ struct TypedDecoder<S> {
 #[async_trait]
 impl<S: State> Decoder for TypedDecoder<S> {
     fn check_command(&self, command: &[u8]) -> Result<(), BoxError> {
+        if S::FORMAT == Format::MessagePack {
+            // Its decoder does not count nested enums for the limit on the depth, but this does.
+            S::decode::<IgnoredAny>(Input::Bytes(command))?;
+        }
         decode_command::<S>(command, Origin::ThisProgram).map(drop)
     }
 
@@ -215,10 +261,10 @@ fn read_state<S: State>(from: &mut dyn Read, origin: Origin) -> Result<S, BoxErr
 }
 
 /// Replaces the state by one that contains all commands up to `at`.
-fn replace<S>(shared: &Shared<S>, new: S, at: LogId) {
+fn replace<S: State>(shared: &Shared<S>, new: S, at: LogId) {
     let old = shared.write(|state| {
         shared.progress().restored(at);
-        std::mem::replace(state, new)
+        state.replace_by_decoded(new)
     });
     // Readers need not wait until the old state is dropped.
     drop(old);
@@ -251,10 +297,12 @@ pub(super) fn causes(origin: Origin, has_arbitrary_precision: bool) -> String {
 
 /// Encodes a response. If that fails, returns the reason in a form that [`split_response`] detects:
 /// the command is applied, so its response must not stop the server.
-fn encode_response<S: State>(response: &S::Response) -> Bytes {
-    let encoded = catch_unwind(AssertUnwindSafe(|| buffer::encode::<S, _>(response)));
+fn encode_response<S: State>(format: Format, response: &S::Response) -> Bytes {
+    let encode = || buffer::encode::<S>(format, response, usize::MAX);
+    let encoded = catch_unwind(AssertUnwindSafe(encode));
     let reason = match encoded {
         Ok(Ok(bytes)) => return bytes,
+        Ok(Err(ProposeError::Encoding { reason })) => reason,
         Ok(Err(error)) => error.to_string(),
         Err(panic) => panic_text(&*panic),
     };

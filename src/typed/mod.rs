@@ -2,9 +2,9 @@
 //!
 //! Implement [`State`] for the state of the application, and start a [`Node`] with it.
 //!
-//! Commands, responses and snapshots are encoded as JSON, so that the types can be extended. Give
-//! new fields `#[serde(default)]`. [`State::VERSION`] explains how to add a command to a running
-//! cluster, and [`State::encode`] how to use another format.
+//! Commands, responses and snapshots are encoded as JSON or [MessagePack](State::FORMAT), so that
+//! the types can be extended. Give new fields `#[serde(default)]`. [`State::VERSION`] explains how
+//! to add a command to a running cluster.
 //!
 //! [`Node::wait_until`] waits until the state satisfies a condition. A state that implements
 //! [`Publish`] notifies subscribers of each change.
@@ -39,27 +39,33 @@ mod buffer;
 mod changes;
 mod commands;
 mod events;
+mod format;
 mod json;
 mod machine;
+mod message_pack;
 mod node;
 mod progress;
 mod publish;
 mod session;
 mod shared;
 mod subscription;
+mod tasks;
 #[cfg(all(test, feature = "runtime-smol"))]
 mod tests;
 mod waiting;
 
+pub use self::format::Format;
 pub use self::machine::machine;
 pub use self::node::Node;
 pub use self::publish::Publish;
 pub use self::shared::Shared;
 pub use self::subscription::{Published, Subscription};
 use crate::common::id::LogId;
+use crate::membership::Membership;
 use crate::state::machine::BoxError;
 #[cfg(doc)]
 use crate::state::machine::StateMachine;
+use crate::state::time::LogTime;
 
 /// A replicated state that typed commands change.
 ///
@@ -85,22 +91,50 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// new release. Otherwise, the old servers would stop, because they cannot decode the command.
     const VERSION: u32 = 1;
 
+    /// The format in which commands, responses and snapshots are written. Select
+    /// [`Format::MessagePack`] for binary values, also in a cluster that runs already.
+    const FORMAT: Format = Format::Json;
+
     /// Returns the lowest [`VERSION`](Self::VERSION) that supports this command.
     fn needs(_command: &Self::Command) -> u32 {
         1
     }
 
     /// Applies a command. `at` is its position in the log, which is unique and increases.
+    /// [`LogTime::now`] returns its time.
     ///
     /// A panic stops every server. Do not use the node's handles here: requests return an error,
     /// and [`Node::read_stale`] panics, because they would wait for this call.
     fn apply(&mut self, at: LogId, command: Self::Command) -> Self::Response;
 
-    /// Encodes a command, a response or the whole state. The default format is JSON.
+    /// Returns the time at which the node should call [`expire`](Self::expire), such as the end of
+    /// the first lease. The [clock](LogTime) runs only while there is a deadline.
     ///
-    /// To use another format, override this method and [`decode`](Self::decode). All servers of a
-    /// cluster must use the same format, and stored data stays in the format in which it was
-    /// written.
+    /// The node calls this method after each group of commands, so it must be fast.
+    fn next_deadline(&self) -> Option<LogTime> {
+        None
+    }
+
+    /// Removes what has expired at the time `now`. All servers call it at the same position, soon
+    /// after the deadline; see [`StateMachine::expire`]. It can [publish](Publish) events.
+    fn expire(&mut self, _at: LogId, _now: LogTime) {}
+
+    /// Receives the membership that is in force from this position on; see
+    /// [`StateMachine::membership_changed`]. It can [publish](Publish) events.
+    fn membership_changed(&mut self, _at: LogId, _membership: &Membership) {}
+
+    /// Replaces the state, and returns the old one. Only [`Replicated`] overrides it. Not part of
+    /// the API.
+    #[doc(hidden)]
+    fn replace_by_decoded(&mut self, decoded: Self) -> Option<Self> {
+        Some(std::mem::replace(self, decoded))
+    }
+
+    /// Encodes a command, a response or the whole state as JSON.
+    ///
+    /// To use a format that is no [`Format`], override this method and [`decode`](Self::decode),
+    /// and do not set [`FORMAT`](Self::FORMAT). All servers of a cluster must then use the same
+    /// format, and it cannot change later.
     ///
     /// # Errors
     ///
@@ -109,13 +143,14 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
         json::encode(value, to)
     }
 
-    /// Decodes a value that [`encode`](Self::encode) has written. `from` ends after the value.
+    /// Decodes a value that [`encode`](Self::encode) has written, or one in any [`Format`]. `from`
+    /// ends after the value.
     ///
     /// # Errors
     ///
     /// Returns an error if the bytes do not contain a value, or if reading fails.
     fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
-        json::decode(from)
+        format::decode(from)
     }
 }
 

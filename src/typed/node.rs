@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::machine::split_response;
-use super::{Input, Shared, State, buffer};
+use super::{Format, Input, Shared, State, buffer};
 use crate::error::StopReason;
 #[cfg(feature = "storage-file")]
 use crate::handle::builder::Builder;
@@ -47,6 +47,7 @@ use crate::state::sessions::CommandId;
 ///         .data_dir("data")
 ///         .transport(Tcp::listen("10.0.0.1:4647"))
 ///         .cluster(["10.0.0.1:4647", "10.0.0.2:4647", "10.0.0.3:4647"])
+///         .exactly_once()
 ///         .start()
 ///         .await?;
 ///     node.ready(Duration::from_secs(60)).await?;
@@ -193,7 +194,8 @@ impl<S: State> Node<S> {
     /// Runs `task` while this server leads the cluster. Returns when the node stops.
     ///
     /// **Two servers may run their tasks at the same time for a moment**; see [`Raft::lead`].
-    #[doc(alias("LeaderCh", "NotifyCh", "leader election", "on_leader_change"))]
+    /// [`spawn_while_leading`](Self::spawn_while_leading) does the same in a task of the node.
+    #[doc(alias("NotifyCh", "leader election"))]
     pub async fn lead<F: Future<Output = ()>>(
         &self,
         task: impl FnMut(Leadership) -> F,
@@ -238,12 +240,34 @@ impl<S: State> Node<S> {
     /// Encodes a command, after all servers support it.
     pub(super) async fn encode(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
         let needs = S::needs(command);
-        let bytes = buffer::encode::<S, _>(command)
-            .map_err(|error| ProposeError::Encoding { reason: error.to_string() })?;
+        let bytes = match S::FORMAT {
+            Format::Json => self.encode_as(Format::Json, command)?,
+            _ if self.raft.active_version().includes(Format::NEEDS) => {
+                self.encode_as(S::FORMAT, command)?
+            }
+            _ => Box::pin(self.encode_before_activation(command)).await?,
+        };
         if needs > 1 {
             self.raft.ensure_version(needs).await?;
         }
         Ok(bytes)
+    }
+
+    /// Encodes a command while some servers may not read the format of the state.
+    async fn encode_before_activation(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
+        let end = &self.state.progress().format_deadline;
+        if !self.raft.becomes_active(Format::NEEDS, end).await? {
+            let is_valid = |json: &Bytes| S::decode::<S::Command>(Input::Bytes(json)).is_ok();
+            if let Some(json) = self.encode_as(Format::Json, command).ok().filter(is_valid) {
+                return Ok(json);
+            }
+            self.raft.ensure_versions(Format::NEEDS).await?;
+        }
+        self.encode_as(S::FORMAT, command)
+    }
+
+    fn encode_as(&self, format: Format, command: &S::Command) -> Result<Bytes, ProposeError> {
+        buffer::encode::<S>(format, command, self.raft.max_command_bytes())
     }
 }
 

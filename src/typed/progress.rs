@@ -1,7 +1,8 @@
 //! What changes together with the state of a server.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use super::changes::Changes;
 use super::events::EventLog;
@@ -17,6 +18,8 @@ pub(super) struct StateProgress {
     pub(super) is_slow: AtomicBool,
     pub(super) changes: Arc<Changes>,
     pub(super) events: EventLog,
+    /// Until then, commands wait for the version that their format needs.
+    pub(super) format_deadline: OnceLock<Instant>,
 }
 
 impl StateProgress {

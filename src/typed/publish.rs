@@ -46,7 +46,9 @@ pub trait Publish: State {
     const MAX_RETAINED_EVENTS: usize = 10_000;
 
     /// Publishes an event of the current command. Call this method only in
-    /// [`apply`](State::apply), and on the same thread. Elsewhere, it has no effect.
+    /// [`apply`](State::apply), [`expire`](State::expire) and
+    /// [`membership_changed`](State::membership_changed), and on the same thread. Elsewhere, it has
+    /// no effect.
     ///
     /// It has no argument `self`, so that it can be called while parts of the state are borrowed.
     fn publish(event: Self::Event) {

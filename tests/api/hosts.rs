@@ -18,6 +18,7 @@ mod isolation;
 mod losses;
 mod moves;
 mod servers;
+mod tasks;
 
 const LIMIT: Duration = Duration::from_secs(100);
 

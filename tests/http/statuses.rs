@@ -55,6 +55,7 @@ fn errors_of_commands_agree_with_the_guide() {
     for error in errors_of_commands() {
         let debug = format!("{error:?}");
         let name = debug.split(['(', ' ']).next().unwrap();
+        assert!(debug.contains(&error.to_string()), "{debug}");
         let (outcome, status) = documented.remove(name).unwrap();
         let expected = match error.outcome() {
             Outcome::Applied => "applied",

@@ -70,4 +70,4 @@ fn build(release: &str, part: &str) -> Result<PathBuf, String> {
 /// The commits whose programs and data count as released, the oldest first.
 const RELEASES: [&str; 2] = ["96d5771", "276ef79"];
 /// The releases with the current version of kontiki's data, which still start after an upgrade.
-const SAME_VERSION: [&str; 1] = ["276ef79"];
+const SAME_VERSION: [&str; 0] = [];

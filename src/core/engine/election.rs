@@ -6,7 +6,24 @@ use raft::StateRole;
 
 use super::Engine;
 
+/// The reason why a node may campaign before its election timeout.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum HeadStart {
+    /// If it is the only voter. It has formed the cluster, or its log is in memory.
+    AtOnce,
+    /// Also with other voters: it has formed a group with them, and should be the first leader.
+    Preferred,
+    /// If it is the only voter, after three heartbeats. Its disk may be an old image, from before
+    /// other servers have joined. Their leader then stops it.
+    Restart,
+}
+
 impl Engine {
+    pub(crate) fn give_head_start(&mut self, head_start: HeadStart) {
+        self.head_start = Some(head_start);
+        self.guarded(Self::campaign_early);
+    }
+
     pub(crate) fn tick(&mut self) {
         let (is_leader, members) = (self.is_leader(), self.raw.raft.prs());
         self.probes.tick(is_leader);
@@ -27,6 +44,7 @@ impl Engine {
             if engine.is_campaigning() && engine.raw.raft.election_elapsed == 0 {
                 engine.attempt += 1;
             }
+            engine.campaign_early();
         });
     }
 
@@ -76,6 +94,29 @@ impl Engine {
         })
     }
 
+    /// Campaigns if the [`HeadStart`] permits it. Each tick tries again, because messages get lost,
+    /// and the engine does not campaign before it has applied all committed changes.
+    fn campaign_early(&mut self) {
+        let (raft, ticks) = (&self.raw.raft, self.contacts.ticks);
+        let Some(head_start) = self.head_start.filter(|_| raft.leader_id == raft::INVALID_ID)
+        else {
+            return;
+        };
+        // A new cluster has had no leader, and therefore no lease.
+        let is_new = raft.term == 1;
+        let is_alone = self.is_only_voter() && (is_new || !self.promises.is_bound());
+        let is_due = match head_start {
+            HeadStart::AtOnce => is_alone,
+            HeadStart::Preferred => is_alone || is_new && ticks < self.election_ticks as u64,
+            HeadStart::Restart => is_alone && ticks >= 3 * raft.heartbeat_timeout() as u64,
+        };
+        let is_ready = raft.promotable() && raft.raft_log.applied == raft.raft_log.committed;
+        if is_due && is_ready && !self.must_not_campaign() {
+            // If the engine refuses, the election timeout still applies.
+            let _ = self.raw.campaign();
+        }
+    }
+
     /// Forgets a silent leader. The engine does this only when a server campaigns, and learners
     /// never do.
     fn notice_lost_leader(&mut self) {
@@ -112,8 +153,12 @@ impl Engine {
     /// Returns whether this node could elect itself although the end of its log is not durable
     /// (W5). This is the case for the only voter, in `(1)` and in `(1)&&(1)`.
     pub(super) fn must_not_campaign(&self) -> bool {
+        !self.is_log_durable() && self.is_only_voter()
+    }
+
+    fn is_only_voter(&self) -> bool {
         let raft = &self.raw.raft;
-        !self.is_log_durable() && raft.prs().conf().voters().ids().iter().all(|id| id == raft.id)
+        raft.prs().conf().voters().ids().iter().all(|id| id == raft.id)
     }
 
     pub(super) fn is_log_durable(&self) -> bool {

@@ -37,6 +37,7 @@ pub(super) mod tests;
 mod writes;
 
 pub(super) use self::convert::Proposal;
+pub(crate) use self::election::HeadStart;
 pub(crate) use self::inspect::is_valid_snapshot;
 pub(crate) use self::log::Fetch;
 pub(super) use self::log::LogCache;
@@ -65,6 +66,7 @@ pub(super) struct Engine {
     attempt: u64,
     /// The number of ticks for which the clock of the engine still stands.
     paused_ticks: usize,
+    head_start: Option<HeadStart>,
     /// The membership at each index of the log.
     history: History,
     writes: Writes,

@@ -46,6 +46,7 @@ impl Engine {
             election_ticks: ticks.election,
             attempt: 0,
             paused_ticks: 0,
+            head_start: None,
             history,
             writes: Writes::new(last.index, Arc::clone(&config.limits)),
             durable: 0,

@@ -33,7 +33,7 @@ fn commands_wait_until_the_beginning_of_batches_is_committed() {
     assert!(!node.awaits_batches());
 
     let commands = ["b", "c", "d"].map(Bytes::from).into();
-    let runs = node.handle_commands(EntryKind::Application, commands).unwrap();
+    let runs = node.handle_commands(None, EntryKind::Application, commands).unwrap();
     cluster.tick(4);
     let last = raised.index + Positions::PER_ENTRY;
     let [run] = runs[..] else { panic!("{runs:?}") };
@@ -64,7 +64,8 @@ fn positions_of_a_proposal_can_have_gaps() {
     cluster.change(leader, Change::RaiseVersion);
     let commands = [1, 1, 5_000, 1].map(|length| Bytes::from(vec![0; length])).into();
     let first = cluster.node(leader).last().index;
-    let runs = cluster.node(leader).handle_commands(EntryKind::Application, commands).unwrap();
+    let runs =
+        cluster.node(leader).handle_commands(None, EntryKind::Application, commands).unwrap();
     let runs: Vec<_> = runs.iter().map(|run| (run.first.index - first, run.count)).collect();
     let end = Positions::PER_ENTRY;
     assert_eq!(runs, [(end - 1, 2), (2 * end, 1), (3 * end, 1)]);
@@ -115,7 +116,7 @@ fn cluster_with_batch() -> (Cluster, u64) {
     let leader = cluster.elect();
     cluster.change(leader, Change::RaiseVersion);
     let commands = ["a", "b"].map(Bytes::from).into();
-    cluster.node(leader).handle_commands(EntryKind::Application, commands).unwrap();
+    cluster.node(leader).handle_commands(None, EntryKind::Application, commands).unwrap();
     cluster.tick(4);
     (cluster, leader)
 }

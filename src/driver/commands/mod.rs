@@ -85,11 +85,12 @@ impl Commands {
         None
     }
 
-    /// Appends commands to the log, if this server leads.
-    pub(super) fn propose(&mut self, turn: &mut Turn, Proposal { kind, commands, from }: Proposal) {
+    /// Appends commands to the log after the internal entry `first`, if this server leads.
+    pub(super) fn propose(&mut self, turn: &mut Turn, first: Option<Bytes>, proposal: Proposal) {
+        let Proposal { kind, commands, from } = proposal;
         let server = if let Proposer::Server(id) = &from { id.origin } else { turn.env.id };
         self.forwarded.proposed(server, &commands);
-        match (from, turn.core.handle_commands(kind, commands)) {
+        match (from, turn.core.handle_commands(first, kind, commands)) {
             (Proposer::Callers(callers), Some(runs)) => {
                 self.own.appended(&runs, callers, turn.core.applied().index);
             }

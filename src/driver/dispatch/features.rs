@@ -22,7 +22,7 @@ impl Driver {
         }
         #[rustfmt::skip]
         let Self {
-            turn, commands, forming, leadership, log, machine, members, reads, sessions, snapshots,
+            turn, commands, forming, leadership, log, log_time, machine, members, reads, snapshots,
             event_loop, sleep: _,
         } = self;
         if let Some(config) = turn.shared.take_changed_config() {
@@ -53,7 +53,7 @@ impl Driver {
         pass(leadership.prefer_leader(turn, is_changing), turn, leadership, members, reads);
         pass(members.raise_version(turn), turn, leadership, members, reads);
         machine.cancel_upload(turn);
-        sessions.tick(turn);
+        log_time.tick(turn, machine.replacement.blocks_snapshots());
         machine.compare_states(turn);
         let is_full_host = log.is_full_host(turn);
         pass(members.update_own_entry(turn, is_full_host), turn, leadership, members, reads);
@@ -76,8 +76,8 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             turn, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
-            // `max_sleep` wakes the node for sessions.
-            event_loop: _, sessions: _,
+            // `max_sleep` wakes the node for its next entry.
+            event_loop: _, log_time: _,
         } = self;
         turn.shared.check_member().is_err()
             || turn.core.leader() == 0
@@ -99,7 +99,7 @@ impl Driver {
         let Self {
             turn, commands, forming, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
-            event_loop: _, log: _, machine: _, sessions: _, sleep: _,
+            event_loop: _, log: _, log_time: _, machine: _, sleep: _,
         } = self;
         for call in turn.shared.calls.close() {
             call.fail(reason);
@@ -117,10 +117,10 @@ impl Driver {
 
     /// Handles a change of the term or the leader.
     pub(crate) fn handle_leader_change(&mut self) {
-        let Self { turn, machine, reads, sessions, snapshots, .. } = self;
+        let Self { turn, log_time, machine, reads, snapshots, .. } = self;
         turn.requests.resume();
         machine.replacement.handle_leader_change();
-        sessions.handle_leader_change();
+        log_time.handle_leader_change();
         snapshots.cancel_transfers();
         // `announce_commit` sends it.
         turn.core.defer_commit_index();
@@ -135,11 +135,11 @@ impl Driver {
         !turn.core.can_serve() || Members::has_duties(turn) || Leadership::has_duties(turn)
     }
 
-    /// Returns the time after which a sleeping node must wake, if there is any: to expire sessions,
-    /// or to take a snapshot.
+    /// Returns the time after which a sleeping node must wake, if there is any: to append time, or
+    /// to take a snapshot.
     pub(crate) fn max_sleep(&self) -> Option<Duration> {
-        let Self { turn, sessions, snapshots, .. } = self;
-        let step = sessions.time_to_step(turn.now).filter(|_| turn.core.is_leader());
+        let Self { turn, log_time, snapshots, .. } = self;
+        let step = log_time.time_to_entry(turn.now).filter(|_| turn.core.is_leader());
         step.into_iter().chain(snapshots.time_to_snapshot(turn)).min()
     }
 

@@ -39,7 +39,7 @@ use super::peers::replies::change_error;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
-use crate::core::{Core, Start};
+use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
 use crate::membership::{Cluster, Decision, Introduction, Member, Membership, MembershipError};
 use crate::results::operations::{BootstrapError, JoinError};
@@ -377,6 +377,13 @@ impl Forming {
                 return None;
             }
         }
+        // A host gives one replica of each group a priority.
+        let is_preferred = turn.env.host.is_some() && turn.env.config.priority > 0;
+        turn.core.give_head_start(if is_preferred {
+            HeadStart::Preferred
+        } else {
+            HeadStart::AtOnce
+        });
         turn.shared.set_cluster(id);
         turn.publish();
         warn_if_open(turn);

@@ -30,11 +30,13 @@ use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
 use crate::driver::snapshots::save::{prune, read_sessions, write_snapshot};
 use crate::error::StopReason;
+use crate::membership::Membership;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::Runtime;
 use crate::state::batch::Batch;
 use crate::state::machine::{Command, Snapshot, StateMachine};
 use crate::state::sessions::{CommandId, decode_command};
+use crate::state::time::LogTime;
 use crate::storage::{
     Entry, EntryKind, LogReader, SnapshotMeta, SnapshotStore, StorageError, copy_if_short,
 };
@@ -63,6 +65,7 @@ pub(crate) struct Applier {
     /// The number of commands and other entries that the current job has applied.
     pub(crate) count: u64,
     pub(crate) sessions: SessionTable,
+    pub(crate) notices: Notices,
     /// A digest of the state is being computed.
     pub(crate) is_digesting: Arc<AtomicBool>,
     /// The last entry of the log when the node started. This server may already have compared its
@@ -82,6 +85,14 @@ pub(crate) struct Upload {
     pub(super) is_checked: bool,
     /// Readers of the parts fail when this value is dropped.
     pub(super) current: Arc<()>,
+}
+
+/// What the task remembers while a check of a backup uses the state machine.
+#[derive(Debug, Default)]
+pub(crate) struct Notices {
+    /// The changes of which the state machine is not informed yet.
+    pub(super) changes: Vec<(LogId, Membership)>,
+    pub(super) deadline: Option<LogTime>,
 }
 
 /// Commands that are passed to the state machine together.
@@ -125,7 +136,10 @@ impl Applier {
                             done => done.map(JobDone::Applied),
                         }
                     }
-                    ApplyTask::Capture(meta) => Ok(self.capture(meta).await),
+                    ApplyTask::Capture(meta) => match self.report_changes().await {
+                        Ok(()) => Ok(self.capture(meta).await),
+                        Err(reason) => Err(reason),
+                    },
                     ApplyTask::CheckUpload(responder) => {
                         self.start_check(self.applied.next(), responder).await;
                         Ok(JobDone::Spawned)
@@ -163,11 +177,14 @@ impl Applier {
             };
             next = EntryIndex(last.log_id().index).next();
             limit.count_if(next < job.missing.end);
-            self.apply_entries(entries, job.positions, &mut kept).await?;
+            self.apply_entries(entries, job.positions, &job.memberships, &mut kept).await?;
         }
-        self.apply_entries(job.entries, job.positions, &mut kept).await?;
+        self.apply_entries(job.entries, job.positions, &job.memberships, &mut kept).await?;
         for (_, caller) in self.shared.applying_callers.take_up_to(job.last.index) {
             caller.respond(Err(ProposeError::Superseded));
+        }
+        if self.upload.is_none() && !self.notices.changes.is_empty() {
+            self.report_changes().await?;
         }
         self.applied = job.positions.entry(job.last.index);
         Ok(AppliedEntries {
@@ -177,6 +194,7 @@ impl Applier {
             upload: self.upload.as_ref().map(|upload| upload.id),
             has_upload_ended: std::mem::take(&mut self.upload_ended),
             time_step: self.sessions.step(),
+            time_to_deadline: self.time_to_deadline()?,
         })
     }
 
@@ -184,6 +202,7 @@ impl Applier {
         &mut self,
         entries: Vec<Entry>,
         positions: Positions,
+        memberships: &[Membership],
         kept: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
         let mut group = Group::default();
@@ -206,7 +225,13 @@ impl Applier {
                         self.respond(&[log_id], vec![response], kept);
                     }
                 },
-                EntryKind::Change | EntryKind::Empty => {}
+                EntryKind::Change => {
+                    if let Some(new) = memberships.iter().find(|new| new.index() == log_id.index) {
+                        self.apply_group(std::mem::take(&mut group), kept).await?;
+                        self.membership_changed(log_id, new).await?;
+                    }
+                }
+                EntryKind::Empty => {}
             }
             if self.range.contains(&log_id.index) {
                 self.count += commands;
@@ -309,6 +334,9 @@ impl Applier {
         }
         // This also ends a check of the uploaded state, which uses the state machine.
         self.upload = None;
+        if !self.notices.changes.is_empty() {
+            self.report_changes().await?;
+        }
         self.state_tests.applied(commands.len());
         let log_ids: Vec<LogId> = commands.iter().map(|command| command.log_id).collect();
         // All callers of these commands are known, unless the responses are kept for later ones.
@@ -330,6 +358,8 @@ impl Applier {
         let index = EntryIndex(entry.log_id().index);
         match InternalEntry::decode(entry.payload().clone()) {
             Some(InternalEntry::Begin { upload }) => {
+                // The deadline is unavailable during the check.
+                self.time_to_deadline()?;
                 let (first, current) = (index, Arc::default());
                 self.upload = Some(Upload { id: upload, first, is_checked: false, current });
             }
@@ -344,6 +374,7 @@ impl Applier {
             Some(InternalEntry::Replace { upload }) => {
                 self.upload_ended = true;
                 if let Some(upload) = self.upload.take_if(|current| current.id == upload) {
+                    self.report_changes().await?;
                     self.replace_state(upload, index, at).await?;
                     return Ok(EFFECTIVE);
                 }
@@ -359,12 +390,21 @@ impl Applier {
             Some(InternalEntry::Cancel { upload }) => {
                 self.upload.take_if(|current| upload.is_none_or(|upload| current.id == upload));
             }
+            Some(InternalEntry::AdvanceStateTime { step, may_expire }) => {
+                self.sessions.state_time += step;
+                if may_expire {
+                    self.expire(at).await?;
+                }
+            }
             Some(InternalEntry::AdvanceTime { step }) => self.sessions.advance(step),
             Some(InternalEntry::RegisterSession { session, limits }) => {
                 self.sessions.register(session, limits);
             }
             Some(InternalEntry::CompareStates) if index <= self.last_at_start => {}
-            Some(InternalEntry::CompareStates) => self.start_digest(at.index).await,
+            Some(InternalEntry::CompareStates) => {
+                self.report_changes().await?;
+                self.start_digest(at.index).await;
+            }
             Some(InternalEntry::ReportState { server, at, digest }) => {
                 self.shared.job_done(JobDone::StateReported { server, at, digest });
             }
@@ -395,6 +435,7 @@ impl Applier {
                 false => machine.apply_without_responses(commands).await.map(|()| None),
             }
         };
+        applying.set_time(Some(self.sessions.state_time));
         let result = caught(applying.run(first, apply)).await;
         drop(machine);
         let (last_started, is_exact) = applying.end();
@@ -511,7 +552,7 @@ impl Applier {
         };
         let sessions = read_sessions(&mut reader).await;
         self.sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
-        self.upload = None;
+        (self.upload, self.notices) = Default::default();
         self.state_tests.restored(meta.size_bytes);
         let restored = call_application(self.machine.lock().await.restore(&meta, reader)).await;
         restored.map_err(|error| {

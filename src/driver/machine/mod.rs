@@ -3,7 +3,8 @@
 //! and responds to callers. `dispatch.rs` passes the result to [`Machine`]. Internal entries let
 //! `state_replacement.rs` restore a backup, and `state_comparison.rs` compare the states of the
 //! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start,
-//! and `stalled.rs` watches the task. `disk_failure.rs` classifies its errors.
+//! and `stalled.rs` watches the task. `disk_failure.rs` classifies its errors. `notices.rs` informs
+//! the state machine of deadlines and membership changes.
 
 use std::sync::atomic::Ordering;
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 
 pub(super) mod applier;
 mod disk_failure;
+mod notices;
 pub(super) mod queue;
 mod replay;
 mod stalled;

@@ -17,6 +17,7 @@ use crate::driver::jobs::spawn_job;
 use crate::driver::messages::{JobDone, StateDigest};
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::membership::Membership;
+use crate::state::machine::MESSAGE_PACK;
 
 /// The digests of the newest comparison.
 #[derive(Debug, Default)]
@@ -68,7 +69,9 @@ impl StateComparison {
         }
         self.digests.insert(server, digest);
         let different: BTreeSet<&StateDigest> = self.digests.values().collect();
-        if different.len() < 2 {
+        // The program changes its format, and only some servers have been restarted yet.
+        let binary = different.iter().filter(|digest| digest.starts_with(BINARY)).count();
+        if different.len() < 2 || (1..different.len()).contains(&binary) {
             return ComparisonResult::Consistent;
         }
         let is_of_majority = |digest: &&&StateDigest| {
@@ -105,7 +108,7 @@ impl Applier {
         let decoder = shared.snapshot_decoder();
         spawn_job(&*self.runtime, &self.shared, async move {
             let mut hash = Sha256::new();
-            let mut bytes_since_pause = 0;
+            let (mut bytes_since_pause, mut is_binary) = (0, None);
             let mut sink = Inspect(|cx: &mut Context<'_>, chunk: &[u8]| {
                 if shared.stop_reason().is_some() {
                     return Poll::Ready(Err(io::Error::other("the node is shutting down")));
@@ -116,13 +119,18 @@ impl Applier {
                     return Poll::Pending;
                 }
                 bytes_since_pause += chunk.len();
+                is_binary.get_or_insert_with(|| chunk.starts_with(&MESSAGE_PACK));
                 hash.update(chunk);
                 Poll::Ready(Ok(chunk.len()))
             });
             let written = write_checked(state, &mut sink, decoder).await;
             is_digesting.store(false, Ordering::Relaxed);
+            let mut digest: StateDigest = hash.finalize().into();
+            if is_binary == Some(true) {
+                digest[..BINARY.len()].copy_from_slice(BINARY);
+            }
             match written {
-                Ok(()) => JobDone::Digested { at, digest: hash.finalize().into() },
+                Ok(()) => JobDone::Digested { at, digest },
                 Err(_) if shared.stop_reason().is_some() => JobDone::StateTested(None),
                 Err(reason) => JobDone::StateTested(Some(Err(reason))),
             }
@@ -130,5 +138,7 @@ impl Applier {
     }
 }
 
+/// The beginning of the digest of a state in MessagePack.
+const BINARY: &[u8] = b"msgpack\0";
 /// The number of bytes after which the computation lets other tasks run.
 const MAX_BYTES_PER_POLL: usize = 1 << 20;

@@ -137,11 +137,13 @@ pub(crate) fn publish_status(
             if leader.is_some() { None } else { status.no_leader_since.or(Some(now)) };
         status.can_serve = core.can_serve();
         status.positions = core.positions();
-        status.last = core.last();
+        (status.base, status.last, status.log_bytes) = (core.base(), core.last(), core.log_bytes());
         status.commit = core.commit();
         status.applied = core.applied().index;
         status.lag = core.lag();
-        status.snapshot = core.snapshot().map_or(status.snapshot, |meta| meta.log_id);
+        if let Some(meta) = core.snapshot() {
+            (status.snapshot, status.snapshot_bytes) = (meta.log_id, meta.size_bytes);
+        }
         status.cluster = shared.local().cluster;
         status.counters.elections = core.elections();
         status.counters.malformed += malformed;

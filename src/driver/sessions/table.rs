@@ -10,10 +10,13 @@ use crate::common::codec::{Encoder, Field, fields, read};
 use crate::common::id::SessionId;
 use crate::error::DecodeError;
 use crate::state::sessions::{CommandId, Outcome, SessionLimits};
+use crate::state::time::LogTime;
 
 /// The sessions of a cluster, and the commands that were applied in them.
 #[derive(Debug, Default)]
 pub(crate) struct SessionTable {
+    /// The time of the state. It is stored and restored with the sessions.
+    pub(crate) state_time: LogTime,
     limits: SessionLimits,
     /// The log time. Only entries of the leader advance it, because the clocks of the servers
     /// differ.
@@ -95,10 +98,13 @@ impl SessionTable {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        if self.sessions.is_empty() {
-            return Bytes::new();
-        }
         let mut out = Encoder::default();
+        if self.state_time > LogTime::ZERO {
+            out.raw(&HAS_TIME).put(&self.state_time.as_nanos());
+        }
+        if self.sessions.is_empty() {
+            return out.into_bytes();
+        }
         out.put(&self.limits).put(&self.now).put(&self.sessions.len());
         for (id, session) in &self.sessions {
             out.put(id).put(session);
@@ -113,8 +119,15 @@ impl SessionTable {
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let mut table = Self::default();
+        if bytes.starts_with(&HAS_TIME) {
+            let (_, nanos): (u64, u64) = read(&mut bytes)?;
+            table.state_time = LogTime::from_nanos(nanos);
+        }
         if bytes.is_empty() {
             return Ok(table);
+        }
+        if bytes.starts_with(&HAS_TIME) {
+            return Err(DecodeError::Invalid { field: "the timeout of sessions" });
         }
         table.limits = read(&mut bytes)?;
         table.now = read(&mut bytes)?;
@@ -251,6 +264,8 @@ impl Field for AppliedNumbers {
     }
 }
 
+/// Precedes the time of the state. Sessions begin with their timeout instead, which is never zero.
+const HAS_TIME: [u8; 8] = [0; 8];
 /// The memory of a stored response in addition to its bytes.
 const RESPONSE_OVERHEAD_BYTES: u64 = 128;
 /// A session remembers the numbers of this many times 64 commands after its first unapplied one.
@@ -347,6 +362,17 @@ mod tests {
         assert!(!applied.insert(u64::MAX) && !applied.contains(u64::MAX));
         assert!(applied.insert(1), "the missing one is still accepted");
         assert!(applied.words.is_empty());
+    }
+
+    #[test]
+    fn time_is_stored_with_and_without_sessions() {
+        let mut table = SessionTable { state_time: LogTime::from_nanos(7), ..Default::default() };
+        assert_eq!(table.encode()[..], [0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0]);
+        for _ in 0..2 {
+            let decoded = SessionTable::decode(table.encode()).unwrap();
+            assert_eq!(format!("{decoded:?}"), format!("{table:?}"));
+            table.register(session(1), limits(5, 1_000));
+        }
     }
 
     #[test]

@@ -135,7 +135,8 @@ fn restored(
 ) -> Restored {
     let (first, last) = (snapshot.index + 1, applied.max(snapshot));
     let missing = positions.entry(snapshot.index).next()..positions.entry(last.index).next();
-    let replayed = ApplyJob { missing, entries: Vec::new(), positions, first, last };
+    let (entries, memberships) = Default::default();
+    let replayed = ApplyJob { missing, entries, memberships, positions, first, last };
     Restored { sessions, replayed }
 }
 

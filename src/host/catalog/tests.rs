@@ -20,7 +20,14 @@ fn apply(
 
 fn create(group: u64, replicas: &[PlannedReplica]) -> CatalogCommand {
     let (kind, token) = ("shard".to_owned(), "t".to_owned());
-    CatalogCommand::Create { group, kind, token, replicas: replicas.to_vec(), size: 3 }
+    CatalogCommand::Create {
+        version: None,
+        group,
+        kind,
+        token,
+        replicas: replicas.to_vec(),
+        size: 3,
+    }
 }
 
 fn place(group: u64, replicas: &[PlannedReplica]) -> CatalogCommand {
@@ -73,6 +80,7 @@ fn invalid_commands_are_rejected() {
     let sized = |size, count| {
         let replicas = (0..count).map(|n| replica(100 + n, n + 1)).collect();
         CatalogCommand::Create {
+            version: None,
             group: 8,
             kind: String::new(),
             token: String::new(),
@@ -93,6 +101,7 @@ fn invalid_commands_are_rejected() {
         sized(2, 3),
         sized(MAX_REPLICAS + 1, 1),
         CatalogCommand::Create {
+            version: None,
             group: 8,
             kind: long,
             token: String::new(),
@@ -106,8 +115,14 @@ fn invalid_commands_are_rejected() {
     }
     let other = || "other".to_owned();
     let replicas = vec![replica(2, 1)];
-    let taken =
-        CatalogCommand::Create { group: 7, kind: other(), token: other(), replicas, size: 1 };
+    let taken = CatalogCommand::Create {
+        version: None,
+        group: 7,
+        kind: other(),
+        token: other(),
+        replicas,
+        size: 1,
+    };
     assert_eq!(apply(&mut catalog, 2, taken), Err(CatalogRejection::Exists));
     let old = CatalogCommand::Remove { group: 7, token: other() };
     assert_eq!(apply(&mut catalog, 2, old), Err(CatalogRejection::NotFound));
@@ -157,6 +172,7 @@ pub(in crate::host) fn random_command(
     let replicas: Vec<PlannedReplica> = (0..3).map(|_| random_replica()).collect();
     match rng.u8(0..8) {
         0 => CatalogCommand::Create {
+            version: None,
             group,
             kind: String::new(),
             token,

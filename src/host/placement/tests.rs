@@ -42,7 +42,7 @@ impl Cluster {
             replicas.map(|(server, id)| PlannedReplica { id: id.into(), server }).collect();
         self.last_id += replicas.len() as u64;
         let (kind, token) = (String::new(), String::new());
-        self.apply(CatalogCommand::Create { group, kind, token, replicas, size });
+        self.apply(CatalogCommand::Create { version: None, group, kind, token, replicas, size });
     }
 
     fn plan(&mut self, max: usize) -> Vec<CatalogCommand> {
@@ -220,6 +220,7 @@ fn preferred_leaders_are_spread_as_evenly_as_possible() {
             let replicas = servers.iter().zip(10 * number..).map(replica).collect();
             let (kind, token) = (String::new(), String::new());
             cluster.apply(CatalogCommand::Create {
+                version: None,
                 group: number,
                 kind,
                 token,
@@ -286,6 +287,7 @@ fn large_clusters_are_planned_quickly() {
             is_formed: true,
             is_settled: true,
             placed_at: 1,
+            version: None,
         };
         cluster.catalog.groups.insert(number, Arc::new(group));
     }

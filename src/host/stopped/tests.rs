@@ -74,6 +74,7 @@ async fn create(process: &Arc<SimProcess>) {
     let stores = StoppedStores { log: log.await.unwrap(), snapshots };
     let commands = groups.iter().map(|(group, servers)| {
         json(&CatalogCommand::Create {
+            version: None,
             group: *group,
             kind: "lines".to_owned(),
             token: "token".to_owned(),

@@ -40,14 +40,24 @@ pub struct Status {
     /// The members of the cluster, after the last change that is committed and durable on this
     /// node.
     pub membership: Membership,
+    /// The position before the first one in this node's log.
+    pub base: LogId,
     /// The last position in this node's log.
     pub last: LogId,
+    /// The approximate size of this node's log. Entries count as for
+    /// [`Config::snapshot_after_bytes`](crate::Config::snapshot_after_bytes).
+    pub log_bytes: u64,
     /// The highest position that this node knows to be committed.
+    ///
+    /// Positions increase, but not by 1, so they do not count commands;
+    /// [`Counters::entries_applied`] does.
     pub commit: u64,
     /// The last position that the state machine has applied.
     pub applied: u64,
     /// The last position included in the newest snapshot.
     pub snapshot: LogId,
+    /// The size of the newest snapshot.
+    pub snapshot_bytes: u64,
     /// The reason why no snapshot can be taken, or `None` if the last attempt succeeded. The server
     /// continues to serve, but its log grows. A leader accepts commands up to
     /// [`Config::max_log_bytes`](crate::Config::max_log_bytes).

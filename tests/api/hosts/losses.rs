@@ -30,7 +30,8 @@ fn remaining_server_recovers_all_groups() {
         let mut hosts = machines.start_all(3).await;
         try_join_all((1..=5).map(|n| hosts[0].create(GroupId(n), "journal"))).await.unwrap();
         for group in 1..=5 {
-            write(&hosts[1], group, "before").await;
+            // This server responds only when the command is on its own disk.
+            write(&hosts[0], group, "before").await;
         }
         machines.sim.kill(2);
         machines.sim.kill(3);

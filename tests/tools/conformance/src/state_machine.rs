@@ -7,10 +7,10 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncWrite, Cursor};
-use kontiki::LogId;
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxError, Command, StateMachine};
+use kontiki::{LogId, LogTime};
 
 use super::difference::first_difference;
 use super::{CaseResult, Fixture, PASSED, Violation, not_applicable};
@@ -145,7 +145,8 @@ async fn every_command_has_one_response(fixture: Arc<dyn StateMachineFixture>) -
     let at = required(machine.applied().await, "`applied`")?;
     ensure!(at == LogId::default(), "`applied` of a new state machine returned {at}");
     for count in [0, 1, 2, 100, 0, 3] {
-        let responses = required(machine.apply(commands(&*fixture, 1, count)).await, "`apply`")?;
+        let responses =
+            required(with_time(machine.apply(commands(&*fixture, 1, count))).await, "`apply`")?;
         let found = responses.len() as u64;
         ensure!(found == count, "`apply` returned {found} responses for {count} commands");
     }
@@ -200,7 +201,8 @@ async fn batch_size_does_not_matter(fixture: Arc<dyn StateMachineFixture>) -> Ca
 async fn state_is_the_same_without_responses(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let mut machine = fixture.new_state_machine();
     for first in (1..=COMMANDS).step_by(50) {
-        let applied = machine.apply_without_responses(commands(&*fixture, first, 50)).await;
+        let applied =
+            with_time(machine.apply_without_responses(commands(&*fixture, first, 50))).await;
         required(applied, "`apply_without_responses`")?;
     }
     let what = "a replica that returned no responses";
@@ -412,11 +414,16 @@ async fn apply_commands(
     let mut all = Vec::new();
     while next <= end {
         let count = batch.min(end - next + 1);
-        let responses = machine.apply(commands(fixture, next, count)).await;
+        let responses = with_time(machine.apply(commands(fixture, next, count))).await;
         all.extend(required(responses, "`apply`")?);
         next += count;
     }
     Ok(all)
+}
+
+/// Awaits a call in which the state machine may read the time of the log.
+async fn with_time<T>(mut call: impl Future<Output = T> + Unpin) -> T {
+    std::future::poll_fn(|cx| LogTime::ZERO.scope(|| Pin::new(&mut call).poll(cx))).await
 }
 
 fn commands(fixture: &dyn StateMachineFixture, first: u64, count: u64) -> Vec<Command> {

@@ -2,10 +2,11 @@
 
 use std::fmt::Debug;
 use std::io::{BufReader, Read};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki::typed::{self, Input, State};
-use kontiki::{LogId, StateMachine};
+use kontiki::{LogId, LogTime, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -72,7 +73,7 @@ where
     fn command(&self, number: u64) -> Bytes {
         let mut bytes = Vec::new();
         // `compare_values` reports a command that cannot be encoded.
-        let _ = S::encode(&(self.command)(number), &mut bytes);
+        let _ = S::FORMAT.encode::<S>(&(self.command)(number), &mut bytes);
         bytes.into()
     }
 
@@ -83,8 +84,8 @@ where
             let command = (self.command)(number);
             let decoded = decoded::<S, _>(&command, &format!("command {number}"))?;
             let mut other = state.clone();
-            let response = state.apply(at, command);
-            let other_response = other.apply(at, decoded);
+            let response = apply(&mut state, at, command);
+            let other_response = apply(&mut other, at, decoded);
             ensure!(
                 (&other, &other_response) == (&state, &response),
                 "command {number} has another effect after it was decoded: the state is {other:?} \
@@ -96,6 +97,17 @@ where
         let first = compare_decoded::<S, _>(&self.initial, "the first state");
         Some(first.and_then(|()| (1..=COMMANDS).try_for_each(&mut compare)))
     }
+}
+
+/// Applies a command, a second after the one before it.
+fn apply<S: State>(state: &mut S, at: LogId, command: S::Command) -> S::Response {
+    let now = LogTime::ZERO + Duration::from_secs(at.index);
+    now.scope(|| {
+        if state.next_deadline().is_some_and(|deadline| deadline <= now) {
+            state.expire(at, now);
+        }
+        state.apply(at, command)
+    })
 }
 
 fn compare_decoded<S: State, T>(value: &T, what: &str) -> Result<(), Violation>
@@ -112,7 +124,7 @@ where
     T: Serialize + DeserializeOwned,
 {
     let mut bytes = Vec::new();
-    let encoded = S::encode(value, &mut bytes);
+    let encoded = S::FORMAT.encode::<S>(value, &mut bytes);
     encoded.map_err(|error| Violation::new(format!("{what} cannot be encoded: {error}")))?;
     let mut bytes = &bytes[..];
     S::decode(Input::Stream(BufReader::new(&mut bytes as &mut dyn Read)))

@@ -158,6 +158,7 @@ impl Client {
         let zeros = call.map_or(0, |_| self.cluster.options.command_bytes);
         let operation = call.map(|(key, call)| self.invoke(key, call));
         let since = self.cluster.sim.elapsed();
+        self.cluster.checker.may_request_lease(number);
         self.cluster.checker.note(|| {
             let call =
                 call.map_or_else(String::new, |(key, call)| format!(": {call} at key {key}"));

@@ -28,6 +28,7 @@ use crate::failing_disk::{DiskFailures, RegistersOnDisk};
 use crate::groups::Groups;
 use crate::history::History;
 use crate::kit::Workload;
+use crate::leases::Leases;
 use crate::log::DiskSpeed;
 use crate::machine::{Durable, Registers, Stored, Watch, WatchedMachine};
 use crate::options::{DiskKind, Kind, Options};
@@ -295,7 +296,8 @@ impl Cluster {
             state_bytes: self.options.state_bytes,
             responses: Responses::new(&self.options),
         };
-        WatchedMachine { inner, watch, at: 0, chain: 0, durable }
+        let leases = (self.options.lease_every > 0).then(Leases::default);
+        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable }
     }
 
     async fn serve_http(

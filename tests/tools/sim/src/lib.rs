@@ -43,6 +43,7 @@ pub mod history;
 mod kinds;
 pub mod kit;
 #[doc(hidden)]
+mod leases;
 pub mod linearizable;
 mod log;
 mod machine;

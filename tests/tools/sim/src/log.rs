@@ -48,9 +48,13 @@ const INTERNAL: u8 = 2;
 /// The type of an internal entry that contains commands.
 const BATCH: u8 = 9;
 
+pub(crate) fn is_internal(entry: &Entry) -> bool {
+    entry.head().last() == Some(&INTERNAL)
+}
+
 /// Returns whether an entry contains several commands.
 pub(crate) fn is_batch(entry: &Entry) -> bool {
-    entry.head().last() == Some(&INTERNAL) && entry.payload().first() == Some(&BATCH)
+    is_internal(entry) && entry.payload().first() == Some(&BATCH)
 }
 
 /// The speed of a disk of objects.
@@ -93,7 +97,6 @@ impl LogStore for WatchedLog {
             snapshot_started || batch.reset_to.as_ref().is_some_and(|b| b.log_id.index > 1);
         let changes = batch.entries.iter().any(Entry::is_change);
         let batches = batch.entries.iter().any(is_batch);
-        let is_internal = |entry: &Entry| entry.head().last() == Some(&INTERNAL);
         let internal = batch.entries.iter().any(|entry| is_internal(entry) && !is_batch(entry));
         let synced = batch.sync || self.disk_speed.is_none();
         if snapshot_started && self.links.kill_at_moment(self.process.id(), Moment::Installing) {

@@ -11,10 +11,13 @@ use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use kontiki::runtime::sim::SimProcess;
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
-use kontiki::{BoxError, Command, Decoder, LogId, NodeId, Snapshot, StateMachine};
+use kontiki::{
+    BoxError, Command, Decoder, LogId, LogTime, Membership, NodeId, Snapshot, StateMachine,
+};
 
 use crate::application::{Application, StateDecoder, UNREADABLE, check_readable};
 use crate::checker::{Checker, hash};
+use crate::leases::Leases;
 use crate::responses::Responses;
 
 /// Removes the number from each command and reports it to the checker.
@@ -24,6 +27,8 @@ pub(crate) struct WatchedMachine {
     /// The index of the last applied command, and a hash of all commands up to it.
     pub(crate) at: u64,
     pub(crate) chain: u64,
+    /// `None` if the commands of this run request no leases.
+    pub(crate) leases: Option<Leases>,
     /// The stored state, if the state machine is durable.
     pub(crate) durable: Option<Durable>,
 }
@@ -42,6 +47,7 @@ pub(crate) struct Stored {
     log_id: LogId,
     at: u64,
     chain: u64,
+    leases: Option<Leases>,
     values: Values,
 }
 
@@ -121,6 +127,10 @@ impl WatchedMachine {
             let (mut last, mut known) = (LogId::default(), new.iter());
             for (log_id, number, what) in heads.by_ref().take(count) {
                 self.chain = hash(self.chain, &what.to_le_bytes());
+                if let Some(leases) = &mut self.leases {
+                    leases.apply(log_id, number, &self.watch.checker);
+                    self.chain = hash(self.chain, &leases.seen.to_le_bytes());
+                }
                 self.at = log_id.index;
                 let response = known.next().map(|response| hash(0, response));
                 self.watch.checker.applied(self.watch.id, log_id, number, self.chain, response);
@@ -150,11 +160,21 @@ impl WatchedMachine {
         if durable.in_parts { some } else { 0 }
     }
 
+    /// Changes the leases at a position without a command, if this run has any.
+    fn change_leases(&mut self, at: LogId, change: impl FnOnce(&mut Leases, &Checker)) {
+        let Some(leases) = &mut self.leases else { return };
+        change(leases, &self.watch.checker);
+        if self.commands_to_store(1) > 0 {
+            self.store(at);
+        }
+    }
+
     /// Stores the state if the state machine is durable.
     fn store(&self, log_id: LogId) {
         let Some(Durable { registers, stored, .. }) = &self.durable else { return };
         let values = registers.lock().clone();
-        let state = Stored { log_id, at: self.at, chain: self.chain, values };
+        let state =
+            Stored { log_id, at: self.at, chain: self.chain, leases: self.leases.clone(), values };
         *stored.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
 }
@@ -171,6 +191,7 @@ impl StateMachine for WatchedMachine {
         };
         let stored = stored.lock().unwrap_or_else(PoisonError::into_inner).clone();
         (self.at, self.chain) = (stored.at, stored.chain);
+        self.leases = stored.leases.or_else(|| self.leases.take());
         *registers.lock() = stored.values;
         if stored.at > 0 {
             self.watch.checker.kept_state(stored.log_id);
@@ -199,6 +220,21 @@ impl StateMachine for WatchedMachine {
         self.apply_watched(commands, responds).await.map(drop)
     }
 
+    fn next_deadline(&self) -> Option<LogTime> {
+        self.leases.as_ref().map_or_else(|| self.inner.next_deadline(), Leases::next_deadline)
+    }
+
+    async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
+        self.change_leases(at, |leases, checker| leases.expire(at, now, checker));
+        self.inner.expire(at, now).await
+    }
+
+    async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
+        self.watch.checker.check_reported_membership(self.watch.id, at, new);
+        self.change_leases(at, |leases, _| leases.membership_changed(at, new));
+        self.inner.membership_changed(at, new).await
+    }
+
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         self.watch.checker.note(|| format!("server {} takes a snapshot", self.watch.id));
         // Each server of a new cluster takes a snapshot of the empty state.
@@ -211,8 +247,9 @@ impl StateMachine for WatchedMachine {
             return Err("the state cannot be saved".into());
         }
         let inner = self.inner.snapshot().await?;
-        let watch = self.watch.clone();
-        Ok(Box::new(WatchedSnapshot { inner, at: self.at, chain: self.chain, is_readable, watch }))
+        let (at, chain, watch) = (self.at, self.chain, self.watch.clone());
+        let leases = self.leases.as_ref().map(Leases::encode).unwrap_or_default();
+        Ok(Box::new(WatchedSnapshot { inner, at, chain, leases, is_readable, watch }))
     }
 
     async fn restore(
@@ -226,12 +263,18 @@ impl StateMachine for WatchedMachine {
         let mut head = &head[..];
         // The release that wrote the snapshot follows.
         (self.at, self.chain) = (head.get_u64_le(), head.get_u64_le());
+        if let Some(leases) = &mut self.leases {
+            let mut bytes = [0; Leases::BYTES];
+            snapshot.read_exact(&mut bytes).await?;
+            *leases = Leases::decode(&bytes);
+        }
         snapshot.read_exact(&mut vec![0; self.watch.state_bytes]).await?;
         let Watch { checker, id, .. } = &self.watch;
         if meta.system.is_empty() {
             // A backup, which replaces a newer state at this position of the log.
             self.chain = checker.replaced(*id, self.at, self.chain, meta.log_id);
             self.at = meta.log_id.index;
+            self.leases.iter_mut().for_each(|leases| leases.restored(meta.log_id, checker));
         } else {
             checker.restored(*id, self.at, self.chain, meta.log_id);
         }
@@ -250,6 +293,7 @@ struct WatchedSnapshot {
     inner: Box<dyn Snapshot>,
     at: u64,
     chain: u64,
+    leases: Vec<u8>,
     is_readable: bool,
     watch: Watch,
 }
@@ -265,6 +309,7 @@ impl Snapshot for WatchedSnapshot {
         sink.write_all(&self.chain.to_le_bytes()).await?;
         // Releases encode equal states differently.
         sink.write_all(&self.watch.release.to_le_bytes()).await?;
+        sink.write_all(&self.leases).await?;
         sink.write_all(&vec![0; self.watch.state_bytes]).await?;
         self.watch.busy("a server crashed while it took a snapshot").await;
         let written = self.inner.write_to(sink).await;

@@ -172,6 +172,7 @@ impl Cluster {
         let process = self.sim.process(0);
         process.timer(process.now() + Duration::from_millis(after_ms)).await;
         let Some(raft) = self.raft(to) else { return };
+        self.checker.restoration_begun(Duration::from_millis(after_ms));
         match raft.restore(Box::pin(Cursor::new(backup))).await {
             Ok(at) => self.checker.restore_reported(at),
             Err(_) => self.checker.sometimes("a backup could not be restored"),

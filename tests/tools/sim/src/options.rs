@@ -93,6 +93,11 @@ pub struct Options {
     pub snapshots_to_keep: usize,
     /// `true` if the newer releases store several commands in one entry of the log.
     pub batches: bool,
+    /// One in this many commands requests a lease, which expires by the time in the log. 0 for
+    /// none.
+    pub lease_every: u64,
+    /// The maximum duration of these leases, in milliseconds.
+    pub max_lease_ms: u64,
     /// `true` if the servers compare their states.
     pub compare_states: bool,
     /// `true` if leaders confirm reads without messages.
@@ -193,6 +198,8 @@ impl Default for Options {
             queue_bytes: 64 << 20,
             snapshots_to_keep: 1,
             batches: false,
+            lease_every: 0,
+            max_lease_ms: 25_000,
             compare_states: false,
             lease_reads: false,
             priorities: false,
@@ -299,6 +306,9 @@ impl Options {
             options = Self::overloaded(seed);
         }
         options.batches = stream(seed, Stream::Batches).u8(..8) != 0;
+        if options.batches && !options.is_overloaded {
+            options.lease_every = stream(seed, Stream::Time).choice([0, 0, 0, 8, 100]).unwrap_or(0);
+        }
         let mut rng = stream(seed, Stream::Units);
         options.unit_commands = *rng.choice([0, 3, 20].iter()).unwrap_or(&0);
         options
@@ -524,8 +534,12 @@ impl Options {
 
     /// Returns the version of kontiki's data that a release supports.
     pub(crate) fn kontiki_version(&self, release: u32) -> u32 {
-        let is_old = self.has(Kind::Upgrade) && release == 1;
-        if self.batches && !is_old { 2 } else { 1 }
+        match release {
+            _ if !self.batches => 1,
+            1 if self.has(Kind::Upgrade) => 1,
+            2 if self.has(Kind::Upgrade) && self.lease_every > 0 => 2,
+            _ => 3,
+        }
     }
 
     pub(crate) fn config(&self) -> Config {

@@ -312,7 +312,7 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
             _ => Fault::BitFlip { server },
         },
         Kind::Clock if rng.bool() => {
-            Fault::WallClock { server, ahead_ms: rng.i64(-3_600_000..3_600_000) }
+            Fault::WallClock { server, ahead_ms: 10 * rng.i64(-3_600_000..3_600_000) }
         }
         Kind::Clock => {
             let most = if rng.u8(..4) == 0 { 100_000 } else { 500 };

@@ -36,6 +36,7 @@ pub(crate) enum Stream {
     Images = 41,
     DroppedCalls = 42,
     RareDiskFaults = 43,
+    Time = 44,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

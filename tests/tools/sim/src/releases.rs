@@ -1,7 +1,7 @@
 //! Releases of the application. Each one supports the commands of all earlier releases.
 
 use fastrand::Rng;
-use kontiki::NodeId;
+use kontiki::{LogId, Membership, NodeId};
 
 use crate::checker::{Checker, Invariant};
 use crate::options::{Kind, Options};
@@ -25,6 +25,15 @@ pub(crate) fn needs(number: u64) -> u32 {
 }
 
 impl Checker {
+    /// Checks a membership of which a state machine is informed. Older releases do not inform
+    /// theirs.
+    pub(crate) fn check_reported_membership(&self, id: NodeId, at: LogId, new: &Membership) {
+        let is_valid = new.version().kontiki >= 3 && new.index() == at.index;
+        self.lock().check(Invariant::KnownCommands, is_valid, || {
+            format!("the state machine of server {id} is informed at {at} of {new:?}")
+        });
+    }
+
     /// Checks that a server knows the command that it applies.
     pub(crate) fn check_release(&self, id: NodeId, release: u32, number: u64) {
         let needs = needs(number);

@@ -71,6 +71,8 @@ pub enum Cause {
     SlowLinks,
     /// Snapshots that are taken because the log is long or the last one is old.
     Snapshots,
+    /// Commands that request leases.
+    Deadlines,
 }
 
 impl Cause {
@@ -79,6 +81,7 @@ impl Cause {
         match self {
             Self::AnyFault => options.switch_off(&Kind::ALL),
             Self::Comparisons => options.compare_states = false,
+            Self::Deadlines => options.lease_every = 0,
             Self::Descriptors => options.spare_descriptors = 0,
             Self::Files => options.disk = DiskKind::Objects,
             Self::Http => options.http = false,
@@ -115,8 +118,8 @@ pub(crate) fn is_known(name: &str) -> bool {
 }
 
 use Cause::{
-    AnyFault, Comparisons, Descriptors, Files, Http, Kinds, Leases, Load, Number, Others,
-    Priorities, Queues, Sessions, SlowLinks, Snapshots,
+    AnyFault, Comparisons, Deadlines, Descriptors, Files, Http, Kinds, Leases, Load, Number,
+    Others, Priorities, Queues, Sessions, SlowLinks, Snapshots,
 };
 use Kind::{
     AimedCrash, Application, BitFlip, Clock, Crash, DiskFailure, Membership, Message, Partition,
@@ -132,7 +135,8 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 128] = [
+const SOMETIMES: [Sometimes; 129] = [
+    one("a lease expired", Deadlines),
     one("a backup could not be restored", Kinds(&[Restore])),
     one("a backup replaced the state", Kinds(&[Restore])),
     one("a bit was flipped on a disk", Kinds(&[BitFlip])),

@@ -8,11 +8,14 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use futures::io::Cursor;
 use futures::lock::Mutex;
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
-use kontiki::{BoxError, Chain, Command, GroupId, LogId, Snapshot, StateMachine};
+use kontiki::{
+    BoxError, Chain, Command, GroupId, LogId, LogTime, Membership, Snapshot, StateMachine,
+};
 
 use super::recording::{Kind, Reader, Step, Writer};
 use super::release::Release;
@@ -96,6 +99,23 @@ impl StateMachine for Observer {
         Ok(responses)
     }
 
+    fn next_deadline(&self) -> Option<LogTime> {
+        // Others lock it only before the node starts, and after it has stopped.
+        self.0.try_lock()?.machine.as_ref()?.next_deadline()
+    }
+
+    async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
+        self.0.lock().await.notify(at, "expire", |machine| machine.expire(at, now)).await
+    }
+
+    async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
+        let (mut progress, new) = (self.0.lock().await, new.clone());
+        let name = "membership_changed";
+        progress
+            .notify(at, name, |one| Box::pin(async move { one.membership_changed(at, &new).await }))
+            .await
+    }
+
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         Err("a rehearsal takes no snapshots".into())
     }
@@ -124,6 +144,22 @@ impl Progress {
         let (kind, state) = (Kind::Command, None);
         self.handle(Step { kind, at, command: data, response: response.clone(), state }).await?;
         Ok(response)
+    }
+
+    /// Calls a method without a command. The old release may not have it, so this is no step. The
+    /// next comparison of the states shows its effect.
+    async fn notify(
+        &mut self,
+        log_id: LogId,
+        name: &str,
+        method: impl FnOnce(&mut dyn StateMachine) -> BoxFuture<'_, Result<(), BoxError>>,
+    ) -> Result<(), BoxError> {
+        let Some(machine) = self.machine.as_deref_mut().filter(|_| log_id.index <= self.end) else {
+            return Ok(());
+        };
+        let (at, command) = (Place { log_id, ..self.at }, format!("`{name}`"));
+        let result = call(method(machine)).await;
+        self.stop_at_error(result.map_err(|reason| RehearsalError::Command { at, command, reason }))
     }
 
     async fn restore(

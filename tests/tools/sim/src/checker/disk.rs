@@ -147,6 +147,7 @@ impl Checker {
         state.check_hard_state(id, batch);
         state.check_pending_changes(id, batch);
         state.follow_batches(batch);
+        state.check_time_entries(id, batch);
         let disk = state.disks.entry(id).or_default();
         if let Some(first) = batch.entries.first() {
             let replaced = disk.last() + 1;

@@ -22,6 +22,7 @@ mod positions;
 mod quorum;
 mod reports;
 mod shares;
+mod time;
 mod trace;
 mod traffic;
 mod units;
@@ -36,6 +37,7 @@ use self::quorum::FirstApply;
 pub(crate) use self::quorum::is_quorum;
 use self::reports::Reports;
 use self::shares::Shares;
+use self::time::Time;
 use self::trace::short_ids;
 use self::traffic::Traffic;
 
@@ -141,6 +143,12 @@ pub enum Invariant {
     LossNoticed = 37,
     /// A session does not expire while it is used.
     SessionsLast = 38,
+    /// A lease does not end early, whatever the wall clocks show. One in a restored backup keeps
+    /// its remaining time.
+    LeasesLast = 39,
+    /// An entry adds at most twice the planned interval to the time of the state. At most one call
+    /// for a deadline is in progress.
+    TimeInSteps = 40,
 }
 
 /// A violation of an invariant.
@@ -177,6 +185,7 @@ pub(crate) struct State {
     traffic: Traffic,
     silences: Silences,
     shares: Shares,
+    time: Time,
     violation: Option<Violation>,
     /// The readable trace, if it was requested.
     trace: Option<Vec<String>>,
@@ -285,6 +294,7 @@ impl Checker {
             traffic: Traffic::default(),
             silences: Silences::default(),
             shares: Shares::default(),
+            time: Time::new(options),
             violation: None,
             trace: None,
             sometimes: BTreeMap::new(),

@@ -74,7 +74,7 @@ impl State {
 }
 
 /// Returns the version of kontiki's data after a change of the membership.
-fn version_after(change: &Entry) -> Option<u32> {
+pub(super) fn version_after(change: &Entry) -> Option<u32> {
     let number = |at: usize| {
         let bytes = change.payload().get(at..at + 4)?;
         Some(u32::from_le_bytes(bytes.try_into().ok()?))

@@ -44,6 +44,9 @@ impl Options {
             duplication_ppm,
             lease_reads: pick(&[0, 1, 2]) == 0,
             batches: pick(&[0, 1, 2]) > 0,
+            lease_every: stream(seed, Stream::Time).choice([0, 0, 4]).unwrap_or(0),
+            // A group sleeps only if the next entry with time is many election timeouts away.
+            max_lease_ms: 80_000,
             // The library prefers one server of each group as its leader.
             priorities: true,
             limits: draw_limits(&mut stream(seed, Stream::Limits)),

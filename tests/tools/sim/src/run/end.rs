@@ -26,6 +26,7 @@ impl Run {
             self.cluster.checker.check_shares(self.cluster.options.voters);
         }
         self.heal();
+        self.cluster.checker.stop_leases();
         self.disturb_minority();
         self.heal();
         self.keep_minority_down();
@@ -47,6 +48,7 @@ impl Run {
                 .violated(Invariant::Progress, "the servers of the healed cluster do not agree");
         }
         self.check_states();
+        self.end_leases(&[Arc::clone(&self.cluster)]);
         self.check_each_member();
         self.check_quiet();
         self.change_while_behind();
@@ -107,6 +109,21 @@ impl Run {
             }
         }
         false
+    }
+
+    /// Checks that the open leases of these clusters expire without a request, and not much too
+    /// late.
+    pub(super) fn end_leases(&mut self, clusters: &[Arc<Cluster>]) {
+        clusters.iter().for_each(|cluster| cluster.checker.stop_leases());
+        let longest = || clusters.iter().filter_map(|one| one.checker.longest_lease()).max();
+        let Some(duration) = longest() else { return };
+        let options = &self.cluster.options;
+        // A leader that takes a snapshot, or is replaced by a preferred one, loses some time.
+        let late = Duration::from_millis(4 * options.snapshot_ms + options.max_lease_ms / 10);
+        if !self.until(duration + late + 20 * options.election_timeout(), |_| longest().is_none()) {
+            let what = format!("a lease of {:?} does not expire", longest().unwrap_or_default());
+            self.violated(Invariant::Progress, &what);
+        }
     }
 
     /// Checks that all members have the same state and belong to the same cluster.

@@ -135,6 +135,8 @@ impl Run {
     fn check_sleep(&mut self) {
         // A heartbeat that arrives late wakes its receiver.
         self.cluster.keep_message_order();
+        let groups = self.cluster.current_groups().into_iter().map(|group| group.cluster);
+        self.end_leases(&groups.collect::<Vec<_>>());
         let timeout = self.cluster.options.election_timeout();
         let are_asleep =
             |run: &Self| run.cluster.current_groups().iter().all(|group| group.cluster.is_asleep());

@@ -15,6 +15,7 @@ use kontiki::{BoxError, ClusterId, Command, NodeId, Snapshot, StateMachine};
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::{Cluster, State};
+use crate::leases::Leases;
 use crate::machine::{HEAD_BYTES, Registers, Write};
 
 impl Run {
@@ -114,7 +115,9 @@ impl Cluster {
         let cluster = ClusterId::from_random(1, 2);
         self.read_stopped(n).await?.recover(cluster).await?;
         let registers = Registers::default();
-        let machine = Unwatched { inner: registers.clone(), state_bytes: self.options.state_bytes };
+        let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
+        let state_bytes = leases + self.options.state_bytes;
+        let machine = Unwatched { inner: registers.clone(), state_bytes };
         let stores = self.stores(n, &self.sim.process(n)).await?;
         let raft = self.start_unwatched(n, stores, Box::new(machine)).await?;
         raft.ensure_linearizable().await?;

@@ -13,7 +13,9 @@ use futures::io::{AsyncWrite, AsyncWriteExt as _};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::typed::{self, Input, Shared};
-use kontiki::{BoxError, Chain, Command, LogId, Snapshot, State, StateMachine};
+use kontiki::{
+    BoxError, Chain, Command, LogId, LogTime, Membership, Snapshot, State, StateMachine,
+};
 
 use super::Simulation;
 use crate::kit::Workload;
@@ -28,6 +30,8 @@ pub(super) struct Replicas<S: State> {
 struct Results<S> {
     /// The state after each command and its response, by index.
     applied: BTreeMap<u64, (S, Bytes)>,
+    /// The state after each deadline and membership change, by index.
+    notified: BTreeMap<u64, S>,
     record: Record,
 }
 
@@ -47,7 +51,8 @@ where
     S::Response: Debug + PartialEq,
 {
     pub(super) fn new(simulation: Simulation<S>) -> Self {
-        let results = Results { applied: BTreeMap::new(), record: Record::default() };
+        let (applied, notified, record) = Default::default();
+        let results = Results { applied, notified, record };
         let replicas = Self { simulation, results: Arc::new(Mutex::new(results)) };
         let initial = replicas.check_invariants(&replicas.simulation.initial, "at the start");
         replicas.lock().record.problem = initial.err();
@@ -90,10 +95,27 @@ where
         Err(format!("two servers have different {difference}; {NOT_DETERMINISTIC}"))
     }
 
+    /// Checks the state after a call of the method `name`, which has no command.
+    fn check_notified(&self, at: LogId, name: &str, state: &S) -> Result<(), String> {
+        let mut results = self.lock();
+        let first = results.notified.entry(at.index).or_insert_with(|| state.clone());
+        if state == first {
+            return self.check_invariants(state, &format!("after `{name}` at {at}"));
+        }
+        let difference = difference(state, first);
+        results.end_commands_at(at);
+        Err(format!(
+            "two servers have different states after `{name}` at {at}: {difference}; \
+             {NOT_DETERMINISTIC}"
+        ))
+    }
+
     fn check_restored(&self, at: LogId, state: &S) -> Result<(), String> {
         let mut results = self.lock();
-        let last = results.applied.range(..=at.index).next_back().map(|(_, (state, _))| state);
-        let (has_commands, saved) = (last.is_some(), last.unwrap_or(&self.simulation.initial));
+        let command = results.applied.range(..=at.index).next_back().map(|(at, one)| (at, &one.0));
+        let both = command.into_iter().chain(results.notified.range(..=at.index).next_back());
+        let saved = both.max_by_key(|(at, _)| **at).map_or(&self.simulation.initial, |last| last.1);
+        let has_commands = command.is_some();
         if state != saved {
             let difference = difference(state, saved);
             results.end_commands_at(at);
@@ -154,7 +176,7 @@ where
 
     fn command(&self, rng: &mut fastrand::Rng) -> Bytes {
         let mut bytes = Vec::new();
-        if let Err(error) = S::encode(&(self.simulation.command)(rng), &mut bytes) {
+        if let Err(error) = S::FORMAT.encode::<S>(&(self.simulation.command)(rng), &mut bytes) {
             let problem = format!("a command cannot be encoded: {}", Chain(&*error));
             self.lock().record.problem.get_or_insert(problem);
         }
@@ -194,6 +216,28 @@ where
             responses.push(all.lock().applied[&at.index].1.clone());
         }
         Ok(responses)
+    }
+
+    fn next_deadline(&self) -> Option<LogTime> {
+        self.inner.next_deadline()
+    }
+
+    async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
+        let Self { inner, state, all } = self;
+        let call = async {
+            inner.expire(at, now).await.map_err(|error| Chain(&*error).to_string())?;
+            state.read(|state| all.check_notified(at, "expire", state))
+        };
+        all.watch(|| format!("`expire` at {at}"), call).await
+    }
+
+    async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
+        let Self { inner, state, all } = self;
+        let call = async {
+            inner.membership_changed(at, new).await.map_err(|error| Chain(&*error).to_string())?;
+            state.read(|state| all.check_notified(at, "membership_changed", state))
+        };
+        all.watch(|| format!("`membership_changed` at {at}"), call).await
     }
 
     /// Encodes the state at once, because a node only logs a snapshot that fails.

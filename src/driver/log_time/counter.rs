@@ -1,0 +1,80 @@
+//! Measures the time between two entries of a leader.
+
+use std::time::{Duration, Instant};
+
+/// Counts time on the monotonic clock of this server.
+#[derive(Debug, Default)]
+pub(super) struct Counter {
+    /// The planned interval between two entries, or `None` if nothing waits for the time.
+    interval: Option<Duration>,
+    /// The time up to which this leader has counted.
+    counted: Option<Instant>,
+}
+
+impl Counter {
+    pub(super) fn plan(&mut self, interval: Option<Duration>) {
+        if interval.is_none() {
+            self.stop();
+        }
+        self.interval = interval;
+    }
+
+    /// Drops the time since the last entry.
+    pub(super) fn stop(&mut self) {
+        self.counted = None;
+    }
+
+    /// Returns the time since the last entry. Begins to count if there was none.
+    pub(super) fn elapsed(&mut self, now: Instant) -> Duration {
+        now.saturating_duration_since(*self.counted.get_or_insert(now))
+    }
+
+    /// Returns the step to append now, if the interval or the time `after` has passed.
+    pub(super) fn take_after(&mut self, now: Instant, after: Duration) -> Option<Duration> {
+        let interval = self.interval?;
+        let elapsed = self.elapsed(now);
+        if elapsed < interval.min(after) {
+            return None;
+        }
+        self.counted = Some(now);
+        // The clock may have jumped, for example because the machine was suspended.
+        Some(elapsed.min(2 * interval))
+    }
+
+    /// Returns the time until [`take_after`](Self::take_after) returns a step.
+    pub(super) fn time_to(&self, now: Instant, after: Duration) -> Option<Duration> {
+        let elapsed = self.counted.map(|counted| now.saturating_duration_since(counted));
+        Some(self.interval?.min(after).saturating_sub(elapsed.unwrap_or_default()))
+    }
+
+    pub(super) fn is_counting(&self) -> bool {
+        self.counted.is_some()
+    }
+}
+
+#[cfg(all(test, feature = "runtime-sim"))]
+mod tests {
+    use super::*;
+    use crate::runtime::Runtime as _;
+
+    /// Sessions and leases must not expire because the clock of the leader jumps.
+    #[test]
+    fn step_is_limited_after_a_clock_jump() {
+        let start = crate::runtime::sim::Sim::new(1).process(0).now();
+        let mut clock = Counter::default();
+        let step = |clock: &mut Counter, seconds| {
+            clock.take_after(start + Duration::from_secs(seconds), Duration::MAX)
+        };
+        assert_eq!(step(&mut clock, 100), None, "there are no sessions");
+        clock.plan(Some(Duration::from_secs(10)));
+        assert_eq!(step(&mut clock, 200), None, "the first step starts here");
+        assert_eq!(step(&mut clock, 209), None);
+        assert_eq!(step(&mut clock, 211), Some(Duration::from_secs(11)));
+        assert_eq!(step(&mut clock, 1_000_000), Some(Duration::from_secs(20)));
+        clock.stop();
+        assert_eq!(step(&mut clock, 2_000_000), None);
+        clock.plan(None);
+        clock.plan(Some(Duration::from_secs(10)));
+        assert_eq!(step(&mut clock, 3_000_000), None, "there were no sessions");
+    }
+}

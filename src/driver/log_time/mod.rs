@@ -1,0 +1,103 @@
+//! Time in the log. The leader measures durations (`counter.rs`) and appends them, and each server
+//! adds them up. The sums never go back, and stand still without a leader.
+//!
+//! There are two sums. That of the sessions advances in rare steps. That of the state is exact at
+//! each command, because an entry precedes each proposal. Otherwise, time from before a command
+//! would count for its lease. It runs only while the state has a deadline, so other states do not
+//! pay for these entries.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+mod counter;
+
+use self::counter::Counter;
+use super::internal_entry::InternalEntry;
+use super::messages::AppliedEntries;
+use super::turn::Turn;
+use crate::common::version::Version;
+
+/// Decides when the leader appends time.
+#[derive(Debug, Default)]
+pub(super) struct LogClock {
+    sessions: Counter,
+    state: Counter,
+    /// The time until the deadline of the state, after the applied entries.
+    remaining: Duration,
+    /// The position of the last entry of this leader that may call the state.
+    last_call: u64,
+    /// The time at which the leader warns that the state has a deadline, but no clock yet.
+    warn_at: Option<Instant>,
+}
+
+impl LogClock {
+    /// Plans the next entries.
+    pub(super) fn applied(&mut self, turn: &Turn, entries: &AppliedEntries) {
+        self.sessions.plan(entries.time_step);
+        // An older server would ignore the entries.
+        let is_active = || turn.core.membership().version().kontiki >= Version::TIME;
+        let remaining = entries.time_to_deadline.filter(|_| is_active());
+        let is_waiting = entries.time_to_deadline.is_some() && remaining.is_none();
+        let first_warning = || turn.now + turn.env.config.request_timeout;
+        self.warn_at = is_waiting.then(|| self.warn_at.unwrap_or_else(first_warning));
+        let min = MIN_INTERVAL.max(turn.env.config.tick);
+        self.state.plan(remaining.map(|remaining| (remaining / STEPS).max(min)));
+        self.remaining = remaining.unwrap_or_default();
+        if remaining.is_some() && turn.core.can_serve() {
+            self.state.elapsed(turn.now);
+        }
+    }
+
+    /// Appends the entries that are due. While a backup is uploaded, the state machine may be busy
+    /// with its check.
+    pub(super) fn tick(&mut self, turn: &mut Turn, is_uploading: bool) {
+        if !turn.core.can_serve() {
+            return;
+        }
+        if let Some(step) = self.sessions.take_after(turn.now, Duration::MAX) {
+            turn.append_internal(&InternalEntry::AdvanceTime { step });
+        }
+        if self.warn_at.is_some_and(|at| turn.now >= at) {
+            self.warn_at = Some(turn.now + WARNING_INTERVAL);
+            tracing::warn!(
+                "nothing expires until all members have announced version 3 of kontiki's data"
+            );
+        }
+        let is_calling = turn.core.applied().index < self.last_call;
+        if !is_calling
+            && !is_uploading
+            && let Some(step) = self.state.take_after(turn.now, self.remaining)
+        {
+            turn.append_internal(&InternalEntry::AdvanceStateTime { step, may_expire: true });
+            self.last_call = turn.core.last().index;
+        }
+    }
+
+    /// Returns the entry that must precede the commands that this leader has received so far.
+    pub(super) fn before_commands(&mut self, turn: &Turn) -> Option<Bytes> {
+        // A command may have arrived after the beginning of the turn.
+        let now = self.state.is_counting().then(|| turn.env.runtime.now())?;
+        let step = self.state.take_after(now, Duration::from_nanos(1))?;
+        Some(InternalEntry::AdvanceStateTime { step, may_expire: false }.encode())
+    }
+
+    pub(super) fn handle_leader_change(&mut self) {
+        self.sessions.stop();
+        self.state.stop();
+        self.last_call = 0;
+    }
+
+    /// Returns the time until the next entry is due, if there is one.
+    pub(super) fn time_to_entry(&self, now: Instant) -> Option<Duration> {
+        let sessions = self.sessions.time_to(now, Duration::MAX);
+        sessions.into_iter().chain(self.state.time_to(now, self.remaining)).min()
+    }
+}
+
+/// The interval between two entries is this part of the time until the deadline. A new leader does
+/// not know the time since the last one, so the deadline is late by as much.
+const STEPS: u32 = 10;
+/// The minimum of this interval. `docs/guide/time.md` contains both numbers.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);

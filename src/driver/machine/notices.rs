@@ -1,0 +1,87 @@
+//! Informs the state machine of deadlines and of membership changes, in the order of the log.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use super::applier::Applier;
+use super::disk_failure::{disk_failed, is_disk_failure};
+use crate::common::error_chain::Chain;
+use crate::common::id::LogId;
+use crate::driver::jobs::call_application;
+use crate::error::{StopReason, panic_text};
+use crate::membership::Membership;
+use crate::state::machine::BoxError;
+
+impl Applier {
+    /// Calls the state machine if its deadline has passed.
+    pub(super) async fn expire(&mut self, at: LogId) -> Result<(), StopReason> {
+        self.report_changes().await?;
+        let (mut machine, now) = (self.machine.lock().await, self.sessions.state_time);
+        let call = async {
+            match machine.next_deadline() {
+                Some(deadline) if deadline <= now => machine.expire(at, now).await,
+                _ => Ok(()),
+            }
+        };
+        self.shared.applying.set_time(Some(now));
+        self.call_at(at, "expire", call).await
+    }
+
+    /// Informs the state machine of a change. A check of a backup may use it for minutes. The
+    /// change then waits in a list, because later entries keep the upload and the reads going.
+    pub(super) async fn membership_changed(
+        &mut self,
+        at: LogId,
+        membership: &Membership,
+    ) -> Result<(), StopReason> {
+        self.notices.changes.push((at, membership.clone()));
+        match self.upload.is_some() && self.machine.try_lock().is_none() {
+            true => Ok(()),
+            false => self.report_changes().await,
+        }
+    }
+
+    /// Passes the pending changes to the state machine. Call this before each other use of it.
+    pub(super) async fn report_changes(&mut self) -> Result<(), StopReason> {
+        for (at, membership) in std::mem::take(&mut self.notices.changes) {
+            let mut machine = self.machine.lock().await;
+            // No entry with the time precedes a change, so a lease from here could end early.
+            self.shared.applying.set_time(None);
+            let call = machine.membership_changed(at, &membership);
+            self.call_at(at, "membership_changed", call).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the time until the deadline of the state. During a check of a backup, the deadline
+    /// is that of the last call.
+    pub(super) fn time_to_deadline(&mut self) -> Result<Option<Duration>, StopReason> {
+        if let Some(machine) = self.machine.try_lock() {
+            let deadline = catch_unwind(AssertUnwindSafe(|| machine.next_deadline()));
+            self.notices.deadline = deadline.map_err(|panic| {
+                failed(&format!("`next_deadline` panicked: {}", panic_text(&*panic)))
+            })?;
+        }
+        let now = self.sessions.state_time;
+        Ok(self.notices.deadline.map(|deadline| deadline.saturating_duration_since(now)))
+    }
+
+    async fn call_at(
+        &self,
+        at: LogId,
+        name: &str,
+        call: impl Future<Output = Result<(), BoxError>>,
+    ) -> Result<(), StopReason> {
+        let result = call_application(self.shared.applying.run(at, call)).await;
+        self.shared.applying.end();
+        result.map_err(|error| {
+            let problem = format!("`{name}` at {at} failed: {}", Chain(&*error));
+            if is_disk_failure(&*error) { disk_failed(&problem) } else { failed(&problem) }
+        })
+    }
+}
+
+/// These calls cannot be skipped like a command.
+fn failed(problem: &str) -> StopReason {
+    StopReason::StateMachine(format!("{problem}; start a corrected release").into())
+}

@@ -1,0 +1,71 @@
+//! Tasks that belong to a node with a typed state.
+
+use super::{Node, Publish, State};
+use crate::handle::Leadership;
+use crate::results::subscription::SubscriptionError;
+use crate::runtime::yield_now;
+
+impl<S: State> Node<S> {
+    /// Runs a task until it ends or the node stops. Its handle does not keep the node running; see
+    /// [`Raft::spawn`](crate::Raft::spawn).
+    pub fn spawn<F>(&self, task: impl FnOnce(Self) -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + Send,
+    {
+        let state = self.state.clone();
+        self.raft.spawn(|raft| task(Self::new(raft, state)));
+    }
+
+    /// Runs a task each time this server becomes the leader, until it loses its leadership.
+    ///
+    /// **Two servers may run their tasks at the same time for about an election timeout**; see
+    /// [`Raft::spawn_while_leading`](crate::Raft::spawn_while_leading).
+    #[doc(alias("LeaderCh", "on_leader_change"))]
+    pub fn spawn_while_leading<F>(
+        &self,
+        mut task: impl FnMut(Self, Leadership) -> F + Send + 'static,
+    ) where
+        F: Future<Output = ()> + Send,
+    {
+        let state = self.state.clone();
+        let task = move |raft, leadership| task(Self::new(raft, state.clone()), leadership);
+        self.raft.spawn_while_leading(task);
+    }
+}
+
+impl<S: Publish> Node<S> {
+    /// Calls `handle` for each event from now on, in the order of the log, until the node stops.
+    ///
+    /// A server that was far behind receives a snapshot, and a slow handler exceeds
+    /// [`Publish::MAX_RETAINED_EVENTS`]. The server then logs a warning, and continues with the
+    /// next events that it has. Use [`subscribe`](Self::subscribe) if no event may be missing.
+    ///
+    /// `handle` runs in a [task of the node](Self::spawn), so it must not block. Call this method
+    /// after [`ready`](Self::ready) to omit the events of commands that a starting server applies
+    /// to catch up.
+    pub fn on_event(&self, mut handle: impl FnMut(S::Event) + Send + 'static) {
+        let mut after = self.state.progress().position().max(self.status().commit);
+        self.spawn(move |node| async move {
+            let mut subscription = node.subscribe(after);
+            for count in 1_u64.. {
+                match subscription.next().await {
+                    Some(Ok(published)) => published.events.into_iter().for_each(&mut handle),
+                    Some(Err(SubscriptionError::MissingEvents { after: last })) => {
+                        after = node.state.progress().events.complete_after();
+                        let node_id = node.raft.id();
+                        tracing::warn!(node = %node_id, last, after, "a handler has missed events");
+                        subscription = node.subscribe(after);
+                    }
+                    // The server was removed, or stops.
+                    _ => return,
+                }
+                if count.is_multiple_of(COMMANDS_PER_POLL) {
+                    yield_now().await;
+                }
+            }
+        });
+    }
+}
+
+/// The number of commands after whose events a handler lets other tasks run.
+const COMMANDS_PER_POLL: u64 = 64;
