@@ -104,5 +104,5 @@ pub use self::state::sessions::{CommandId, SessionLimits};
 pub use self::state::time::LogTime;
 #[cfg(feature = "typed")]
 pub use self::typed::{
-    Format, Node, Publish, Published, State, Subscription,
+    Format, Node, Publish, Published, Replicate, Replicated, State, Subscription,
 };

@@ -1,6 +1,7 @@
 //! Replicated state with typed commands and responses.
 //!
 //! Implement [`State`] for the state of the application, and start a [`Node`] with it.
+//! A type that exists already, and has its own lock, implements [`Replicate`] instead.
 //!
 //! Commands, responses and snapshots are encoded as JSON or [MessagePack](State::FORMAT), so that
 //! the types can be extended. Give new fields `#[serde(default)]`. [`State::VERSION`] explains how
@@ -46,6 +47,7 @@ mod message_pack;
 mod node;
 mod progress;
 mod publish;
+mod replicated;
 mod session;
 mod shared;
 mod subscription;
@@ -58,6 +60,7 @@ pub use self::format::Format;
 pub use self::machine::machine;
 pub use self::node::Node;
 pub use self::publish::Publish;
+pub use self::replicated::{Replicate, Replicated};
 pub use self::shared::Shared;
 pub use self::subscription::{Published, Subscription};
 use crate::common::id::LogId;

@@ -22,6 +22,7 @@ mod comparisons;
 mod disks;
 mod dropped_calls;
 mod events;
+mod existing_types;
 mod first_leader;
 mod formation;
 mod formats;
