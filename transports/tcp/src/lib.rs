@@ -25,6 +25,8 @@ mod dial;
 mod frames;
 mod handshake;
 mod incoming;
+#[cfg(feature = "options")]
+mod options;
 mod outbox;
 mod readiness;
 mod round_trip;
@@ -50,6 +52,8 @@ use kontiki::transport::{
 use kontiki::{GroupId, NodeId};
 
 use self::incoming::Incoming;
+#[cfg(feature = "options")]
+pub use self::options::ServerOptions;
 use self::outbox::{Lane, Outbox};
 use self::signal::{Running, Signal};
 use self::stats::{Rejection, Stats, host_of};
