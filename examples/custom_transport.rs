@@ -34,7 +34,7 @@ async fn run() -> Result<(), kontiki::Error> {
     for address in addresses {
         let transport = Bound::new(network.transport(address), address);
         let node = Node::builder(Smol::new(), Count::default()).in_memory().transport(transport);
-        nodes.push(node.cluster(addresses).start().await?);
+        nodes.push(node.cluster(addresses).exactly_once().start().await?);
     }
     nodes[0].ready(Duration::from_secs(60)).await?;
     println!("{} command was applied", nodes[0].propose(&()).await?);

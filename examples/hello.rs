@@ -34,6 +34,7 @@ async fn main() -> Result<(), kontiki::Error> {
         .data_dir(format!("target/hello/{}", servers[0].replace(':', "-")))
         .transport(Tcp::listen(&servers[0]))
         .cluster(&servers)
+        .exactly_once()
         .start()
         .await?;
     let work = async {

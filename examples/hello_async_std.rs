@@ -30,6 +30,7 @@ async fn run() -> Result<(), kontiki::Error> {
         .data_dir(format!("target/hello/{}", servers[0].replace(':', "-")))
         .transport(Tcp::listen(&servers[0]))
         .cluster(&servers)
+        .exactly_once()
         .start()
         .await?;
     let work = async {

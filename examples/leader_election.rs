@@ -14,7 +14,7 @@ use std::{env, time::Duration};
 use kontiki::{Leadership, Node, runtime::Tokio};
 use kontiki_transport_tcp::Tcp;
 
-async fn job(leadership: Leadership) {
+async fn job(_node: Node<()>, leadership: Leadership) {
     loop {
         println!("this server runs the job in term {}", leadership.term);
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -29,7 +29,9 @@ async fn main() -> Result<(), kontiki::Error> {
         .data_dir(format!("target/leader_election/{}", own.replace(':', "-")))
         .transport(Tcp::listen(own))
         .cluster(&servers)
+        .exactly_once()
         .start()
         .await?;
-    Err(node.lead(job).await.into()) // returns only if the node fails
+    node.spawn_while_leading(job);
+    Err(node.stopped().await.into()) // returns only if the node fails
 }

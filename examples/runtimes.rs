@@ -39,7 +39,7 @@ async fn run_cluster(
     for (address, runtime) in addresses.into_iter().zip(runtimes) {
         let transport = Bound::new(network.endpoint(address), address);
         let node = Node::builder(Arc::clone(runtime), Count::default()).in_memory();
-        nodes.push(node.transport(transport).cluster(addresses).start().await?);
+        nodes.push(node.transport(transport).cluster(addresses).exactly_once().start().await?);
     }
     let mut sum = 0;
     for node in &nodes {

@@ -84,6 +84,7 @@ async fn run<S: State<Response = u64> + Default>(
         .data_dir(format!("target/upgrade/{}", servers[0].replace(':', "-")))
         .transport(Tcp::listen(&servers[0]))
         .cluster(&servers)
+        .exactly_once()
         .start()
         .await?;
     let ready = shutdown.unless_requested(node.ready(Duration::from_secs(60))).await;

@@ -41,6 +41,7 @@ async fn run() -> Result<(), kontiki::Error> {
         .data_dir(directory) // for the snapshots
         .transport(Bound::new(Network::new(Smol::new()).endpoint("here"), "here"))
         .single_server()
+        .exactly_once()
         .start()
         .await?;
     println!("this is run {}", node.propose(&()).await?);

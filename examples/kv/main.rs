@@ -268,6 +268,7 @@ where
         .data_dir(&options.data)
         .transport(transport)
         .name(&options.name)
+        .exactly_once()
         .store_config(FileStoreConfig { segment_bytes: scale.segment_bytes })
         .configure(|config| {
             if let Some(secret) = secret {

@@ -54,6 +54,7 @@ impl Servers {
             .transport(port)
             .cluster(addresses)
             .kind(Kind::new("shard", |_group| Shard::default()))
+            .exactly_once()
             .start()
             .await?;
         self.hosts.borrow_mut()[number] = Some(host);

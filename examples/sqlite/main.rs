@@ -21,6 +21,7 @@ async fn run() -> Result<(), kontiki::Error> {
         .data_dir(directory)
         .transport(Tcp::listen("127.0.0.1:0"))
         .single_server()
+        .exactly_once()
         .start()
         .await?;
     raft.ready(Duration::from_secs(10)).await?;

@@ -252,6 +252,7 @@ impl Cluster {
             .name(&settings.name)
             .store_config(FileStoreConfig { segment_bytes: 4 << 20 })
             .configure(|config| config.max_command_bytes = MAX_COMMAND_BYTES)
+            .exactly_once()
             .start()
             .await?;
         let (raft, authorizer) = (node.raft().clone(), Arc::new(AllowAll::new()));

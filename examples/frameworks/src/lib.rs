@@ -31,6 +31,7 @@ pub async fn start<R: Runtime + Net + Clone>(
         .transport(Tcp::listen("127.0.0.1:0"))
         .name("one")
         .single_server()
+        .exactly_once()
         .start()
         .await?;
     node.ready(Duration::from_secs(10)).await?;
