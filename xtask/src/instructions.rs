@@ -40,8 +40,9 @@ fn count() -> Result<Option<Counts>, String> {
     }
     cargo("build --quiet --profile bench --package bench-instructions")?;
     let mut workloads = BTreeMap::new();
-    for workload in ["sequential", "concurrent"] {
-        let count = count_workload(workload)?;
+    let start_of_groups = count_workload("groups-start")?;
+    for (workload, start) in [("sequential", 0), ("concurrent", 0), ("groups", start_of_groups)] {
+        let count = count_workload(workload)? - start;
         println!("   {workload}: {count}");
         workloads.insert(workload.to_owned(), count);
     }

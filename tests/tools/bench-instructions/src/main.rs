@@ -9,6 +9,7 @@ use kontiki::Config;
 use kontiki::runtime::Runtime;
 use kontiki::runtime::sim::Sim;
 
+mod groups;
 #[path = "../../memory_cluster.rs"]
 mod memory_cluster;
 #[path = "../../sim/src/stateless.rs"]
@@ -23,10 +24,17 @@ fn main() {
         Some("sequential") => (1_000, 1),
         // Measures the cost of one of many concurrent commands: 256 are pending at any time.
         Some("concurrent") => (100, 256),
-        _ => panic!("expected `sequential` or `concurrent`"),
+        // Measures the cost of a command in a small batch: each of 16 groups has four clients.
+        Some("groups") => (100, 64),
+        // The part of this run that precedes the commands.
+        Some("groups-start") => (0, 64),
+        _ => panic!("expected `sequential`, `concurrent`, `groups` or `groups-start`"),
     };
-    let sim = Sim::new(SEED);
-    let done = sim.run_until(Duration::from_secs(600), run(sim.clone(), rounds, concurrency));
+    let (sim, limit) = (Sim::new(SEED), Duration::from_secs(600));
+    let done = match workload.is_some_and(|name| name.starts_with("groups")) {
+        true => sim.run_until(limit, groups::run(sim.clone(), rounds, concurrency)),
+        false => sim.run_until(limit, run(sim.clone(), rounds, concurrency)),
+    };
     assert_eq!(done.expect("the run completes"), rounds * concurrency);
 }
 
