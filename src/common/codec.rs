@@ -30,6 +30,11 @@ pub(crate) struct Encoder {
 }
 
 impl Encoder {
+    /// Creates an encoder that can copy this number of bytes with one allocation.
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        Self { open: BytesMut::with_capacity(bytes), ..Self::default() }
+    }
+
     pub(crate) fn put<T: Field>(&mut self, value: &T) -> &mut Self {
         value.write(self);
         self

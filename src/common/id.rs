@@ -232,13 +232,20 @@ impl FromStr for Uuid {
         if text.len() != 36 {
             return Err(InvalidId::WrongLength { found: text.len() });
         }
-        let is_valid = text.bytes().enumerate().all(|(position, byte)| match position {
-            8 | 13 | 18 | 23 => byte == b'-',
-            _ => byte.is_ascii_hexdigit(),
-        });
-        let number = u128::from_str_radix(&text.replace('-', ""), 16);
-        let number = number.ok().filter(|_| is_valid).ok_or(InvalidId::Malformed)?;
-        Ok(Self(number.to_be_bytes()))
+        // A host parses the id of a server for each message, so this allocates no memory.
+        let text = text.as_bytes();
+        let digit = |at: usize| match text[at] {
+            digit @ b'0'..=b'9' => Ok(digit - b'0'),
+            letter @ (b'a'..=b'f' | b'A'..=b'F') => Ok(letter.to_ascii_lowercase() - b'a' + 10),
+            _ => Err(InvalidId::Malformed),
+        };
+        let mut bytes = [0; 16];
+        let starts = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
+        for (byte, at) in bytes.iter_mut().zip(starts) {
+            *byte = (digit(at)? << 4) | digit(at + 1)?;
+        }
+        let has_dashes = [8, 13, 18, 23].into_iter().all(|at| text[at] == b'-');
+        if has_dashes { Ok(Self(bytes)) } else { Err(InvalidId::Malformed) }
     }
 }
 

@@ -1,5 +1,7 @@
 //! The layout of messages. `docs/formats.md` describes it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::message::{HostMessage, Message, MessageBody, RaftKind, RaftMessage};
@@ -34,12 +36,33 @@ impl Field for Message {
     }
 }
 
+/// Returns about the length of an encoded message, without the payloads that it shares.
+pub(super) fn copied_len(message: &Message) -> usize {
+    let payload = |payload: &Bytes| if payload.len() < COPY_BELOW { payload.len() } else { 0 };
+    let body = match &message.body {
+        MessageBody::Host(HostMessage { message: Some(message), .. }) => copied_len(message),
+        MessageBody::Raft(raft) => {
+            let entry = |entry: &Entry| Entry::HEAD_LEN + 4 + payload(entry.payload());
+            raft.context.len() + raft.entries.iter().map(entry).sum::<usize>()
+        }
+        MessageBody::Request(Request { body: RequestBody::Propose { commands, .. }, .. }) => {
+            commands.iter().map(|command| 4 + payload(command)).sum()
+        }
+        _ => 0,
+    };
+    FIXED_BYTES + message.from_address.len() + body
+}
+
 /// Reads a message. A message inside of another one must not contain a third one.
 fn read_message(bytes: &mut Bytes, may_contain: bool) -> Result<Message, DecodeError> {
     read_version(bytes, VERSION)?;
     let (cluster, group, from, to) = (read(bytes)?, read(bytes)?, read(bytes)?, read(bytes)?);
     let address: Bytes = read(bytes)?;
-    let from_address = std::str::from_utf8(&address).map_err(|_| invalid("address"))?.into();
+    let from_address = match std::str::from_utf8(&address).map_err(|_| invalid("address"))? {
+        // The messages of groups have none, and this needs no memory.
+        "" => Arc::default(),
+        address => address.into(),
+    };
     let body = match read(bytes)? {
         BODY_RAFT => MessageBody::Raft(read(bytes)?),
         BODY_REQUEST => MessageBody::Request(read(bytes)?),
@@ -220,6 +243,8 @@ fn write_payload(payload: &Bytes, out: &mut Encoder) {
 }
 
 const VERSION: u8 = 1;
+/// At least the length of the fixed fields of frequent messages.
+const FIXED_BYTES: usize = 136;
 const BODY_RAFT: u8 = 0;
 const BODY_REQUEST: u8 = 1;
 const BODY_RESPONSE: u8 = 2;

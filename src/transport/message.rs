@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::codec::copied_len;
 use super::request::{Request, Response};
 use crate::common::codec::{Encoder, decode};
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
@@ -57,7 +58,7 @@ impl Message {
     /// Encodes the message as a list of parts. Long payloads are shared, not copied.
     #[must_use]
     pub fn encode(&self) -> Frame {
-        let mut out = Encoder::default();
+        let mut out = Encoder::with_capacity(copied_len(self));
         out.put(self);
         let (mut parts, last) = out.into_parts();
         parts.extend((!last.is_empty()).then_some(last));

@@ -34,9 +34,14 @@ impl Turn {
 
     /// Sends the messages that the core has prepared.
     pub(super) fn send_messages(&mut self) {
-        for outgoing in std::mem::take(&mut self.core.output().messages) {
-            self.send(outgoing);
+        if self.core.output().messages.is_empty() {
+            return;
         }
+        let mut messages = std::mem::take(&mut self.core.output().messages);
+        messages.drain(..).for_each(|outgoing| self.send(outgoing));
+        // The next turn uses the same memory. A failure may have caused further messages.
+        messages.append(&mut self.core.output().messages);
+        self.core.output().messages = messages;
     }
 
     /// Sends a message of the core, and reports a failure to the core.

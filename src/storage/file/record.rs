@@ -37,9 +37,18 @@ pub(crate) fn max_len(batch: &WriteBatch) -> u64 {
     entries + bases + MAX_HEAD_BYTES
 }
 
+/// Returns about the length of an encoded batch, without the payloads that it shares.
+pub(crate) fn copied_len(batch: &WriteBatch) -> usize {
+    let copied = |entry: &Entry| match entry.payload().len() {
+        shared @ COPY_BELOW.. => entry_len(entry) - shared,
+        _ => entry_len(entry),
+    };
+    batch.entries.iter().map(copied).sum::<usize>() + 2 * HardState::LEN
+}
+
 /// Encodes a batch that [`fits`].
 pub(crate) fn encode(batch: &WriteBatch) -> Payload {
-    let mut out = Encoder::default();
+    let mut out = Encoder::with_capacity(copied_len(batch));
     put_batch(&mut out, batch);
     Payload::new(out)
 }

@@ -96,6 +96,12 @@ impl SharedWriter {
     /// against the state before the record. Copies do not change this state.
     fn next_record(&mut self) -> PendingRecord {
         let (mut record, mut keys) = (std::mem::take(&mut self.copies), BTreeSet::new());
+        let copied = self.pending.iter().map(|next| match &next.change {
+            LogChange::Batch(batch) => size_of::<LogKey>() + record::copied_len(batch),
+            LogChange::Copy(_) | LogChange::Removal => 0,
+        });
+        record.payload.open.reserve(copied.sum::<usize>().min(MAX_RECORD_BYTES as usize));
+        record.changes.reserve(self.pending.len());
         while let Some(next) = self.pending.front()
             && record.has_room(&next.change, self.callers.is_empty())
             && keys.insert(next.log.key)
