@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use super::sizes::partition_near_ends;
+
 /// The entries that contain several commands.
 ///
 /// The node has not seen the entries that existed when it started, or that a received snapshot
@@ -73,7 +75,7 @@ impl CommandCounts {
 
     /// Returns the number of commands after the entry `from`, up to and including `to`.
     pub(super) fn between(&self, from: u64, to: u64) -> u64 {
-        to.saturating_sub(from) + self.surplus(to).saturating_sub(self.surplus(from))
+        if from >= to { 0 } else { to - from + self.surplus(to) - self.surplus(from) }
     }
 
     /// Returns the last entry that counts as one command until it is applied.
@@ -95,7 +97,7 @@ impl CommandCounts {
     }
 
     fn surplus(&self, index: u64) -> u64 {
-        let at = self.batches.partition_point(|(batch, _)| *batch <= index);
+        let at = partition_near_ends(&self.batches, |(batch, _)| *batch <= index);
         at.checked_sub(1).map_or(0, |at| self.batches[at].1)
     }
 }

@@ -90,13 +90,28 @@ impl Sizes {
 
     /// Returns the size of all entries up to `index`, relative to an arbitrary start.
     fn total(&self, index: u64) -> u64 {
-        let at = self.totals.partition_point(|total| total.index <= index);
+        let at = partition_near_ends(&self.totals, |total| total.index <= index);
         let Some(start) = at.checked_sub(1).map(|at| self.totals[at]) else {
             return self.totals[0].bytes;
         };
         let Some(end) = self.totals.get(at) else { return start.bytes };
+        if index == start.index {
+            return start.bytes;
+        }
         let share = (index - start.index, end.index - start.index);
         start.bytes + scale(end.bytes - start.bytes, share)
+    }
+}
+
+/// Like [`VecDeque::partition_point`], but needs no search for a result at the beginning or near the
+/// end. Each turn asks for such entries: the snapshot, and the applied, committed and last ones.
+pub(super) fn partition_near_ends<T>(items: &VecDeque<T>, is_before: impl Fn(&T) -> bool) -> usize {
+    if let Some(later) = items.iter().rev().take(3).position(&is_before) {
+        return items.len() - later;
+    }
+    match items.iter().take(2).position(|item| !is_before(item)) {
+        Some(at) => at,
+        None => items.partition_point(is_before),
     }
 }
 

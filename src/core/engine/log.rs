@@ -95,7 +95,9 @@ impl LogCache {
 
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
-        self.truncate(first.index);
+        if first.index <= self.last() {
+            self.truncate(first.index);
+        }
         for entry in entries {
             assert_eq!(entry.index, self.last() + 1, "entries are consecutive");
             if self.runs.last().is_none_or(|run| run.term != entry.term) {
@@ -138,7 +140,10 @@ impl LogCache {
     /// to main memory and read from there. With 1,024 clients in memory, the lower limit saves 7 %
     /// of the processor time.
     pub(super) fn evict(&mut self, stable: u64, unneeded: u64) {
-        let max_unneeded_bytes = self.max_bytes.min(MAX_UNNEEDED_BYTES);
+        // The replicas of a host have smaller limits, and share the caches of the processor.
+        let max_unneeded_bytes = (self.max_bytes / 256)
+            .clamp(MIN_UNNEEDED_BYTES, MAX_UNNEEDED_BYTES)
+            .min(self.max_bytes);
         while self.tail_start <= stable {
             let is_unneeded = self.tail_start <= unneeded;
             let max_bytes = if is_unneeded { max_unneeded_bytes } else { self.max_bytes };
@@ -409,3 +414,4 @@ const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// The maximum size of the entries that are kept although nothing has to read them. A new leader
 /// sends them to followers that are slightly behind.
 const MAX_UNNEEDED_BYTES: u64 = 1 << 20;
+const MIN_UNNEEDED_BYTES: u64 = 16 << 10;
