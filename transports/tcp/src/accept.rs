@@ -13,18 +13,19 @@ use futures::io::{
 };
 use futures::stream;
 use kontiki::runtime::{BoxStream, ByteReader, Listener};
-use kontiki::transport::frame::frame;
+use kontiki::transport::frame::{FrameError, frame};
 use kontiki::transport::{Admission, Inbox, Message};
 
 use crate::dial::CHUNK_BYTES;
 use crate::frames::{ConnectionEnd, next_frame, unexpected_frame};
 use crate::handshake::{
-    Hello, HelloResponse, KIND_CHUNK, KIND_END, KIND_MESSAGE, KIND_PING, KIND_PONG, Purpose,
+    Hello, HelloResponse, KIND_CHUNK, KIND_END, KIND_LIST, KIND_MESSAGE, KIND_PING, KIND_PONG,
+    Purpose,
 };
 use crate::incoming::{Incoming, Slot};
 use crate::signal::timeout;
 use crate::stats::{Rejection, host_of};
-use crate::{GroupTask, Shared, handshake};
+use crate::{GroupTask, Shared, handshake, list};
 
 pub(crate) async fn run(shared: Weak<Shared>, mut listener: Box<dyn Listener>) {
     loop {
@@ -171,6 +172,12 @@ struct Session<'a> {
     slot: &'a Slot,
 }
 
+/// The content of a frame with messages.
+enum Payload {
+    List(Bytes),
+    Message(Bytes),
+}
+
 impl Session<'_> {
     async fn messages(&self, mut stream: BufReader<BoxStream>) {
         let Self { shared, from, .. } = *self;
@@ -183,49 +190,64 @@ impl Session<'_> {
             if expires_at.is_some() && self.identify() {
                 (expires_at, silent_until) = (None, None);
             }
-            match self.next_message(&mut stream, expires_at, silent_until).await {
-                Ok(message) => {
-                    silent_until = expires_at;
-                    // This server may have joined the cluster since the handshake.
-                    if !has_name_of(self.inbox, &self.hello, stream.get_ref().peer_name()) {
-                        return ConnectionEnd::Forged.report(shared, from);
-                    }
-                    // A peer that does not know the id of this server names its cluster only in the
-                    // message.
-                    if self.hello.cluster.is_nil()
-                        && self.inbox.accepts(message.cluster(), self.hello.from)
-                            == Admission::Rejected
-                    {
-                        continue;
-                    }
-                    self.inbox.deliver(message);
-                    if open && self.admit() != self.admission {
-                        // The peer was removed from the cluster. Close the sending direction, so
-                        // that it connects again and learns about its removal. Messages that it
-                        // sends until then are still delivered.
-                        open = false;
-                        let closing = stream.get_mut().close();
-                        let _ =
-                            timeout(&shared.runtime, shared.config.stall_timeout, closing).await;
-                    }
-                }
+            let payload = match self.next_payload(&mut stream, expires_at, silent_until).await {
+                Ok(payload) => payload,
                 Err(end) => return end.report(shared, from),
+            };
+            silent_until = expires_at;
+            // This server may have joined the cluster since the handshake.
+            if !has_name_of(self.inbox, &self.hello, stream.get_ref().peer_name()) {
+                return ConnectionEnd::Forged.report(shared, from);
+            }
+            if let Err(end) = self.deliver_all(payload) {
+                return end.report(shared, from);
+            }
+            if open && self.admit() != self.admission {
+                // The peer was removed from the cluster. Close the sending direction, so that it
+                // connects again and learns about its removal. Messages that it sends until then
+                // are still delivered.
+                open = false;
+                let closing = stream.get_mut().close();
+                let _ = timeout(&shared.runtime, shared.config.stall_timeout, closing).await;
             }
         }
     }
 
-    /// Receives a message. If the peer is unidentified, its connection ends at `expires_at`, and at
+    fn deliver_all(&self, payload: Payload) -> Result<(), ConnectionEnd> {
+        let mut rest = match payload {
+            Payload::List(list) => list,
+            Payload::Message(bytes) => return self.deliver(bytes),
+        };
+        while !rest.is_empty() {
+            let incomplete = || ConnectionEnd::Bad("a list ends within a message".to_owned());
+            self.deliver(list::take_first(&mut rest).ok_or_else(incomplete)?)?;
+        }
+        Ok(())
+    }
+
+    fn deliver(&self, bytes: Bytes) -> Result<(), ConnectionEnd> {
+        let message = self.decode(bytes)?;
+        // A peer that does not know the id of this server names its cluster only in the message.
+        let is_rejected = self.hello.cluster.is_nil()
+            && self.inbox.accepts(message.cluster(), self.hello.from) == Admission::Rejected;
+        if !is_rejected {
+            self.inbox.deliver(message);
+        }
+        Ok(())
+    }
+
+    /// Receives messages. If the peer is unidentified, its connection ends at `expires_at`, and at
     /// `silent_until` if no message has begun.
     ///
     /// After its first message, such a peer may stay silent. A joining server repeats its requests,
     /// and with slow lookups, a new connection for each of them would always be too late. TCP
     /// keep-alive detects when the host of an identified peer is unreachable.
-    async fn next_message(
+    async fn next_payload(
         &self,
         stream: &mut BufReader<BoxStream>,
         expires_at: Option<Instant>,
         silent_until: Option<Instant>,
-    ) -> Result<Message, ConnectionEnd> {
+    ) -> Result<Payload, ConnectionEnd> {
         loop {
             let waiting = async {
                 match stream.fill_buf().await {
@@ -235,10 +257,10 @@ impl Session<'_> {
                 }
             };
             self.until(silent_until, waiting).await?;
-            let limit = self.shared.runtime.now() + self.shared.config.handshake_timeout;
-            let limit = expires_at.map(|expires_at| expires_at.min(limit));
-            if let Some(message) = self.until(limit, self.read_message(stream)).await? {
-                return Ok(message);
+            let limit = || self.shared.runtime.now() + self.shared.config.handshake_timeout;
+            let limit = expires_at.map(|expires_at| expires_at.min(limit()));
+            if let Some(payload) = self.until(limit, self.read_payload(stream)).await? {
+                return Ok(payload);
             }
         }
     }
@@ -256,25 +278,33 @@ impl Session<'_> {
     }
 
     /// Reads a frame. Returns `None` if it was a ping.
-    async fn read_message(
+    async fn read_payload(
         &self,
         stream: &mut BufReader<BoxStream>,
-    ) -> Result<Option<Message>, ConnectionEnd> {
-        let mut max_bytes = self.shared.config.max_message_bytes;
-        if self.hello.cluster.is_nil() {
-            // Such a peer can only request to join. The limit prevents unknown hosts from using
-            // much memory.
-            max_bytes = max_bytes.min(MAX_UNIDENTIFIED_BYTES);
-        }
-        match next_frame(self.shared, stream, max_bytes).await? {
-            (KIND_MESSAGE, bytes) => self.decode(bytes).map(Some),
+    ) -> Result<Option<Payload>, ConnectionEnd> {
+        let has_lists = self.hello.common_version() >= list::FIRST_VERSION;
+        let max_list_bytes = if has_lists { list::MAX_BYTES as u64 } else { 0 };
+        match next_frame(self.shared, stream, self.max_message_bytes().max(max_list_bytes)).await? {
+            (KIND_LIST, bytes) if has_lists => Ok(Some(Payload::List(bytes))),
+            (KIND_MESSAGE, bytes) => Ok(Some(Payload::Message(bytes))),
             (KIND_PING, _) => self.respond_to_ping(stream).await.map(|()| None),
             (kind, _) => Err(unexpected_frame(kind)),
         }
     }
 
+    fn max_message_bytes(&self) -> u64 {
+        let max_bytes = self.shared.config.max_message_bytes;
+        // A peer without a cluster can only request to join. The limit prevents unknown hosts from
+        // using much memory.
+        if self.hello.cluster.is_nil() { max_bytes.min(MAX_UNIDENTIFIED_BYTES) } else { max_bytes }
+    }
+
     fn decode(&self, bytes: Bytes) -> Result<Message, ConnectionEnd> {
-        let len = bytes.len() as u64;
+        let (len, max_bytes) = (bytes.len() as u64, self.max_message_bytes());
+        if len > max_bytes {
+            let error = FrameError::TooLong { bytes: len, max_bytes };
+            return Err(ConnectionEnd::Bad(error.to_string()));
+        }
         let message =
             Message::decode(bytes).map_err(|error| ConnectionEnd::Bad(error.to_string()))?;
         if message.from() != self.hello.from || message.group() != self.hello.group {
@@ -328,9 +358,13 @@ impl Session<'_> {
 
     async fn receive_stream(&self, mut stream: BufReader<BoxStream>) {
         let Self { shared, inbox, from, .. } = *self;
-        let head = match self.read_message(&mut stream).await {
-            Ok(Some(head)) => head,
-            Ok(None) => return unexpected_frame(KIND_PING).report(shared, from),
+        let head = self.read_payload(&mut stream).await.and_then(|payload| match payload {
+            Some(Payload::List(_)) => Err(unexpected_frame(KIND_LIST)),
+            Some(Payload::Message(bytes)) => self.decode(bytes),
+            None => Err(unexpected_frame(KIND_PING)),
+        });
+        let head = match head {
+            Ok(head) => head,
             Err(end) => return end.report(shared, from),
         };
         let (read_half, mut write_half) = stream.split();

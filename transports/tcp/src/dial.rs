@@ -15,7 +15,6 @@ use kontiki::transport::frame::{frame, frame_head, read_frame};
 use kontiki::transport::{Inbox, Message, Peer, Traffic, TransportError};
 use kontiki::{Chain, GroupId};
 
-use crate::Shared;
 use crate::handshake::{
     self, Hello, HelloResponse, KIND_CHUNK, KIND_END, KIND_MESSAGE, Purpose, VERSION,
 };
@@ -23,6 +22,7 @@ use crate::outbox::{Batch, Outbox};
 use crate::readiness::Readiness;
 use crate::round_trip::{PONG_LEN, RoundTrip};
 use crate::signal::timeout;
+use crate::{Shared, list};
 
 /// Sends the messages of one outbox until it is closed or idle.
 pub(crate) async fn run(
@@ -46,7 +46,7 @@ pub(crate) async fn run(
                 failures = 0;
                 source.begin(version);
                 let lost = loop {
-                    if let Err(error) = source.send(&mut stream, batch).await {
+                    if let Err(error) = source.send(&mut stream, batch, version).await {
                         break error;
                     }
                     match source.next(Some(&mut stream)).await {
@@ -95,10 +95,11 @@ impl MessageSource<'_> {
         });
     }
 
-    async fn send(&mut self, stream: &mut BoxStream, mut batch: Batch) -> io::Result<()> {
-        self.round_trip.add_to(&mut batch.parts, self.shared.runtime.now());
-        write(self.shared, stream, batch.parts).await?;
+    async fn send(&mut self, stream: &mut BoxStream, batch: Batch, version: u8) -> io::Result<()> {
         let Traffic { messages, bytes } = batch.size;
+        let mut parts = list::frames(&batch.messages, version);
+        self.round_trip.add_to(&mut parts, self.shared.runtime.now());
+        write(self.shared, stream, parts).await?;
         self.shared.stats().sent.add(messages, bytes);
         self.outbox.update_link(|link| link.sent.add(messages, bytes));
         Ok(())

@@ -25,6 +25,7 @@ mod dial;
 mod frames;
 mod handshake;
 mod incoming;
+mod list;
 #[cfg(feature = "options")]
 mod options;
 mod outbox;

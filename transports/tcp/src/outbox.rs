@@ -5,12 +5,9 @@ use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use bytes::Bytes;
-use kontiki::transport::frame::frame_head;
 use kontiki::transport::{Frame, Message, Peer, PeerStats, RaftKind, Traffic, TransportError};
 
 use crate::TcpConfig;
-use crate::handshake::KIND_MESSAGE;
 use crate::lock;
 use crate::signal::Signal;
 
@@ -66,8 +63,7 @@ pub(crate) struct Usage {
 /// The messages of one write.
 #[derive(Default)]
 pub(crate) struct Batch {
-    /// The messages with frame headers.
-    pub(crate) parts: Vec<Bytes>,
+    pub(crate) messages: Vec<Frame>,
     /// The size without frame headers.
     pub(crate) size: Traffic,
 }
@@ -84,14 +80,14 @@ impl Queue {
         self.frames.push_back(frame);
     }
 
-    /// Moves the first message to `parts`, with a frame header, and returns its length.
-    fn pop_into(&mut self, parts: &mut Vec<Bytes>) -> Option<usize> {
-        let frame = self.frames.pop_front()?;
+    /// Moves the first message to a batch. Returns `false` if there is none.
+    fn pop_into(&mut self, batch: &mut Batch) -> bool {
+        let Some(frame) = self.frames.pop_front() else { return false };
         let bytes = frame.len();
         self.bytes -= bytes;
-        parts.push(frame_head(KIND_MESSAGE, &frame.parts));
-        parts.extend(frame.parts);
-        Some(bytes)
+        batch.size.add(1, bytes as u64);
+        batch.messages.push(frame);
+        true
     }
 }
 
@@ -101,12 +97,6 @@ impl State {
             messages: self.queues.iter().map(|queue| queue.frames.len() as u64).sum(),
             bytes: self.queues.iter().map(|queue| queue.bytes as u64).sum(),
         }
-    }
-
-    /// Moves the next message of the consensus engine to `parts`, and returns its length.
-    fn next_of_consensus(&mut self, parts: &mut Vec<Bytes>) -> Option<usize> {
-        let [control, appends, _] = &mut self.queues;
-        control.pop_into(parts).or_else(|| appends.pop_into(parts))
     }
 }
 
@@ -176,18 +166,11 @@ impl Outbox {
             return Poll::Ready(None);
         }
         let mut batch = Batch::default();
-        while batch.size.bytes < WRITE_BYTES
-            && let Some(bytes) = state.next_of_consensus(&mut batch.parts)
-        {
-            batch.size.add(1, bytes as u64);
-        }
-        while let Some(bytes) = state.queues[Lane::Requests as usize].pop_into(&mut batch.parts) {
-            batch.size.add(1, bytes as u64);
-            if batch.size.bytes >= WRITE_BYTES {
-                break;
-            }
-        }
-        if batch.parts.is_empty() {
+        let [control, appends, requests] = &mut state.queues;
+        let has_room = |batch: &Batch| batch.size.bytes < WRITE_BYTES;
+        while has_room(&batch) && (control.pop_into(&mut batch) || appends.pop_into(&mut batch)) {}
+        while requests.pop_into(&mut batch) && has_room(&batch) {}
+        if batch.messages.is_empty() {
             state.waker = Some(cx.waker().clone());
             return Poll::Pending;
         }

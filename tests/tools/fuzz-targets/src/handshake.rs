@@ -176,29 +176,36 @@ impl Outcome {
             }
         };
         let mut expected_codes = vec![0];
-        let mut message = |rest: &mut Frames<'_>| {
-            let payload = loop {
-                match rest.next(MAX_MESSAGE_BYTES)? {
-                    (3, payload) => break payload,
-                    // A ping.
-                    (7, _) => {}
-                    _ => return None,
-                }
+        let mut is_valid = |payload: &Bytes| {
+            let is_short = payload.len() <= MAX_MESSAGE_BYTES;
+            let Some(message) = Message::decode(payload.clone()).ok().filter(|_| is_short) else {
+                return false;
             };
-            let message = Message::decode(payload.clone()).ok()?;
             let own = message.from().to_bytes() == from && message.group().0 == group;
             self.forged += u64::from(!own);
-            own.then_some(payload)
+            own
         };
-        if purpose == 0 {
-            while let Some(payload) = message(&mut rest) {
-                self.messages.push(payload);
+        // The version follows the magic number and the header of the first frame.
+        let has_lists = script[8 + FRAME_HEAD_LEN] >= 2;
+        let max_bytes = MAX_MESSAGE_BYTES.max(if has_lists { MAX_LIST_BYTES } else { 0 });
+        let head = loop {
+            let payloads = match rest.next(max_bytes) {
+                // A stream begins with one message.
+                first if purpose == 1 => break first.filter(|first| first.0 == 3),
+                Some((3, payload)) => vec![Some(payload)],
+                // A ping.
+                Some((7, _)) => Vec::new(),
+                Some((9, list)) if has_lists => split_list(list),
+                _ => vec![None],
+            };
+            for payload in payloads {
+                match payload.filter(&mut is_valid) {
+                    Some(payload) => self.messages.push(payload),
+                    None => return (expected_codes, rest.ended),
+                }
             }
-            return (expected_codes, rest.ended);
-        }
-        // A stream cannot begin with a ping.
-        let is_ping = rest.rest.get(8) == Some(&7);
-        let head = if is_ping { None } else { message(&mut rest) };
+        };
+        let head = head.map(|(_, head)| head).filter(is_valid);
         let Some(head) = head else { return (expected_codes, false) };
         let mut body = Vec::new();
         let result = loop {
@@ -227,7 +234,7 @@ impl Outcome {
         }
         let len = 2 + 16 + 8 + 16 + 16;
         // Later versions may add fields.
-        if hello.len() < len || hello.len() > len && hello[0] == 1 || hello[1] > 1 {
+        if hello.len() < len || hello.len() > len && hello[0] <= 2 || hello[1] > 1 {
             return None;
         }
         let id = |at: usize| -> [u8; 16] { std::array::from_fn(|n| hello[at + n]) };
@@ -250,6 +257,24 @@ impl Outcome {
         };
         Some((from, group, Err(rejected)))
     }
+}
+
+/// Returns the messages of a list, and `None` for an incomplete one at its end.
+fn split_list(mut list: Bytes) -> Vec<Option<Bytes>> {
+    let mut messages = Vec::new();
+    while !list.is_empty() {
+        let end = list.first_chunk().map(|len| 2 + usize::from(u16::from_le_bytes(*len)));
+        let end = end.filter(|end| *end <= list.len());
+        messages.push(end.map(|end| list.slice(2..end)));
+        list = list.slice(end.unwrap_or(list.len())..);
+    }
+    messages
+}
+
+/// Returns a list of two equal messages.
+fn list(message: &[u8]) -> Vec<u8> {
+    let len = u16::try_from(message.len()).unwrap_or(u16::MAX);
+    [&len.to_le_bytes(), message].concat().repeat(2)
 }
 
 /// Returns the codes in a response: the reply to the handshake and the result of the stream.
@@ -311,10 +336,11 @@ fn script(input: &mut Input<'_>) -> Vec<u8> {
     script.extend(hello(input, from));
     for _ in 0..input.below(6) {
         let part = match input.below(8) {
-            0..=2 => frame(3, &message(input, from)),
+            0 | 1 => frame(3, &message(input, from)),
+            2 => frame(9, &list(&message(input, from))),
             3 => frame(4, input.bytes(64)),
             4 => frame(5, &[]),
-            5 => frame(input.byte() % 8, input.bytes(32)),
+            5 => frame(input.byte() % 10, input.bytes(32)),
             6 => Bytes::copy_from_slice(input.bytes(32)),
             _ => frame(4, &vec![7; input.pick(&[0, 1, MAX_CHUNK_BYTES, MAX_CHUNK_BYTES + 1])]),
         };
@@ -336,7 +362,8 @@ fn damage(script: &mut Vec<u8>, input: &mut Input<'_>) {
 }
 
 fn hello(input: &mut Input<'_>, from: u64) -> Vec<u8> {
-    let mut hello = vec![if input.rarely(16) { input.byte() } else { 1 }];
+    let version = if from == 3 { 1 } else { 2 };
+    let mut hello = vec![if input.rarely(16) { input.byte() } else { version }];
     hello.push(input.pick(&[0, 0, 0, 1, 1, 1, 2]));
     hello.extend(match input.below(8) {
         6 => [0; 16],
@@ -488,6 +515,7 @@ fn seeds() -> Vec<Vec<u8>> {
 const LOCAL_ID: u64 = 1;
 const ADDRESS: &str = "local:1";
 const MAX_MESSAGE_BYTES: usize = 4_096;
+const MAX_LIST_BYTES: usize = 64 << 10;
 const MAX_CHUNK_BYTES: usize = 64 << 10;
 /// The maximum number of bytes in one write.
 const PART_BYTES: usize = 1_000;

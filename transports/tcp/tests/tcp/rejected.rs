@@ -167,7 +167,7 @@ fn newer_version_is_accepted() {
         stream.write_all(&message).await.unwrap();
         let mut response = [0; FRAME_HEAD_LEN + 2];
         stream.read_exact(&mut response).await.unwrap();
-        assert_eq!(response[FRAME_HEAD_LEN..], [0, 1]);
+        assert_eq!(response[FRAME_HEAD_LEN..], [0, 2]);
         pause(&*sim.process(0), 20).await;
         assert_eq!(in_two.messages(), 1);
     });
@@ -256,6 +256,40 @@ fn invalid_frames_close_the_connection() {
                 assert_eq!(read_to_end(&sim, &mut stream).await, (vec![], 0), "{reason}");
                 assert_eq!(two.stats().counters, expected, "{reason}");
                 assert_eq!(in_two.messages(), 1, "the earlier message is delivered: {reason}");
+            });
+        });
+        assert!(logs.contains(reason) && logs.contains("closed a connection"), "{reason}: {logs}");
+    }
+}
+
+/// The limit on messages applies to each one, not to their list.
+#[test]
+fn invalid_lists_close_the_connection() {
+    let listed = |message: Message| {
+        let bytes = message.encode().into_bytes();
+        [&u16::try_from(bytes.len()).unwrap().to_le_bytes(), &bytes[..]].concat()
+    };
+    let good = listed(probe(1, 2, &[7; 1_500]));
+    let rows: [(&str, u8, &[u8], usize); 6] = [
+        ("unexpected frame", 1, &[], 0),
+        ("a list ends within a message", 2, &[9], 2),
+        ("a list ends within a message", 2, &good[..100], 2),
+        ("the limit is 2000", 2, &listed(probe(1, 2, &[7; 2_000])), 2),
+        ("from another", 2, &listed(probe(7, 2, b"x")), 2),
+        ("the limit is 65536", 2, &good.repeat(42), 0),
+    ];
+    for (reason, version, last, delivered) in rows {
+        let bytes = frame(9, &[&good.repeat(version.into()), last].concat());
+        let logs = logged(|| {
+            in_sim(|sim| async move {
+                let mut config = TcpConfig::default();
+                config.max_message_bytes = 2_000;
+                let (two, in_two) = (bind(&sim.process(2), config).await, FakeInbox::new(2));
+                two.attach(in_two.clone());
+                let hello = Hello { version, ..MESSAGES };
+                let mut stream = connect_without_transport(&sim, &hello, &bytes).await;
+                assert_eq!(read_to_end(&sim, &mut stream).await, (vec![], 0), "{reason}");
+                assert_eq!(in_two.messages(), delivered, "{reason}");
             });
         });
         assert!(logs.contains(reason) && logs.contains("closed a connection"), "{reason}: {logs}");
