@@ -20,6 +20,7 @@ pub(super) mod reader;
 pub(super) mod record;
 mod recovery;
 mod replacement;
+mod reserve;
 pub(super) mod scan;
 pub(super) mod segment;
 mod snapshot;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::directory::remove_file;
 use super::record::{self, Payload};
+use super::reserve::Reserve;
 use super::segment::{self, Format, SegmentStart};
 use super::unfinished::UnfinishedSnapshots;
 use crate::common::error_chain::Chain;
@@ -24,6 +25,7 @@ pub(crate) struct SegmentWriter {
     pub(crate) segment_bytes: u64,
     pub(crate) current: CurrentSegment,
     pub(super) spare: Option<SpareSegment>,
+    reserve: Reserve,
     /// Segments that nothing needs, but that still exist, because the first one could not be
     /// removed.
     unused: VecDeque<UnusedSegment>,
@@ -84,6 +86,7 @@ impl SegmentWriter {
             segment_bytes,
             current: current.unwrap_or(nothing),
             spare: None,
+            reserve: Reserve::default(),
             unused: VecDeque::new(),
             sequence,
             watermark,
@@ -170,6 +173,7 @@ impl SegmentWriter {
     /// Prepares a part of the next segment, so that it is ready when the second half of the
     /// current one is full. Called after a record of `len` bytes.
     pub(crate) async fn prepare_next(&mut self, len: u64) -> Result<(), StorageError> {
+        self.reserve.is_needed |= self.is_large(len);
         let half_full = self.current.offset > self.current.len / 2;
         let ready = |spare: &SpareSegment| spare.filled >= self.segment_bytes;
         if (half_full || self.is_full) && !self.spare.as_ref().is_some_and(ready) {
@@ -179,11 +183,12 @@ impl SegmentWriter {
     }
 
     /// Removes segments that nothing needs any more, after those that earlier calls have left. One
-    /// of them becomes the next spare segment.
+    /// of them becomes the next spare segment, and after large batches others join the [`Reserve`].
     ///
     /// A file that cannot be removed endangers no data. It stays for the next call, and so do all
     /// later ones, because recovery would report a gap between the segments as damage.
     pub(crate) async fn release(&mut self, unused: Vec<UnusedSegment>) -> Result<(), StorageError> {
+        self.reserve.limit(&*self.files, if self.is_full { 0 } else { unused.len() }).await;
         let mut failed_before = !self.unused.is_empty();
         self.unused.extend(unused);
         while let Some(&oldest) = self.unused.front() {
@@ -230,11 +235,15 @@ impl SegmentWriter {
         self.is_full && self.spare.is_none()
     }
 
+    fn is_large(&self, batch_bytes: u64) -> bool {
+        batch_bytes >= MIN_UNFILLED_BYTES.min(self.segment_bytes / 2)
+    }
+
     fn next_start(&self, last_index: u64) -> SegmentStart {
         SegmentStart { format: self.format, sequence: self.sequence, last_index }
     }
 
-    /// Turns a segment into the spare one if there is none, and otherwise removes it.
+    /// Turns a segment into the spare one if there is none, and otherwise keeps or removes it.
     async fn recycle_or_remove(&mut self, unused: UnusedSegment) -> io::Result<()> {
         let name = segment::name(unused.number);
         // If the file cannot be opened or renamed, it is removed like the others.
@@ -249,6 +258,9 @@ impl SegmentWriter {
                 return Ok(());
             }
             self.files.close(file);
+        }
+        if unused.len == self.segment_bytes && self.reserve.keep(&*self.files, &name).await {
+            return Ok(());
         }
         remove_file(&*self.files, name).await
     }
@@ -305,11 +317,14 @@ impl SegmentWriter {
 
     async fn fill_spare(&mut self, max_bytes: u64, batch_bytes: u64) -> Result<(), StorageError> {
         let len = self.segment_bytes;
+        if self.spare.is_none() {
+            self.spare = self.reserve.take(&*self.files, len).await;
+        }
         let mut spare = match self.spare.take() {
             Some(spare) => spare,
             None => segment::new_spare(&*self.files, self.current.number + 1, len).await?,
         };
-        let zeros = batch_bytes < MIN_UNFILLED_BYTES.min(len / 2);
+        let zeros = !self.is_large(batch_bytes);
         let filled = segment::fill(&*self.files, &mut spare, len, max_bytes, zeros).await;
         match filled {
             Ok(()) => self.spare = Some(spare),
