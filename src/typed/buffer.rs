@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::{Format, State};
 use crate::results::operations::ProposeError;
+use crate::state::machine::MESSAGE_PACK;
 
 /// Encodes a value, and stops when it exceeds `max_bytes`. A short one gets memory of exactly its
 /// size, with one allocation.
@@ -33,6 +34,7 @@ pub(super) fn encode<S: State>(
     let bytes = match &buffer[..] {
         // Many commands have no response, which is `()`.
         b"null" => Bytes::from_static(b"null"),
+        NIL => Bytes::from_static(NIL),
         short => Bytes::copy_from_slice(short),
     };
     buffer.clear();
@@ -73,6 +75,8 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
+/// `()` in MessagePack.
+const NIL: &[u8] = &[MESSAGE_PACK[0], MESSAGE_PACK[1], 0xc0];
 /// The maximum length of values that are copied. It also limits the memory of each thread.
 const MAX_COPIED_BYTES: usize = 4 << 10;
 

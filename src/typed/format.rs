@@ -144,7 +144,9 @@ mod tests {
             assert!(decode::<Command>(Input::Bytes(&bytes[..len])).is_err(), "{len}");
         }
         let error = |bytes: &[u8]| decode::<Command>(Input::Bytes(bytes)).unwrap_err().to_string();
-        assert!(error(&[&bytes[..], &[0]].concat()).contains("follow the value"));
+        for byte in 0..=u8::MAX {
+            assert!(error(&[&bytes[..], &[byte]].concat()).contains("follow the value"), "{byte}");
+        }
         assert!(error(b"\xc1\x02\xc0").contains("a later release"));
         assert!(error(b"\xc1\x01\x81\xa3Set\x81\xa3key\x07").starts_with("Set.key: "));
         // This length must not cause an allocation.

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 
-use super::{Format, Input, Shared, State, buffer, json};
+use super::{Format, Input, Shared, State, buffer, json, message_pack};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::error::panic_text;
@@ -226,7 +226,7 @@ struct TypedDecoder<S> {
 #[async_trait]
 impl<S: State> Decoder for TypedDecoder<S> {
     fn check_command(&self, command: &[u8]) -> Result<(), BoxError> {
-        if S::FORMAT == Format::MessagePack {
+        if S::FORMAT == Format::MessagePack && message_pack::may_be_too_deep(command) {
             // Its decoder does not count nested enums for the limit on the depth, but this does.
             S::decode::<IgnoredAny>(Input::Bytes(command))?;
         }

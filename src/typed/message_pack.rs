@@ -3,11 +3,12 @@
 //! Types write their readable form, as in JSON. Otherwise, those that have two forms could not be
 //! decoded inside of tagged enums; see <https://github.com/serde-rs/serde/issues/2172>.
 
-use std::io::{BufRead as _, Write};
+use std::io::{ErrorKind, Write};
 
+use rmp_serde::decode::{Error, ReadSlice};
 use rmp_serde::{Deserializer, Serializer};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize as _, Serialize};
 
 use super::{Input, json};
 use crate::state::machine::BoxError;
@@ -19,25 +20,43 @@ pub(super) fn encode(value: &impl Serialize, to: impl Write) -> Result<(), BoxEr
 /// Decodes a value. An error names the path to the field, in the same cases as for JSON.
 pub(super) fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
     match from {
-        Input::Bytes(bytes) => read(Input::Bytes(bytes), MAX_DEPTH, false)
-            .or_else(|_| read(Input::Bytes(bytes), MAX_DEPTH, true)),
+        Input::Bytes(bytes) => {
+            let attempt = |paths| read(Deserializer::from_read_ref(bytes), MAX_DEPTH, paths);
+            attempt(false).or_else(|_| attempt(true))
+        }
         // A state contains values of commands at a deeper level.
-        stream @ Input::Stream(_) => read(stream, u16::MAX.into(), json::has_paths()),
+        Input::Stream(stream) => {
+            read(Deserializer::new(stream), u16::MAX.into(), json::has_paths())
+        }
     }
 }
 
-fn read<T: DeserializeOwned>(
-    mut from: Input<'_>,
+/// Returns whether enough bytes look like the beginning of a map or an array to exceed the limit on
+/// the depth. Counting them is much faster than decoding.
+pub(super) fn may_be_too_deep(bytes: &[u8]) -> bool {
+    let is_marker = |byte: &u8| u8::from(matches!(byte, 0x80..=0x9f | 0xdc..=0xdf));
+    // The compiler adds many bytes at once if the sum is a byte, too.
+    let count = |chunk: &[u8]| usize::from(chunk.iter().map(is_marker).sum::<u8>());
+    bytes.chunks(128).map(count).sum::<usize>() >= MAX_DEPTH
+}
+
+fn read<'a, T: DeserializeOwned>(
+    decoder: Deserializer<impl ReadSlice<'a>>,
     max_depth: usize,
     has_paths: bool,
 ) -> Result<T, BoxError> {
-    let mut decoder = Deserializer::new(&mut from).with_human_readable();
+    let mut decoder = decoder.with_human_readable();
     decoder.set_max_depth(max_depth);
     let value = match has_paths {
         true => serde_path_to_error::deserialize(&mut decoder)?,
         false => T::deserialize(&mut decoder)?,
     };
-    if from.fill_buf()?.is_empty() { Ok(value) } else { Err("bytes follow the value".into()) }
+    // The decoder reveals the end of its input only as an error.
+    match bool::deserialize(&mut decoder) {
+        Err(Error::InvalidMarkerRead(end)) if end.kind() == ErrorKind::UnexpectedEof => Ok(value),
+        Err(Error::InvalidMarkerRead(error)) => Err(error.into()),
+        _ => Err("bytes follow the value".into()),
+    }
 }
 
 /// The limit of JSON. Deeper commands could exceed the stack of the thread that applies them.
