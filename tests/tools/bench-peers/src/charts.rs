@@ -6,7 +6,7 @@ use std::time::Duration;
 use plotters::prelude::*;
 
 use crate::durable;
-use crate::hashicorp;
+use crate::go;
 use crate::links::Link;
 use crate::load::{Load, Run};
 use crate::requests::Request;
@@ -41,7 +41,7 @@ pub(crate) fn draw() {
 
 /// Compares kontiki with hashicorp/raft. The runs of both alternate.
 fn draw_comparison() {
-    let Some(program) = hashicorp::build() else { return };
+    let Some(program) = go::build("hashicorp") else { return };
     let mut lines: [Line; 2] = ["kontiki on smol", "hashicorp/raft with raft-wal"]
         .map(|name| (name.to_owned(), Vec::new()));
     for clients in CLIENTS {
@@ -50,7 +50,7 @@ fn draw_comparison() {
         for _ in 0..RUNS {
             let kontiki = || durable::run_on_smol(load, Request::Propose, Link::Tcp, 3);
             rates[0].push(repeat_until_complete(kontiki).rate);
-            rates[1].push(repeat_until_complete(|| hashicorp::run(&program, load)).rate);
+            rates[1].push(repeat_until_complete(|| go::run(&program, load)).rate);
         }
         for (line, rates) in lines.iter_mut().zip(rates) {
             line.1.push((clients as f64, median(rates)));

@@ -13,23 +13,21 @@ use crate::certificates::Authority;
 use crate::links::Link;
 use crate::load::{Load, Run};
 use crate::memory_cluster::wait_for_leader;
-use crate::requests::{self, Request};
+use crate::requests::{self, Request, States};
 use crate::rows::Rows;
-use crate::{Options, disk, hashicorp, threads};
+use crate::{Options, disk, go, threads};
 
-pub(crate) fn run(rows: &mut Rows, options: &Options, hashicorp: Option<&Path>) {
+pub(crate) fn run(rows: &mut Rows, options: &Options) {
     let load = |clients, bytes| Load { clients, bytes, time: options.time };
     for clients in CLIENTS {
         let load = load(clients, COMMAND_BYTES);
         if clients == 1 {
             rows.measure(options, DISK, load, || Some(disk::latency(load)));
         }
-        if let Some(program) = hashicorp {
-            rows.measure(options, HASHICORP, load, || hashicorp::run(program, load));
-        }
+        go::measure(rows, options, HASHICORP, "hashicorp", load);
         measure(rows, options, KONTIKI, load, Request::Propose);
     }
-    measure(rows, options, TYPED, load(256, COMMAND_BYTES), Request::ProposeTyped);
+    measure(rows, options, TYPED, load(256, COMMAND_BYTES), Request::ProposeJson);
     measure(rows, options, READS, load(64, COMMAND_BYTES), Request::Read);
     for (system, link) in LINKS {
         let load = load(256, COMMAND_BYTES);
@@ -37,7 +35,9 @@ pub(crate) fn run(rows: &mut Rows, options: &Options, hashicorp: Option<&Path>) 
     }
     let large = load(64, LARGE_COMMAND_BYTES);
     rows.measure(options, DISK_ALONE, large, || Some(disk::rate(large)));
-    measure(rows, options, KONTIKI, large, Request::Propose);
+    // The run includes a snapshot, which frees segments of the log.
+    let large = Load { time: Config::default().min_snapshot_interval, ..large };
+    measure(rows, options, KONTIKI, large, Request::ProposeAfterGigabyte);
 }
 
 /// Measures kontiki on smol and on tokio.
@@ -57,7 +57,7 @@ pub(crate) fn run_on_smol(load: Load, request: Request, link: Link, nodes: u64) 
 }
 
 fn run_on_tokio(load: Load, request: Request) -> Option<Run> {
-    let threads = threads::servers();
+    let threads = threads::runtime();
     let tokio = Arc::new(Tokio::new(threads.handle().clone()));
     smol::block_on(run_on(&tokio, load, request, Link::Tcp, 3))
 }
@@ -71,7 +71,7 @@ async fn run_on<R: Runtime + Net>(
     nodes: u64,
 ) -> Option<Run> {
     let directory = tempfile::tempdir().expect("a temporary directory can be created");
-    let mut states = Vec::new();
+    let mut states = States::default();
     let state_machine = || request.state_machine(&mut states);
     let (nodes, _servers) = cluster(runtime, directory.path(), link, nodes, state_machine).await;
     requests::measure(load, request, &**runtime, nodes, states).await

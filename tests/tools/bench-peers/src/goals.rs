@@ -2,7 +2,7 @@
 
 use self::Limit::{AtLeast, AtMost, NoGoal};
 use crate::rows::{Quantity, Rows, number};
-use crate::{durable, groups, in_memory, released};
+use crate::{durable, groups, in_memory, network, released};
 
 /// A row of the table of goals.
 pub(crate) struct Goal {
@@ -121,7 +121,7 @@ fn cell(values: &[(f64, Limit)]) -> String {
 }
 
 /// `failover.rs`, `idle_memory.rs`, `groups/idle.rs` and `build_cost.rs` contain the other goals.
-const COMPARISONS: [Comparison; 12] = [
+const COMPARISONS: [Comparison; 16] = [
     Comparison {
         name: "in memory, 1 client: rate ÷ openraft",
         quantity: |run| run.rate,
@@ -168,6 +168,14 @@ const COMPARISONS: [Comparison; 12] = [
         limits: [&[(64, AtLeast(10.0)), (256, AtLeast(10.0)), (1_024, AtLeast(8.0))]; 2],
     },
     Comparison {
+        name: "durable, 64 / 256 clients over the network: rate ÷ etcd",
+        quantity: |run| run.rate,
+        systems: [network::KONTIKI; 2],
+        others: [network::ETCD; 2],
+        bytes: durable::COMMAND_BYTES,
+        limits: [&[], &[(64, AtLeast(5.0)), (256, AtLeast(5.0))]],
+    },
+    Comparison {
         name: "durable, 1 client: median latency ÷ disk and network alone",
         quantity: |run| run.p50_us,
         systems: durable::KONTIKI,
@@ -184,23 +192,31 @@ const COMPARISONS: [Comparison; 12] = [
         limits: [&[(1, AtMost(0.65))]; 2],
     },
     Comparison {
-        name: "durable, 64 clients, commands of 64 KiB: MB/s of all servers ÷ disk alone",
+        name: "durable, 64 clients, commands of 64 KiB after 1 GiB: MB/s of all servers ÷ disk alone",
         quantity: |run| run.rate,
         systems: durable::KONTIKI,
         others: [durable::DISK_ALONE; 2],
         bytes: durable::LARGE_COMMAND_BYTES,
-        limits: [&[(64, AtLeast(1.0))]; 2],
+        limits: [&[(64, AtLeast(0.85))]; 2],
     },
     Comparison {
-        name: "typed state, 256 clients, in memory: processor time ÷ the same without types",
+        name: "typed state in JSON, 256 clients, in memory: processor time ÷ the same by hand",
         quantity: |run| run.cpu_us,
         systems: in_memory::TYPED,
-        others: in_memory::KONTIKI,
+        others: in_memory::BY_HAND,
+        bytes: durable::COMMAND_BYTES,
+        limits: [&[(256, AtMost(1.8))]; 2],
+    },
+    Comparison {
+        name: "the same in MessagePack",
+        quantity: |run| run.cpu_us,
+        systems: in_memory::BINARY,
+        others: in_memory::BY_HAND,
         bytes: durable::COMMAND_BYTES,
         limits: [&[(256, AtMost(1.3))]; 2],
     },
     Comparison {
-        name: "the same state with 10,000 waiting callers: processor time ÷ without them",
+        name: "the state in JSON with 10,000 waiting callers: processor time ÷ without them",
         quantity: |run| run.cpu_us,
         systems: in_memory::WATCHED,
         others: in_memory::TYPED,
@@ -214,6 +230,22 @@ const COMPARISONS: [Comparison; 12] = [
         others: durable::KONTIKI,
         bytes: durable::COMMAND_BYTES,
         limits: [&[(256, AtMost(1.3))]; 2],
+    },
+    Comparison {
+        name: "writes to 64 groups, 256 clients: rate ÷ dragonboat",
+        quantity: |run| run.rate,
+        systems: [groups::MANY, groups::MANY_ON_TOKIO],
+        others: [groups::DRAGONBOAT; 2],
+        bytes: durable::COMMAND_BYTES,
+        limits: [&[(groups::CLIENTS, AtLeast(5.0))]; 2],
+    },
+    Comparison {
+        name: "writes to 64 groups, 4,096 clients: processor time ÷ one group",
+        quantity: |run| run.cpu_us,
+        systems: [groups::MANY; 2],
+        others: [groups::ONE; 2],
+        bytes: durable::COMMAND_BYTES,
+        limits: [&[(groups::MANY_CLIENTS, AtMost(3.0))], &[]],
     },
     Comparison {
         name: "writes to 64 groups, 256 clients: rate ÷ one group of 96d5771",

@@ -1,5 +1,5 @@
 //! Clusters in memory: kontiki on smol with its default of one thread for all tasks, kontiki on
-//! tokio with the same threads as openraft, openraft, and the bare engine.
+//! tokio, openraft, and the bare engine. As in most applications, the clients share the runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use kontiki_transport_memory::Network;
 
 use crate::durable::COMMAND_BYTES;
 use crate::load::{Load, Run};
-use crate::requests::{self, Request};
+use crate::requests::{self, Request, States};
 use crate::rows::Rows;
 use crate::{Options, engine, memory_cluster, openraft_cluster, threads};
 
@@ -20,15 +20,18 @@ pub(crate) fn run(rows: &mut Rows, options: &Options) {
         if clients == 256 {
             rows.measure(options, ENGINE, load, || Some(engine::run(load)));
         }
-        rows.measure(options, OPENRAFT, load, || openraft_cluster::run(load, 1));
+        rows.measure(options, OPENRAFT, load, || openraft_cluster::run(load, 1, None));
+        let separately = |batch| openraft_cluster::run(load, batch, Some(threads::for_clients()));
+        rows.measure(options, OPENRAFT_TWO_RUNTIMES, load, || separately(1));
         if clients == 4_096 {
-            rows.measure(options, OPENRAFT_BATCHES, load, || openraft_cluster::run(load, BATCH));
+            rows.measure(options, OPENRAFT_BATCHES, load, || separately(BATCH));
         }
         measure(rows, options, KONTIKI, load, Request::Propose);
     }
     let load = Load { clients: 256, bytes: COMMAND_BYTES, time: options.time };
-    measure(rows, options, KONTIKI, load, Request::Propose);
-    measure(rows, options, TYPED, load, Request::ProposeTyped);
+    measure(rows, options, BY_HAND, load, Request::ProposeByHand);
+    measure(rows, options, TYPED, load, Request::ProposeJson);
+    measure(rows, options, BINARY, load, Request::ProposeBinary);
     measure(rows, options, WATCHED, load, Request::ProposeWatched);
 }
 
@@ -45,27 +48,18 @@ fn measure(
 }
 
 fn run_on_smol(load: Load, request: Request) -> Option<Run> {
-    let smol: Arc<dyn Runtime> = Arc::new(Smol::new());
-    smol::block_on(run_on(load, request, &smol, &smol))
+    smol::block_on(run_on(load, request, Arc::new(Smol::new())))
 }
 
 fn run_on_tokio(load: Load, request: Request) -> Option<Run> {
-    let (servers, clients) = (threads::servers(), threads::clients());
-    let tokio = |runtime: &tokio::runtime::Runtime| -> Arc<dyn Runtime> {
-        Arc::new(Tokio::new(runtime.handle().clone()))
-    };
-    smol::block_on(run_on(load, request, &tokio(&servers), &tokio(&clients)))
+    let threads = threads::runtime();
+    smol::block_on(run_on(load, request, Arc::new(Tokio::new(threads.handle().clone()))))
 }
 
-async fn run_on(
-    load: Load,
-    request: Request,
-    servers: &Arc<dyn Runtime>,
-    clients: &Arc<dyn Runtime>,
-) -> Option<Run> {
-    let mut states = Vec::new();
-    let (nodes, _network) = cluster(servers, || request.state_machine(&mut states)).await;
-    requests::measure(load, request, &**clients, nodes, states).await
+async fn run_on(load: Load, request: Request, runtime: Arc<dyn Runtime>) -> Option<Run> {
+    let mut states = States::default();
+    let (nodes, _network) = cluster(&runtime, || request.state_machine(&mut states)).await;
+    requests::measure(load, request, &*runtime, nodes, states).await
 }
 
 /// Starts three nodes on one runtime.
@@ -85,13 +79,21 @@ pub(crate) async fn cluster(
 
 pub(crate) const ENGINE: &str = "in memory, bare engine";
 pub(crate) const OPENRAFT: &str = "in memory, openraft";
+/// As in openraft's own benchmark.
+const OPENRAFT_TWO_RUNTIMES: &str = "in memory, openraft with two runtimes";
 /// The best case of openraft's own benchmark: 4,096 clients, and four requests in each call of
 /// `client_write_many`.
 const OPENRAFT_BATCHES: &str = "in memory, openraft with batches of 4";
 const BATCH: usize = 4;
 /// kontiki on smol and on tokio.
 pub(crate) const KONTIKI: [&str; 2] = ["in memory, kontiki on smol", "in memory, kontiki on tokio"];
-/// The same with typed commands.
+/// The same with a map and commands that are encoded by hand.
+pub(crate) const BY_HAND: [&str; 2] =
+    ["in memory, state by hand on smol", "in memory, state by hand on tokio"];
+/// The same with typed commands in MessagePack.
+pub(crate) const BINARY: [&str; 2] =
+    ["in memory, binary state on smol", "in memory, binary state on tokio"];
+/// The same with typed commands in JSON.
 pub(crate) const TYPED: [&str; 2] =
     ["in memory, typed state on smol", "in memory, typed state on tokio"];
 /// The same with 10,000 callers that wait for another state.

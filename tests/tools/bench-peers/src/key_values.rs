@@ -1,12 +1,21 @@
-//! A typed state, to compare the cost of typed commands with that of bytes.
+//! A map as a typed state, and the same map written by hand, to compare their costs.
 
 use std::collections::BTreeMap;
 
-use kontiki::{LogId, State};
+use async_trait::async_trait;
+use bytes::Bytes;
+use kontiki::runtime::ByteReader;
+use kontiki::storage::SnapshotMeta;
+use kontiki::{BoxError, Command, Format, LogId, Snapshot, State, StateMachine};
 use serde::{Deserialize, Serialize};
 
+use crate::stateless::Stateless;
+
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(crate) struct KeyValues(BTreeMap<String, String>);
+pub(crate) struct KeyValues<const IS_BINARY: bool>(BTreeMap<String, String>);
+
+pub(crate) type Json = KeyValues<false>;
+pub(crate) type Binary = KeyValues<true>;
 
 /// Sets the value of a key.
 #[derive(Deserialize, Serialize)]
@@ -15,9 +24,10 @@ pub(crate) struct Set {
     value: String,
 }
 
-impl State for KeyValues {
+impl<const IS_BINARY: bool> State for KeyValues<IS_BINARY> {
     type Command = Set;
     type Response = ();
+    const FORMAT: Format = if IS_BINARY { Format::MessagePack } else { Format::Json };
 
     fn apply(&mut self, _: LogId, command: Set) {
         self.0.insert(command.key, command.value);
@@ -30,8 +40,51 @@ impl Set {
     pub(crate) fn new(bytes: usize) -> Self {
         let mut command = Self { key: "user/1042/biography".to_owned(), value: String::new() };
         let mut json = Vec::new();
-        KeyValues::encode(&command, &mut json).expect("strings can be encoded");
+        Json::encode(&command, &mut json).expect("strings can be encoded");
         command.value = "a".repeat(bytes - json.len());
         command
+    }
+
+    /// Encodes the command without serde: the key, a zero, and the value.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        [self.key.as_bytes(), &[0], self.value.as_bytes()].concat().into()
+    }
+
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BoxError> {
+        let (key, value) = str::from_utf8(bytes)?.split_once('\0').ok_or("there is no value")?;
+        Ok(Self { key: key.to_owned(), value: value.to_owned() })
+    }
+}
+
+/// The map without types. It has no readers and only one key, so it needs no lock, and omitting it
+/// from snapshots saves no measurable time.
+#[derive(Default)]
+pub(crate) struct ByHand(BTreeMap<String, String>);
+
+#[async_trait]
+impl StateMachine for ByHand {
+    fn keeps_commands(&self) -> bool {
+        false
+    }
+
+    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        let responses = vec![Bytes::new(); commands.len()];
+        self.apply_without_responses(commands).await.map(|()| responses)
+    }
+
+    async fn apply_without_responses(&mut self, commands: Vec<Command>) -> Result<(), BoxError> {
+        for command in commands {
+            let Set { key, value } = Set::from_bytes(&command.data)?;
+            self.0.insert(key, value);
+        }
+        Ok(())
+    }
+
+    async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
+        Ok(Box::new(Stateless))
+    }
+
+    async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
+        Ok(())
     }
 }

@@ -50,7 +50,8 @@ pub(crate) async fn measure<J: Future<Output = Latencies>>(
     run(load.clients, load.time, &spawn).await
 }
 
-async fn run<J: Future<Output = Latencies>>(
+/// Like [`measure`], but without a warm-up.
+pub(crate) async fn run<J: Future<Output = Latencies>>(
     clients: usize,
     time: Duration,
     spawn: impl Fn(Stop) -> J,

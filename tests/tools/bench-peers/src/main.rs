@@ -17,9 +17,9 @@ mod disk;
 mod durable;
 mod engine;
 mod failover;
+mod go;
 mod goals;
 mod groups;
-mod hashicorp;
 mod idle_memory;
 mod in_memory;
 mod key_values;
@@ -27,6 +27,7 @@ mod links;
 mod load;
 #[path = "../../memory_cluster.rs"]
 mod memory_cluster;
+mod network;
 mod openraft_cluster;
 mod openraft_store;
 #[path = "../../../examples/ports.rs"]
@@ -47,7 +48,7 @@ struct Options {
     /// The duration of one run.
     time: Duration,
     /// Selects the rows whose name contains this text, for example `durable`, or `durable, kontiki
-    /// on tokio, 64 clients`.
+    /// on tokio, 64 clients`. `|` separates alternatives.
     row: String,
     /// A directory on a file system in memory, with 400 MB of free space.
     tmpfs: PathBuf,
@@ -78,7 +79,11 @@ impl Options {
     }
 
     fn selects(&self, system: &str, clients: usize, bytes: usize) -> bool {
-        format!("{system}, {clients} clients, {bytes} bytes").contains(&self.row)
+        self.selects_name(&format!("{system}, {clients} clients, {bytes} bytes"))
+    }
+
+    fn selects_name(&self, name: &str) -> bool {
+        self.row.split('|').any(|part| name.contains(part))
     }
 }
 
@@ -87,22 +92,20 @@ fn main() {
     match words.first().map(String::as_str) {
         Some(groups::server::ARGUMENT) => return groups::server::run(&words[1..]),
         Some(idle_memory::ARGUMENT) => return idle_memory::run(),
+        Some(network::ARGUMENT) => return network::serve(&words[1..]),
         Some("charts") => return charts::draw(),
         _ => {}
     }
     let options = Options::parse(words);
     println!("{}\n", description());
-    let selects_hashicorp =
-        |clients| options.selects(durable::HASHICORP, clients, durable::COMMAND_BYTES);
-    let needs_hashicorp = durable::CLIENTS.into_iter().any(selects_hashicorp);
-    let hashicorp = if needs_hashicorp { hashicorp::build() } else { None };
     let first_release = released::build(&options);
     let (mut rows, mut loads) = (Rows::default(), Vec::new());
     for round in 1..=options.rounds {
         loads.push(load_average());
         eprintln!("round {round} of {}", options.rounds);
         in_memory::run(&mut rows, &options);
-        durable::run(&mut rows, &options, hashicorp.as_deref());
+        durable::run(&mut rows, &options);
+        network::run(&mut rows, &options);
         if let Some(program) = &first_release {
             released::run(&mut rows, &options, program);
         }
@@ -111,13 +114,13 @@ fn main() {
     rows.print();
     println!("\nLoad average before each round: {}", loads.join(", "));
     let mut others = Vec::new();
-    if "failover".contains(&options.row) {
+    if options.selects_name("failover") {
         others.extend([failover::of_failed_leader(), failover::of_transfer(options.rounds)]);
     }
-    if "idle memory".contains(&options.row) {
+    if options.selects_name("idle memory") {
         others.extend(idle_memory::measure());
     }
-    if "idle groups".contains(&options.row) {
+    if options.selects_name("idle groups") {
         others.extend(groups::idle::measure());
     }
     // Takes minutes, so it runs only on request.

@@ -1,5 +1,5 @@
 //! openraft in the same setup as in its own benchmark: empty requests, a log in a tree, function
-//! calls instead of a network, and one tokio runtime each for the servers and the clients.
+//! calls instead of a network, and its settings.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,6 +20,7 @@ use openraft::{
     AnyError, Config, OptionalSend, Raft, RaftNetworkFactory, RaftNetworkV2, RaftTypeConfig,
 };
 use openraft_rt_tokio::TokioRuntime;
+use tokio::runtime::Runtime;
 
 use crate::load::{self, Load, Run};
 use crate::openraft_store::{Log, Machine};
@@ -56,9 +57,11 @@ impl std::fmt::Display for Empty {
 
 type Node = Raft<Types, Machine>;
 
-/// Measures a new cluster under a load. Each client sends `batch` requests at once.
-pub(crate) fn run(load: Load, batch: usize) -> Option<Run> {
-    let (servers, clients) = (threads::servers(), threads::clients());
+/// Measures a new cluster under a load. Each client sends `batch` requests at once. The clients run
+/// on the runtime of the servers, unless they have their own.
+pub(crate) fn run(load: Load, batch: usize, clients: Option<Runtime>) -> Option<Run> {
+    let servers = threads::runtime();
+    let clients = clients.as_ref().unwrap_or(&servers);
     let nodes = servers.block_on(cluster());
     let leader = nodes[&0].clone();
     let spawn = |stop| {

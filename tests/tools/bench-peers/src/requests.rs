@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use futures::channel::oneshot;
 use kontiki::runtime::Runtime;
+use kontiki::storage::FileStoreConfig;
 use kontiki::typed::{self, Shared};
-use kontiki::{Node, Raft, StateMachine};
+use kontiki::{Node, Raft, State, StateMachine};
 
-use crate::key_values::{KeyValues, Set};
+use crate::key_values::{Binary, ByHand, Json, Set};
 use crate::load::{self, Load, Run};
 use crate::stateless::Stateless;
 
@@ -15,27 +16,47 @@ use crate::stateless::Stateless;
 #[derive(Clone, Copy)]
 pub(crate) enum Request {
     Propose,
-    /// The commands have as many bytes as the others, but are encoded and decoded.
-    ProposeTyped,
-    /// The same while many callers wait for a state that never occurs.
+    /// The same after the log has received 1 GiB, and has begun to reuse its files.
+    ProposeAfterGigabyte,
+    /// The commands set a key, and are encoded and decoded without serde.
+    ProposeByHand,
+    /// The same with a typed state.
+    ProposeBinary,
+    ProposeJson,
+    /// Like `ProposeJson`, while many callers wait for a state that never occurs.
     ProposeWatched,
     Read,
 }
 
-/// The typed states of the nodes, in the order of the nodes. Empty for nodes without state.
-pub(crate) type States = Vec<Shared<KeyValues>>;
+/// The typed states of the nodes, in the order of the nodes. Empty for other state machines.
+#[derive(Clone, Default)]
+pub(crate) struct States {
+    binary: Vec<Shared<Binary>>,
+    json: Vec<Shared<Json>>,
+}
 
 impl Request {
-    /// Returns the state machine of the next node, and adds its state to `states` if it has one.
+    /// Returns the state machine of the next node, and adds its state to `states` if it is typed.
     pub(crate) fn state_machine(self, states: &mut States) -> Box<dyn StateMachine> {
         match self {
-            Self::Propose | Self::Read => stateless(),
-            Self::ProposeTyped | Self::ProposeWatched => {
-                let (state_machine, state) = typed::machine(KeyValues::default());
-                states.push(state);
-                state_machine
-            }
+            Self::Propose | Self::ProposeAfterGigabyte | Self::Read => stateless(),
+            Self::ProposeByHand => Box::new(ByHand::default()),
+            Self::ProposeBinary => add_typed(&mut states.binary),
+            Self::ProposeJson | Self::ProposeWatched => add_typed(&mut states.json),
         }
+    }
+}
+
+fn add_typed<S: Default + State>(states: &mut Vec<Shared<S>>) -> Box<dyn StateMachine> {
+    let (state_machine, state) = typed::machine(S::default());
+    states.push(state);
+    state_machine
+}
+
+/// Waits until a new cluster has activated [`MIN_VERSION`].
+pub(crate) async fn wait_for_versions(node: &Raft) {
+    while node.status().membership.version().kontiki < MIN_VERSION {
+        smol::Timer::after(Duration::from_millis(10)).await;
     }
 }
 
@@ -53,9 +74,10 @@ pub(crate) async fn measure(
     states: States,
 ) -> Option<Run> {
     let at = nodes.iter().position(|node| node.status().can_serve).expect("a leader is elected");
+    wait_for_versions(&nodes[at]).await;
     if matches!(request, Request::ProposeWatched) {
         for _ in 0..WAITING_CALLERS {
-            let leader = Node::new(nodes[at].clone(), states[at].clone());
+            let leader = Node::new(nodes[at].clone(), states.json[at].clone());
             runtime.spawn(Box::pin(async move {
                 // Ends with the node.
                 let _ = leader.wait_until(Duration::MAX, |_| None::<()>).await;
@@ -67,11 +89,20 @@ pub(crate) async fn measure(
         let (leader, states) = (nodes[at].clone(), states.clone());
         let (done, measured) = oneshot::channel();
         runtime.spawn(Box::pin(async move {
+            let command = Set::new(load.bytes.max(MIN_SET_BYTES));
             let latencies = match request {
-                Request::Propose => load::client(stop, || leader.propose(load.command())).await,
-                Request::ProposeTyped | Request::ProposeWatched => {
-                    let leader = Node::new(leader, states[at].clone());
-                    let command = Set::new(load.bytes);
+                Request::Propose | Request::ProposeAfterGigabyte => {
+                    load::client(stop, || leader.propose(load.command())).await
+                }
+                Request::ProposeByHand => {
+                    load::client(stop, || leader.propose(command.to_bytes())).await
+                }
+                Request::ProposeBinary => {
+                    let leader = Node::new(leader, states.binary[at].clone());
+                    load::client(stop, || leader.propose(&command)).await
+                }
+                Request::ProposeJson | Request::ProposeWatched => {
+                    let leader = Node::new(leader, states.json[at].clone());
                     load::client(stop, || leader.propose(&command)).await
                 }
                 Request::Read => load::client(stop, || leader.ensure_linearizable()).await,
@@ -81,7 +112,15 @@ pub(crate) async fn measure(
         }));
         async { measured.await.expect("a client does not panic") }
     };
-    let mut run = load::measure(load, spawn).await?;
+    let mut run = match request {
+        Request::ProposeAfterGigabyte => {
+            while !has_reused_files(&nodes[at], load) {
+                load::run(load.clients, load.time / 8, spawn).await?;
+            }
+            load::run(load.clients, load.time, spawn).await?
+        }
+        _ => load::measure(load, spawn).await?,
+    };
     if !matches!(request, Request::Read) {
         let after = nodes[at].status().counters;
         let applied = after.entries_applied - before.entries_applied;
@@ -93,4 +132,14 @@ pub(crate) async fn measure(
     Some(run)
 }
 
+fn has_reused_files(leader: &Raft, load: Load) -> bool {
+    let status = leader.status();
+    let written = status.counters.entries_applied * load.bytes as u64;
+    written >= 1 << 30 && status.log_bytes + FileStoreConfig::default().segment_bytes < written
+}
+
+/// The first version of kontiki's data with batches and binary formats.
+const MIN_VERSION: u32 = 3;
 const WAITING_CALLERS: usize = 10_000;
+/// The shortest command that sets a key.
+const MIN_SET_BYTES: usize = 64;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::channel::oneshot;
 use futures::future::try_join_all;
 use kontiki::host::Host;
-use kontiki::runtime::Runtime as _;
+use kontiki::runtime::{Net, Runtime, Tokio};
 use kontiki::transport::Bind as _;
 use kontiki::{GroupId, Raft};
 use kontiki_transport_tcp::Tcp;
@@ -17,22 +17,40 @@ use kontiki_transport_tcp::Tcp;
 use super::syncs::Counting;
 use super::{KIND, kind};
 use crate::load::{self, Load, Run};
+use crate::{requests, threads};
 
-/// Returns `None` if a leader was lost.
-pub(super) fn run(load: Load, groups: u64) -> Option<Run> {
-    let directory = tempfile::tempdir().expect("a temporary directory can be created");
+pub(super) fn run_on_smol(load: Load, groups: u64) -> Option<Run> {
     let runtime = Arc::new(Counting::new());
+    run(&runtime, load, groups, || runtime.syncs() as f64)
+}
+
+pub(super) fn run_on_tokio(load: Load, groups: u64) -> Option<Run> {
+    let threads = threads::runtime();
+    run(&Arc::new(Tokio::new(threads.handle().clone())), load, groups, || f64::NAN)
+}
+
+/// Returns `None` if a leader was lost. `syncs` returns the number of syncs so far.
+fn run<R: Runtime + Net>(
+    runtime: &Arc<R>,
+    load: Load,
+    groups: u64,
+    syncs: impl Fn() -> f64,
+) -> Option<Run> {
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
     smol::block_on(async {
-        let hosts = start(&runtime, directory.path()).await;
+        let hosts = start(runtime, directory.path()).await;
         let created = try_join_all((1..=groups).map(|n| hosts[0].create(GroupId(n), KIND))).await;
         created.expect("the cluster has a leader");
         let leaders = leaders(&hosts).await;
+        for leader in &leaders {
+            requests::wait_for_versions(leader).await;
+        }
         let applied = || leaders.iter().map(|raft| raft.status().counters.entries_applied).sum();
-        let (applied_before, syncs_before): (u64, _) = (applied(), runtime.syncs());
-        let mut run = measure(load, &runtime, &leaders).await?;
+        let (applied_before, syncs_before): (u64, _) = (applied(), syncs());
+        let mut run = measure(load, &**runtime, &leaders).await?;
         let applied = applied() - applied_before;
         // The average of the servers, which all write each command.
-        let syncs = (runtime.syncs() - syncs_before) as f64 / SERVERS as f64;
+        let syncs = (syncs() - syncs_before) / SERVERS as f64;
         run.commands_per_write = applied as f64 / syncs;
         for host in hosts {
             host.shutdown().await.expect("the host shuts down without an error");
@@ -41,7 +59,7 @@ pub(super) fn run(load: Load, groups: u64) -> Option<Run> {
     })
 }
 
-async fn start(runtime: &Arc<Counting>, directory: &Path) -> Vec<Host> {
+async fn start<R: Runtime + Net>(runtime: &Arc<R>, directory: &Path) -> Vec<Host> {
     let mut ports = Vec::new();
     for _ in 0..SERVERS {
         let port = Box::new(Tcp::listen("127.0.0.1:0")).bind(runtime.clone(), runtime.clone());
@@ -75,7 +93,7 @@ async fn leaders(hosts: &[Host]) -> Vec<Raft> {
     }
 }
 
-async fn measure(load: Load, runtime: &Counting, leaders: &[Raft]) -> Option<Run> {
+async fn measure(load: Load, runtime: &dyn Runtime, leaders: &[Raft]) -> Option<Run> {
     let clients = Cell::new(0);
     let spawn = |stop| {
         let leader = leaders[clients.replace(clients.get() + 1) % leaders.len()].clone();

@@ -24,4 +24,7 @@ require (
 	go.etcd.io/bbolt v1.3.6 // indirect
 	golang.org/x/exp v0.0.0-20220827204233-334a2380cb91 // indirect
 	golang.org/x/sys v0.13.0 // indirect
+	load v0.0.0
 )
+
+replace load => ../load
