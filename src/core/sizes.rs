@@ -103,8 +103,8 @@ impl Sizes {
     }
 }
 
-/// Like [`VecDeque::partition_point`], but needs no search for a result at the beginning or near the
-/// end. Each turn asks for such entries: the snapshot, and the applied, committed and last ones.
+/// Like [`VecDeque::partition_point`], but needs no search for a result at the beginning or near
+/// the end. Each turn asks for such entries: the snapshot, and the applied, committed and last one.
 pub(super) fn partition_near_ends<T>(items: &VecDeque<T>, is_before: impl Fn(&T) -> bool) -> usize {
     if let Some(later) = items.iter().rev().take(3).position(&is_before) {
         return items.len() - later;

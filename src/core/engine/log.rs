@@ -138,12 +138,10 @@ impl LogCache {
     ///
     /// A larger tail would not fit into the caches of the processor, so each entry would be written
     /// to main memory and read from there. With 1,024 clients in memory, the lower limit saves 7 %
-    /// of the processor time.
+    /// of the processor time, and with 64 groups about a third.
     pub(super) fn evict(&mut self, stable: u64, unneeded: u64) {
-        // The replicas of a host have smaller limits, and share the caches of the processor.
-        let max_unneeded_bytes = (self.max_bytes / 256)
-            .clamp(MIN_UNNEEDED_BYTES, MAX_UNNEEDED_BYTES)
-            .min(self.max_bytes);
+        let part = self.max_bytes / UNNEEDED_PART;
+        let max_unneeded_bytes = part.max(MIN_UNNEEDED_BYTES).min(self.max_bytes);
         while self.tail_start <= stable {
             let is_unneeded = self.tail_start <= unneeded;
             let max_bytes = if is_unneeded { max_unneeded_bytes } else { self.max_bytes };
@@ -411,7 +409,7 @@ fn cost(entry: &Entry) -> u64 {
 }
 
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
-/// The maximum size of the entries that are kept although nothing has to read them. A new leader
-/// sends them to followers that are slightly behind.
-const MAX_UNNEEDED_BYTES: u64 = 1 << 20;
+/// The part of the cache for entries that nothing has to read: by default 256 KiB for a node, and
+/// 16 KiB for each replica of a host. A new leader sends them to followers that lag a little.
+const UNNEEDED_PART: u64 = 256;
 const MIN_UNNEEDED_BYTES: u64 = 16 << 10;

@@ -31,6 +31,7 @@ pub(super) mod writer;
 
 pub(crate) use self::directory::{LOG, SNAPSHOTS, lock_directory, open_for_tool};
 use self::reader::LogFileReader;
+use self::reserve::Reserve;
 pub use self::snapshot::FileSnapshotStore;
 #[cfg(all(feature = "backup", feature = "typed"))]
 pub(crate) use self::snapshot::OpenFile;
@@ -38,6 +39,7 @@ pub(crate) use self::snapshot::OpenFile;
 pub(super) use self::unfinished::UnfinishedSnapshots;
 use self::writer::{CurrentSegment, SegmentWriter, UnusedSegment, Written};
 use super::{Base, HardState, Identity, LogReader, LogStore, Recovered, StorageError, WriteBatch};
+use crate::common::lock::lock;
 use crate::runtime::Files;
 
 /// Configuration of a [`FileLogStore`].
@@ -137,9 +139,15 @@ impl FileLogStore {
 
     /// Lets the log use the space of unfinished snapshots if the disk is full. These snapshots then
     /// fail, and the node takes others later. Call this if the snapshots are on the same disk.
+    ///
+    /// After writes of 512 KiB or more, the log then also keeps up to 16 compacted segments, which
+    /// are faster than new ones. It removes the rest of them when the next snapshot begins.
     #[must_use]
-    pub fn with_snapshots(self, snapshots: &FileSnapshotStore) -> Self {
+    pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
         self.writer.snapshots().add(snapshots);
+        let files = Arc::clone(&self.writer.files);
+        let reserve = self.writer.reserved.get_or_insert_with(|| Reserve::new(files));
+        *lock(&snapshots.log_reserve) = Arc::downgrade(reserve);
         self
     }
 

@@ -188,7 +188,7 @@ pub(crate) async fn repair(
     files.run(ops).await.map_err(StorageError::io("repairing the log"))?;
     let spares = listed.iter().map(|(name, _)| name).filter(|name| name.starts_with("spare-"));
     for file in spares.cloned().chain(unfinished.map(segment::name)) {
-        // A file that stays is replaced when the log needs its name.
+        // A file that stays is replaced when the log needs its name, or removed at the next start.
         if let Err(error) = remove_file(files, file.clone()).await {
             tracing::warn!(file, %error, "an unfinished segment cannot be removed");
         }

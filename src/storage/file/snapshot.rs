@@ -4,8 +4,8 @@
 use std::fmt;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 
 use async_trait::async_trait;
@@ -15,10 +15,12 @@ use futures::io::{AsyncWrite, AsyncWriteExt as _};
 use futures::stream;
 
 use super::lock_directory;
+use super::reserve::Reserve;
 use super::unfinished::{Unfinished, UnfinishedFile};
 use crate::common::codec::{self, Encoder};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
+use crate::common::lock::lock;
 use crate::runtime::{BoxFuture, ByteReader, FileId, FileOp, Files, OpenMode};
 use crate::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
 
@@ -29,6 +31,8 @@ pub struct FileSnapshotStore {
     /// the same time.
     next_number: AtomicU64,
     pub(super) unfinished: Arc<Unfinished>,
+    /// The unused segments of a log on the same disk.
+    pub(super) log_reserve: Mutex<Weak<Reserve>>,
 }
 
 impl FileSnapshotStore {
@@ -55,7 +59,12 @@ impl FileSnapshotStore {
         // sync.
         let synced = files.run(vec![FileOp::SyncDir]).await;
         synced.map_err(StorageError::io("removing unfinished snapshots"))?;
-        Ok(Self { files, next_number: AtomicU64::new(next_number), unfinished })
+        Ok(Self {
+            files,
+            next_number: AtomicU64::new(next_number),
+            unfinished,
+            log_reserve: Mutex::default(),
+        })
     }
 
     /// Creates the directory again if it was deleted, for example by a program that cleans up
@@ -178,6 +187,11 @@ impl fmt::Debug for FileSnapshotStore {
 #[async_trait]
 impl SnapshotStore for FileSnapshotStore {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
+        // This snapshot may need their space, and frees other segments.
+        let reserve = lock(&self.log_reserve).upgrade();
+        if let Some(reserve) = reserve {
+            reserve.discard().await;
+        }
         let removed = self.unfinished.remove_abandoned().await;
         removed.map_err(StorageError::io("removing an unfinished snapshot"))?;
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);

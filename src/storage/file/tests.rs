@@ -1,4 +1,3 @@
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -266,45 +265,6 @@ fn compacted_segments_are_recycled() {
         files.list().await.unwrap()
     });
     assert!(names.len() <= 5, "{names:?}");
-}
-
-#[test]
-fn large_batches_reuse_all_freed_segments() {
-    let sim = Sim::new(7);
-    let files = sim.process(1).files("log");
-    in_sim(&sim, async move {
-        let mut store = open(&files).await.unwrap();
-        let count = async |prefix: &str| {
-            let names = files.list().await.unwrap();
-            names.iter().filter(|(name, _)| name.starts_with(prefix)).count()
-        };
-        let write = async |store: &mut FileLogStore, indexes: RangeInclusive<u64>, len| {
-            for index in indexes {
-                store.write(entries(vec![entry(1, index, len)])).await.unwrap();
-            }
-        };
-        let compact = |to| WriteBatch { compact_to: base(1, to), ..entries(vec![]) };
-        // Each of these entries needs a segment.
-        write(&mut store, 1..=7, 3_000).await;
-        store.write(compact(6)).await.unwrap();
-        let before = count("").await;
-        assert_eq!(count("spare-log").await, 6);
-        write(&mut store, 8..=11, 3_000).await;
-        assert_eq!((count("").await, count("spare-log").await), (before, 2));
-
-        // The old records in the reused files are not part of the log.
-        drop(store);
-        let mut store = open(&files).await.unwrap();
-        let expected: Vec<_> = (7..=11).map(|index| entry(1, index, 3_000)).collect();
-        assert_eq!((contents(&mut store).await.1, count("spare").await), (expected, 0));
-
-        write(&mut store, 12..=40, 3_000).await;
-        store.write(compact(39)).await.unwrap();
-        assert_eq!(count("spare-log").await, 16, "the reserve has a limit");
-        write(&mut store, 41..=120, 100).await;
-        store.write(compact(119)).await.unwrap();
-        assert_eq!(count("spare-log").await, 0, "small batches need no reserve");
-    });
 }
 
 #[test]

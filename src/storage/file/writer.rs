@@ -25,7 +25,10 @@ pub(crate) struct SegmentWriter {
     pub(crate) segment_bytes: u64,
     pub(crate) current: CurrentSegment,
     pub(super) spare: Option<SpareSegment>,
-    reserve: Reserve,
+    /// Further used segments. Only a log that knows its snapshots has them.
+    pub(super) reserved: Option<Arc<Reserve>>,
+    /// `true` if a large batch was written since the last release.
+    has_large_batches: bool,
     /// Segments that nothing needs, but that still exist, because the first one could not be
     /// removed.
     unused: VecDeque<UnusedSegment>,
@@ -86,7 +89,8 @@ impl SegmentWriter {
             segment_bytes,
             current: current.unwrap_or(nothing),
             spare: None,
-            reserve: Reserve::default(),
+            reserved: None,
+            has_large_batches: false,
             unused: VecDeque::new(),
             sequence,
             watermark,
@@ -173,7 +177,7 @@ impl SegmentWriter {
     /// Prepares a part of the next segment, so that it is ready when the second half of the
     /// current one is full. Called after a record of `len` bytes.
     pub(crate) async fn prepare_next(&mut self, len: u64) -> Result<(), StorageError> {
-        self.reserve.is_needed |= self.is_large(len);
+        self.has_large_batches |= self.is_large(len);
         let half_full = self.current.offset > self.current.len / 2;
         let ready = |spare: &SpareSegment| spare.filled >= self.segment_bytes;
         if (half_full || self.is_full) && !self.spare.as_ref().is_some_and(ready) {
@@ -188,7 +192,6 @@ impl SegmentWriter {
     /// A file that cannot be removed endangers no data. It stays for the next call, and so do all
     /// later ones, because recovery would report a gap between the segments as damage.
     pub(crate) async fn release(&mut self, unused: Vec<UnusedSegment>) -> Result<(), StorageError> {
-        self.reserve.limit(&*self.files, if self.is_full { 0 } else { unused.len() }).await;
         let mut failed_before = !self.unused.is_empty();
         self.unused.extend(unused);
         while let Some(&oldest) = self.unused.front() {
@@ -206,6 +209,7 @@ impl SegmentWriter {
             let synced = self.files.run(vec![FileOp::SyncDir]).await;
             synced.map_err(StorageError::io("releasing segments"))?;
         }
+        self.has_large_batches = false;
         Ok(())
     }
 
@@ -239,6 +243,14 @@ impl SegmentWriter {
         batch_bytes >= MIN_UNFILLED_BYTES.min(self.segment_bytes / 2)
     }
 
+    /// Frees the space of the reserve, or else of unfinished snapshots. Returns `false` if none.
+    async fn free_space(&self) -> bool {
+        match &self.reserved {
+            Some(reserve) if reserve.discard().await => true,
+            _ => self.snapshots.discard().await,
+        }
+    }
+
     fn next_start(&self, last_index: u64) -> SegmentStart {
         SegmentStart { format: self.format, sequence: self.sequence, last_index }
     }
@@ -259,7 +271,11 @@ impl SegmentWriter {
             }
             self.files.close(file);
         }
-        if unused.len == self.segment_bytes && self.reserve.keep(&*self.files, &name).await {
+        if let Some(reserve) = self.reserved.as_ref().filter(|_| self.has_large_batches)
+            && unused.len == self.segment_bytes
+            && !self.is_full
+            && reserve.keep(&name).await
+        {
             return Ok(());
         }
         remove_file(&*self.files, name).await
@@ -317,8 +333,8 @@ impl SegmentWriter {
 
     async fn fill_spare(&mut self, max_bytes: u64, batch_bytes: u64) -> Result<(), StorageError> {
         let len = self.segment_bytes;
-        if self.spare.is_none() {
-            self.spare = self.reserve.take(&*self.files, len).await;
+        if let (None, Some(reserve)) = (&self.spare, &self.reserved) {
+            self.spare = reserve.take(len).await;
         }
         let mut spare = match self.spare.take() {
             Some(spare) => spare,
@@ -340,8 +356,7 @@ impl SegmentWriter {
         // This only reserves space, so it can be repeated.
         while let Err(error) = self.files.run(vec![FileOp::SetLen { file, len: wanted }]).await {
             // Unfinished snapshots end only if the log cannot continue otherwise.
-            let may_repeat =
-                is_disk_full(&error) && (wanted > len || self.snapshots.discard().await);
+            let may_repeat = is_disk_full(&error) && (wanted > len || self.free_space().await);
             if !may_repeat {
                 return Err(StorageError::io("extending a segment")(error));
             }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::io::AsyncWriteExt as _;
 
 use super::crash::{Fault, FaultyFiles};
-use super::{SMALL, base, entries, entry, in_sim, open};
+use super::{SMALL, base, contents, entries, entry, in_sim, open};
 use crate::common::id::LogId;
 use crate::runtime::sim::{Sim, SimProcess};
 use crate::runtime::{Files as _, OsFiles};
@@ -50,6 +50,73 @@ fn log_takes_the_space_of_an_unfinished_snapshot() {
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
         sink.commit().await.unwrap_err();
         assert_eq!(snapshots.list().await.unwrap(), []);
+    });
+}
+
+/// Writes entries that need a segment each, and compacts the log up to the last but one.
+async fn free_segments(log: &mut FileLogStore, indexes: std::ops::Range<u64>) {
+    for index in indexes.clone() {
+        log.write(entries(vec![entry(1, index, 3_000)])).await.unwrap();
+    }
+    log.write(WriteBatch { compact_to: base(1, indexes.end - 2), ..entries(vec![]) })
+        .await
+        .unwrap();
+}
+
+async fn count_files(log: &FileLogStore, prefix: &str) -> usize {
+    let names = log.writer.files.list().await.unwrap();
+    names.iter().filter(|(name, _)| name.starts_with(prefix)).count()
+}
+
+#[test]
+fn large_batches_reuse_freed_segments() {
+    let sim = Sim::new(1);
+    let process = sim.process(1);
+    let large = |index| entry(1, index, 3_000);
+    in_sim(&sim, async move {
+        let (mut log, _snapshots) = stores(&process).await;
+        free_segments(&mut log, 1..8).await;
+        let before = count_files(&log, "").await;
+        assert_eq!(count_files(&log, "spare-log").await, 6);
+        for index in 8..12 {
+            log.write(entries(vec![large(index)])).await.unwrap();
+        }
+        assert_eq!(
+            (count_files(&log, "").await, count_files(&log, "spare-log").await),
+            (before, 2)
+        );
+    });
+    sim.kill(1);
+    let process = sim.process(1);
+    in_sim(&sim, async move {
+        // The old records in the reused files are not part of the log.
+        let (mut log, _snapshots) = stores(&process).await;
+        assert_eq!(contents(&mut log).await.1, (7..12).map(large).collect::<Vec<_>>());
+        assert_eq!(count_files(&log, "spare").await, 0);
+        write(&mut log, 12..100).await.unwrap();
+        log.write(WriteBatch { compact_to: base(1, 99), ..entries(vec![]) }).await.unwrap();
+        assert_eq!(count_files(&log, "spare-log").await, 0, "small batches need no reserve");
+        free_segments(&mut log, 100..130).await;
+        assert_eq!(count_files(&log, "spare-log").await, 16, "the reserve has a limit");
+    });
+}
+
+#[test]
+fn snapshots_and_long_batches_take_the_space_of_freed_segments() {
+    let sim = Sim::new(1);
+    let (process, disk) = (sim.process(1), sim.clone());
+    in_sim(&sim, async move {
+        let (mut log, snapshots) = stores(&process).await;
+        free_segments(&mut log, 1..20).await;
+        disk.set_free_disk_bytes(1, Some(0));
+        let mut sink = snapshots.create(meta(19)).await.unwrap();
+        sink.write_all(&[1; 50_000]).await.unwrap();
+        sink.commit().await.unwrap();
+
+        disk.set_free_disk_bytes(1, None);
+        free_segments(&mut log, 20..40).await;
+        disk.set_free_disk_bytes(1, Some(0));
+        log.write(entries(vec![entry(1, 40, 50_000)])).await.unwrap();
     });
 }
 

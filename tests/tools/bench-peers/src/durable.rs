@@ -92,8 +92,10 @@ pub(crate) async fn cluster<R: Runtime + Net>(
             OsFiles::new(directory.join(format!("{name}-{n}")))
                 .expect("the directory can be created")
         };
-        let log = FileLogStore::open(Arc::new(files("log")), FileStoreConfig::default());
-        let snapshots = FileSnapshotStore::open(Arc::new(files("snapshots")));
+        let log = FileLogStore::open(Arc::new(files("log")), FileStoreConfig::default()).await;
+        let log = log.expect("a log can be opened in an empty directory");
+        let snapshots = FileSnapshotStore::open(Arc::new(files("snapshots"))).await;
+        let snapshots = snapshots.expect("the snapshot store can be opened");
         let name = format!("n{n}");
         let (bound, server) = link.open(runtime, &name, &authority, directory).await;
         servers.extend(server);
@@ -108,8 +110,8 @@ pub(crate) async fn cluster<R: Runtime + Net>(
             group: GroupId::default(),
             runtime: runtime.clone(),
             transport: bound.transport,
-            log: Box::new(log.await.expect("a log can be opened in an empty directory")),
-            snapshots: Arc::new(snapshots.await.expect("the snapshot store can be opened")),
+            log: Box::new(log.with_snapshots(&snapshots)),
+            snapshots: Arc::new(snapshots),
             state_machine: state_machine(),
             config,
         };

@@ -192,7 +192,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(1, AtMost(0.65))]; 2],
     },
     Comparison {
-        name: "durable, 64 clients, commands of 64 KiB after 1 GiB: MB/s of all servers ÷ disk alone",
+        name: "durable, 64 clients, commands of 64 KiB after 1 GiB: MB/s ÷ disk alone",
         quantity: |run| run.rate,
         systems: durable::KONTIKI,
         others: [durable::DISK_ALONE; 2],

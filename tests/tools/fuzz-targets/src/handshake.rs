@@ -440,7 +440,8 @@ fn dialer(input: &mut Input<'_>) {
     let (result, received) =
         outcome.unwrap_or_else(|error| panic!("an outgoing connection does not end: {error}"));
     let mut frames = Frames { rest: &response, ended: false };
-    let welcome = matches!(frames.next(256), Some((2, welcome)) if welcome[..] == [0, 1]);
+    let welcome =
+        matches!(frames.next(256), Some((2, welcome)) if matches!(welcome[..], [0, 1 | 2]));
     for all in &received {
         let mut rest = Frames { rest: all.strip_prefix(b"kontiki\n").unwrap_or(b""), ended: false };
         assert!(matches!(rest.next(256), Some((1, hello)) if hello.len() == 58), "{all:?}");
@@ -475,7 +476,7 @@ fn response(input: &mut Input<'_>) -> Vec<u8> {
     match input.below(8) {
         7 => response.extend_from_slice(input.bytes(32)),
         6 => response.extend_from_slice(&frame(input.byte() % 8, input.bytes(4))),
-        5 => response.extend_from_slice(&frame(2, &[input.byte() % 6, input.byte() % 3])),
+        5 => response.extend_from_slice(&frame(2, &[input.byte() % 6, input.byte() % 4])),
         _ => response.extend_from_slice(&frame(2, &[0, 1])),
     }
     for _ in 0..input.below(3) {
