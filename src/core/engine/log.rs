@@ -95,6 +95,7 @@ impl LogCache {
 
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
+        assert!(first.index > self.base.index, "compacted entries are never replaced");
         if first.index <= self.last() {
             self.truncate(first.index);
         }
@@ -114,7 +115,6 @@ impl LogCache {
     }
 
     fn truncate(&mut self, from: u64) {
-        assert!(from > self.base.index, "compacted entries are never replaced");
         while self.tail_start <= self.last() && self.last() >= from {
             let removed = self.tail.pop_back().expect("the last entry is in the tail");
             self.tail_bytes -= cost(&removed);

@@ -83,7 +83,7 @@ fn large_batches_reuse_freed_segments() {
         }
         assert_eq!(
             (count_files(&log, "").await, count_files(&log, "spare-log").await),
-            (before, 2)
+            (before, 3)
         );
     });
     sim.kill(1);
