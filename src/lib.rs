@@ -90,6 +90,7 @@ pub use self::handle::{Leadership, Parts, Raft, Session};
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub use self::host::Host;
 pub use self::membership::{Change, FormationProblem, Member, Membership, MembershipError, Role};
+pub use self::results::database::DatabaseMismatch;
 pub use self::results::event::{Event, EventKind, JoinRejection, StepDownReason};
 pub use self::results::operations::{
     Applied, BootstrapError, Freshness, JoinError, Outcome, ProposeError, ReadError, SnapshotError,

@@ -158,6 +158,10 @@ limits! {
     /// Maximum size of the entries in one write to the log. The entries of one message or proposal
     /// stay together, also if they are longer. Most disks write this in the time of a sync.
     max_write_bytes: 1..=2 << 20,
+    /// Maximum number of sent bytes of a database that stay in memory, so that an interrupted
+    /// transfer can continue. It must exceed what a connection loses: with a proxy, Linux buffers
+    /// up to 36 MiB.
+    max_resent_bytes: 1..=40 << 20,
 }
 
 #[cfg(test)]

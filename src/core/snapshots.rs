@@ -17,6 +17,37 @@ impl Core {
         self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
     }
 
+    /// Like [`handle_snapshot_taken`](Self::handle_snapshot_taken), for a state in a database.
+    ///
+    /// The log always reaches back to the position `older`, from which the node starts if this mark
+    /// is damaged. It is as long as `max_trailing_bytes` permits, because a follower that needs
+    /// more receives the whole database. During such a transfer, the limit is `max_log_bytes`.
+    pub(crate) fn handle_mark_taken(&mut self, meta: SnapshotMeta, older: u64, max_log_bytes: u64) {
+        if self.is_installing() || self.snapshot().is_some_and(|newest| newest.log_id > meta.log_id)
+        {
+            return;
+        }
+        let [entry, older] = [meta.log_id.index, older].map(|at| self.positions.entry(at).0);
+        let limits = [self.max_trailing_bytes, self.max_trailing_bytes.max(max_log_bytes)];
+        let [default, min] = limits.map(|max_bytes| {
+            let first = self.engine.log().sizes.first_within(entry, max_bytes);
+            first.max(entry.saturating_sub(MAX_TRAILING_ENTRIES))
+        });
+        let to = self.needed_by_followers(default, min).min(older);
+        self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
+    }
+
+    /// Keeps the log after the position of a state that `peer` receives, within the limits.
+    pub(crate) fn keep_log_for(&mut self, peer: u64, position: u64) {
+        let entry = self.positions.entry(position).0;
+        self.catching_up.entry(peer).and_modify(|kept| *kept = entry.min(*kept)).or_insert(entry);
+    }
+
+    /// Ends the effect of [`keep_log_for`](Self::keep_log_for).
+    pub(crate) fn release_log(&mut self, peer: u64) {
+        self.catching_up.remove(&peer);
+    }
+
     /// Records whether `peer` received the snapshot that was sent to it.
     pub(crate) fn handle_snapshot_sent(&mut self, peer: u64, arrived: bool) {
         if !arrived {
@@ -70,6 +101,12 @@ impl Core {
     fn compaction_index(&mut self, at: u64, keep: u64) -> u64 {
         let default = self.engine.log().commands.before_last(at, keep);
         let min = self.engine.log().sizes.first_within(at, self.max_trailing_bytes);
+        self.needed_by_followers(default, min)
+    }
+
+    /// Returns the entry after which the log must stay: `default`, or an earlier one for a follower
+    /// that receives a snapshot. It is never before `min`.
+    fn needed_by_followers(&mut self, default: u64, min: u64) -> u64 {
         let (leads, mut to) = (self.is_leader(), default);
         self.catching_up.retain(|&peer, &mut snapshot| {
             let Some(progress) = self.engine.progress(peer) else { return false };
@@ -87,3 +124,5 @@ impl Core {
 /// The number of entries before the newest snapshot that a node keeps for a failed server while it
 /// sleeps. The log store needs about 40 bytes of memory for each.
 const MAX_OLD_ENTRIES: u64 = 500;
+/// The number of entries before a mark that a node keeps at most.
+const MAX_TRAILING_ENTRIES: u64 = 1_000_000;

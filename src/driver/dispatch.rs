@@ -41,6 +41,7 @@ impl Driver {
             }
             Call::Change(request) => self.pass(Next::Change(*request)),
             Call::CheckUpload(responder) => machine.upload_checks.push(responder),
+            Call::Export(copies, responder) => snapshots.request_export(turn, copies, responder),
             Call::Join { addresses, responder } => {
                 forming.join(turn, addresses, responder, deadline)
             }
@@ -99,17 +100,19 @@ impl Driver {
                 }
             }
             JobDone::Ended => {}
+            JobDone::Exported(captures) => snapshots.exported(turn, captures),
             JobDone::Failed(reason) => turn.shutdown.fail(reason),
             JobDone::Fetched(fetch, entries) => LogWriter::entries_fetched(turn, fetch, entries),
             JobDone::NotRestored(meta, error) => {
                 machine.restore_failed(meta);
                 snapshots.restore_failed(turn, &error);
             }
-            JobDone::Restored(log_id) => {
+            JobDone::NotSynced { synced, needs } => snapshots.not_synced(turn, synced, needs),
+            JobDone::Restored { log_id, is_database } => {
                 machine.restored(turn, log_id);
                 // Responses to commands in the snapshot are not available.
                 commands.own.skip_to(log_id.index, log_id.index);
-                snapshots.restored(turn);
+                snapshots.restored(turn, log_id, is_database);
                 self.send_confirmed();
             }
             JobDone::SnapshotSent { peer, number, arrived } => {
@@ -207,6 +210,9 @@ impl Driver {
         }
         if let Some(meta) = machine.queue.pending_restore.take() {
             return machine.queue.start(ApplyTask::Restore(meta));
+        }
+        if let Some(task) = snapshots.start_export(turn, |turn| machine.export_position(turn)) {
+            return machine.queue.start(task);
         }
         if machine.allows_snapshot(turn)
             && let Some(meta) = snapshots.start_due(turn, sleep.is_near(turn.env.ticks.election))

@@ -11,6 +11,7 @@ use super::recent_responses::RecentResponses;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::oneshot;
+use crate::common::position::EntryIndex;
 use crate::core::{ApplyJob, Fetch};
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Change, ChangeOptions, Member, Membership, MembershipError};
@@ -18,11 +19,13 @@ use crate::results::operations::{
     Applied, BootstrapError, JoinError, ProposeError, ReadError, SnapshotError, TransferError,
 };
 use crate::results::status::Progress;
+use crate::runtime::ByteReader;
 use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
 use crate::transport::{Message, RaftMessage, RequestId};
 
 pub(crate) type BootstrapResult = Result<ClusterId, BootstrapError>;
 pub(crate) type ChangeResult = Result<Membership, MembershipError>;
+pub(crate) type ExportResult = Result<Export, SnapshotError>;
 pub(crate) type JoinResult = Result<(), JoinError>;
 pub(crate) type ProgressResult = Result<Vec<Progress>, NoLeader>;
 pub(crate) type ReadResult = Result<u64, ReadError>;
@@ -45,6 +48,9 @@ pub(crate) enum Call {
     Change(Box<ChangeRequest>),
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "only restorations use it"))]
     CheckUpload(Responder<CheckResult>),
+    /// Requests the state for a backup, which reads it this number of times.
+    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "only backups use it"))]
+    Export(usize, Responder<ExportResult>),
     Join {
         addresses: Vec<String>,
         responder: Responder<JoinResult>,
@@ -64,6 +70,26 @@ pub(crate) enum Call {
     },
     /// Only wakes a sleeping node.
     Wake,
+}
+
+/// The state for a backup.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "only backups use it"))]
+pub(crate) enum Export {
+    Live(Captures),
+    Stored(SnapshotMeta),
+}
+
+/// Captured states of a database, which are read like snapshots.
+pub(crate) struct Captures {
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) readers: Vec<ByteReader>,
+}
+
+impl std::fmt::Debug for Captures {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Captures").field(&self.meta).finish()
+    }
 }
 
 /// A membership change, with the receiver of its result.
@@ -90,6 +116,7 @@ impl Call {
             Self::Bootstrap { responder, .. } => responder.fail(reason),
             Self::Change(request) => request.responder.fail(reason),
             Self::CheckUpload(responder) => responder.fail(Chain(&reason).to_string()),
+            Self::Export(_, responder) => responder.fail(reason),
             Self::Join { responder, .. } => responder.fail(reason),
             Self::Progress(responder) => responder.fail(NoLeader::default()),
             Self::Propose(_, caller) => caller.respond(Err(reason.into())),
@@ -426,6 +453,8 @@ pub(super) enum ApplyTask {
     Capture(SnapshotMeta),
     /// Checks whether the state machine accepts the uploaded state.
     CheckUpload(Responder<CheckResult>),
+    /// Captures the state of a database this number of times, for a transfer or a backup.
+    Export(SnapshotMeta, usize),
     Restore(SnapshotMeta),
     Stop,
 }
@@ -443,11 +472,20 @@ pub(super) enum JobDone {
     },
     /// A task or a job has ended without a result.
     Ended,
+    Exported(Captures),
     Failed(StopReason),
     Fetched(Fetch, Result<Vec<Entry>, StorageError>),
     /// A snapshot could not be opened. The state machine is unchanged.
     NotRestored(SnapshotMeta, StorageError),
-    Restored(LogId),
+    /// No mark was written, because the database has not synced its last changes yet.
+    NotSynced {
+        synced: LogId,
+        needs: LogId,
+    },
+    Restored {
+        log_id: LogId,
+        is_database: bool,
+    },
     SnapshotSent {
         peer: u64,
         number: u64,
@@ -473,8 +511,9 @@ pub(super) struct AppliedEntries {
     /// The number of commands and other entries.
     pub(super) count: u64,
     pub(super) responses: Option<RecentResponses>,
-    /// The upload whose parts the state machine has received, if it is not in force yet.
-    pub(super) upload: Option<u64>,
+    /// The upload whose parts the state machine has received, if it is not in force yet, and its
+    /// first entry.
+    pub(super) upload: Option<(u64, EntryIndex)>,
     /// An upload was put into force, or should have been, but was interrupted before.
     pub(super) has_upload_ended: bool,
     /// The interval at which the leader advances the time of the sessions, if there are any.
@@ -489,6 +528,26 @@ pub(super) struct TakenSnapshot {
     pub(super) meta: SnapshotMeta,
     /// The position of the oldest snapshot that the store still has.
     pub(super) oldest: LogId,
+    pub(super) kind: SnapshotKind,
+}
+
+/// What a file of the snapshot store contains.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum SnapshotKind {
+    /// A copy of a database. The second mark after it deletes it.
+    Copy,
+    /// No state, which is only in the database.
+    Mark,
+    /// The state of a state machine that does not sync.
+    State,
+}
+
+impl SnapshotKind {
+    /// Returns the number of files to keep if the newest one has this kind. Without a second mark,
+    /// one flipped bit would make the database useless, because its sessions would be unknown.
+    pub(super) fn files_to_keep(self, configured: usize) -> usize {
+        if self == Self::State { configured } else { 2 }
+    }
 }
 
 /// The reason why a snapshot was not written. The log still has all entries, so nothing is lost.

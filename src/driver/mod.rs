@@ -66,6 +66,8 @@ use self::log_time::LogClock;
 use self::machine::Machine;
 pub(crate) use self::mailbox::Rejected;
 use self::members::Members;
+#[cfg(feature = "backup")]
+pub(crate) use self::messages::Export;
 pub(crate) use self::messages::{Call, ChangeRequest, ProposeCaller, Responder};
 use self::messages::{Inbound, JobDone};
 use self::peers::duplicates::RequestDeduplicator;
@@ -79,6 +81,8 @@ use self::sleep::state::Sleep;
 use self::snapshots::Snapshots;
 #[cfg(feature = "operator")]
 pub(crate) use self::snapshots::checked_write::Inspect;
+#[cfg(all(feature = "storage-file", feature = "typed"))]
+pub(crate) use self::snapshots::save::read_sessions;
 use self::turn::Turn;
 use crate::runtime::yield_now;
 

@@ -9,11 +9,11 @@ use futures::lock::Mutex;
 use tracing::Instrument as _;
 
 use super::env::Env;
-use super::machine::applier::{Applier, Notices};
+use super::machine::applier::{Applier, Database, Notices};
 use super::machine::queue::ApplyQueue;
 use super::machine::state_test::StateTests;
 use super::mailbox::Mailbox;
-use super::messages::{ApplyTask, Budget, Call};
+use super::messages::{ApplyTask, Budget, Call, SnapshotKind};
 use super::peers::network::Network;
 use super::peers::pending_requests::PendingRequests;
 use super::report::metrics::{Metrics, Timer};
@@ -68,8 +68,8 @@ pub(crate) async fn start(
     let usable = usable_snapshots(&*parts.snapshots, &recovered, identity.node).await?;
     let membership = supported_membership(&parts.config, &recovered, usable.first())?;
     parts.state_machine.attach(Arc::clone(&parts.runtime));
-    let (snapshot, restored) = restore(&mut parts, usable, membership.positions()).await?;
-    let newest = snapshot.as_ref().map(|meta| meta.log_id);
+    let (snapshot, restored) =
+        restore(&mut parts, usable, &recovered, membership.positions()).await?;
     let seed = parts.config.seed.unwrap_or_else(|| parts.runtime.random());
     let start = Start {
         id: identity.node,
@@ -97,20 +97,31 @@ pub(crate) async fn start(
     if host.is_none() {
         log_start(&shared, &parts.config, directory, restored.replayed.last);
     }
-    shared.warn_of_ignored(&parts.config.ignored(max_inflight_appends));
+    shared.warn_of_ignored(&ignored_settings(&parts, max_inflight_appends));
     if !identity.cluster.is_nil() && host.is_none() {
         shared.warn_if_open(&parts.config);
     }
     if let Some(removed) = shared.removal(identity.node) {
         shared.record_removal(removed);
     }
-    if let Some(newest) = newest {
+    if let Some(newest) = core.snapshot().map(|meta| meta.log_id) {
         // The process may have stopped before it removed older snapshots.
-        let pruned = prune(&*parts.snapshots, &shared, newest, parts.config.snapshots_to_keep);
-        pruned.instrument(shared.span.clone()).await;
+        let keep = restored.kind.files_to_keep(parts.config.snapshots_to_keep);
+        prune(&*parts.snapshots, &shared, newest, keep).instrument(shared.span.clone()).await;
     }
     spawn(parts, host, (ticks, seed), core, restored, &shared).await?;
     Ok(shared)
+}
+
+/// Returns a warning for each setting without an effect.
+fn ignored_settings(parts: &Parts, max_inflight_appends: usize) -> Vec<String> {
+    let mut ignored = parts.config.ignored(max_inflight_appends);
+    let compares = !parts.config.compare_states_every.is_zero();
+    if compares && !parts.state_machine.has_comparable_snapshots() {
+        let reason = "equal states of this state machine have different snapshots";
+        ignored.push(format!("Config::compare_states_every is ignored: {reason}"));
+    }
+    ignored
 }
 
 /// Logs what has started, and from which data. The state is that after the position `restored`.
@@ -231,6 +242,7 @@ async fn spawn(
     let (reader, tasks, machine) = (log.reader(), apply_queue.mailbox(), parts.state_machine);
     let mut applier = new_applier(machine, reader, tasks, restored.sessions, &core, &env, shared);
     let (snapshot, state) = (restored.replayed.first - 1, restored.replayed.last.index);
+    let first = First { state, kind: restored.kind, orphan: restored.orphan };
     let count = applier.restore_sessions(restored.replayed).await?;
     core.count_commands(snapshot, core.applied().index, count);
     parts.transport.attach(Arc::clone(shared) as _);
@@ -249,16 +261,26 @@ async fn spawn(
         core,
         env,
     };
-    new_driver(turn, log, apply_queue, state).spawn(applier);
+    let mut driver = new_driver(turn, log, apply_queue, first);
+    // A state on disk may be between the parts of a backup, if a membership has changed there.
+    driver.machine.replacement.set_applied(applier.current_upload(), now);
+    driver.spawn(applier);
     Ok(())
 }
 
-/// Creates the features. `state` is the position of the state with which the node starts.
-fn new_driver(turn: Turn, log: LogWriter, apply_queue: ApplyQueue, state: u64) -> Box<Driver> {
+/// The position of the state with which the node starts, and the other fields of [`Restored`].
+struct First {
+    state: u64,
+    kind: SnapshotKind,
+    orphan: Option<LogId>,
+}
+
+/// Creates the features.
+fn new_driver(turn: Turn, log: LogWriter, apply_queue: ApplyQueue, first: First) -> Box<Driver> {
     let Turn { core, env, now, shared, .. } = &turn;
     Box::new(Driver {
         commands: Commands::new(&turn),
-        forming: Forming::new(shared.local().cluster, core, env, *now),
+        forming: Forming::new(shared.local().cluster, first.orphan, core, env, *now),
         leadership: Leadership::default(),
         log,
         log_time: LogClock::default(),
@@ -266,7 +288,7 @@ fn new_driver(turn: Turn, log: LogWriter, apply_queue: ApplyQueue, state: u64) -
         members: Members::new(&turn),
         reads: Reads::new(),
         sleep: Sleep::new(env.incarnation),
-        snapshots: Snapshots::new(&turn, state),
+        snapshots: Snapshots::new(&turn, first.state, first.kind),
         event_loop: EventLoop {
             clock: Clock::new(&*env.runtime, *now, env.config.tick),
             deduplicator: RequestDeduplicator::new(core.term(), Arc::clone(&shared.limits)),
@@ -294,6 +316,7 @@ fn new_applier(
     let entry_at = |position| core.positions().entry(position);
     Applier {
         keeps_commands: machine.keeps_commands(),
+        is_comparable: machine.has_comparable_snapshots(),
         machine: Arc::new(Mutex::new(machine)),
         reader,
         runtime: Arc::clone(&env.runtime),
@@ -308,6 +331,7 @@ fn new_applier(
         count: 0,
         sessions,
         notices: Notices::default(),
+        database: Database::default(),
         is_digesting: Arc::default(),
         apply_time: Timer::for_apply(env),
         last_at_start: entry_at(core.last().index),

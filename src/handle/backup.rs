@@ -10,8 +10,8 @@ use futures::io::AsyncWrite;
 use super::Raft;
 use crate::backup::{BackupError, RestoreError, archive};
 use crate::common::id::LogId;
-use crate::driver::{Call, EFFECTIVE, InternalEntry, Responder};
-use crate::results::operations::{Applied, ProposeError, ReadError};
+use crate::driver::{Call, EFFECTIVE, Export, InternalEntry, Responder};
+use crate::results::operations::{Applied, ProposeError, ReadError, SnapshotError};
 use crate::runtime::ByteReader;
 use crate::storage::{EntryKind, SnapshotMeta};
 
@@ -55,8 +55,16 @@ impl Raft {
         let store = self.shared().snapshots();
         let store = store.ok_or_else(|| BackupError::Read(self.stop_reason().into()))?;
         loop {
-            let meta = self.snapshot().await?;
-            let readers = try_join_all((0..N).map(|_| store.open(&meta, 0))).await;
+            self.snapshot().await?;
+            let export = |responder| Call::Export(N, responder);
+            let overloaded = |limit| SnapshotError::Overloaded { limit };
+            let (meta, readers) = match self.call(export, overloaded).await? {
+                Export::Live(captures) => (captures.meta, Ok(captures.readers)),
+                Export::Stored(meta) => {
+                    let readers = try_join_all((0..N).map(|_| store.open(&meta, 0))).await;
+                    (meta, readers)
+                }
+            };
             match readers.map(<[ByteReader; N]>::try_from) {
                 Ok(Ok(readers)) => return Ok((meta, readers)),
                 Ok(Err(_)) => unreachable!("each call has returned a reader"),

@@ -194,7 +194,8 @@ impl Raft {
     /// immediately if there already is one.
     ///
     /// The node takes snapshots itself. Use this method before maintenance, or for a backup. It
-    /// takes as long as the state machine needs to write its state.
+    /// takes as long as the state machine needs to write its state. With
+    /// [`StateMachine::sync`](crate::StateMachine::sync), the snapshot is only a mark.
     ///
     /// # Errors
     ///

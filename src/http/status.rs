@@ -165,7 +165,9 @@ impl BootstrapError {
             Self::Overloaded { .. } | Self::Snapshot { .. } => NO_EFFECT,
             Self::Stopped(_) | Self::Unknown => UNKNOWN,
             Self::Membership(_) | Self::MissingToken => StatusCode::BAD_REQUEST,
-            Self::AlreadyInitialized | Self::LostData { .. } => StatusCode::CONFLICT,
+            Self::AlreadyInitialized | Self::LostData { .. } | Self::StateWithoutLog { .. } => {
+                StatusCode::CONFLICT
+            }
         }
     }
 }

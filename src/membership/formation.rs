@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::{Member, Membership, Role};
 use crate::common::codec::{Encoder, invalid, read};
-use crate::common::id::{ClusterId, NodeId};
+use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::error::DecodeError;
 
 /// The data that a server reports about itself to an uninitialized server.
@@ -140,6 +140,21 @@ pub enum FormationProblem {
         /// The listed addresses that do not respond.
         listed: Vec<String>,
     },
+    /// The database of the state machine has commands of an earlier cluster, but the log is empty.
+    /// This server can only join an existing cluster.
+    #[error("{}", state_without_log(*applied))]
+    StateWithoutLog {
+        /// The position of the database.
+        applied: LogId,
+    },
+}
+
+/// Returns the message for a server that must not form a cluster with its database.
+pub(crate) fn state_without_log(applied: LogId) -> String {
+    format!(
+        "the database is at {applied}, but the log is empty, so this server can only join; \
+         mount its data directory, or release the database and start a single server with it"
+    )
 }
 
 /// Returns the message for a voter with empty stores.

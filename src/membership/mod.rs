@@ -29,7 +29,9 @@ pub(crate) use self::change::{ChangeOptions, ChangeRecord, StepKind};
 pub(crate) use self::encoding::read_id;
 pub use self::error::MembershipError;
 pub use self::formation::FormationProblem;
-pub(crate) use self::formation::{Cluster, Decision, Formation, Introduction, lost_data};
+pub(crate) use self::formation::{
+    Cluster, Decision, Formation, Introduction, lost_data, state_without_log,
+};
 
 /// The members of a cluster at one index of the log.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

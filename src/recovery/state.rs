@@ -3,15 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
 
-use futures::io::AsyncReadExt as _;
-
 use super::skip::{Content, SkippedKind, contents};
 use super::{LogEnd, RecoveryError, Skipped, StoppedServer};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::core::committed_membership;
+use crate::driver::read_sessions;
 use crate::membership::Membership;
-use crate::runtime::ByteReader;
 use crate::state::machine::{BoxError, Command, StateMachine};
 use crate::storage::StorageError;
 
@@ -26,7 +24,7 @@ impl StoppedServer {
         let mut applied = LogId::default();
         if let Some(meta) = snapshot {
             let mut state = self.snapshots.open(&meta, 0).await?;
-            skip_sessions(&mut state).await?;
+            read_sessions(&mut state).await.map_err(StorageError::io("reading a snapshot"))?;
             machine.restore(&meta, state).await.map_err(unreadable)?;
             applied = meta.log_id;
         }
@@ -65,17 +63,6 @@ impl StoppedServer {
         let committed = committed_membership(&self.recovered, snapshot.as_ref());
         committed.map_err(RecoveryError::Inconsistent)
     }
-}
-
-/// Skips the sessions, which precede the state in a snapshot.
-async fn skip_sessions(snapshot: &mut ByteReader) -> Result<(), StorageError> {
-    let skip = async {
-        let mut len = [0; 8];
-        snapshot.read_exact(&mut len).await?;
-        let mut sessions = snapshot.as_mut().take(u64::from_le_bytes(len));
-        futures::io::copy(&mut sessions, &mut futures::io::sink()).await
-    };
-    skip.await.map(drop).map_err(StorageError::io("reading a snapshot"))
 }
 
 fn unreadable(error: BoxError) -> RecoveryError {

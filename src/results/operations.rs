@@ -13,6 +13,7 @@ use crate::common::version::{UnsupportedVersion, Version};
 use crate::config::ConfigError;
 use crate::error::{MayLackLeader, NoLeader, Removed, StopReason};
 use crate::membership::{FormationProblem, MembershipError};
+use crate::results::database::DatabaseMismatch;
 use crate::state::machine::BoxError;
 use crate::storage::StorageError;
 use crate::transport::{BindError, TransportError};
@@ -77,11 +78,14 @@ pub enum StartError {
     /// ([`Builder::single_server`](crate::Builder::single_server)).
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
+    /// The database of the state machine does not belong to the log.
+    #[error(transparent)]
+    Database(#[from] DatabaseMismatch),
 }
 
 debug_with_message! {
     StartError:
-    Bind, Bootstrap, Config, DataDir, Inconsistent, StateMachine, Storage, Transport,
+    Bind, Bootstrap, Config, DataDir, Database, Inconsistent, StateMachine, Storage, Transport,
     UnsupportedVersion, WrongGroup
 }
 
@@ -135,6 +139,12 @@ pub enum BootstrapError {
     LostData {
         /// The id of this server.
         id: NodeId,
+    },
+    /// The database of the state machine has commands of an earlier cluster, but the log is empty.
+    #[error("{}", crate::membership::state_without_log(*applied))]
+    StateWithoutLog {
+        /// The position of the database.
+        applied: LogId,
     },
 }
 

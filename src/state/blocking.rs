@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::io::AsyncWrite;
 
-use crate::common::id::LogId;
+use crate::common::id::{LogId, NodeId};
 use crate::error::panic_text;
 use crate::membership::Membership;
 use crate::runtime::{ByteReader, Runtime};
@@ -28,7 +28,7 @@ use crate::storage::SnapshotMeta;
 /// # Implementing
 ///
 /// [`StateMachine`] describes the requirements, including those for a state on disk.
-/// `examples/sqlite` in kontiki's repository implements this trait with SQLite.
+/// The crate `kontiki-sqlite` implements this trait with SQLite.
 #[doc(alias("IOnDiskStateMachine"))]
 pub trait BlockingStateMachine: Send + 'static {
     /// Returns the position of the last command in the stored state.
@@ -40,6 +40,32 @@ pub trait BlockingStateMachine: Send + 'static {
     /// An error stops the node.
     fn applied(&mut self) -> Result<LogId, BoxError> {
         Ok(LogId::default())
+    }
+
+    /// Makes the stored state durable, so that the node writes no copies of it; see
+    /// [`StateMachine::sync`].
+    ///
+    /// # Errors
+    ///
+    /// An error stops the node.
+    fn sync(&mut self) -> Result<LogId, BoxError> {
+        Ok(LogId::default())
+    }
+
+    /// Stores `owner` unless the state has one, and returns the stored one; see
+    /// [`StateMachine::claim`].
+    ///
+    /// # Errors
+    ///
+    /// An error stops the node.
+    fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
+        Ok(owner)
+    }
+
+    /// Returns whether equal states have equal snapshots; see
+    /// [`StateMachine::has_comparable_snapshots`].
+    fn has_comparable_snapshots(&self) -> bool {
+        true
     }
 
     /// Returns a decoder, with which the node finds commands and states that cannot be read back
@@ -92,6 +118,25 @@ pub trait BlockingStateMachine: Send + 'static {
     ///
     /// After an error, the node continues, and tries again later.
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError>;
+
+    /// Returns the number of bytes of the state that [`snapshot`](Self::snapshot) has just
+    /// captured; see [`Snapshot::size`]. No command is applied in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the node continues, and tries again later.
+    fn snapshot_size(&mut self) -> Result<Option<u64>, BoxError> {
+        Ok(None)
+    }
+
+    /// Checks a backup before it replaces the state; see [`StateMachine::check`].
+    ///
+    /// # Errors
+    ///
+    /// Return an error if [`restore`](Self::restore) would not accept this state.
+    fn check_backup(&mut self, _snapshot: &mut dyn Read) -> Result<(), BoxError> {
+        Ok(())
+    }
 
     /// Replaces the state with the content of a snapshot. Afterwards, [`applied`](Self::applied)
     /// must return `meta.log_id`. Read the snapshot to its end: `meta.size_bytes` also counts data
@@ -170,6 +215,18 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
         self.change(M::applied).await
     }
 
+    async fn sync(&mut self) -> Result<LogId, BoxError> {
+        self.call(M::sync).await
+    }
+
+    async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
+        self.call(move |machine| machine.claim(owner)).await
+    }
+
+    fn has_comparable_snapshots(&self) -> bool {
+        lock(&self.machine).is_ok_and(|machine| machine.has_comparable_snapshots())
+    }
+
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         self.change(|machine| machine.apply(commands)).await
     }
@@ -190,11 +247,23 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         // A panic must not prevent later commands.
         let capture = |machine: &mut M| {
-            let captured = catch_unwind(AssertUnwindSafe(|| machine.snapshot()));
+            let both = || Ok((machine.snapshot()?, machine.snapshot_size()?));
+            let captured = catch_unwind(AssertUnwindSafe(both));
             captured.unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
         };
-        let write = self.call(capture).await?;
-        Ok(Box::new(Captured { write, runtime: self.runtime.clone() }))
+        let (write, size) = self.call(capture).await?;
+        Ok(Box::new(Captured { write, size, runtime: self.runtime.clone() }))
+    }
+
+    async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
+        let machine = Arc::clone(&self.machine);
+        let check = move |from: &mut dyn Read| {
+            // A panic rejects the backup, and must not prevent later commands.
+            let mut machine = lock(&machine)?;
+            let checked = catch_unwind(AssertUnwindSafe(|| machine.check_backup(from)));
+            checked.unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
+        };
+        offload::read(self.runtime.as_deref(), from, check).await
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
@@ -212,16 +281,21 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
 /// A captured state. A thread that may block writes it.
 pub(crate) struct Captured {
     pub(crate) write: WriteSnapshot,
+    pub(crate) size: Option<u64>,
     pub(crate) runtime: Option<Arc<dyn Runtime>>,
 }
 
 #[async_trait]
 impl Snapshot for Captured {
+    async fn size(&mut self) -> Result<Option<u64>, BoxError> {
+        Ok(self.size)
+    }
+
     async fn write_to(
         self: Box<Self>,
         sink: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<(), BoxError> {
-        let Self { write, runtime } = *self;
+        let Self { write, runtime, .. } = *self;
         offload::write(runtime.as_deref(), sink, write).await
     }
 }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::io::AsyncWrite;
 
-use crate::common::id::LogId;
+use crate::common::id::{LogId, NodeId};
 use crate::membership::Membership;
 use crate::runtime::{ByteReader, Runtime};
 use crate::state::applying;
@@ -41,7 +41,8 @@ pub type BoxResult<T> = Result<T, BoxError>;
 /// A state machine may keep its state on disk. It must then store its state and the position that
 /// [`applied`](Self::applied) returns in one transaction. The changes need not be durable when
 /// `apply` returns: after a restart, the node applies all later commands again. If `expire` or
-/// `membership_changed` changes the state, it stores its position like a command.
+/// `membership_changed` changes the state, it stores its position like a command. With
+/// [`sync`](Self::sync), the node writes no copies of such a state.
 ///
 /// A state machine that wraps another one must pass on all methods, also those with a default.
 #[async_trait]
@@ -62,6 +63,35 @@ pub trait StateMachine: Send + 'static {
     /// snapshot and the log.
     async fn applied(&mut self) -> Result<LogId, BoxError> {
         Ok(LogId::default())
+    }
+
+    /// Makes the stored state durable. Returns the position up to which it surely survives a power
+    /// failure. The default, [`LogId::default`], lets the node write snapshots.
+    ///
+    /// With another result, the node writes a *mark* of a few kilobytes instead of a snapshot, and
+    /// the database is the only copy of the state on this server. The position may be before that
+    /// of [`applied`](Self::applied), if the database syncs in the background. The node then calls
+    /// this method again later. An error stops the node.
+    ///
+    /// The [guide](crate::guide::databases#other-databases) lists what the database must guarantee.
+    async fn sync(&mut self) -> Result<LogId, BoxError> {
+        Ok(LogId::default())
+    }
+
+    /// Stores `owner` with the state, unless it has one. Returns the stored owner: a node does not
+    /// continue with the state of another server. [`restore`](Self::restore) removes the owner.
+    ///
+    /// The default implementation stores nothing, and returns `owner`.
+    async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
+        Ok(owner)
+    }
+
+    /// Returns whether equal states have equal snapshots. The default is `true`. With `false`, the
+    /// node ignores [`Config::compare_states_every`](crate::Config::compare_states_every).
+    ///
+    /// The node calls this method once, after [`attach`](Self::attach).
+    fn has_comparable_snapshots(&self) -> bool {
+        true
     }
 
     /// Returns a decoder, with which the node finds commands and states that cannot be read back
@@ -181,6 +211,16 @@ pub trait Decoder: Debug + Send + Sync {
 #[async_trait]
 #[doc(alias("FSMSnapshot", "RaftSnapshotBuilder"))]
 pub trait Snapshot: Send {
+    /// Returns the number of bytes that [`write_to`](Self::write_to) will write. It may read the
+    /// state once for that.
+    ///
+    /// Only a state machine with [`sync`](StateMachine::sync) needs it. Other servers and backups
+    /// then read the state directly from its database. Two captures without a command in between
+    /// must write the same bytes. With the default, `None`, the node writes a file first.
+    async fn size(&mut self) -> Result<Option<u64>, BoxError> {
+        Ok(None)
+    }
+
     /// Writes the state to `sink`. This may take long.
     async fn write_to(
         self: Box<Self>,

@@ -176,7 +176,7 @@ impl<S: State> StateMachine for Machine<S> {
                 .map_err(|error| format!("the state cannot be encoded: {error}"))?;
             Ok(to.flush()?)
         });
-        Ok(Box::new(Captured { write, runtime }))
+        Ok(Box::new(Captured { write, size: None, runtime }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {

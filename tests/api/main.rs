@@ -19,6 +19,7 @@ mod changes;
 mod changes_under_faults;
 mod client_sessions;
 mod comparisons;
+mod databases;
 mod disks;
 mod dropped_calls;
 mod events;

@@ -19,6 +19,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("sleep calls free_memory", ASKS_ALL),
     ("sleep calls has_leader_duties", ASKS_ALL),
     ("sleep calls has_pending_work", ASKS_ALL),
+    ("sleep calls keeps_one_snapshot", ASKS_ALL),
     ("sleep calls max_sleep", ASKS_ALL),
 ];
 const ASKS_ALL: &str = "`dispatch` asks all features; as an argument, each tick would pay for it";

@@ -35,6 +35,8 @@ pub(crate) fn check() -> Result<(), String> {
     for kind in ["AimedCrash", "Membership", "Partition"] {
         run(simulator()?.args(["seeds", "--short", kind, "--count", "50"]))?;
     }
+    let databases = ["--set", "database=true", "--set", "batches=true"];
+    run(simulator()?.args(["seeds", "--short", "Wipe", "--count", "200"]).args(databases))?;
     run(simulator()?.args(["steps", "--every", "12"]))
 }
 

@@ -38,7 +38,9 @@ impl Engine {
         debug_assert!(!self.is_leader() || self.raw.raft.leader_id == self.raw.raft.id);
         let stable = self.raw.raft.raft_log.persisted.min(self.raw.raft.raft_log.committed);
         let unneeded = self.applied.min(self.replicated_to(|_| true));
-        self.raw.mut_store().evict(stable, unneeded);
+        // A large state takes minutes to load, and the entries of this time are read from the disk.
+        let is_restoring = self.applied < self.raw.store().base().index;
+        self.raw.mut_store().evict(stable, if is_restoring { stable } else { unneeded });
     }
 
     /// Plans the write. W2: the entries, the truncation that they imply and the hard state of one

@@ -43,6 +43,7 @@ impl Driver {
             }
         }
         members.expire(turn);
+        snapshots.release_states(turn);
         turn.shared.interrupted_snapshot.discard_up_to(turn.core.commit());
 
         log.tick(turn);
@@ -141,6 +142,11 @@ impl Driver {
         let Self { turn, log_time, snapshots, .. } = self;
         let step = log_time.time_to_entry(turn.now).filter(|_| turn.core.is_leader());
         step.into_iter().chain(snapshots.time_to_snapshot(turn)).min()
+    }
+
+    /// Returns whether the node needs no entries before its newest snapshot for a start.
+    pub(crate) fn keeps_one_snapshot(&self) -> bool {
+        self.turn.env.config.snapshots_to_keep == 1 && !self.snapshots.is_database()
     }
 
     /// Drops everything that only pending work needs. A process may have thousands of nodes.

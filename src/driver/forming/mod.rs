@@ -41,7 +41,9 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
 use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
-use crate::membership::{Cluster, Decision, Introduction, Member, Membership, MembershipError};
+use crate::membership::{
+    Cluster, Decision, FormationProblem, Introduction, Member, Membership, MembershipError,
+};
 use crate::results::operations::{BootstrapError, JoinError};
 use crate::storage::{Base, HardState, Recovered, SnapshotMeta, WriteBatch};
 use crate::transport::{Peer, Rejection, Reply, RequestBody};
@@ -71,7 +73,12 @@ impl Forming {
     /// [`Config::cluster`](crate::Config::cluster).
     fn search(&mut self, turn: &mut Turn) -> Option<FirstWrite> {
         let search = self.search.as_mut()?;
-        let decision = search.next_step(turn.now)?;
+        let decision = match (search.next_step(turn.now)?, self.orphan) {
+            (Decision::Create(_), Some(applied)) => {
+                Decision::Wait(FormationProblem::StateWithoutLog { applied })
+            }
+            (decision, _) => decision,
+        };
         let config = &turn.env.config;
         let request_deadline = turn.now + config.request_timeout;
         match decision {
@@ -93,7 +100,9 @@ impl Forming {
             }
             // With the first state, this server can vote immediately, even if all others have
             // crashed.
-            Decision::TakePlace(cluster) if cluster.membership.is_first() => {
+            Decision::TakePlace(cluster)
+                if cluster.membership.is_first() && self.orphan.is_none() =>
+            {
                 return Some(self.found(cluster, Responder::None));
             }
             // The leader sends all entries.
@@ -159,6 +168,8 @@ impl Forming {
     ) -> Option<FirstWrite> {
         let error = if !matches!(self.state, Phase::Searching) {
             BootstrapError::AlreadyInitialized
+        } else if let Some(applied) = self.orphan {
+            BootstrapError::StateWithoutLog { applied }
         } else if self.search.is_some() {
             // The other listed servers may be forming a cluster with this one.
             BootstrapError::Membership("the servers in Config::cluster form the cluster themselves")
@@ -479,7 +490,8 @@ impl Forming {
             needs_approval = known.is_none_or(|member| member.address != sender.address);
         }
         let listed = self.search.as_ref().map(|search| search.formation.addresses());
-        let addresses = listed.unwrap_or_default().to_vec();
+        // With another list, the others do not form a cluster with this server.
+        let addresses = listed.filter(|_| self.orphan.is_none()).unwrap_or_default().to_vec();
         let introduction = Introduction { id: turn.env.id, addresses, cluster };
         (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
     }

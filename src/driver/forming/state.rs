@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use crate::common::id::ClusterId;
+use crate::common::id::{ClusterId, LogId};
 use crate::config::Config;
 use crate::core::Core;
 use crate::driver::env::Env;
@@ -22,6 +22,9 @@ pub(crate) struct Forming {
     pub(super) search: Option<Search>,
     /// The number of times that this server has begun [`Phase::Checking`].
     pub(super) checks: u64,
+    /// The position of a database whose log is lost. Its state must not become the first one of a
+    /// cluster: the old cluster may still exist, and the other founders have another state.
+    pub(super) orphan: Option<LogId>,
 }
 
 /// The transitions are listed in `mod.rs`.
@@ -106,7 +109,13 @@ pub(super) struct Search {
 
 impl Forming {
     /// Returns the state in which a server starts. `cluster` is nil if it is uninitialized.
-    pub(crate) fn new(cluster: ClusterId, core: &Core, env: &Env, now: Instant) -> Self {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        orphan: Option<LogId>,
+        core: &Core,
+        env: &Env,
+        now: Instant,
+    ) -> Self {
         let state = if cluster.is_nil() {
             Phase::Searching
         } else if core.membership().members().next().is_some() {
@@ -123,7 +132,7 @@ impl Forming {
             rejection: None,
             has_response: false,
         });
-        Self { state, search, checks: 0 }
+        Self { state, search, checks: 0, orphan }
     }
 
     /// Returns whether this server is part of a cluster and has its state.

@@ -23,12 +23,14 @@ use crate::core::ApplyJob;
 use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
 use crate::driver::jobs::{call_application, caught, spawn_job};
 use crate::driver::mailbox::Mailbox;
-use crate::driver::messages::{AppliedEntries, ApplyTask, JobDone, Responder, SaveError};
+use crate::driver::messages::{
+    AppliedEntries, ApplyTask, JobDone, Responder, SaveError, SnapshotKind,
+};
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::report::metrics::Timer;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
-use crate::driver::snapshots::save::{prune, read_sessions, write_snapshot};
+use crate::driver::snapshots::save::{Mark, prune, read_sessions, write_snapshot};
 use crate::error::StopReason;
 use crate::membership::Membership;
 use crate::results::operations::{Applied, ProposeError};
@@ -66,6 +68,9 @@ pub(crate) struct Applier {
     pub(crate) count: u64,
     pub(crate) sessions: SessionTable,
     pub(crate) notices: Notices,
+    pub(crate) database: Database,
+    /// Whether equal states have equal snapshots.
+    pub(crate) is_comparable: bool,
     /// A digest of the state is being computed.
     pub(crate) is_digesting: Arc<AtomicBool>,
     /// The last entry of the log when the node started. This server may already have compared its
@@ -81,10 +86,18 @@ pub(crate) struct Upload {
     pub(crate) id: u64,
     /// The entry that has started it.
     pub(super) first: EntryIndex,
+    /// The encoded sessions before this entry.
+    pub(super) sessions: Bytes,
     /// Whether the state machine has begun to check the state.
     pub(super) is_checked: bool,
     /// Readers of the parts fail when this value is dropped.
     pub(super) current: Arc<()>,
+}
+
+impl Upload {
+    fn new(id: u64, first: EntryIndex, sessions: Bytes) -> Self {
+        Self { id, first, sessions, is_checked: false, current: Arc::default() }
+    }
 }
 
 /// What the task remembers while a check of a backup uses the state machine.
@@ -93,6 +106,17 @@ pub(crate) struct Notices {
     /// The changes of which the state machine is not informed yet.
     pub(super) changes: Vec<(LogId, Membership)>,
     pub(super) deadline: Option<LogTime>,
+}
+
+/// What the task knows about a state in a database.
+#[derive(Debug, Default)]
+pub(crate) struct Database {
+    /// The last command that the state machine has received since the start.
+    pub(super) last_command: LogId,
+    pub(super) is_claimed: bool,
+    /// A mark that waits for a sync in the background. A newer one does not replace it, because
+    /// the sync might never catch up with the commands.
+    pub(super) unsynced: Option<(SnapshotMeta, Mark)>,
 }
 
 /// Commands that are passed to the state machine together.
@@ -136,14 +160,12 @@ impl Applier {
                             done => done.map(JobDone::Applied),
                         }
                     }
-                    ApplyTask::Capture(meta) => match self.report_changes().await {
-                        Ok(()) => Ok(self.capture(meta).await),
-                        Err(reason) => Err(reason),
-                    },
+                    ApplyTask::Capture(meta) => self.save(meta).await,
                     ApplyTask::CheckUpload(responder) => {
                         self.start_check(self.applied.next(), responder).await;
                         Ok(JobDone::Spawned)
                     }
+                    ApplyTask::Export(meta, copies) => self.export(meta, copies).await,
                     ApplyTask::Restore(meta) => self.restore(meta).await,
                     ApplyTask::Stop => return JobDone::Ended,
                 };
@@ -158,6 +180,9 @@ impl Applier {
         job: ApplyJob,
         keep_responses: bool,
     ) -> Result<AppliedEntries, StopReason> {
+        if !self.database.is_claimed {
+            self.claim().await?;
+        }
         let mut kept = keep_responses.then(RecentResponses::default);
         let mut next = job.missing.start;
         while next < job.missing.end {
@@ -191,7 +216,7 @@ impl Applier {
             last: job.last,
             count: std::mem::take(&mut self.count),
             responses: kept,
-            upload: self.upload.as_ref().map(|upload| upload.id),
+            upload: self.current_upload(),
             has_upload_ended: std::mem::take(&mut self.upload_ended),
             time_step: self.sessions.step(),
             time_to_deadline: self.time_to_deadline()?,
@@ -339,6 +364,7 @@ impl Applier {
         }
         self.state_tests.applied(commands.len());
         let log_ids: Vec<LogId> = commands.iter().map(|command| command.log_id).collect();
+        self.database.last_command = log_ids[log_ids.len() - 1];
         // All callers of these commands are known, unless the responses are kept for later ones.
         let last = log_ids.last().map_or(0, |last| last.index);
         let needs_responses =
@@ -360,8 +386,7 @@ impl Applier {
             Some(InternalEntry::Begin { upload }) => {
                 // The deadline is unavailable during the check.
                 self.time_to_deadline()?;
-                let (first, current) = (index, Arc::default());
-                self.upload = Some(Upload { id: upload, first, is_checked: false, current });
+                self.upload = Some(Upload::new(upload, index, self.sessions.encode()));
             }
             Some(InternalEntry::Part { upload, data }) if self.is_uploading(upload) => {
                 if let Some(current) = self.upload.as_mut().filter(|_| !data.is_empty()) {
@@ -376,6 +401,7 @@ impl Applier {
                 if let Some(upload) = self.upload.take_if(|current| current.id == upload) {
                     self.report_changes().await?;
                     self.replace_state(upload, index, at).await?;
+                    self.claim().await?;
                     return Ok(EFFECTIVE);
                 }
             }
@@ -400,7 +426,8 @@ impl Applier {
             Some(InternalEntry::RegisterSession { session, limits }) => {
                 self.sessions.register(session, limits);
             }
-            Some(InternalEntry::CompareStates) if index <= self.last_at_start => {}
+            Some(InternalEntry::CompareStates)
+                if index <= self.last_at_start || !self.is_comparable => {}
             Some(InternalEntry::CompareStates) => {
                 self.report_changes().await?;
                 self.start_digest(at.index).await;
@@ -411,6 +438,11 @@ impl Applier {
             None => {}
         }
         Ok(Bytes::new())
+    }
+
+    /// Returns the number and the first entry of the upload whose parts have been applied.
+    pub(crate) fn current_upload(&self) -> Option<(u64, EntryIndex)> {
+        self.upload.as_ref().map(|upload| (upload.id, upload.first))
     }
 
     fn is_uploading(&self, upload: u64) -> bool {
@@ -508,7 +540,7 @@ impl Applier {
     }
 
     /// Starts to write a snapshot.
-    async fn capture(&mut self, meta: SnapshotMeta) -> JobDone {
+    pub(super) async fn capture(&mut self, meta: SnapshotMeta) -> JobDone {
         let state = match self.capture_machine().await {
             Ok(state) => state,
             Err(reason) => {
@@ -519,7 +551,9 @@ impl Applier {
         let sessions = self.sessions.encode();
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
         spawn_job(&*self.runtime, &self.shared, async move {
-            let written = write_snapshot(&*snapshots, &shared, meta, sessions, state).await;
+            let written =
+                write_snapshot(&*snapshots, &shared, meta, sessions, state, SnapshotKind::State)
+                    .await;
             JobDone::SnapshotTaken(written)
         });
         JobDone::Spawned
@@ -562,9 +596,10 @@ impl Applier {
                 false => StopReason::StateMachine(problem.into()),
             }
         })?;
+        let is_database = self.adopt_restored().await?;
         // The log begins here now, so older snapshots are useless.
         prune(&*self.snapshots, &self.shared, meta.log_id, 1).await;
-        Ok(JobDone::Restored(meta.log_id))
+        Ok(JobDone::Restored { log_id: meta.log_id, is_database })
     }
 }
 

@@ -4,13 +4,15 @@
 //! `state_replacement.rs` restore a backup, and `state_comparison.rs` compare the states of the
 //! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start,
 //! and `stalled.rs` watches the task. `disk_failure.rs` classifies its errors. `notices.rs` informs
-//! the state machine of deadlines and membership changes.
+//! the state machine of deadlines and membership changes. `database.rs` syncs a state in a
+//! database.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 pub(super) mod applier;
+mod database;
 mod disk_failure;
 mod notices;
 pub(super) mod queue;
@@ -27,6 +29,7 @@ use super::internal_entry::InternalEntry;
 use super::messages::{AppliedEntries, CheckResult, ProposeCaller, Responder, StateDigest};
 use super::turn::Turn;
 use crate::common::id::LogId;
+use crate::common::position::EntryIndex;
 use crate::error::StopReason;
 use crate::results::event::EventKind;
 use crate::storage::{EntryKind, SnapshotMeta, StorageError};
@@ -142,6 +145,20 @@ impl Machine {
             }
             ComparisonResult::Wrong => turn.shutdown.fail(StopReason::DifferentState { at }),
         }
+    }
+
+    /// Returns the position at which the state may be captured for another server or a backup.
+    ///
+    /// Between the parts of a restoration, the receiver would miss the first ones, and keep the old
+    /// state. But the restoration cannot end if the majority needs this receiver. It then gets the
+    /// position before the first part, because no command was applied since.
+    pub(super) fn export_position(&self, turn: &Turn) -> Option<LogId> {
+        if !self.replacement.blocks_snapshots() {
+            return Some(turn.core.applied());
+        }
+        let first = self.replacement.stalled(turn.now, turn.env.config.request_timeout)?;
+        let index = turn.core.positions().of(EntryIndex(first.0 - 1));
+        (index >= turn.core.base().index).then(|| LogId { term: turn.core.term_of(index), index })
     }
 
     /// Returns whether a snapshot may be taken now.

@@ -163,6 +163,8 @@ pub(crate) struct StateReplacement {
     /// The upload whose parts the state machine has received, but not the entry that puts them into
     /// force.
     applied: Option<u64>,
+    /// The first entry of that upload, and the time at which entries were last applied.
+    progress: Option<(EntryIndex, Instant)>,
     /// The leader rejects commands until then.
     reject_until: Option<Instant>,
     /// The time at which the leader ends the upload, unless another part arrives.
@@ -202,12 +204,24 @@ impl StateReplacement {
 
     /// Records the progress of the state machine.
     pub(super) fn applied(&mut self, entries: &AppliedEntries, now: Instant, timeout: Duration) {
-        self.applied = entries.upload;
+        self.set_applied(entries.upload, now);
         if entries.has_upload_ended {
             // Another upload may have begun.
             self.reject_until = entries.upload.map(|_| now + timeout);
             self.cancel_at = self.reject_until;
         }
+    }
+
+    /// Records the upload whose parts the state machine has received.
+    pub(crate) fn set_applied(&mut self, upload: Option<(u64, EntryIndex)>, now: Instant) {
+        self.applied = upload.map(|(id, _)| id);
+        self.progress = upload.map(|(_, first)| (first, now));
+    }
+
+    /// Returns the first entry of an upload that can neither continue nor end, because nothing is
+    /// committed.
+    pub(super) fn stalled(&self, now: Instant, timeout: Duration) -> Option<EntryIndex> {
+        self.progress.filter(|(_, at)| now >= *at + timeout).map(|(first, _)| first)
     }
 
     pub(crate) fn handle_leader_change(&mut self) {

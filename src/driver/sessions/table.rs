@@ -98,23 +98,33 @@ impl SessionTable {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = Encoder::default();
-        if self.state_time > LogTime::ZERO {
-            out.raw(&HAS_TIME).put(&self.state_time.as_nanos());
-        }
-        if self.sessions.is_empty() {
-            return out.into_bytes();
-        }
-        out.put(&self.limits).put(&self.now).put(&self.sessions.len());
-        for (id, session) in &self.sessions {
-            out.put(id).put(session);
-        }
-        for id in &self.responses.order {
+        let mut out = self.encode_sessions();
+        for id in self.responses.order.iter().filter(|_| !self.sessions.is_empty()) {
             if let Some(response) = self.responses.by_id.get(id) {
                 out.put(id).put(&response.len()).raw(response);
             }
         }
         out.into_bytes()
+    }
+
+    /// Encodes the table for a mark. The responses may take megabytes.
+    pub(crate) fn encode_without_responses(&self) -> Bytes {
+        self.encode_sessions().into_bytes()
+    }
+
+    fn encode_sessions(&self) -> Encoder {
+        let mut out = Encoder::default();
+        if self.state_time > LogTime::ZERO {
+            out.raw(&HAS_TIME).put(&self.state_time.as_nanos());
+        }
+        if self.sessions.is_empty() {
+            return out;
+        }
+        out.put(&self.limits).put(&self.now).put(&self.sessions.len());
+        for (id, session) in &self.sessions {
+            out.put(id).put(session);
+        }
+        out
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {

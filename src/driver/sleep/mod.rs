@@ -164,7 +164,7 @@ impl Driver {
         // A failed server that lacks many entries gets the snapshot instead.
         let is_unused = is_complete || self.turn.core.has_long_log();
         // The node may start from an older snapshot if it keeps one.
-        if is_unused && self.turn.env.config.snapshots_to_keep == 1 {
+        if is_unused && self.keeps_one_snapshot() {
             self.turn.core.compact_log();
         }
         self.free_memory();

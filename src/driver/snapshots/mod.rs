@@ -3,25 +3,33 @@
 //! a job writes it (`save.rs`, `checked_write.rs`). `send.rs` and `receive.rs` transfer it to a
 //! server that lags behind. `interrupted.rs` keeps the received part if the connection is lost. The
 //! task of the state machine restores a received snapshot. `restore.rs` does so when a node starts.
+//!
+//! For a state in a database, the snapshots of this server are only marks. `exports.rs` then
+//! provides the state for transfers and backups.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) mod checked_write;
+mod exports;
 pub(super) mod interrupted;
+mod live;
+mod pending_exports;
 mod receive;
 pub(super) mod restore;
 pub(super) mod save;
 mod schedule;
 pub(super) mod send;
 
+use self::pending_exports::Exports;
 use self::schedule::{SnapshotNeed, SnapshotSchedule};
-use self::send::{SnapshotTransfers, send_snapshot};
+use self::send::{SnapshotTransfers, Source, send_snapshot};
 use super::jobs::spawn_job;
-use super::messages::{JobDone, Responder, SaveError, SnapshotResult, TakenSnapshot};
+use super::messages::{JobDone, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot};
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
+use crate::common::version::Version;
 use crate::results::event::EventKind;
 use crate::results::operations::SnapshotError;
 use crate::results::status::Progress;
@@ -36,12 +44,22 @@ pub(super) struct Snapshots {
     callers: Vec<(u64, Responder<SnapshotResult>)>,
     schedule: SnapshotSchedule,
     transfers: SnapshotTransfers,
+    exports: Exports,
+    /// The position and the kind of the last snapshot that this server has taken or restored.
+    last: (LogId, SnapshotKind),
+    /// The number of marks that are due at once, so that a copy of the database is deleted.
+    marks_due: u8,
 }
 
 impl Snapshots {
-    /// `first` is the position of the state with which the node starts.
-    pub(super) fn new(turn: &Turn, first: u64) -> Self {
+    /// `first` is the position of the state with which the node starts, and `kind` that of its
+    /// snapshot.
+    pub(super) fn new(turn: &Turn, first: u64, kind: SnapshotKind) -> Self {
         Self {
+            exports: Exports::default(),
+            last: (turn.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id), kind),
+            // The file before a mark may be a copy.
+            marks_due: marks_after(kind).max(u8::from(kind == SnapshotKind::Mark)),
             problem: None,
             callers: Vec::new(),
             schedule: SnapshotSchedule::new(turn.now, turn.env.seed ^ turn.core.raft_id(), first),
@@ -56,11 +74,14 @@ impl Snapshots {
 
     pub(super) fn fail_all(&mut self, error: &SnapshotError) {
         self.callers.drain(..).for_each(|(_, responder)| responder.fail(error.clone()));
+        self.exports.fail_all(error);
     }
 
     /// Cancels all transfers: another server leads, or this one stops.
     pub(super) fn cancel_transfers(&mut self) {
         self.transfers.cancel();
+        self.exports.cancel_transfers();
+        self.schedule.requests_changed();
     }
 
     /// Returns the position of the snapshot to take now, if one is due.
@@ -68,11 +89,19 @@ impl Snapshots {
         // Commands may be rejected until a failed snapshot succeeds, so the log may not grow enough
         // for the next one.
         let must_retry = self.problem.is_some() && turn.shared.takes_snapshots();
-        let need = if !self.callers.is_empty() || must_retry {
+        // A mark is cheap. During the minimum interval, large commands would fill the log.
+        let max_bytes = turn.env.config.snapshot_after_bytes;
+        let is_log_long = self.is_mark(turn)
+            && (1..=turn.core.bytes_since_snapshot()).contains(&max_bytes)
+            && has_marks(turn);
+        let need = if !self.callers.is_empty() || must_retry || is_log_long {
             SnapshotNeed::Requested
-        } else if self.transfers.is_active(turn.now) {
-            SnapshotNeed::Postponed
-        } else if will_sleep && must_shorten_log(turn) {
+        } else if self.transfers.is_active(turn.now) && !self.is_mark(turn) {
+            let config = &turn.env.config;
+            let is_copy = self.last.1 == SnapshotKind::Copy;
+            let max_log_bytes = if is_copy { config.max_log_bytes } else { 0 };
+            SnapshotNeed::Postponed(config.max_trailing_bytes.max(max_log_bytes))
+        } else if will_sleep && must_shorten_log(turn) || self.marks_due > 0 && has_marks(turn) {
             SnapshotNeed::Due
         } else {
             SnapshotNeed::Scheduled
@@ -93,8 +122,20 @@ impl Snapshots {
             || self.problem.is_some()
             || self.schedule.must_replace()
             || !self.transfers.is_empty()
+            || !self.exports.is_empty()
             || will_sleep && must_shorten_log(turn)
             || self.time_to_snapshot(turn) == Some(Duration::ZERO)
+    }
+
+    /// Returns whether the state is in a database that syncs. Its log stays long, because a server
+    /// that needs a snapshot receives the whole database.
+    pub(super) fn is_database(&self) -> bool {
+        self.last.1 != SnapshotKind::State
+    }
+
+    /// Returns whether the newest snapshot contains no state.
+    fn is_mark(&self, turn: &Turn) -> bool {
+        turn.core.snapshot().is_some_and(|newest| self.last == (newest.log_id, SnapshotKind::Mark))
     }
 
     /// Returns the time until a snapshot is due because the last one is old, if one will be.
@@ -114,17 +155,30 @@ impl Snapshots {
     }
 
     pub(super) fn taken(&mut self, turn: &mut Turn, taken: TakenSnapshot) {
-        let TakenSnapshot { meta, oldest } = taken;
+        let TakenSnapshot { meta, oldest, kind } = taken;
         self.schedule.taken(turn.now, &turn.core, &turn.env.config);
         self.snapshots_succeed(turn);
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
         turn.shared.record(EventKind::SnapshotTaken { log_id, bytes });
         // The node could start from the oldest snapshot, and then needs the entries after it.
-        let since_oldest = turn.core.commands_between(oldest.index, meta.log_id.index);
-        let keep = turn.env.config.trailing_entries.max(since_oldest);
-        turn.core.handle_snapshot_taken(meta, keep);
+        if kind == SnapshotKind::State {
+            let since_oldest = turn.core.commands_between(oldest.index, meta.log_id.index);
+            let keep = turn.env.config.trailing_entries.max(since_oldest);
+            turn.core.handle_snapshot_taken(meta, keep);
+        } else {
+            turn.core.handle_mark_taken(meta, oldest.index, turn.env.config.max_log_bytes);
+        }
         // The leader's snapshot may have been installed since this one was started.
         let newest = turn.core.snapshot().map(|meta| meta.log_id);
+        if newest == Some(log_id) {
+            self.last = (log_id, kind);
+            self.marks_due = match kind {
+                SnapshotKind::Mark => self.marks_due.saturating_sub(1),
+                _ => marks_after(kind),
+            };
+        }
+        self.release_states(turn);
+        self.export_file(turn);
         self.complete_requests(turn);
         turn.shared.announce(|status| {
             status.counters.snapshots_taken += 1;
@@ -133,10 +187,21 @@ impl Snapshots {
     }
 
     /// Handles a failed snapshot. The log still has all entries, so the node continues.
-    pub(super) fn not_taken(&mut self, turn: &Turn, error: SaveError) {
+    pub(super) fn not_taken(&mut self, turn: &mut Turn, error: SaveError) {
+        for peer in self.exports.fail_all(&error.clone().into()) {
+            turn.core.handle_snapshot_sent(peer, false);
+        }
         self.fail_all(&error.clone().into());
         self.schedule.not_taken(turn.now);
         self.snapshots_fail(turn, error);
+    }
+
+    /// Handles a mark that must wait until the database has synced the position `needs`.
+    pub(super) fn not_synced(&mut self, turn: &mut Turn, synced: LogId, needs: LogId) {
+        if !self.schedule.wait_for_sync(turn.now) {
+            let reason = format!("the database has synced only {synced}, and not {needs}");
+            self.not_taken(turn, SaveError::State(reason));
+        }
     }
 
     /// Responds to the callers that the newest snapshot satisfies.
@@ -191,34 +256,54 @@ impl Snapshots {
     /// Starts to send the snapshots that the core has requested.
     pub(super) fn start_transfers(&mut self, turn: &mut Turn, sends: Vec<(u64, SnapshotMeta)>) {
         for (to, meta) in sends {
-            let Some(peer) = turn.network.peers.find(turn.core.membership(), to) else {
-                turn.core.handle_snapshot_sent(to, false);
-                continue;
-            };
-            let raft = RaftMessage {
-                kind: RaftKind::Snapshot,
-                term: turn.core.term(),
-                snapshot: Some(meta.clone()),
-                ..RaftMessage::default()
-            };
-            let head = turn.network.envelope(peer.id, MessageBody::Raft(raft));
-            let snapshots = Arc::clone(&turn.env.snapshots);
-            let transport = Arc::clone(turn.network.transport());
-            let runtime = Arc::clone(&turn.env.runtime);
-            let transfer = self.transfers.start(to, &meta, runtime, turn.now);
-            let number = transfer.number;
-            let sending = send_snapshot(snapshots, transport, transfer, meta, peer, head);
-            spawn_job(&*turn.env.runtime, &turn.shared, async move {
-                JobDone::SnapshotSent { peer: to, number, arrived: sending.await }
-            });
+            // A snapshot that another one has replaced in this turn may be a mark, too.
+            if self.is_mark(turn) || turn.core.snapshot() != Some(&meta) {
+                self.send_database(turn, to);
+                self.export_file(turn);
+            } else {
+                let source = Source::Stored(Arc::clone(&turn.env.snapshots));
+                self.start_transfer(turn, to, meta, source);
+            }
         }
+    }
+
+    fn start_transfer(&mut self, turn: &mut Turn, to: u64, meta: SnapshotMeta, source: Source) {
+        if matches!(source, Source::Stored(_)) {
+            self.exports.release(to);
+        }
+        let Some(peer) = turn.network.peers.find(turn.core.membership(), to) else {
+            self.exports.release(to);
+            return turn.core.handle_snapshot_sent(to, false);
+        };
+        let raft = RaftMessage {
+            kind: RaftKind::Snapshot,
+            term: turn.core.term(),
+            snapshot: Some(meta.clone()),
+            ..RaftMessage::default()
+        };
+        let head = turn.network.envelope(peer.id, MessageBody::Raft(raft));
+        let transport = Arc::clone(turn.network.transport());
+        let runtime = Arc::clone(&turn.env.runtime);
+        let transfer = self.transfers.start(to, &meta, runtime, turn.now);
+        let number = transfer.number;
+        let sending = send_snapshot(source, transport, transfer, meta, peer, head);
+        spawn_job(&*turn.env.runtime, &turn.shared, async move {
+            JobDone::SnapshotSent { peer: to, number, arrived: sending.await }
+        });
     }
 
     pub(super) fn sent(&mut self, turn: &mut Turn, peer: u64, number: u64, arrived: bool) {
         let read_failure = self.transfers.read_failure(peer);
         if self.transfers.end(peer, number, arrived, turn.now) {
             turn.core.handle_snapshot_sent(peer, arrived);
+            let is_live = self.database_sent(turn, peer, arrived);
             match read_failure {
+                Some((at, reason)) if is_live => {
+                    let reason = format!("the state at {at} cannot be read: {reason}");
+                    self.schedule.store_failed(turn.now);
+                    turn.shared.count_snapshot_failure();
+                    turn.shared.record(EventKind::SnapshotFailed { reason });
+                }
                 Some((at, reason)) => self.snapshot_unreadable(turn, at, &reason),
                 None if arrived => self.schedule.was_readable(),
                 None => {}
@@ -249,7 +334,9 @@ impl Snapshots {
     }
 
     /// Handles a snapshot of the leader that the state machine has restored.
-    pub(super) fn restored(&mut self, turn: &Turn) {
+    pub(super) fn restored(&mut self, turn: &Turn, at: LogId, is_database: bool) {
+        let kind = if is_database { SnapshotKind::Copy } else { SnapshotKind::State };
+        (self.last, self.marks_due) = ((at, kind), marks_after(kind));
         self.schedule.store_succeeded();
         self.complete_requests(turn);
     }
@@ -295,6 +382,17 @@ impl Snapshots {
         }
         members
     }
+}
+
+/// Returns the number of marks after which a file of this kind is deleted, if it is a copy.
+fn marks_after(kind: SnapshotKind) -> u8 {
+    if kind == SnapshotKind::Copy { 2 } else { 0 }
+}
+
+/// Returns whether this server takes snapshots by itself, and these may be marks.
+fn has_marks(Turn { core, env, .. }: &Turn) -> bool {
+    env.config.snapshot_after_entries > 0
+        && core.membership_at(core.applied().index).version().kontiki >= Version::MARKS
 }
 
 /// Returns whether the entries since the last snapshot are worth another one before a sleep.

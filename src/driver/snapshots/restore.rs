@@ -1,4 +1,5 @@
-//! Restores the state machine from a snapshot when a node starts.
+//! Restores the state machine from a snapshot when a node starts, or checks that its database
+//! belongs to the log.
 
 use std::io;
 use std::pin::Pin;
@@ -7,17 +8,20 @@ use std::task::{Context, Poll};
 
 use futures::io::AsyncRead;
 
-use super::save::read_sessions;
+use super::save::read_head;
 use crate::Parts;
 use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::position::Positions;
 use crate::core::{ApplyJob, membership_at};
 use crate::driver::jobs::call_application;
+use crate::driver::messages::SnapshotKind;
 use crate::driver::sessions::table::SessionTable;
 use crate::membership::Membership;
+use crate::results::database::DatabaseMismatch;
 use crate::results::operations::StartError;
 use crate::runtime::ByteReader;
+use crate::state::machine::BoxError;
 use crate::storage::{Recovered, SnapshotMeta, SnapshotStore, StorageError};
 
 /// The state with which a node starts.
@@ -26,6 +30,10 @@ pub(crate) struct Restored {
     pub(crate) sessions: SessionTable,
     /// The entries after that snapshot that the state machine has applied already.
     pub(crate) replayed: ApplyJob,
+    /// The kind of that snapshot.
+    pub(in crate::driver) kind: SnapshotKind,
+    /// The position of a database that is not used, because the log has no state of a cluster.
+    pub(crate) orphan: Option<LogId>,
 }
 
 /// Returns the snapshots that belong to the history of this log, newest first. A snapshot that was
@@ -70,25 +78,31 @@ pub(crate) async fn usable_snapshots(
 }
 
 /// Restores the state machine, unless it stores its state itself and is newer. Uses the first
-/// snapshot that can be read, and returns it. Removes the damaged ones.
+/// snapshot that can be read, or the first mark that the database has reached, and returns it.
+/// Removes the damaged ones.
 pub(crate) async fn restore(
     parts: &mut Parts,
     usable: Vec<SnapshotMeta>,
+    recovered: &Recovered,
     positions: Positions,
 ) -> Result<(Option<SnapshotMeta>, Restored), StartError> {
-    let applied = call_application(parts.state_machine.applied()).await;
-    let mut applied = applied.map_err(StartError::state_machine)?;
-    let mut damaged: Vec<SnapshotMeta> = Vec::new();
+    let id = recovered.identity.expect("a node has an identity when it starts").node;
+    let applied = machine(parts.state_machine.applied()).await?;
+    let is_database = applied != LogId::default() && is_database(parts).await?;
+    let mut start = Start { parts, recovered, positions, id, applied, is_database };
+    let (mut damaged, mut needed) = (Vec::new(), None);
     let mut rest = usable.into_iter().peekable();
     while let Some(meta) = rest.next() {
         let failure = ReadFailure::default();
-        match restore_from(parts, &meta, applied, &failure).await {
-            Ok(sessions) => {
+        match start.continue_at(&meta, &failure).await {
+            Ok(restored) => {
                 for old in damaged {
-                    parts.snapshots.remove(&old).await?;
+                    start.parts.snapshots.remove(&old).await?;
                 }
-                let restored = restored(applied, meta.log_id, sessions, positions);
                 return Ok((Some(meta), restored));
+            }
+            Err(StartError::Database(DatabaseMismatch::TooOld { needed: by_mark, .. })) => {
+                needed = Some(by_mark);
             }
             Err(error) if failure.get().is_some() && rest.peek().is_some() => {
                 let (at, error) = (meta.log_id, Chain(&error));
@@ -96,35 +110,111 @@ pub(crate) async fn restore(
                 if failure.get() == Some(&true) {
                     damaged.push(meta);
                 }
-                // The state machine may have replaced a part of its state.
-                applied = LogId::default();
             }
             Err(error) => return Err(error),
         }
     }
-    Ok((None, restored(applied, applied, SessionTable::default(), positions)))
+    let applied = start.applied;
+    if let Some(needed) = needed {
+        // An empty database gets no owner, because the next start may have another id.
+        if applied != LogId::default() {
+            start.claim().await?;
+        }
+        return Err(DatabaseMismatch::TooOld { applied, needed }.into());
+    }
+    // A server without a log receives a whole state before any command.
+    let (orphan, applied) =
+        if is_database { (Some(applied), LogId::default()) } else { (None, applied) };
+    Ok((
+        None,
+        Restored { orphan, ..restored(applied, applied, SessionTable::default(), positions) },
+    ))
 }
 
-/// Restores the state machine from a snapshot, unless its own state is newer. Returns the sessions
-/// in the snapshot.
-async fn restore_from(
-    parts: &mut Parts,
-    meta: &SnapshotMeta,
+struct Start<'a> {
+    parts: &'a mut Parts,
+    recovered: &'a Recovered,
+    positions: Positions,
+    id: NodeId,
+    /// The position of the state that the state machine has stored.
     applied: LogId,
-    failure: &ReadFailure,
-) -> Result<SessionTable, StartError> {
-    let opened = parts.snapshots.open(meta, 0).await;
-    let reader = opened.inspect_err(|error| {
-        let _ = failure.set(matches!(error, StorageError::Corrupt { .. }));
-    })?;
-    let mut reader: ByteReader = Box::pin(WatchedReader { reader, failure: Arc::clone(failure) });
-    let sessions = read_sessions(&mut reader).await;
-    let sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
-    if meta.log_id.index > applied.index {
-        let result = call_application(parts.state_machine.restore(meta, reader)).await;
-        result.map_err(StartError::state_machine)?;
+    is_database: bool,
+}
+
+impl Start<'_> {
+    /// Returns the state with which the node continues at a snapshot or a mark.
+    async fn continue_at(
+        &mut self,
+        meta: &SnapshotMeta,
+        failure: &ReadFailure,
+    ) -> Result<Restored, StartError> {
+        let opened = self.parts.snapshots.open(meta, 0).await;
+        let reader = opened.inspect_err(|error| {
+            let _ = failure.set(matches!(error, StorageError::Corrupt { .. }));
+        })?;
+        let failure = Arc::clone(failure);
+        let mut reader: ByteReader = Box::pin(WatchedReader { reader, failure });
+        let head = read_head(&mut reader).await;
+        let (sessions, needs) = head.map_err(StorageError::io("reading a snapshot"))?;
+        let applied = self.applied;
+        match needs {
+            Some(needed) if applied.index < needed.index => {
+                return Err(DatabaseMismatch::TooOld { applied, needed }.into());
+            }
+            None if meta.log_id.index > applied.index => self.load(meta, reader).await?,
+            None if self.is_left_over(meta).await? => self.load(meta, reader).await?,
+            _ => {}
+        }
+        self.claim().await?;
+        // The log may begin after the last command of a mark.
+        let is_known = self.applied == needs.unwrap_or(meta.log_id)
+            || self.recovered.contains(self.positions.entry_id(self.applied));
+        if !is_known && (self.is_database || needs.is_some()) {
+            let last = self.positions.of_id(self.recovered.last);
+            return Err(DatabaseMismatch::NotInLog { applied, last }.into());
+        }
+        let kind = match needs {
+            Some(_) => SnapshotKind::Mark,
+            None if self.is_database => SnapshotKind::Copy,
+            None => SnapshotKind::State,
+        };
+        Ok(Restored { kind, ..restored(self.applied, meta.log_id, sessions, self.positions) })
     }
-    Ok(sessions)
+
+    /// Returns whether the database is still that of an earlier server, although this one has got
+    /// its first state from the leader or from a backup. The first state of a cluster is at 1.
+    async fn is_left_over(&mut self, meta: &SnapshotMeta) -> Result<bool, StartError> {
+        let base = self.positions.of_id(self.recovered.base.log_id);
+        let is_received = meta.log_id == base && base.index > 1;
+        Ok(is_received && machine(self.parts.state_machine.claim(self.id)).await? != self.id)
+    }
+
+    async fn load(&mut self, meta: &SnapshotMeta, state: ByteReader) -> Result<(), StartError> {
+        if let Err(error) = machine(self.parts.state_machine.restore(meta, state)).await {
+            // Only a database is known to replace its state in one step.
+            self.applied = match self.is_database {
+                true => machine(self.parts.state_machine.applied()).await?,
+                false => LogId::default(),
+            };
+            return Err(error);
+        }
+        (self.applied, self.is_database) = (meta.log_id, is_database(self.parts).await?);
+        Ok(())
+    }
+
+    async fn claim(&mut self) -> Result<(), StartError> {
+        let (owner, id) = (machine(self.parts.state_machine.claim(self.id)).await?, self.id);
+        if owner == id { Ok(()) } else { Err(DatabaseMismatch::OtherOwner { owner, id }.into()) }
+    }
+}
+
+async fn is_database(parts: &mut Parts) -> Result<bool, StartError> {
+    Ok(machine(parts.state_machine.sync()).await? != LogId::default())
+}
+
+/// Awaits a call of the state machine.
+async fn machine<T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T, StartError> {
+    call_application(call).await.map_err(StartError::state_machine)
 }
 
 fn restored(
@@ -137,7 +227,7 @@ fn restored(
     let missing = positions.entry(snapshot.index).next()..positions.entry(last.index).next();
     let (entries, memberships) = Default::default();
     let replayed = ApplyJob { missing, entries, memberships, positions, first, last };
-    Restored { sessions, replayed }
+    Restored { sessions, replayed, kind: SnapshotKind::State, orphan: None }
 }
 
 /// Set if a snapshot could not be read, which the error of the state machine does not show. `true`

@@ -1,5 +1,7 @@
 //! Writes captured states to the snapshot store. Distinguishes failures of the store from states
 //! that cannot be written or read back. The node takes another snapshot later in both cases.
+//!
+//! For a state in a database, the file is only a [`Mark`].
 
 use std::cmp::Reverse;
 use std::io;
@@ -10,14 +12,27 @@ use bytes::Bytes;
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::checked_write::write_checked;
+use super::live::read_captured;
+use crate::common::codec::{Encoder, read, read_version};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
-use crate::driver::messages::{SaveError, TakenSnapshot};
+use crate::driver::jobs::call_application;
+use crate::driver::messages::{Captures, JobDone, SaveError, SnapshotKind, TakenSnapshot};
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
 use crate::runtime::ByteReader;
-use crate::state::machine::Snapshot;
+use crate::state::machine::{BoxError, Snapshot};
 use crate::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
+
+/// What a node needs besides its database to continue at a position.
+#[derive(Debug)]
+pub(crate) struct Mark {
+    /// The last position at which the database has changed. It has synced this one. Entries without
+    /// a command may follow before the position of the mark.
+    pub(crate) needs: LogId,
+    /// The encoded sessions.
+    pub(crate) sessions: Bytes,
+}
 
 /// Writes a captured state to a new snapshot, which is durable when this returns, and removes old
 /// snapshots. `sessions` are the encoded sessions.
@@ -27,15 +42,73 @@ pub(crate) async fn write_snapshot(
     meta: SnapshotMeta,
     sessions: Bytes,
     state: Box<dyn Snapshot>,
+    kind: SnapshotKind,
+) -> Result<TakenSnapshot, SaveError> {
+    let head = [Bytes::copy_from_slice(&(sessions.len() as u64).to_le_bytes()), sessions];
+    write_file(store, shared, meta, head, Some(state), kind).await
+}
+
+/// Like [`write_snapshot`], for a mark.
+pub(crate) async fn write_mark(
+    store: &dyn SnapshotStore,
+    shared: &SharedNode,
+    meta: SnapshotMeta,
+    mark: &Mark,
+) -> Result<TakenSnapshot, SaveError> {
+    let mut fields = Encoder::default();
+    fields.put(&IS_MARK).put(&MARK_VERSION).put(&mark.needs).put(&mark.sessions.len());
+    let head = [fields.into_bytes(), mark.sessions.clone()];
+    write_file(store, shared, meta, head, None, SnapshotKind::Mark).await
+}
+
+/// Makes captured states of a database readable like snapshots. Writes a file instead if they do
+/// not tell their size.
+pub(crate) async fn export(
+    store: &dyn SnapshotStore,
+    shared: &SharedNode,
+    mut meta: SnapshotMeta,
+    sessions: Bytes,
+    mut states: Vec<Box<dyn Snapshot>>,
+) -> JobDone {
+    let size = match call_application(states[0].size()).await {
+        Ok(Some(size)) => size,
+        Ok(None) => {
+            let (state, kind) = (states.swap_remove(0), SnapshotKind::Copy);
+            drop(states);
+            let written = write_snapshot(store, shared, meta, sessions, state, kind).await;
+            return JobDone::SnapshotTaken(written);
+        }
+        Err(error) => {
+            return JobDone::SnapshotTaken(Err(SaveError::State(Chain(&*error).to_string())));
+        }
+    };
+    let mut head = Encoder::default();
+    head.put(&sessions.len()).raw(&sessions);
+    let head = head.into_bytes();
+    meta.size_bytes = size.saturating_add(head.len() as u64);
+    let read =
+        |state| read_captured(head.clone(), state, meta.size_bytes, shared.snapshot_decoder());
+    let readers = states.into_iter().map(read).collect();
+    JobDone::Exported(Captures { meta, readers })
+}
+
+async fn write_file(
+    store: &dyn SnapshotStore,
+    shared: &SharedNode,
+    meta: SnapshotMeta,
+    head: [Bytes; 2],
+    state: Option<Box<dyn Snapshot>>,
+    kind: SnapshotKind,
 ) -> Result<TakenSnapshot, SaveError> {
     shared.note_store_call(true);
     let created = store.create(meta).await;
     shared.note_store_call(false);
     let mut sink = WatchedSink { sink: created?, shared, failure: None };
     // A failure is recorded in the sink.
-    let _ = sink.write_all(&(sessions.len() as u64).to_le_bytes()).await;
-    let _ = sink.write_all(&sessions).await;
-    if sink.failure.is_none() {
+    for part in head {
+        let _ = sink.write_all(&part).await;
+    }
+    if let Some(state) = state.filter(|_| sink.failure.is_none()) {
         let written = write_checked(state, &mut sink, shared.snapshot_decoder()).await;
         if sink.failure.is_none() {
             written.map_err(SaveError::State)?;
@@ -49,23 +122,44 @@ pub(crate) async fn write_snapshot(
     let committed = sink.sink.commit().await;
     shared.note_store_call(false);
     let meta = committed?;
-    let keep = shared.with_config(|config| config.snapshots_to_keep);
+    let keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
     let oldest = prune(store, shared, meta.log_id, keep).await;
-    Ok(TakenSnapshot { meta, oldest })
+    Ok(TakenSnapshot { meta, oldest, kind })
 }
 
 /// Reads the sessions at the beginning of a snapshot. The state of the state machine follows.
 pub(crate) async fn read_sessions(snapshot: &mut ByteReader) -> io::Result<SessionTable> {
+    match read_head(snapshot).await? {
+        (sessions, None) => Ok(sessions),
+        (_, Some(_)) => Err(invalid("the snapshot is only a mark, and contains no state")),
+    }
+}
+
+/// Like [`read_sessions`]. For a mark, also returns the position that the database needs.
+pub(super) async fn read_head(
+    snapshot: &mut ByteReader,
+) -> io::Result<(SessionTable, Option<LogId>)> {
     let mut len = [0; 8];
     snapshot.read_exact(&mut len).await?;
-    let len = u64::from_le_bytes(len);
+    let (mut len, mut needs) = (u64::from_le_bytes(len), None);
+    if len == IS_MARK {
+        let mut fields = vec![0; MARK_FIELDS_BYTES];
+        snapshot.read_exact(&mut fields).await?;
+        let mut fields = Bytes::from(fields);
+        read_version(&mut fields, MARK_VERSION).map_err(invalid)?;
+        needs = Some(read(&mut fields).map_err(invalid)?);
+        len = read(&mut fields).map_err(invalid)?;
+    }
     let mut sessions = Vec::new();
     snapshot.as_mut().take(len).read_to_end(&mut sessions).await?;
     if (sessions.len() as u64) < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    SessionTable::decode(sessions.into())
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    Ok((SessionTable::decode(sessions.into()).map_err(invalid)?, needs))
+}
+
+fn invalid(error: impl Into<BoxError>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 /// Removes all snapshots except the newest `keep` ones. If this fails, the next snapshot causes
@@ -152,3 +246,9 @@ impl AsyncWrite for WatchedSink<'_> {
         self.watch(closed)
     }
 }
+
+/// A mark begins with this number, where a snapshot has the length of its sessions.
+const IS_MARK: u64 = u64::MAX;
+const MARK_VERSION: u8 = 1;
+/// The version, the position, and the length of the sessions.
+const MARK_FIELDS_BYTES: usize = 1 + 16 + 8;

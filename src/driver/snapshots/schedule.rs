@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::common::id::LogId;
 use crate::config::Config;
 use crate::core::Core;
 use crate::driver::host_share::SnapshotPermit;
@@ -13,8 +14,9 @@ use crate::storage::SnapshotMeta;
 pub(super) enum SnapshotNeed {
     /// The log should become short.
     Due,
-    /// Another server is receiving the newest snapshot. A newer one would replace it.
-    Postponed,
+    /// Another server is receiving the newest snapshot. A newer one would replace it, and waits
+    /// until the log since then has this size.
+    Postponed(u64),
     /// A caller waits for a snapshot, or the last attempt has failed.
     Requested,
     Scheduled,
@@ -44,6 +46,10 @@ pub(crate) struct SnapshotSchedule {
     replace_at: Option<Instant>,
     /// The number of unreadable snapshots since the last successful transfer.
     unreadable: u32,
+    /// The state is being captured for the request that is still the first one in `exports.rs`.
+    exporting: bool,
+    /// The time since which the database has not synced what the next mark needs.
+    unsynced_since: Option<Instant>,
 }
 
 impl SnapshotSchedule {
@@ -59,6 +65,8 @@ impl SnapshotSchedule {
             first,
             replace_at: None,
             unreadable: 0,
+            exporting: false,
+            unsynced_since: None,
         }
     }
 
@@ -70,6 +78,7 @@ impl SnapshotSchedule {
         let behind = core.commands_since_snapshot();
         let wanted = behind > 0 && (core.take_wants_snapshot() || need == SnapshotNeed::Requested);
         let wanted = wanted || self.replace_at.is_some_and(|at| at <= now);
+        let wanted = wanted || behind > 0 && self.unsynced_since.is_some();
         let blocked = self.capturing || self.must_wait(now) || applied.index < self.first;
         if blocked || core.is_installing() || last == 0 {
             return None;
@@ -82,14 +91,46 @@ impl SnapshotSchedule {
             // All servers reach the threshold together, so the jitter starts at that time.
             self.not_before = self.not_before.max(now + self.jitter(core, config));
         }
-        let is_postponed = need == SnapshotNeed::Postponed
-            && core.bytes_since_snapshot() < config.max_trailing_bytes;
+        let is_postponed =
+            matches!(need, SnapshotNeed::Postponed(max) if core.bytes_since_snapshot() < max);
         if !wanted && (!due || is_postponed || now < self.not_before) {
             return None;
         }
         self.capturing = true;
         let system = core.membership_at(applied.index).encode();
         Some(SnapshotMeta { log_id: applied, system, size_bytes: 0 })
+    }
+
+    /// Describes the state of a database at `log_id`, if it can be captured now.
+    pub(super) fn start_export(&mut self, turn: &Turn, log_id: LogId) -> Option<SnapshotMeta> {
+        let is_complete = turn.core.applied().index >= self.first && !turn.core.is_installing();
+        if self.capturing || self.must_wait(turn.now) || !is_complete {
+            return None;
+        }
+        (self.capturing, self.exporting) = (true, true);
+        let system = turn.core.membership_at(log_id.index).encode();
+        Some(SnapshotMeta { log_id, system, size_bytes: 0 })
+    }
+
+    /// Records that the request for which the state is being captured may have ended.
+    pub(super) fn requests_changed(&mut self) {
+        self.exporting = false;
+    }
+
+    /// Returns whether the state was captured for the first request.
+    pub(super) fn end_export(&mut self) -> bool {
+        let is_first_request = self.exporting;
+        self.end_capture();
+        is_first_request
+    }
+
+    /// Schedules another attempt to write a mark. Returns `false` instead if the database has not
+    /// synced for too long.
+    pub(super) fn wait_for_sync(&mut self, now: Instant) -> bool {
+        let since = *self.unsynced_since.get_or_insert(now);
+        self.end_capture();
+        self.retry_at = Some(now + SYNC_RETRY_DELAY);
+        now < since + MAX_SYNC_TIME
     }
 
     /// Returns the time until the last snapshot is too old, and another one is permitted.
@@ -158,7 +199,7 @@ impl SnapshotSchedule {
     }
 
     pub(crate) fn store_succeeded(&mut self) {
-        (self.failures, self.retry_at) = (0, None);
+        (self.failures, self.retry_at, self.unsynced_since) = (0, None, None);
     }
 
     /// Returns whether the store has failed and may not be used again yet.
@@ -167,7 +208,7 @@ impl SnapshotSchedule {
     }
 
     fn end_capture(&mut self) {
-        (self.capturing, self.permit) = (false, None);
+        (self.capturing, self.exporting, self.permit) = (false, false, None);
     }
 
     fn jitter(&self, core: &Core, config: &Config) -> Duration {
@@ -194,6 +235,10 @@ fn retry_delay(seed: u64, failures: u32) -> Duration {
     longest.mul_f64(1.0 - jitter / 2.0)
 }
 
+/// The pause between two calls of a database that syncs in the background, and the time after which
+/// this counts as a failed snapshot.
+const SYNC_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_SYNC_TIME: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures::io::{AsyncRead, AsyncReadExt as _};
 use sha2::{Digest as _, Sha256};
 
+use super::live::LiveSource;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
@@ -218,9 +219,15 @@ impl AsyncRead for SentSnapshot {
     }
 }
 
+/// Where a transfer reads the state.
+pub(super) enum Source {
+    Live(LiveSource),
+    Stored(Arc<dyn SnapshotStore>),
+}
+
 /// Streams a snapshot to `peer`. Returns whether the peer has it or does not need it.
-pub(crate) async fn send_snapshot(
-    snapshots: Arc<dyn SnapshotStore>,
+pub(super) async fn send_snapshot(
+    source: Source,
     transport: Arc<dyn Transport>,
     transfer: SnapshotTransfer,
     meta: SnapshotMeta,
@@ -229,22 +236,42 @@ pub(crate) async fn send_snapshot(
 ) -> bool {
     let send_from = async |from: Option<u64>| {
         let at = from.unwrap_or_default();
-        let body = snapshots.open(&meta, at).await.inspect_err(|error| {
-            if !error.is_out_of_files() {
-                transfer.read_failed(error, false);
+        let (body, is_missing) = match &source {
+            Source::Live(state) => match state.open(at) {
+                Some(body) => (body, false),
+                // The receiver offers its part before it reads anything, or rejects this body.
+                None => (Box::pin(futures::io::empty()) as ByteReader, true),
+            },
+            Source::Stored(snapshots) => {
+                let body = snapshots.open(&meta, at).await.inspect_err(|error| {
+                    if !error.is_out_of_files() {
+                        transfer.read_failed(error, false);
+                    }
+                });
+                (body?, false)
             }
-        })?;
+        };
         transfer.sent.store(at, Ordering::Relaxed);
         let body = SentSnapshot { body, transfer: transfer.clone(), pause: None };
         let mut head = head.clone();
         if let MessageBody::Raft(message) = &mut head.body {
             message.snapshot_from = from;
         }
-        Ok::<_, StorageError>(transport.send_stream(&peer, head, Box::pin(body)).await)
+        let sent = transport.send_stream(&peer, head, Box::pin(body)).await;
+        if let (Source::Live(state), Err(TransportError::Rejected(StreamRejected::Failed(_)))) =
+            (&source, &sent)
+            && is_missing
+        {
+            state.give_up();
+        }
+        Ok::<_, StorageError>(sent)
     };
     let mut result = send_from(None).await;
     if let Ok(Err(TransportError::Rejected(StreamRejected::Partial(part)))) = result {
-        let is_same = begins_with(&*snapshots, &meta, part, &transfer).await;
+        let is_same = match &source {
+            Source::Live(state) => state.begins_with(part),
+            Source::Stored(snapshots) => begins_with(&**snapshots, &meta, part, &transfer).await,
+        };
         result = send_from(Some(if is_same { part.bytes } else { 0 })).await;
     }
     match result {

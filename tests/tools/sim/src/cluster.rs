@@ -1,6 +1,7 @@
 //! The servers of a run. They are started, killed, wiped and restarted, and all their components
 //! are wrapped to report events.
 
+mod databases;
 mod disks;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use kontiki_transport_memory::{Faults, Network};
 
 use crate::application::Application;
 use crate::checker::{Checker, Invariant};
+use crate::database::Database;
 use crate::failing_disk::{DiskFailures, RegistersOnDisk};
 use crate::groups::Groups;
 use crate::history::History;
@@ -79,6 +81,11 @@ struct Server {
     registers: Registers,
     /// The stored state of a durable state machine.
     stored: Arc<Mutex<Stored>>,
+    /// Replaces `stored` if the state machine syncs.
+    database: Arc<Mutex<Database>>,
+    /// A fault has changed the database since the last start.
+    has_changed_database: bool,
+    has_damaged_mark: bool,
     log: MemoryLogStore,
     snapshots: MemorySnapshotStore,
     disk_speed: Arc<DiskSpeed>,
@@ -105,7 +112,9 @@ pub(crate) enum State {
 }
 
 impl Cluster {
-    pub(crate) fn new(options: Options, workload: Option<Arc<dyn Workload>>) -> Arc<Self> {
+    pub(crate) fn new(mut options: Options, workload: Option<Arc<dyn Workload>>) -> Arc<Self> {
+        options.database &= options.batches && options.groups == 0 && workload.is_none();
+        options.durable_state |= options.database;
         let sim = Sim::new(options.seed);
         let network = (!options.network.is_streams()).then(|| {
             let network = Network::new(sim.process(0));
@@ -148,6 +157,14 @@ impl Cluster {
 
     /// Sets whether messages are lost, duplicated and delayed.
     pub(crate) fn set_faulty(&self, faulty: bool) {
+        let has_outages =
+            [Kind::Crash, Kind::Partition, Kind::Wipe].map(|kind| self.options.has(kind));
+        let cuts = faulty && self.options.database && has_outages.contains(&true);
+        self.links.cut_transfers_within(if cuts {
+            self.options.state_bytes as u64 + 200
+        } else {
+            0
+        });
         let Some(network) = &self.network else { return };
         let rate = |ppm: u32| if faulty { f64::from(ppm) / 1e6 } else { 0.0 };
         let micros = Duration::from_micros;
@@ -204,7 +221,9 @@ impl Cluster {
             Ok(raft) => raft,
             Err(error) => return self.failed_to_start(n, &error),
         };
-        self.with(n, |server| server.raft = Some(raft.clone()));
+        self.with(n, |server| {
+            (server.raft, server.has_changed_database) = (Some(raft.clone()), false)
+        });
         let _server = self.serve_http(n, &process, &raft).await;
         let (founder, is_uninitialized) =
             (n <= self.options.voters, raft.status().cluster.is_nil());
@@ -239,14 +258,10 @@ impl Cluster {
         let (machine, durable): (Box<dyn StateMachine>, _) = match &self.workload {
             Some(workload) => (workload.machine(), None),
             None => {
-                let stored = self.with(n, |server| {
-                    server.registers = registers.clone();
-                    Arc::clone(&server.stored)
-                });
-                let in_parts = self.options.batches;
-                let durable = Durable { in_parts, registers: registers.clone(), stored };
+                self.with(n, |server| server.registers = registers.clone());
+                let durable = self.open_durable(n, &registers);
                 let machine = RegistersOnDisk { registers, failures: self.disk_failures(n) };
-                (Box::new(machine), self.options.durable_state.then_some(durable))
+                (Box::new(machine), durable)
             }
         };
         let machine = self.watch_machine(n, process, machine, durable);
@@ -323,6 +338,16 @@ impl Cluster {
             self.checker.sometimes("a server with an old release did not start");
             self.set_release(n, NEWEST_RELEASE);
             return self.with(n, |server| server.state = State::Stopped);
+        }
+        if matches!(error, StartError::Database(_)) {
+            if self.with(n, |server| server.has_changed_database) {
+                self.checker.sometimes("a server did not start with a wrong database");
+                return self.with(n, |server| server.state = State::Lost);
+            }
+            if !self.checker.is_damaged(id) {
+                let what = format!("server {id} cannot start: {error}");
+                return self.checker.violated(Invariant::NoPanic, what);
+            }
         }
         // A failing disk may prevent a start, but must not damage the data.
         let corrupt = matches!(
@@ -569,6 +594,9 @@ impl Server {
             raft: None,
             registers: Registers::default(),
             stored: Arc::default(),
+            database: Arc::default(),
+            has_changed_database: false,
+            has_damaged_mark: false,
             log: MemoryLogStore::new(),
             snapshots: MemorySnapshotStore::new(),
             disk_speed: Arc::default(),

@@ -35,6 +35,7 @@ mod calls;
 mod checker;
 mod client;
 mod cluster;
+mod database;
 mod dropped_calls;
 mod failing_disk;
 mod groups;
@@ -76,6 +77,7 @@ pub use self::run::Report;
 pub use self::simulation::{Simulation, SimulationError, Summary};
 #[doc(hidden)]
 pub use self::{
+    database::DatabaseFault,
     options::{DiskKind, Kind, NetworkKind, Options},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},

@@ -16,7 +16,8 @@ use kontiki::{
 };
 
 use crate::application::{Application, StateDecoder, UNREADABLE, check_readable};
-use crate::checker::{Checker, hash};
+use crate::checker::{Checker, Invariant, hash};
+use crate::database::Database;
 use crate::leases::Leases;
 use crate::responses::Responses;
 
@@ -39,16 +40,25 @@ pub(crate) struct Durable {
     pub(crate) in_parts: bool,
     pub(crate) registers: Registers,
     pub(crate) stored: Arc<Mutex<Stored>>,
+    /// Replaces `stored` if the state machine syncs.
+    pub(crate) database: Option<Arc<Mutex<Database>>>,
+    /// `true` if `sync` sometimes returns before the last changes are durable.
+    pub(crate) syncs_late: bool,
+    /// `true` if snapshots tell their size.
+    pub(crate) has_size: bool,
+    /// The state machine has read its stored state.
+    pub(crate) is_open: bool,
 }
 
 /// A stored state with its log index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stored {
-    log_id: LogId,
-    at: u64,
-    chain: u64,
-    leases: Option<Leases>,
-    values: Values,
+    pub(crate) log_id: LogId,
+    pub(crate) owner: Option<NodeId>,
+    pub(crate) at: u64,
+    pub(crate) chain: u64,
+    pub(crate) leases: Option<Leases>,
+    pub(crate) values: Values,
 }
 
 /// The server of a state machine, the checker, and the duration of snapshots.
@@ -102,6 +112,7 @@ impl WatchedMachine {
         responds: bool,
     ) -> Result<Vec<Bytes>, BoxError> {
         self.watch.wait_while_hanging().await;
+        self.check_owner();
         let application = self.watch.application.as_ref();
         let failing = application.and_then(|application| application.take_failing(&mut commands));
         let mut heads = Vec::with_capacity(commands.len());
@@ -136,8 +147,8 @@ impl WatchedMachine {
                 self.watch.checker.applied(self.watch.id, log_id, number, self.chain, response);
                 last = log_id;
             }
-            if is_stored {
-                self.store(last);
+            if is_stored || self.database().is_some() {
+                self.store(last, Some(self.watch.id));
             }
             responses.extend(new);
         }
@@ -164,18 +175,35 @@ impl WatchedMachine {
     fn change_leases(&mut self, at: LogId, change: impl FnOnce(&mut Leases, &Checker)) {
         let Some(leases) = &mut self.leases else { return };
         change(leases, &self.watch.checker);
-        if self.commands_to_store(1) > 0 {
-            self.store(at);
+        if self.commands_to_store(1) > 0 || self.database().is_some() {
+            self.store(at, Some(self.watch.id));
         }
     }
 
     /// Stores the state if the state machine is durable.
-    fn store(&self, log_id: LogId) {
+    fn store(&self, log_id: LogId, owner: Option<NodeId>) {
         let Some(Durable { registers, stored, .. }) = &self.durable else { return };
         let values = registers.lock().clone();
-        let state =
-            Stored { log_id, at: self.at, chain: self.chain, leases: self.leases.clone(), values };
-        *stored.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        let leases = self.leases.clone();
+        let state = Stored { log_id, owner, at: self.at, chain: self.chain, leases, values };
+        match self.database() {
+            Some(mut database) => database.store(state),
+            None => *stored.lock().unwrap_or_else(PoisonError::into_inner) = state,
+        }
+    }
+
+    fn database(&self) -> Option<MutexGuard<'_, Database>> {
+        let database = self.durable.as_ref()?.database.as_ref()?;
+        Some(database.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Checks that a server changes only a database that it has claimed.
+    fn check_owner(&self) {
+        let Some(owner) = self.database().map(|database| database.current().owner) else { return };
+        let id = self.watch.id;
+        self.watch.checker.lock().check(Invariant::StateMachineSafety, owner == Some(id), || {
+            format!("server {id} applies commands to the database of {owner:?}")
+        });
     }
 }
 
@@ -186,10 +214,15 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn applied(&mut self) -> Result<LogId, BoxError> {
-        let Some(Durable { registers, stored, .. }) = &self.durable else {
+        let in_database = self.database().map(|database| database.current().clone());
+        let Some(Durable { registers, stored, is_open, .. }) = &mut self.durable else {
             return self.inner.applied().await;
         };
-        let stored = stored.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let stored = in_database
+            .unwrap_or_else(|| stored.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        if std::mem::replace(is_open, true) {
+            return Ok(stored.log_id);
+        }
         (self.at, self.chain) = (stored.at, stored.chain);
         self.leases = stored.leases.or_else(|| self.leases.take());
         *registers.lock() = stored.values;
@@ -197,6 +230,21 @@ impl StateMachine for WatchedMachine {
             self.watch.checker.kept_state(stored.log_id);
         }
         Ok(stored.log_id)
+    }
+
+    async fn sync(&mut self) -> Result<LogId, BoxError> {
+        let Some(mut database) = self.database() else { return Ok(LogId::default()) };
+        let syncs_late = self.durable.as_ref().is_some_and(|durable| durable.syncs_late);
+        let is_late = syncs_late && self.watch.process.random().is_multiple_of(2);
+        let synced = database.sync(is_late);
+        if synced < database.current().log_id {
+            self.watch.checker.sometimes("a database had not synced yet");
+        }
+        Ok(synced)
+    }
+
+    async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
+        Ok(self.database().map_or(owner, |mut database| database.claim(owner)))
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
@@ -249,7 +297,11 @@ impl StateMachine for WatchedMachine {
         let inner = self.inner.snapshot().await?;
         let (at, chain, watch) = (self.at, self.chain, self.watch.clone());
         let leases = self.leases.as_ref().map(Leases::encode).unwrap_or_default();
-        Ok(Box::new(WatchedSnapshot { inner, at, chain, leases, is_readable, watch }))
+        let sized = self.durable.as_ref().filter(|durable| durable.has_size);
+        let head = HEAD_BYTES + leases.len() + watch.state_bytes;
+        let size =
+            sized.map(|durable| (head + 8 + 16 * durable.registers.lock().values.len()) as u64);
+        Ok(Box::new(WatchedSnapshot { inner, at, chain, leases, is_readable, size, watch }))
     }
 
     async fn restore(
@@ -278,9 +330,15 @@ impl StateMachine for WatchedMachine {
         } else {
             checker.restored(*id, self.at, self.chain, meta.log_id);
         }
-        self.watch.busy("a server crashed while it restored a snapshot").await;
+        let situation = match self.database() {
+            Some(_) => "a server crashed while it restored a database",
+            None => "a server crashed while it restored a snapshot",
+        };
+        self.watch.busy(situation).await;
         let restored = self.inner.restore(meta, snapshot).await;
-        self.store(meta.log_id);
+        if restored.is_ok() || self.database().is_none() {
+            self.store(meta.log_id, None);
+        }
         checker.busy(*id, None);
         restored
     }
@@ -295,11 +353,20 @@ struct WatchedSnapshot {
     chain: u64,
     leases: Vec<u8>,
     is_readable: bool,
+    size: Option<u64>,
     watch: Watch,
 }
 
 #[async_trait]
 impl Snapshot for WatchedSnapshot {
+    async fn size(&mut self) -> Result<Option<u64>, BoxError> {
+        self.watch.checker.sometimes(match self.size {
+            Some(_) => "a state was read from a database",
+            None => "a database was copied to a file",
+        });
+        Ok(self.size)
+    }
+
     async fn write_to(
         self: Box<Self>,
         sink: &mut (dyn AsyncWrite + Send + Unpin),
@@ -323,7 +390,7 @@ impl Snapshot for WatchedSnapshot {
 pub(crate) struct Registers(Arc<Mutex<Values>>);
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Values {
+pub(crate) struct Values {
     values: BTreeMap<u64, u64>,
     /// The index of the last applied command.
     at: u64,
@@ -378,6 +445,10 @@ impl Registers {
     pub(crate) fn read(&self, key: u64) -> (Option<u64>, u64) {
         let values = self.lock();
         (values.values.get(&key).copied(), values.at)
+    }
+
+    pub(crate) fn of(stored: &Stored) -> Self {
+        Self(Arc::new(Mutex::new(stored.values.clone())))
     }
 
     /// Returns whether two servers have the same state.

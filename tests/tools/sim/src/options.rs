@@ -68,6 +68,9 @@ pub struct Options {
     pub snapshot_ms: u64,
     /// `true` if the state machines are durable.
     pub durable_state: bool,
+    /// `true` if the state machines are databases that sync, so that servers write marks. Only in
+    /// runs with one group and with `batches`.
+    pub database: bool,
     /// The additional duration of a read from a log, at most, in microseconds.
     pub read_us: u64,
     /// The size of a log segment in bytes.
@@ -186,6 +189,7 @@ impl Default for Options {
             trailing: 10,
             snapshot_ms: 0,
             durable_state: false,
+            database: false,
             read_us: 0,
             segment_bytes: 64 << 10,
             appends_in_flight: 256,
@@ -309,6 +313,7 @@ impl Options {
         if options.batches && !options.is_overloaded {
             options.lease_every = stream(seed, Stream::Time).choice([0, 0, 0, 8, 100]).unwrap_or(0);
         }
+        options.database = !options.is_overloaded && stream(seed, Stream::Database).u8(..5) == 0;
         let mut rng = stream(seed, Stream::Units);
         options.unit_commands = *rng.choice([0, 3, 20].iter()).unwrap_or(&0);
         options
@@ -538,7 +543,8 @@ impl Options {
             _ if !self.batches => 1,
             1 if self.has(Kind::Upgrade) => 1,
             2 if self.has(Kind::Upgrade) && self.lease_every > 0 => 2,
-            _ => 3,
+            2 if self.has(Kind::Upgrade) && self.database => 3,
+            _ => 4,
         }
     }
 
@@ -572,6 +578,11 @@ impl Options {
             config.apply_stall_timeout = 2 * self.election_timeout();
         }
         config.kontiki_version = self.kontiki_version(NEWEST_RELEASE);
+        if self.database && !self.has(Kind::Upgrade) {
+            // Only marks let a transfer exceed this limit.
+            config.max_trailing_bytes = 200 * self.trailing;
+            config.max_log_bytes = Config::default().max_log_bytes;
+        }
         config.lease_reads = self.lease_reads;
         config.exactly_once = self.sessions.is_some();
         config.sessions = self.sessions.map(SessionLimits::from).unwrap_or_default();

@@ -37,6 +37,8 @@ pub(crate) enum Stream {
     DroppedCalls = 42,
     RareDiskFaults = 43,
     Time = 44,
+    Database = 45,
+    DatabaseFaults = 46,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -21,6 +21,7 @@ use crate::options::{DiskKind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
 use crate::random::{Stream, stream};
 
+mod databases;
 mod end;
 mod faults;
 mod formed_again;

@@ -24,6 +24,8 @@ pub(crate) struct WatchedSnapshots {
     pub(crate) id: NodeId,
     pub(crate) checker: Checker,
     pub(crate) failures: Arc<DiskFailures>,
+    /// `true` if the release of the server can read marks.
+    pub(crate) knows_marks: bool,
 }
 
 /// What a snapshot contains.
@@ -62,7 +64,8 @@ impl SnapshotStore for WatchedSnapshots {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
         let inner = self.inner.create(meta).await?;
         let (id, checker, failures) = (self.id, self.checker.clone(), Arc::clone(&self.failures));
-        Ok(Box::new(WatchedSink { inner, written: Vec::new(), id, checker, failures }))
+        let (written, knows_marks) = (Vec::new(), self.knows_marks);
+        Ok(Box::new(WatchedSink { inner, written, id, checker, failures, knows_marks }))
     }
 
     async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
@@ -93,14 +96,16 @@ struct WatchedSink {
     id: NodeId,
     checker: Checker,
     failures: Arc<DiskFailures>,
+    knows_marks: bool,
 }
 
 #[async_trait]
 impl SnapshotSink for WatchedSink {
     async fn commit(self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
-        let Self { inner, written, id, checker, failures } = *self;
+        let Self { inner, written, id, checker, failures, knows_marks } = *self;
         let meta = inner.commit().await?;
         failures.written(meta.log_id);
+        checker.stored_file(id, meta.log_id, &written, knows_marks);
         if let Some(content) = SnapshotContent::read(&meta, &written) {
             checker.stored(id, &content);
         }

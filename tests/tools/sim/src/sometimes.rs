@@ -73,6 +73,8 @@ pub enum Cause {
     Snapshots,
     /// Commands that request leases.
     Deadlines,
+    /// State machines that sync a database.
+    Databases,
 }
 
 impl Cause {
@@ -81,6 +83,7 @@ impl Cause {
         match self {
             Self::AnyFault => options.switch_off(&Kind::ALL),
             Self::Comparisons => options.compare_states = false,
+            Self::Databases => options.database = false,
             Self::Deadlines => options.lease_every = 0,
             Self::Descriptors => options.spare_descriptors = 0,
             Self::Files => options.disk = DiskKind::Objects,
@@ -118,8 +121,8 @@ pub(crate) fn is_known(name: &str) -> bool {
 }
 
 use Cause::{
-    AnyFault, Comparisons, Deadlines, Descriptors, Files, Http, Kinds, Leases, Load, Number,
-    Others, Priorities, Queues, Sessions, SlowLinks, Snapshots,
+    AnyFault, Comparisons, Databases, Deadlines, Descriptors, Files, Http, Kinds, Leases, Load,
+    Number, Others, Priorities, Queues, Sessions, SlowLinks, Snapshots,
 };
 use Kind::{
     AimedCrash, Application, BitFlip, Clock, Crash, DiskFailure, Membership, Message, Partition,
@@ -135,7 +138,21 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 129] = [
+const SOMETIMES: [Sometimes; 143] = [
+    one("a database had not synced yet", Databases),
+    one("a database lost commands that it had not synced", Databases),
+    one("a database was copied to a file", Databases),
+    one("a database was deleted", Databases),
+    one("a database was replaced by an old copy", Databases),
+    one("a mark followed entries without a command", Databases),
+    one("a mark was damaged", Databases),
+    one("a mark was written", Databases),
+    one("a server crashed while it restored a database", Databases),
+    one("a server did not start with a wrong database", Databases),
+    one("a server got the database of another one", Databases),
+    one("a server lost its log, but not its database", Databases),
+    one("a state was read from a database", Databases),
+    one("a transfer of a database was cut", Databases),
     one("a lease expired", Deadlines),
     one("a backup could not be restored", Kinds(&[Restore])),
     one("a backup replaced the state", Kinds(&[Restore])),

@@ -2,11 +2,14 @@
 //! faults if whole messages are transferred.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fastrand::Rng;
+use futures::io::AsyncReadExt as _;
+use futures::{TryStreamExt as _, stream};
 use kontiki::runtime::sim::SimProcess;
 use kontiki::runtime::{ByteReader, Runtime as _};
 use kontiki::transport::{
@@ -37,6 +40,8 @@ struct State {
     misdelivery_ppm: u32,
     echo_ppm: u32,
     stranger_ppm: u32,
+    /// The number of bytes within which half of all transfers are cut, or 0.
+    cut_within: u64,
     cuts: BTreeSet<(u64, u64)>,
     planned_crashes: BTreeMap<u64, Moment>,
     /// Servers that are to be isolated at a moment, and for how long.
@@ -68,6 +73,7 @@ impl Links {
             misdelivery_ppm: options.misdelivery_ppm,
             echo_ppm: options.echo_ppm,
             stranger_ppm: options.stranger_ppm,
+            cut_within: 0,
             cuts: BTreeSet::new(),
             planned_crashes: BTreeMap::new(),
             planned_isolations: BTreeMap::new(),
@@ -137,6 +143,11 @@ impl Links {
     /// Returns the delay of a message that is sent now.
     fn delay_of(&self, from: u64, to: u64, now: Duration) -> Option<Duration> {
         self.lock().clogs.get(&(from, to)).and_then(|until| until.checked_sub(now))
+    }
+
+    /// Cuts half of all transfers within this number of bytes. 0 cuts none.
+    pub(crate) fn cut_transfers_within(&self, bytes: u64) {
+        self.lock().cut_within = bytes;
     }
 
     /// Returns the time that it takes to send this many bytes of a stream.
@@ -255,6 +266,28 @@ pub(crate) fn server_at(address: &str) -> Option<u64> {
 }
 
 impl WatchedTransport {
+    /// Lets the body of a transfer fail at any byte. Further bytes are read, and lost on the way.
+    fn cut_sometimes(&self, body: ByteReader) -> ByteReader {
+        let mut state = self.links.lock();
+        let within = state.cut_within;
+        if within == 0 || state.rng.bool() {
+            return body;
+        }
+        let (mut body, checker) = (body.take(state.rng.u64(..within)), self.checker.clone());
+        let read = async move {
+            let mut bytes = Vec::new();
+            body.read_to_end(&mut bytes).await?;
+            let lost = body.into_inner().read(&mut [0; 1_000]).await?;
+            let cut = (lost > 0).then(|| {
+                checker.sometimes("a transfer of a database was cut");
+                Err(io::ErrorKind::ConnectionReset.into())
+            });
+            let bytes = Some(bytes).filter(|bytes| !bytes.is_empty());
+            Ok::<_, io::Error>(stream::iter(bytes.map(Ok::<_, io::Error>).into_iter().chain(cut)))
+        };
+        Box::pin(Box::pin(stream::once(read).try_flatten()).into_async_read())
+    }
+
     /// Applies message faults. Returns the receiver, or `None` if the message is lost.
     fn apply_faults(&self, peer: &Peer, message: &Message) -> Option<Peer> {
         let from = self.process.id();
@@ -525,6 +558,7 @@ impl Transport for WatchedTransport {
             }),
             false => body,
         };
+        let body = self.cut_sometimes(body);
         let sent = self.inner.send_stream(peer, head, body).await;
         self.checker.note(|| format!("{} -> {} snapshot ended: {sent:?}", self.id, peer.address));
         self.sim.record_event("snapshot done", &[12, from, to, u64::from(sent.is_ok())]);

@@ -148,6 +148,7 @@ impl Checker {
         state.check_pending_changes(id, batch);
         state.follow_batches(batch);
         state.check_time_entries(id, batch);
+        state.check_older_mark(id, batch);
         let disk = state.disks.entry(id).or_default();
         if let Some(first) = batch.entries.first() {
             let replaced = disk.last() + 1;

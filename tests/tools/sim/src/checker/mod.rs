@@ -17,6 +17,7 @@ mod autopilot;
 mod commands;
 mod disk;
 mod leadership;
+mod marks;
 mod members;
 mod positions;
 mod quorum;
@@ -78,7 +79,7 @@ pub enum Invariant {
     /// A snapshot or a backup contains the state at its log index.
     SnapshotIsPrefix = 10,
     /// Snapshot index <= applied index <= commit index <= last index. A server applies only entries
-    /// that are on its disk.
+    /// that are on its disk. Its log reaches back to the mark before the newest one.
     IndexesInOrder = 11,
     /// The history of the clients is linearizable.
     Linearizable = 12,
@@ -236,6 +237,10 @@ pub(crate) struct State {
     failed_commands: BTreeSet<LogId>,
     /// Servers on whose disk synced data was damaged.
     damaged: BTreeSet<NodeId>,
+    /// The position of the newest snapshot of each server, and whether it is a mark.
+    newest_files: BTreeMap<NodeId, (LogId, bool)>,
+    /// The run has databases, but no mark yet. Its log is too short for other snapshots.
+    waits_for_marks: bool,
 }
 
 /// Counters of a run.
@@ -323,6 +328,8 @@ impl Checker {
             roles: BTreeMap::new(),
             failed_commands: BTreeSet::new(),
             damaged: BTreeSet::new(),
+            newest_files: BTreeMap::new(),
+            waits_for_marks: options.database,
         })))
     }
 

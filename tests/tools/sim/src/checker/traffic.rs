@@ -35,6 +35,9 @@ impl Checker {
     /// leader compacts its log too early, it sends snapshots in an endless loop.
     pub(crate) fn snapshot_arrived(&self, to: NodeId, term: u64) {
         let mut state = self.lock();
+        if state.waits_for_marks {
+            return;
+        }
         let arrived = state.traffic.snapshots.entry(to).or_insert((term, 0));
         *arrived = if arrived.0 == term { (term, arrived.1 + 1) } else { (term, 1) };
         let count = arrived.1;

@@ -57,7 +57,8 @@ impl Cluster {
         };
         let (id, checker) = (self.id(n), self.checker.clone());
         let failures = self.disk_failures(n);
-        let snapshots = WatchedSnapshots { inner: snapshots, id, checker, failures };
+        let knows_marks = self.options.kontiki_version(self.release(n)) >= 4;
+        let snapshots = WatchedSnapshots { inner: snapshots, id, checker, failures, knows_marks };
         (Box::new(log), Arc::new(snapshots))
     }
 

@@ -94,6 +94,7 @@ impl Run {
             | Fault::StateDiskFull { .. }
             | Fault::SyncFails { .. }
             | Fault::Wipe { .. } => self.disk_fault(&fault, now),
+            Fault::Database { server, fault } => self.database_fault(server, fault, now),
             Fault::Upgrade { server, release } => {
                 self.cluster.set_release(server, release);
                 self.crash(server, now + 50);
@@ -406,7 +407,7 @@ impl Run {
 
     /// Returns whether the cluster survives if this server loses its data. The fault model excludes
     /// that a quorum loses its data.
-    fn can_lose_data(&mut self, n: u64) -> bool {
+    pub(super) fn can_lose_data(&mut self, n: u64) -> bool {
         let cluster = Arc::clone(&self.cluster);
         let membership = cluster.checker.membership();
         // A server that has returned as a voter does not count as lost, unless its damage may
@@ -423,6 +424,7 @@ impl Run {
         known
             && settled
             && self.lost.is_empty()
+            && (!cluster.options.database || cluster.can_lose_database())
             && membership.voters().count() >= 3
             && cluster.groups.are_complete()
     }

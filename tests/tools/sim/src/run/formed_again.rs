@@ -54,7 +54,11 @@ impl Cluster {
         let process = self.sim.process(old);
         let stores = self.stores(old, &process).await?;
         // The old snapshots contain the head of the watched state machine.
-        let kept = self.start_unwatched(old, stores, Box::new(Stateless)).await?;
+        let machine: Box<dyn StateMachine> = match self.options.database {
+            true => Box::new(self.unwatched_machine(old)),
+            false => Box::new(Stateless),
+        };
+        let kept = self.start_unwatched(old, stores, machine).await?;
         let before = kept.status().last;
         let mut new = Vec::new();
         for n in (1..=self.options.voters).filter(|&n| n != old) {

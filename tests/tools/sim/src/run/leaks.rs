@@ -19,13 +19,15 @@ impl Run {
             // A removed server takes no further snapshots, so it may keep one that the next one
             // would delete.
             let is_removed = cluster.raft(n).is_some_and(|raft| raft.status().removed.is_some());
+            let marks = if cluster.options.database { 2 } else { 0 };
+            let kept = cluster.options.snapshots_to_keep.max(marks);
             let counts = [
                 ("connections", cluster.sim.connections(n), MAX_CONNECTIONS * others),
                 ("open files", cluster.sim.open_files(n), MAX_OPEN_FILES),
                 (
                     "snapshots",
                     cluster.snapshots(n),
-                    SENT_SNAPSHOTS + cluster.options.snapshots_to_keep + usize::from(is_removed),
+                    SENT_SNAPSHOTS + kept + usize::from(is_removed),
                 ),
                 ("tasks", cluster.sim.tasks(n), MAX_TASKS + MAX_CONNECTIONS * others),
             ];

@@ -10,7 +10,7 @@ use kontiki::recovery::{RecoveryError, StoppedServer};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::transport::Bound;
-use kontiki::{BoxError, ClusterId, Command, NodeId, Snapshot, StateMachine};
+use kontiki::{BoxError, ClusterId, Command, LogId, NodeId, Snapshot, StateMachine};
 
 use super::Run;
 use crate::checker::Invariant;
@@ -102,6 +102,14 @@ impl Cluster {
         StoppedServer::new(log, snapshots).await
     }
 
+    /// Returns a state machine that is empty, or has the state in the database of a server.
+    pub(super) fn unwatched_machine(&self, n: u64) -> Unwatched {
+        let database = self.database(n);
+        let (inner, applied) = (Registers::of(database.current()), database.current().log_id);
+        let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
+        Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes }
+    }
+
     /// Returns whether the survivor has the same state as before.
     async fn serve_recovered(self: Arc<Self>) -> Result<bool, BoxError> {
         let members = self.checker.membership();
@@ -114,10 +122,8 @@ impl Cluster {
         let Some((_, n)) = best else { return Ok(true) };
         let cluster = ClusterId::from_random(1, 2);
         self.read_stopped(n).await?.recover(cluster).await?;
-        let registers = Registers::default();
-        let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
-        let state_bytes = leases + self.options.state_bytes;
-        let machine = Unwatched { inner: registers.clone(), state_bytes };
+        let machine = self.unwatched_machine(n);
+        let registers = machine.inner.clone();
         let stores = self.stores(n, &self.sim.process(n)).await?;
         let raft = self.start_unwatched(n, stores, Box::new(machine)).await?;
         raft.ensure_linearizable().await?;
@@ -129,13 +135,18 @@ impl Cluster {
 }
 
 /// Reads the commands and snapshots of the simulator, but reports nothing to the checker.
-struct Unwatched {
+pub(super) struct Unwatched {
     inner: Registers,
+    applied: LogId,
     state_bytes: usize,
 }
 
 #[async_trait]
 impl StateMachine for Unwatched {
+    async fn applied(&mut self) -> Result<LogId, BoxError> {
+        Ok(self.applied)
+    }
+
     async fn apply(&mut self, mut commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         for command in &mut commands {
             command.data.try_get_u64_le()?;

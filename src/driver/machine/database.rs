@@ -1,0 +1,131 @@
+//! What the task of the state machine does for a state in a database: it lets the database sync
+//! before a mark is written, claims it for this server, and captures it for others.
+
+use std::sync::Arc;
+
+use super::applier::{Applier, Database};
+use super::disk_failure::{disk_failed, is_disk_failure};
+use crate::common::error_chain::Chain;
+use crate::common::id::LogId;
+use crate::common::version::Version;
+use crate::driver::jobs::{call_application, spawn_job};
+use crate::driver::messages::{JobDone, SaveError};
+use crate::driver::snapshots::save::{Mark, export, write_mark};
+use crate::error::StopReason;
+use crate::membership::Membership;
+use crate::results::database::DatabaseMismatch;
+use crate::state::machine::{BoxError, Snapshot};
+use crate::storage::SnapshotMeta;
+
+impl Applier {
+    /// Starts to write a mark if the state is in a database, and otherwise a snapshot.
+    pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
+        self.report_changes().await?;
+        // Older releases cannot read marks. The first snapshot of a cluster has version 1, so it
+        // contains all that the database had before.
+        let version = Membership::decode(meta.system.clone()).unwrap_or_default().version();
+        let synced = match version.kontiki >= Version::MARKS {
+            true => self.sync().await?,
+            false => LogId::default(),
+        };
+        if synced == LogId::default() {
+            return Ok(self.capture(meta).await);
+        }
+        // Only the state machine knows whether a deadline or a new membership has changed it.
+        let applied = call_application(self.machine.lock().await.applied()).await;
+        let applied = applied.map_err(|error| failed("applied", &error))?;
+        let needs = applied.max(self.database.last_command);
+        let newest = (meta, Mark { needs, sessions: self.sessions.encode_without_responses() });
+        let (meta, mark) = match self.database.unsynced.take() {
+            Some(earlier) if synced < needs => earlier,
+            _ => newest,
+        };
+        if synced < mark.needs {
+            self.shared.job_done(JobDone::NotSynced { synced, needs: mark.needs });
+            self.database.unsynced = Some((meta, mark));
+            return Ok(JobDone::Spawned);
+        }
+        let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
+        spawn_job(&*self.runtime, &self.shared, async move {
+            JobDone::SnapshotTaken(write_mark(&*snapshots, &shared, meta, &mark).await)
+        });
+        Ok(JobDone::Spawned)
+    }
+
+    /// Captures the state `copies` times, for another server or a backup.
+    pub(super) async fn export(
+        &mut self,
+        meta: SnapshotMeta,
+        copies: usize,
+    ) -> Result<JobDone, StopReason> {
+        self.report_changes().await?;
+        let states = match self.capture_copies(meta.log_id, copies).await {
+            Ok(states) => states,
+            Err(reason) => {
+                self.shared.job_done(JobDone::SnapshotTaken(Err(SaveError::State(reason))));
+                return Ok(JobDone::Spawned);
+            }
+        };
+        // A file at this position may follow, and no older mark must be written after it.
+        self.database.unsynced = None;
+        let before_upload = self.upload.as_ref().map(|upload| upload.sessions.clone());
+        let sessions = before_upload.unwrap_or_else(|| self.sessions.encode());
+        let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
+        spawn_job(&*self.runtime, &self.shared, async move {
+            export(&*snapshots, &shared, meta, sessions, states).await
+        });
+        Ok(JobDone::Spawned)
+    }
+
+    async fn capture_copies(
+        &mut self,
+        at: LogId,
+        copies: usize,
+    ) -> Result<Vec<Box<dyn Snapshot>>, String> {
+        if self.upload.is_some() {
+            let applied = call_application(self.machine.lock().await.applied()).await;
+            if applied.map_err(|error| Chain(&*error).to_string())? > at {
+                return Err("the state has changed during a restoration that has not ended".into());
+            }
+        }
+        let mut states = Vec::new();
+        for _ in 0..copies {
+            states.push(self.capture_machine().await?);
+        }
+        Ok(states)
+    }
+
+    /// Makes this server the owner of the state. Stops the node if it has another one.
+    pub(super) async fn claim(&mut self) -> Result<(), StopReason> {
+        let id = self.shared.id();
+        let owner = call_application(self.machine.lock().await.claim(id)).await;
+        let owner = owner.map_err(|error| failed("claim", &error))?;
+        if owner != id {
+            let mismatch = DatabaseMismatch::OtherOwner { owner, id };
+            return Err(StopReason::StateMachine(mismatch.to_string().into()));
+        }
+        self.database.is_claimed = true;
+        Ok(())
+    }
+
+    /// Claims a state that has replaced the one before. Returns whether it is in a database.
+    pub(super) async fn adopt_restored(&mut self) -> Result<bool, StopReason> {
+        self.database = Database::default();
+        self.claim().await?;
+        Ok(self.sync().await? != LogId::default())
+    }
+
+    /// A failure stops the node. A second sync might succeed without having written anything.
+    async fn sync(&mut self) -> Result<LogId, StopReason> {
+        let synced = call_application(self.machine.lock().await.sync()).await;
+        synced.map_err(|error| failed("sync", &error))
+    }
+}
+
+fn failed(method: &str, error: &BoxError) -> StopReason {
+    let problem = format!("`{method}` failed: {}", Chain(&**error));
+    match is_disk_failure(&**error) {
+        true => disk_failed(&problem),
+        false => StopReason::StateMachine(problem.into()),
+    }
+}

@@ -1,0 +1,309 @@
+//! A captured state of a database that is read like a stored snapshot, without a file.
+//!
+//! The state machine writes only while the reader polls, and the state is released when the reader
+//! is dropped. It cannot be read twice, so [`LiveState`] keeps its last bytes for a transfer that
+//! is interrupted.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use futures::io::{AsyncRead, AsyncWriteExt as _};
+use futures::task::AtomicWaker;
+use futures::{Stream, TryStreamExt as _};
+use sha2::{Digest as _, Sha256};
+
+use super::checked_write::{Inspect, write_checked};
+use crate::common::limits::Limits;
+use crate::common::lock::lock;
+use crate::runtime::{BoxFuture, ByteReader};
+use crate::state::machine::{Decoder, Snapshot};
+use crate::transport::ReceivedPart;
+
+/// Returns the content of a snapshot: `head`, and then the state. The reader fails unless both
+/// together have this `size`.
+pub(super) fn read_captured(
+    head: Bytes,
+    state: Box<dyn Snapshot>,
+    size: u64,
+    decoder: Option<Arc<dyn Decoder>>,
+) -> ByteReader {
+    let written = Arc::<Mutex<Written>>::default();
+    let shared = Arc::clone(&written);
+    let writing = async move {
+        let write = |cx: &mut Context<'_>, bytes: &[u8]| lock(&shared).add(cx, bytes, size);
+        let mut sink = Inspect(write);
+        sink.write_all(&head).await.map_err(|error| error.to_string())?;
+        write_checked(state, &mut sink, decoder).await?;
+        match size - lock(&shared).total {
+            0 => Ok(()),
+            missing => Err(format!("the state is {missing} bytes shorter than its `size`")),
+        }
+    };
+    Box::pin(Chunks { writing: Some(Box::pin(writing)), written, size }.into_async_read())
+}
+
+struct Chunks {
+    /// `None` once the state is written.
+    writing: Option<BoxFuture<'static, Result<(), String>>>,
+    written: Arc<Mutex<Written>>,
+    size: u64,
+}
+
+#[derive(Default)]
+struct Written {
+    chunk: BytesMut,
+    total: u64,
+}
+
+impl Written {
+    fn add(&mut self, cx: &Context<'_>, bytes: &[u8], size: u64) -> Poll<io::Result<usize>> {
+        if self.total + bytes.len() as u64 > size {
+            return Poll::Ready(Err(io::Error::other("the state is longer than its `size`")));
+        }
+        let len = bytes.len().min(CHUNK_BYTES - self.chunk.len());
+        if len == 0 && !bytes.is_empty() {
+            // The reader takes the chunk before it polls again.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.chunk.extend_from_slice(&bytes[..len]);
+        self.total += len as u64;
+        Poll::Ready(Ok(len))
+    }
+}
+
+impl Stream for Chunks {
+    type Item = io::Result<Bytes>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(writing) = &mut self.writing else { return Poll::Ready(None) };
+        if let Poll::Ready(result) = writing.as_mut().poll(cx) {
+            self.writing = None;
+            result.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
+        }
+        let mut written = lock(&self.written);
+        // A reader that knows the size would not notice an error after the last byte.
+        if self.writing.is_some() && (written.chunk.is_empty() || written.total == self.size) {
+            return Poll::Pending;
+        }
+        Poll::Ready(Some(Ok(std::mem::take(&mut written.chunk).freeze())))
+    }
+}
+
+/// A state that is sent to one server. Its readers fail when it is dropped.
+pub(super) struct LiveState(Arc<Mutex<Window>>);
+
+/// The chunks that were read last.
+struct Window {
+    rest: ByteReader,
+    chunks: VecDeque<Bytes>,
+    /// The offsets of the first byte of `chunks`, and of the byte after them.
+    start: u64,
+    end: u64,
+    /// The hash of the bytes before `start`.
+    hash: Sha256,
+    /// The number of the last reader. A transport may still have earlier ones.
+    reader: u64,
+    /// The state machine does not wake a reader that was replaced, or after it was dropped.
+    waker: AtomicWaker,
+    /// No transfer can be completed with this state.
+    is_useless: bool,
+    limits: Arc<Limits>,
+}
+
+impl LiveState {
+    pub(super) fn new(rest: ByteReader, limits: Arc<Limits>) -> Self {
+        let (chunks, hash, waker) = Default::default();
+        let window = Window {
+            rest,
+            chunks,
+            start: 0,
+            end: 0,
+            hash,
+            reader: 0,
+            waker,
+            is_useless: false,
+            limits,
+        };
+        Self(Arc::new(Mutex::new(window)))
+    }
+
+    pub(super) fn source(&self) -> LiveSource {
+        LiveSource(Arc::downgrade(&self.0))
+    }
+
+    /// Returns the number of bytes that the state machine has written.
+    pub(super) fn written(&self) -> u64 {
+        lock(&self.0).end
+    }
+
+    pub(super) fn is_useless(&self) -> bool {
+        lock(&self.0).is_useless
+    }
+}
+
+/// The access of a transfer to a [`LiveState`].
+#[derive(Clone)]
+pub(super) struct LiveSource(Weak<Mutex<Window>>);
+
+impl LiveSource {
+    /// Returns the bytes from `from` on, unless these were dropped.
+    pub(super) fn open(&self, from: u64) -> Option<ByteReader> {
+        let window = self.0.upgrade()?;
+        let mut window = lock(&window);
+        window.reader += 1;
+        window.waker.wake();
+        let reader = LiveReader { source: self.clone(), number: window.reader, at: from };
+        (window.start..=window.end).contains(&from).then(|| Box::pin(reader) as ByteReader)
+    }
+
+    /// Returns whether the state begins with `part`, and can be read from its end on.
+    pub(super) fn begins_with(&self, part: ReceivedPart) -> bool {
+        let Some(window) = self.0.upgrade() else { return false };
+        let window = lock(&window);
+        let Some(mut rest) = part.bytes.checked_sub(window.start) else { return false };
+        let mut hash = window.hash.clone();
+        for chunk in &window.chunks {
+            let len = usize::try_from(rest).unwrap_or(usize::MAX).min(chunk.len());
+            hash.update(&chunk[..len]);
+            rest -= len as u64;
+        }
+        rest == 0 && hash.finalize() == part.digest.into()
+    }
+
+    /// Records that the receiver needs bytes that were dropped.
+    pub(super) fn give_up(&self) {
+        if let Some(window) = self.0.upgrade() {
+            lock(&window).is_useless = true;
+        }
+    }
+}
+
+struct LiveReader {
+    source: LiveSource,
+    number: u64,
+    at: u64,
+}
+
+impl AsyncRead for LiveReader {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let ended = || Poll::Ready(Err(io::Error::other("the transfer has ended")));
+        let Some(window) = self.source.0.upgrade() else { return ended() };
+        let mut window = lock(&window);
+        if window.reader != self.number || window.is_useless {
+            return ended();
+        }
+        window.waker.register(cx.waker());
+        if self.at == window.end {
+            let len = into.len().min(CHUNK_BYTES);
+            let read = ready!(window.rest.as_mut().poll_read(cx, &mut into[..len]));
+            window.is_useless = read.is_err();
+            let len = read?;
+            window.push(&into[..len]);
+            self.at = window.end;
+            return Poll::Ready(Ok(len));
+        }
+        let len = window.copy(self.at, into);
+        self.at += len as u64;
+        Poll::Ready(Ok(len))
+    }
+}
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        self.waker.wake();
+    }
+}
+
+impl Window {
+    /// Adds bytes that were read.
+    fn push(&mut self, bytes: &[u8]) {
+        while self.limits.max_resent_bytes.is_exceeded(self.end - self.start)
+            && let Some(oldest) = self.chunks.pop_front()
+        {
+            self.hash.update(&oldest);
+            self.start += oldest.len() as u64;
+        }
+        self.end += bytes.len() as u64;
+        self.chunks.extend((!bytes.is_empty()).then(|| Bytes::copy_from_slice(bytes)));
+    }
+
+    /// Copies bytes from the offset `at` on, up to the end of their chunk.
+    fn copy(&self, at: u64, into: &mut [u8]) -> usize {
+        let mut start = self.end;
+        for chunk in self.chunks.iter().rev() {
+            start -= chunk.len() as u64;
+            if let Some(skip) = at.checked_sub(start) {
+                let rest = &chunk[usize::try_from(skip).expect("it is within the chunk")..];
+                let len = rest.len().min(into.len());
+                into[..len].copy_from_slice(&rest[..len]);
+                return len;
+            }
+        }
+        unreachable!("only the last reader drops chunks, and only those that it has read")
+    }
+}
+
+const CHUNK_BYTES: usize = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use futures::executor::block_on;
+    use futures::io::AsyncReadExt as _;
+
+    use super::*;
+    use crate::state::blocking::Captured;
+
+    fn content(len: usize) -> Vec<u8> {
+        let mut rng = fastrand::Rng::with_seed(1);
+        (0..len).map(|_| rng.u8(..)).collect()
+    }
+
+    fn live(len: usize, size: usize) -> LiveState {
+        let write = Box::new(move |to: &mut dyn io::Write| Ok(to.write_all(&content(len))?));
+        let state = Box::new(Captured { write, size: None, runtime: None });
+        let mut limits = Limits::default();
+        limits.max_resent_bytes.set_max(2 * CHUNK_BYTES);
+        LiveState::new(read_captured(Bytes::new(), state, size as u64, None), Arc::new(limits))
+    }
+
+    fn part(bytes: &[u8]) -> ReceivedPart {
+        ReceivedPart { bytes: bytes.len() as u64, digest: Sha256::digest(bytes).into() }
+    }
+
+    #[test]
+    fn reader_continues_only_after_the_same_recent_bytes() {
+        let (all, state) = (content(1_000_000), live(1_000_000, 1_000_000));
+        let (source, mut read) = (state.source(), vec![0; 500_000]);
+        let mut first = source.open(0).unwrap();
+        block_on(first.read_exact(&mut read)).unwrap();
+        assert!(source.begins_with(part(&all[..400_000])));
+        assert!(!source.begins_with(part(&all[1..400_001])), "another state");
+        assert!(!source.begins_with(part(&all[..100_000])), "these bytes were dropped");
+        assert!(!source.begins_with(part(&all[..900_000])), "another capture has sent them");
+        assert!(source.open(0).is_none());
+        read.truncate(400_000);
+        block_on(source.open(400_000).unwrap().read_to_end(&mut read)).unwrap();
+        assert!(read == all);
+        block_on(first.read(&mut [0])).unwrap_err();
+    }
+
+    #[test]
+    fn wrong_size_is_an_error_before_the_last_byte() {
+        for (len, size) in [(10, 9), (10, 11), (CHUNK_BYTES + 1, CHUNK_BYTES)] {
+            let state = live(len, size);
+            let mut reader = state.source().open(0).unwrap();
+            let error = block_on(reader.read_exact(&mut vec![0; size])).unwrap_err();
+            assert!(error.to_string().contains("than its `size`"), "{error}");
+            assert!(state.is_useless());
+        }
+    }
+}

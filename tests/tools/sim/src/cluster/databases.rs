@@ -1,0 +1,84 @@
+//! The databases of the servers.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use kontiki::runtime::Runtime as _;
+
+use super::Cluster;
+use crate::database::{Database, DatabaseFault};
+use crate::machine::{Durable, Registers};
+use crate::random::{Stream, stream};
+
+impl Cluster {
+    /// Returns the stored state with which a server starts, if the state machines are durable.
+    pub(super) fn open_durable(&self, n: u64, registers: &Registers) -> Option<Durable> {
+        let (stored, database) =
+            self.with(n, |server| (Arc::clone(&server.stored), Arc::clone(&server.database)));
+        let database = self.options.database.then_some(database);
+        if let Some(database) = &database {
+            let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
+            if database.lose_power(self.sim.process(n).random()) {
+                self.checker.sometimes("a database lost commands that it had not synced");
+            }
+        }
+        if self.with(n, |server| std::mem::take(&mut server.has_damaged_mark)) {
+            self.disk_failures(n).damages_snapshot.store(true, Ordering::Relaxed);
+        }
+        let mut rng = stream(!self.options.seed, Stream::Database);
+        self.options.durable_state.then(|| Durable {
+            in_parts: self.options.batches,
+            registers: registers.clone(),
+            stored,
+            database,
+            syncs_late: rng.u8(..4) == 0,
+            has_size: rng.u8(..4) != 0,
+            is_open: false,
+        })
+    }
+
+    /// Changes the database of a server that is down. The server may not start with it.
+    pub(crate) fn change_database(&self, n: u64, fault: DatabaseFault) {
+        let (situation, database) = match fault {
+            DatabaseFault::Deleted => ("a database was deleted", Database::default()),
+            DatabaseFault::OfOtherServer(other) => {
+                ("a server got the database of another one", self.database(other))
+            }
+            DatabaseFault::OldCopy => {
+                let copy = self.database(n).old_copy(self.sim.process(n).random());
+                ("a database was replaced by an old copy", copy)
+            }
+            DatabaseFault::MarkDamaged => {
+                self.note_disk_failure(n);
+                self.with(n, |server| server.has_damaged_mark = true);
+                return self.checker.sometimes("a mark was damaged");
+            }
+            DatabaseFault::LogLost => return,
+        };
+        self.checker.sometimes(situation);
+        self.set_database(n, database);
+        self.with(n, |server| server.has_changed_database = true);
+    }
+
+    pub(crate) fn set_database(&self, n: u64, database: Database) {
+        self.with(n, |server| server.database = Arc::new(Mutex::new(database)));
+    }
+
+    pub(crate) fn database(&self, n: u64) -> Database {
+        let database = self.with(n, |server| Arc::clone(&server.database));
+        database.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns whether the last loss is repaired: its server has started, and all voters know that
+    /// it votes again. Otherwise, one of them might need the vote of the next lost server.
+    pub(crate) fn can_lose_database(&self) -> bool {
+        let membership = self.checker.membership();
+        let is_known = |n| {
+            let status = self.raft(n).map(|raft| raft.status());
+            let is_current = status.is_some_and(|one| one.membership.index() >= membership.index());
+            is_current || membership.member(self.id(n)).is_none()
+        };
+        let is_changed = self.lock().values().any(|server| server.has_changed_database);
+        !is_changed && self.options.servers().all(is_known)
+    }
+}

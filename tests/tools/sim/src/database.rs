@@ -1,0 +1,85 @@
+//! A database that syncs. After a power failure, it has any state since its last sync.
+
+use kontiki::{LogId, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::machine::Stored;
+
+/// What happens to the database of a server while it is down.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
+pub enum DatabaseFault {
+    /// It is deleted.
+    Deleted,
+    /// The database stays, but the log is lost.
+    LogLost,
+    /// The newest mark cannot be read at the next start.
+    MarkDamaged,
+    /// It is replaced by a copy of that of the server with this number.
+    OfOtherServer(u64),
+    /// It is replaced by an old copy.
+    OldCopy,
+}
+
+/// The disk of a database. Its current state is the last one that was stored.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Database {
+    synced: Stored,
+    unsynced: Vec<Stored>,
+    /// The number of these states that the sync in the background includes.
+    syncing: usize,
+    /// Some earlier synced states, oldest first.
+    copies: Vec<Stored>,
+}
+
+impl Database {
+    pub(crate) fn store(&mut self, state: Stored) {
+        if self.unsynced.len() == MAX_STATES {
+            // It is one state less to which a power failure can return.
+            self.unsynced.remove(MAX_STATES / 2);
+        }
+        self.unsynced.push(state);
+    }
+
+    /// Returns the position that is durable. A late sync ends only before the next call.
+    pub(crate) fn sync(&mut self, is_late: bool) -> LogId {
+        let is_late = is_late && self.synced.log_id != LogId::default();
+        let count = if is_late { self.syncing } else { self.unsynced.len() };
+        self.syncing = self.unsynced.len() - count;
+        if let Some(current) = self.unsynced.drain(..count).next_back() {
+            if self.copies.len() == MAX_STATES {
+                self.copies.remove(1);
+            }
+            self.copies.push(std::mem::replace(&mut self.synced, current));
+        }
+        self.synced.log_id
+    }
+
+    pub(crate) fn claim(&mut self, owner: NodeId) -> NodeId {
+        if self.current().owner.is_none() {
+            self.store(Stored { owner: Some(owner), ..self.current().clone() });
+        }
+        self.current().owner.unwrap_or(owner)
+    }
+
+    /// Returns to one of the states since the last sync. Returns whether commands were lost.
+    pub(crate) fn lose_power(&mut self, random: u64) -> bool {
+        let before = self.current().log_id;
+        self.unsynced
+            .truncate(usize::try_from(random >> 33).unwrap_or(0) % (self.unsynced.len() + 1));
+        self.sync(false) < before
+    }
+
+    /// Returns an earlier database, which is more often a recent one.
+    pub(crate) fn old_copy(&self, random: u64) -> Self {
+        let back = usize::try_from(random >> 33).unwrap_or(0) >> 28 >> (random % 4);
+        let copy = self.copies.iter().rev().nth(back).or_else(|| self.copies.first());
+        Self { synced: copy.cloned().unwrap_or_default(), ..Self::default() }
+    }
+
+    pub(crate) fn current(&self) -> &Stored {
+        self.unsynced.last().unwrap_or(&self.synced)
+    }
+}
+
+const MAX_STATES: usize = 32;
