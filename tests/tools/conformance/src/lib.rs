@@ -5,7 +5,8 @@
 //! All implementations in kontiki pass these suites.
 //!
 //! Most programs need two of its parts: [`typed_state()`] tests their [`State`](kontiki::State),
-//! and a [`Rehearsal`] tests whether a new release applies stored commands like the old one.
+//! and a [`Rehearsal`] tests whether a new release applies stored commands like the old one. For a
+//! state in a database, a [`KillTest`] kills the process at random moments.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -109,6 +110,7 @@ macro_rules! suite {
 mod difference;
 pub mod disk;
 pub mod files;
+mod kills;
 pub mod log_store;
 pub mod net;
 mod rehearsal;
@@ -120,6 +122,7 @@ mod typed_state;
 
 pub use self::disk::Disk;
 pub use self::files::FilesFixture;
+pub use self::kills::KillTest;
 pub use self::log_store::{LogOnDisk, LogStoreFixture};
 pub use self::net::NetFixture;
 pub use self::rehearsal::{Place, Rehearsal, RehearsalError, Rehearsed};

@@ -121,6 +121,8 @@ suite! {
         /// After `restore`, `applied` returns the position of the snapshot, also when the state
         /// machine is opened again.
         restored_position_survives_reopening,
+        /// A snapshot that tells its size has this size, and a second capture has the same bytes.
+        snapshot_has_its_size,
     }
 }
 
@@ -359,6 +361,27 @@ async fn restored_position_survives_reopening(fixture: Arc<dyn StateMachineFixtu
     PASSED
 }
 
+async fn snapshot_has_its_size(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
+    let mut machine = apply_all(&*fixture).await?;
+    let mut first = required(machine.snapshot().await, "`snapshot`")?;
+    let second = required(machine.snapshot().await, "`snapshot`")?;
+    apply_commands(&*fixture, &mut machine, COMMANDS + 1..=2 * COMMANDS, 10).await?;
+    let Some(size) = required(first.size().await, "`size`")? else {
+        return not_applicable("the snapshots do not tell their size");
+    };
+    let (mut one, mut two) = (Sink::default(), Sink::default());
+    required(first.write_to(&mut one).await, "writing a snapshot")?;
+    required(second.write_to(&mut two).await, "writing a snapshot")?;
+    let written = one.bytes.len() as u64;
+    ensure!(written == size, "`size` returned {size}, but {written} bytes were written");
+    ensure!(
+        one.bytes == two.bytes,
+        "two captures of one state differ: {}",
+        first_difference(&one.bytes, &two.bytes)
+    );
+    PASSED
+}
+
 /// Compares two state machines by their snapshots and their responses to further commands.
 async fn compare_state(
     fixture: &dyn StateMachineFixture,
@@ -422,7 +445,7 @@ async fn apply_commands(
 }
 
 /// Awaits a call in which the state machine may read the time of the log.
-async fn with_time<T>(mut call: impl Future<Output = T> + Unpin) -> T {
+pub(super) async fn with_time<T>(mut call: impl Future<Output = T> + Unpin) -> T {
     std::future::poll_fn(|cx| LogTime::ZERO.scope(|| Pin::new(&mut call).poll(cx))).await
 }
 
@@ -460,7 +483,7 @@ fn meta() -> SnapshotMeta {
     SnapshotMeta { log_id, system: Bytes::new(), size_bytes: 0 }
 }
 
-fn required<T>(result: Result<T, BoxError>, what: &str) -> Result<T, Violation> {
+pub(super) fn required<T>(result: Result<T, BoxError>, what: &str) -> Result<T, Violation> {
     result.map_err(|error| Violation::new(format!("{what} failed: {error}")))
 }
 

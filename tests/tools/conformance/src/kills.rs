@@ -1,0 +1,267 @@
+//! Kills a process while its state machine uses a database.
+
+use std::fmt;
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::process::{self, Stdio};
+
+use bytes::Bytes;
+use fastrand::Rng;
+use futures::io::Cursor;
+use kontiki::storage::SnapshotMeta;
+use kontiki::{Command, LogId, NodeId, StateMachine};
+
+use super::state_machine::{required, with_time};
+use super::{Required as _, Violation, block_on};
+
+/// Tests a state machine with [`sync`](StateMachine::sync): a process applies commands, syncs and
+/// restores snapshots, and is killed at a random moment. Its position, its owner and its state must
+/// agree afterwards.
+///
+/// The process is the test program itself, which runs the calling test once more. So call
+/// [`run`](Self::run) directly in a `#[test]` function, and only once.
+///
+/// ```no_run
+/// # fn open(_: std::path::PathBuf) -> Box<dyn kontiki::StateMachine> { panic!() }
+/// use kontiki_conformance::KillTest;
+///
+/// let command = |number: u64| format!("add {number}").into();
+/// KillTest::new(|directory| open(directory.join("state")), command).run().unwrap();
+/// ```
+///
+/// A killed process loses no written data, so this does not test the syncs. A test can simulate
+/// that with [`before_start`](Self::before_start) and [`after_kill`](Self::after_kill).
+pub struct KillTest {
+    open: Box<Open>,
+    command: Box<dyn Fn(u64) -> Bytes>,
+    kills: u64,
+    before_start: Box<BeforeStart>,
+    after_kill: Box<dyn FnMut(&Path)>,
+}
+
+type Open = dyn Fn(&Path) -> Box<dyn StateMachine>;
+type BeforeStart = dyn FnMut(&Path, &mut process::Command);
+
+/// What the process has reported before it was killed.
+#[derive(Default)]
+struct Reported {
+    synced: u64,
+    /// It has synced its owner, and restored nothing since.
+    is_owner: bool,
+    steps: u64,
+}
+
+impl KillTest {
+    /// Creates a test with 100 kills.
+    ///
+    /// `open` opens the database in a directory, which is empty at first. `command` returns the
+    /// command with a number, always the same one. States are compared by their responses, so each
+    /// response should depend on all earlier commands, like a count or a sum.
+    pub fn new(
+        open: impl Fn(&Path) -> Box<dyn StateMachine> + 'static,
+        command: impl Fn(u64) -> Bytes + 'static,
+    ) -> Self {
+        let (open, command) = (Box::new(open), Box::new(command));
+        let (before_start, after_kill) =
+            (Box::new(|_: &Path, _: &mut _| {}), Box::new(|_: &Path| {}));
+        Self { open, command, kills: 100, before_start, after_kill }
+    }
+
+    /// Sets the number of kills.
+    #[must_use]
+    pub fn kills(self, kills: u64) -> Self {
+        Self { kills, ..self }
+    }
+
+    /// Calls `prepare` with the directory and the command of each process, before it starts.
+    #[must_use]
+    pub fn before_start(self, prepare: impl FnMut(&Path, &mut process::Command) + 'static) -> Self {
+        Self { before_start: Box::new(prepare), ..self }
+    }
+
+    /// Calls `change` with the directory of each killed process, before its state is checked.
+    #[must_use]
+    pub fn after_kill(self, change: impl FnMut(&Path) + 'static) -> Self {
+        Self { after_kill: Box::new(change), ..self }
+    }
+
+    /// Runs the test.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first violation.
+    pub fn run(mut self) -> Result<(), Violation> {
+        if let Some(directory) = std::env::var_os(DIRECTORY) {
+            if let Err(violation) = block_on(self.work(&PathBuf::from(directory)))? {
+                report(&format!("failed {violation}"));
+            }
+            process::exit(0);
+        }
+        let root = tempfile::tempdir().required("creating a directory")?;
+        let responses = block_on(self.write_snapshots(root.path()))??;
+        let mut steps = 0;
+        for round in 0..self.kills {
+            let directory = root.path().join(round.to_string());
+            fs::create_dir(&directory).required("creating a directory")?;
+            let reported = self.kill(&directory, &mut Rng::with_seed(round))?;
+            (self.after_kill)(&directory);
+            let checked = block_on(self.check(&directory, &reported, &responses))?;
+            checked.map_err(|found| Violation::new(format!("after kill {round}: {found}")))?;
+            fs::remove_dir_all(&directory).required("removing a directory")?;
+            steps += reported.steps;
+        }
+        ensure!(steps > 0, "no process has used the database; call `run` in a `#[test]` function");
+        Ok(())
+    }
+
+    /// Lets another server apply all commands, and write snapshots. Returns its responses.
+    async fn write_snapshots(&self, root: &Path) -> Result<Vec<Bytes>, Violation> {
+        let directory = root.join("sender");
+        fs::create_dir(&directory).required("creating a directory")?;
+        let (mut machine, mut responses) = ((self.open)(&directory), Vec::new());
+        required(machine.claim(OTHER.into()).await, "`claim`")?;
+        for last in (1..=LAST / SNAPSHOT_EVERY + 1).map(|count| count * SNAPSHOT_EVERY) {
+            responses.extend(self.apply(&mut *machine, last + 1 - SNAPSHOT_EVERY..=last).await?);
+            let (state, mut bytes) =
+                (required(machine.snapshot().await, "`snapshot`")?, Vec::new());
+            required(state.write_to(&mut bytes).await, "writing a snapshot")?;
+            fs::write(root.join(format!("snapshot-{last}")), bytes)
+                .required("storing a snapshot")?;
+        }
+        Ok(responses)
+    }
+
+    /// Starts a process, and kills it soon after one of its steps has begun.
+    fn kill(&mut self, directory: &Path, rng: &mut Rng) -> Result<Reported, Violation> {
+        let test = std::thread::current().name().unwrap_or_default().to_owned();
+        let mut command =
+            process::Command::new(std::env::current_exe().required("finding the test")?);
+        command.args(["--exact", &test, "--nocapture"]).env(DIRECTORY, directory);
+        (self.before_start)(directory, &mut command);
+        let mut child = command.stdout(Stdio::piped()).spawn().required("starting a process")?;
+        let lines = BufReader::new(child.stdout.take().required("the output is missing")?).lines();
+        let (last_step, mut reported, mut failure) = (rng.u64(1..30), Reported::default(), None);
+        for line in lines.map_while(Result::ok) {
+            let Some(line) = line.strip_prefix(PREFIX) else { continue };
+            match line.split_once(' ') {
+                Some(("failed", reason)) => failure = Some(Violation::new(reason)),
+                Some(("restoring", _)) => reported.is_owner = false,
+                Some((word @ ("owned" | "synced"), at)) => {
+                    reported.synced = at.parse().unwrap_or_default();
+                    reported.is_owner |= word == "owned";
+                }
+                _ => {}
+            }
+            reported.steps += 1;
+            if reported.steps == last_step {
+                (0..1_u32 << rng.u32(..18)).for_each(|_| std::hint::spin_loop());
+                // It may have ended already.
+                let _ = child.kill();
+            }
+        }
+        child.wait().required("waiting for a process")?;
+        failure.map_or(Ok(reported), Err)
+    }
+
+    /// The work of the process that is killed.
+    async fn work(&self, directory: &Path) -> Result<(), Violation> {
+        let round = directory.file_name().and_then(|name| name.to_str()?.parse().ok());
+        let mut rng = Rng::with_seed(!round.unwrap_or(0_u64));
+        report("opening the database");
+        let (mut machine, mut at, mut restored) = ((self.open)(directory), 0, 0);
+        required(machine.claim(OWN.into()).await, "`claim`")?;
+        while at < LAST {
+            match rng.u8(..5) {
+                0 => {
+                    at = (at + 1).next_multiple_of(SNAPSHOT_EVERY);
+                    report(&format!("restoring {at}"));
+                    let bytes = fs::read(directory.with_file_name(format!("snapshot-{at}")));
+                    let state = Box::pin(Cursor::new(bytes.required("reading a snapshot")?));
+                    let meta = SnapshotMeta { log_id: position(at), ..SnapshotMeta::default() };
+                    required(machine.restore(&meta, state).await, "`restore`")?;
+                    required(machine.claim(OWN.into()).await, "`claim`")?;
+                    restored = at;
+                }
+                1 => {
+                    let synced = required(machine.sync().await, "`sync`")?.index;
+                    // A command after the claim has surely made it durable, too.
+                    let owner = if synced > restored { "owned" } else { "synced" };
+                    report(&format!("{owner} {synced}"));
+                }
+                _ => {
+                    let last = LAST.min(at + rng.u64(1..10));
+                    report(&format!("applying {last}"));
+                    self.apply(&mut *machine, at + 1..=last).await?;
+                    at = last;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn check(
+        &self,
+        directory: &Path,
+        reported: &Reported,
+        wanted: &[Bytes],
+    ) -> Result<(), Violation> {
+        let mut machine = (self.open)(directory);
+        let (at, synced) = (required(machine.applied().await, "`applied`")?.index, reported.synced);
+        ensure!(
+            (synced..=LAST).contains(&at),
+            "`applied` returned {at}, but `sync` had returned {synced}"
+        );
+        let (own, other) = (NodeId::from(OWN), NodeId::from(OTHER));
+        let claimed = if reported.is_owner { other } else { own };
+        let owner = required(machine.claim(claimed).await, "`claim`")?;
+        ensure!(
+            owner == own,
+            "`claim` returned {owner} instead of {own}: it must store the first owner, and \
+             `restore` must remove that of the snapshot"
+        );
+        let found = self.apply(&mut *machine, at + 1..=LAST + SNAPSHOT_EVERY).await?;
+        let wanted = wanted.iter().skip(usize::try_from(at).unwrap_or(usize::MAX));
+        ensure!(
+            found.iter().eq(wanted),
+            "the state is not that of its position {at}: later commands have other responses"
+        );
+        Ok(())
+    }
+
+    async fn apply(
+        &self,
+        machine: &mut dyn StateMachine,
+        numbers: RangeInclusive<u64>,
+    ) -> Result<Vec<Bytes>, Violation> {
+        let command = |number| Command { log_id: position(number), data: (self.command)(number) };
+        required(with_time(machine.apply(numbers.map(command).collect())).await, "`apply`")
+    }
+}
+
+impl fmt::Debug for KillTest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KillTest").field("kills", &self.kills).finish_non_exhaustive()
+    }
+}
+
+fn position(index: u64) -> LogId {
+    LogId { term: 1, index }
+}
+
+/// Informs the process that runs the test. The test harness may have begun a line.
+fn report(line: &str) {
+    // This fails only if the test has ended.
+    let _ = std::io::stdout().write_all(format!("\n{PREFIX}{line}\n").as_bytes());
+}
+
+/// Set in the process that is killed.
+const DIRECTORY: &str = "KONTIKI_KILL_TEST";
+const PREFIX: &str = "kontiki: ";
+/// The last command of this process.
+const LAST: u64 = 300;
+const SNAPSHOT_EVERY: u64 = 30;
+/// The ids of its server, and of the one that has written the snapshots.
+const OWN: u64 = 1;
+const OTHER: u64 = 2;
