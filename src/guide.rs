@@ -16,6 +16,7 @@ pages! {
     changes => "changes.md",
     choosing => "choosing.md",
     clusters => "clusters.md",
+    databases => "databases.md",
     errors => "errors.md",
     existing_program => "existing_program.md",
     from_hashicorp_raft => "from_hashicorp_raft.md",

@@ -35,7 +35,7 @@ fn sources(under: &[&str], ending: &str) -> Vec<(PathBuf, String)> {
 }
 
 fn rust() -> Vec<(PathBuf, String)> {
-    sources(&["cli", "examples", "protoc", "src", "tests", "transports", "xtask"], ".rs")
+    sources(&["cli", "examples", "protoc", "sqlite", "src", "tests", "transports", "xtask"], ".rs")
         .into_iter()
         .filter(|(path, _)| !path.to_string_lossy().contains("/target/"))
         .collect()
@@ -431,7 +431,7 @@ fn bad_pitfalls(page: &str, tested: &BTreeSet<usize>) -> Vec<String> {
 
 #[test]
 fn each_pitfall_has_a_test_or_a_reason() {
-    let mut code = sources(&["cli", "src", "tests", "transports"], ".rs");
+    let mut code = sources(&["cli", "sqlite", "src", "tests", "transports"], ".rs");
     code.extend(sources(&["src/core/tests"], ".txt"));
     let tested: BTreeSet<usize> = code.iter().flat_map(|(_, text)| named_pitfalls(text)).collect();
     each(sources(&["docs"], "docs/pitfalls.md"), |_, text| bad_pitfalls(text, &tested));

@@ -1,35 +1,30 @@
-//! A replicated key-value table in SQLite.
-//!
-//! `cargo run --example sqlite` starts a cluster of one server, counts how often it was started,
-//! and prints the number. The database is in `target/sqlite`.
-
-use std::time::Duration;
+//! Orders in a replicated SQLite database. Each run adds one, in `target/orders`.
 
 use kontiki::runtime::Smol;
-use kontiki::{Raft, blocking};
+use kontiki::{LogId, Raft};
+use kontiki_sqlite::{Database, Error, Transaction};
 use kontiki_transport_tcp::Tcp;
 
-mod table;
-
-use self::table::Table;
-
-async fn run() -> Result<(), kontiki::Error> {
-    let directory = std::path::Path::new("target/sqlite");
-    std::fs::create_dir_all(directory)?;
-    let table = Table::open(&directory.join("state.db"))?;
-    let raft = Raft::builder(Smol::new(), blocking::machine(table))
-        .data_dir(directory)
-        .transport(Tcp::listen("127.0.0.1:0"))
-        .single_server()
-        .exactly_once()
-        .start()
-        .await?;
-    raft.ready(Duration::from_secs(10)).await?;
-    let applied = raft.propose("starts").await?;
-    println!("number of starts: {}", String::from_utf8_lossy(&applied.response));
-    Ok(raft.shutdown().await?)
+/// Runs on every server, inside the transaction that also stores the position.
+fn apply(db: &Transaction<'_>, _at: LogId, item: &[u8]) -> Result<Vec<u8>, Error> {
+    db.execute("CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, item BLOB)", [])?;
+    db.execute("INSERT INTO orders (item) VALUES (?1)", [item])?;
+    Ok(db.last_insert_rowid().to_string().into())
 }
 
 fn main() -> Result<(), kontiki::Error> {
-    smol::block_on(run())
+    let orders = Database::open("target/orders/state.db", apply)?;
+    let server = Raft::builder(Smol::new(), orders.machine())
+        .data_dir("target/orders")
+        .transport(Tcp::listen("127.0.0.1:0"))
+        .single_server()
+        .exactly_once();
+    smol::block_on(async {
+        let raft = server.start().await?;
+        let id = kontiki_sqlite::response(raft.propose("tea").await?.response)?;
+        let count: u64 =
+            orders.read(|db| db.query_row("SELECT count(*) FROM orders", [], |row| row.get(0)))?;
+        println!("order {} of {count}", String::from_utf8_lossy(&id));
+        Ok(raft.shutdown().await?)
+    })
 }

@@ -1,5 +1,5 @@
 //! Runs the conformance suites on the implementations of this repository, and on defective ones,
-//! which must fail. The examples `custom_log_store` and `sqlite` have their own tests.
+//! which must fail. The example `custom_log_store` and `kontiki-sqlite` have their own tests.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -6,7 +6,7 @@ use crate::{each, fail_with, sources};
 
 /// Returns all Markdown files.
 pub(crate) fn pages() -> Vec<(PathBuf, String)> {
-    let folders = ["cli", "docs", "examples", "protoc", "tests", "transports"];
+    let folders = ["cli", "docs", "examples", "protoc", "sqlite", "tests", "transports"];
     sources(&[&folders[..], &["CHANGELOG.md", "CONTRIBUTING.md", "README.md"]].concat(), ".md")
 }
 

@@ -1,0 +1,61 @@
+//! Tests of the state machine alone, and in clusters.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::path::Path;
+
+use kontiki::blocking::block_on;
+use kontiki::{Bytes, Command, LogId, StateMachine};
+use kontiki_sqlite::{Database, Error, Transaction};
+
+mod cluster;
+mod commands;
+mod conformance;
+mod copies;
+#[cfg(target_os = "linux")]
+mod power;
+
+/// Opens a database whose commands are SQL. The response is the first value of the last statement.
+fn open(directory: &Path) -> Database {
+    Database::open(directory.join("state.db"), execute).unwrap()
+}
+
+fn execute(db: &Transaction<'_>, _: LogId, sql: &[u8]) -> Result<Vec<u8>, Error> {
+    let mut response = String::new();
+    for statement in str::from_utf8(sql).map_err(Error::rejected)?.split(" | ") {
+        let mut statement = db.prepare(statement)?;
+        if let Some(row) = statement.query([])?.next()? {
+            response = format!("{:?}", row.get::<_, rusqlite::types::Value>(0)?);
+        }
+    }
+    Ok(response.into())
+}
+
+/// Applies commands in one call, after the last applied one. A rejection begins with `error`.
+fn apply(machine: &mut dyn StateMachine, sql: &[&str]) -> Vec<String> {
+    let responses = try_apply(machine, sql).unwrap().into_iter();
+    let text = |response| match kontiki_sqlite::response(response) {
+        Ok(bytes) => String::from_utf8(bytes.into()).unwrap(),
+        Err(error) => format!("error: {error}"),
+    };
+    responses.map(text).collect()
+}
+
+fn try_apply(machine: &mut dyn StateMachine, sql: &[&str]) -> kontiki::BoxResult<Vec<Bytes>> {
+    let positions =
+        (block_on(machine.applied())?.index + 1..).map(|index| LogId { term: 1, index });
+    let command =
+        |(log_id, sql): (LogId, &&str)| Command { log_id, data: (*sql).to_owned().into() };
+    block_on(machine.apply(positions.zip(sql).map(command).collect()))
+}
+
+fn number(database: &Database, sql: &str) -> u64 {
+    database.read(|db| db.query_row(sql, [], |row| row.get(0))).unwrap()
+}
+
+/// Returns a command whose response depends on all earlier ones. Some are rejected.
+fn command(number: u64) -> Bytes {
+    let create = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, n CHECK (n % 17), pad)";
+    let insert = format!("INSERT INTO t VALUES (NULL, {number}, zeroblob(500))");
+    format!("{create} | {insert} | SELECT sum(id * n) FROM t").into()
+}
