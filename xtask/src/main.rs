@@ -26,6 +26,7 @@ fn main() -> ExitCode {
         ["chaos", ref options @ ..] => steps::chaos(options),
         ["clone"] => first_program::with_clone(),
         ["console"] => steps::console(),
+        ["databases", ref options @ ..] => steps::databases(options),
         ["frameworks"] => steps::frameworks(),
         ["image"] => steps::image(),
         ["minimal-versions"] => minimal_versions::check(),
@@ -62,6 +63,7 @@ fn usage() -> String {
                   | clone | image | minimal-versions | monitoring | nomad-clients [curl] \
                   | bench [ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | bench charts \
                   | crash [--cycles N] [--seed N] [--groups N] | replace [--rounds N] \
+                  | databases faults [MIB] | databases rate \
                   | porcupine SEEDS | released-benchmark | semver \
                   | soak [SCENARIO …] | upgrade | weak-tests [--count N] [PATH …]";
     let sim = "sim seeds|replay|show|shrink … | mutants [--fresh|--record] [--only NAME]";

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 23] = [
+const PARTS: [(&str, Part); 24] = [
     ("sim", crate::sim::nightly),
     ("mutants", || crate::patches::find(&["--fresh"])),
     ("porcupine", || crate::porcupine::check("1000")),
@@ -28,6 +28,7 @@ const PARTS: [(&str, Part); 23] = [
     ("nomad-clients", || crate::steps::nomad_clients(&[])),
     ("crash", || crate::steps::crash(&["--cycles", "150"])),
     ("crash-groups", || crate::steps::crash(&["--cycles", "50", "--groups", "100"])),
+    ("databases", || crate::steps::databases(&["faults"])),
     ("replace", || crate::steps::replace(&["--rounds", "4"])),
     ("semver", crate::released::semver),
     ("upgrade", crate::released::upgrade),

@@ -169,6 +169,18 @@ pub(crate) fn soak(names: &[&str]) -> Result<(), String> {
     run(cargo_command("run --release --package soak --").args(names))
 }
 
+/// Runs `kontiki-sqlite` in real processes; see docs/testing.md.
+pub(crate) fn databases(options: &[&str]) -> Result<(), String> {
+    let mut command = cargo_command("run --quiet --release --package databases --");
+    command.args(options);
+    if options == ["rate"] {
+        let manifest = "tests/tools/bench-hiqlite/Cargo.toml";
+        cargo(&format!("build --release --target-dir target --manifest-path {manifest}"))?;
+        command.arg("target/release/bench-hiqlite");
+    }
+    run(&mut command)
+}
+
 fn deny() -> Result<(), String> {
     if run(Command::new("cargo").args(["deny", "--version"])).is_err() {
         cargo("install --locked --debug cargo-deny")?;
