@@ -305,8 +305,9 @@ fn state_consists_of_the_snapshot_and_later_commands() {
 
         let meta = SnapshotMeta { log_id: at(12), ..SnapshotMeta::default() };
         let mut snapshot = stores.1.create(meta).await.unwrap();
-        // The length of the sessions precedes the state.
-        snapshot.write_all(b"\x03\0\0\0\0\0\0\0...[\"a\"]").await.unwrap();
+        // The length of the sessions precedes the state. They consist of a time.
+        snapshot.write_all(&[16, 0, 7].map(u64::to_le_bytes).concat()).await.unwrap();
+        snapshot.write_all(b"[\"a\"]").await.unwrap();
         snapshot.commit().await.unwrap();
         open(&stores).await.load(&mut *machine).await.unwrap();
         assert_eq!(lines.read(|lines| lines.0.concat()), "abcd");
