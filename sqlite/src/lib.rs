@@ -29,7 +29,7 @@
 //! # }
 //! ```
 //!
-//! The [guide](kontiki::guide::databases) describes what commands must guarantee, and the limits.
+//! The page `databases` of kontiki's guide describes what commands must guarantee, and the limits.
 //!
 //! The feature `bundled`, which is on by default, compiles SQLite from source. Without it, all
 //! servers must have the same version of SQLite.
