@@ -127,7 +127,8 @@ pub struct Removed {
     /// The index of the log entry that removed this server.
     pub index: u64,
     /// `true` if the leader removed this server because it had not responded. The program
-    /// may then let it join again as a new server. `false` if an operator removed it.
+    /// should then let it [join again](crate::recovery::join_again). `false` if an operator
+    /// removed it.
     pub by_autopilot: bool,
 }
 

@@ -25,6 +25,7 @@ pages! {
     groups => "groups.md",
     installation => "installation.md",
     leader_election => "leader_election.md",
+    lost_disks => "lost_disks.md",
     monitoring => "monitoring.md",
     operating => "operating.md",
     operator_api => "../operator-api.md",

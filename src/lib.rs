@@ -89,7 +89,9 @@ pub use self::handle::builder::Builder;
 pub use self::handle::{Leadership, Parts, Raft, Session};
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub use self::host::Host;
-pub use self::membership::{Change, FormationProblem, Member, Membership, MembershipError, Role};
+pub use self::membership::{
+    Change, FormationProblem, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role,
+};
 pub use self::results::database::DatabaseMismatch;
 pub use self::results::event::{Event, EventKind, JoinRejection, StepDownReason};
 pub use self::results::operations::{

@@ -124,6 +124,10 @@ pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
         }
         Command::Reset { directory } => {
             let old = recovery::move_aside(directory).await?;
+            if directory.join("keep").exists() {
+                // It protects the old data, not that of the new member.
+                fs::rename(directory.join("keep"), old.join("keep"))?;
+            }
             println!("moved the data to {}", old.display());
             println!("The server joins as a new one at its next start.");
             Ok(())

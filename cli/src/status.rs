@@ -35,6 +35,9 @@ struct Status {
     leader_address: String,
     /// Missing in the responses of older releases.
     #[serde(default)]
+    lost_disks: Vec<LostDisk>,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
     majority_lost: bool,
     ready: bool,
     servers: Vec<Server>,
@@ -57,6 +60,12 @@ struct Server {
     name: String,
     responds: Option<bool>,
     role: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct LostDisk {
+    text: String,
 }
 
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
@@ -99,6 +108,9 @@ fn print_text(status: &Status) {
     }
     if let Some(reason) = &status.snapshot_error {
         println!("The server cannot take snapshots, so its log grows: {reason}");
+    }
+    for lost in &status.lost_disks {
+        println!("Lost disk: {}", lost.text);
     }
     let leader = status.servers.iter().find(|server| server.leader);
     let leader = leader.map_or("none", Server::title);

@@ -64,6 +64,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} cannot take snapshots. When its log is full, the cluster rejects commands."
+      - alert: RaftLostDiskNotReplaced
+        expr: raft_lostDisks_waiting + raft_lostDisks_isVacant > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node }} knows a server that has lost its disk and does not vote again. Run `kontiki status`."
       - alert: RaftStateMachineStalled
         expr: raft_fsm_isStalled == 1
         labels: { severity: critical }

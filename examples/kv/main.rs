@@ -37,7 +37,8 @@ mod signals;
 #[path = "../common/store.rs"]
 mod store;
 
-use std::path::{Path, PathBuf};
+use std::mem::discriminant;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +52,7 @@ use kontiki::storage::FileStoreConfig;
 use kontiki::tls::Tls;
 use kontiki::transport::Bind;
 use kontiki::{
-    Chain, Config, EventKind, Events, JoinError, JoinPolicy, Member, Node, Raft, StopReason,
+    Chain, Config, EventKind, Events, JoinError, JoinPolicy, LostDiskStep, Member, Node, Raft,
     recovery,
 };
 use kontiki_transport_http::Http;
@@ -75,6 +76,9 @@ struct Options {
     /// The directory for the log and the snapshots.
     #[arg(long)]
     data: PathBuf,
+    /// Do not start unless a disk is mounted at this directory.
+    #[arg(long)]
+    require_mount: bool,
     /// The address on which the server listens for its peers. They connect to the same address.
     /// With `--transport http`, the address at which they reach the HTTP port.
     #[arg(long)]
@@ -135,6 +139,9 @@ struct Scale {
     /// The time without a leader after which a server starts an election.
     #[arg(long, default_value_t = 1_000)]
     election_timeout_ms: u64,
+    /// The time after which a server without data takes the place of a voter, or 0 for never.
+    #[arg(long, default_value_t = 120_000)]
+    replace_lost_after_ms: u64,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -167,38 +174,25 @@ fn main() -> ExitCode {
     ended.map_or_else(|failure| output::fail("kv", &*failure), |()| ExitCode::SUCCESS)
 }
 
-/// Runs the server until it fails or a signal arrives. If autopilot removes it, it joins again as a
-/// new server.
-async fn run<R: Runtime + Net + Clone>(runtime: R, mut options: Options) -> Result<(), Failure> {
+/// Runs the server until it fails or a signal arrives. If the leader has removed it, it joins again
+/// as a new server.
+async fn run<R: Runtime + Net + Clone>(runtime: R, options: Options) -> Result<(), Failure> {
     let mut shutdown = Shutdown::new()?;
     let metrics = PrometheusBuilder::new().install_recorder()?;
-    while let Some(members) = serve(&runtime, &options, metrics.clone(), &mut shutdown).await? {
-        delete_data(&options.data).await?;
-        options.join = members;
+    while serve(&runtime, &options, metrics.clone(), &mut shutdown).await? {
+        recovery::join_again(&options.data).await?;
     }
     Ok(())
 }
 
-/// Deletes the data of a server that autopilot has removed. The other servers have all commands,
-/// unless this one has reported a loss.
-async fn delete_data(data: &Path) -> Result<(), Failure> {
-    // If this process is killed, no incomplete data remains in use.
-    let old = recovery::move_aside(data).await?;
-    if data.join(KEEP).exists() {
-        say(format_args!("{} may have commands that the others have lost", old.display()));
-        return Ok(std::fs::rename(data.join(KEEP), old.join(KEEP))?);
-    }
-    Ok(std::fs::remove_dir_all(old)?)
-}
-
-/// Serves requests until a signal arrives, or until autopilot removes this server. In the second
-/// case, returns the addresses of the others.
+/// Serves requests until a signal arrives, or until the leader removes this server. Returns `true`
+/// in the second case.
 async fn serve<R: Runtime + Net + Clone>(
     runtime: &R,
     options: &Options,
     metrics: PrometheusHandle,
     shutdown: &mut Shutdown,
-) -> Result<Option<Vec<String>>, Failure> {
+) -> Result<bool, Failure> {
     let authorizer = authorizer(options)?;
     let tls = options.tls.as_ref().map(|directory| Tls::new(&options.tls_cluster, directory));
     let (shared, front) = (Arc::new(runtime.clone()), Arc::<Front>::default());
@@ -210,7 +204,7 @@ async fn serve<R: Runtime + Net + Clone>(
     let server = bound.await.map_err(|e| format!("cannot listen on {}: {e}", options.http))?;
     let starting = node(runtime, options, transport(options, tls, &front)?);
     let Some(node) = shutdown.unless_requested(starting).await.transpose()? else {
-        return Ok(None);
+        return Ok(false);
     };
     let raft = node.raft().clone();
     let api = ApiConfig { region: options.region.clone(), ..ApiConfig::default() };
@@ -218,22 +212,20 @@ async fn serve<R: Runtime + Net + Clone>(
     let operator = Arc::new(operator.with_prometheus(move || metrics.render()));
     front.serve(Service { node, operator });
     let work = async {
-        form_or_join(&raft, options).await?;
+        form_or_join(runtime, &raft, options).await?;
         let (name, id, http) = (&options.name, raft.id(), server.local_address());
         say(format_args!("{name} is {id}; HTTP on {http}, peers on {}", raft.address()));
         runtime.spawn(Box::pin(report_failures(raft.events())));
         report(&raft, options).await
     };
     let ended = shutdown.unless_requested(work).await.transpose();
-    let (me, membership) = (raft.id(), raft.status().membership);
     // The HTTP transport needs the server until the node has transferred its leadership. Requests
     // that wait for a change end with the node.
     let stopped = raft.shutdown().await;
     select(Box::pin(server.shutdown()), runtime.timer(runtime.now() + DRAIN_TIMEOUT)).await;
     let was_removed = ended?.is_some();
     stopped?;
-    let others = membership.members().filter(|member| member.id != me);
-    Ok(was_removed.then(|| others.map(|member| member.address.clone()).collect()))
+    Ok(was_removed)
 }
 
 fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<dyn Bind>, Failure> {
@@ -279,7 +271,9 @@ where
             config.trailing_entries = scale.trailing;
             config.min_snapshot_interval = Duration::from_millis(scale.min_snapshot_interval_ms);
             config.election_timeout = Duration::from_millis(scale.election_timeout_ms);
+            config.replace_lost_after = Duration::from_millis(scale.replace_lost_after_ms);
         });
+    let node = if options.require_mount { node.require_mount() } else { node };
     Ok(node.start().await?)
 }
 
@@ -304,10 +298,23 @@ fn authorizer(options: &Options) -> Result<Arc<dyn Authorizer>, Failure> {
 
 /// Forms or joins a cluster if the data directory is empty. Otherwise, checks that the options
 /// match the stored state.
-async fn form_or_join(raft: &Raft, options: &Options) -> Result<(), Failure> {
+async fn form_or_join(
+    runtime: &dyn Runtime,
+    raft: &Raft,
+    options: &Options,
+) -> Result<(), Failure> {
     let me = Member::voter(raft.id(), raft.address()).with_name(&options.name);
     if !raft.status().cluster.is_nil() {
         return check_options(raft, options, me).map_err(Into::into);
+    }
+    if raft.status().lost_disks.iter().any(|lost| lost.step == LostDiskStep::KeepsOldData) {
+        // The node looks for its old members itself. They may all have other addresses now.
+        while raft.wait_until(SEARCH_TIME, |status| !status.cluster.is_nil()).await.is_err() {
+            if let Err(JoinError::Stopped(reason)) = raft.join(&options.join).await {
+                return Err(reason.into());
+            }
+        }
+        return Ok(());
     }
     if options.bootstrap {
         raft.bootstrap(vec![me], "").await?;
@@ -317,11 +324,35 @@ async fn form_or_join(raft: &Raft, options: &Options) -> Result<(), Failure> {
         let data = options.data.display();
         return Err(format!("{data} is empty: pass --bootstrap or --join").into());
     }
-    match raft.join(&options.join).await {
-        Err(JoinError::CatchingUp) => say(format_args!("{} is still catching up", options.name)),
-        joined => joined?,
+    join(runtime, raft, options).await
+}
+
+/// Joins a cluster. Repeats the request if this server has lost its disk, until it gets its place.
+async fn join(runtime: &dyn Runtime, raft: &Raft, options: &Options) -> Result<(), Failure> {
+    use LostDiskStep::{SwitchedOff, Unsuitable};
+    let mut shown = None;
+    loop {
+        let error = match raft.join(&options.join).await {
+            Ok(()) => return Ok(()),
+            Err(JoinError::CatchingUp) => {
+                say(format_args!("{} is still catching up", options.name));
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        match raft.status().lost_disks.first() {
+            _ if matches!(error, JoinError::Stopped(_)) => return Err(error.into()),
+            Some(lost) if !matches!(lost.step, SwitchedOff | Unsuitable) => {
+                if shown.replace(discriminant(&lost.step)) != shown {
+                    say(lost);
+                }
+            }
+            // Other servers may fail, or change the members, during the waiting time.
+            None if shown.is_some() => {}
+            _ => return Err(error.into()),
+        }
+        runtime.timer(runtime.now() + Duration::from_secs(1)).await;
     }
-    Ok(())
 }
 
 /// Checks that the options match the state in the data directory.
@@ -359,7 +390,7 @@ fn has_formed_cluster(raft: &Raft, options: &Options, me: Member) -> bool {
     is_founder
 }
 
-/// Prints the leader and the number of members whenever they change. Returns when autopilot has
+/// Prints the leader and the number of members whenever they change. Returns when the leader has
 /// removed this server. Returns an error when the node has stopped, and with `--join` also if the
 /// server detects after its start that an operator has removed it.
 async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
@@ -369,9 +400,6 @@ async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
     loop {
         let status = raft.status();
         if let Some(reason) = status.stop_reason {
-            if matches!(reason, StopReason::DataLoss(_)) {
-                std::fs::write(options.data.join(KEEP), reason.to_string())?;
-            }
             return Err(format!("the node has stopped: {}", Chain(&reason)).into());
         }
         served |= status.leader.is_some();
@@ -404,18 +432,20 @@ async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
 
 /// Prints which servers fail or return, until the node stops.
 async fn report_failures(mut events: Events) {
-    use EventKind::{MajorityLost, MemberResponds, MemberSilent};
+    use EventKind::{LostDisk, MajorityLost, MemberResponds, MemberSilent, OldDataDeleted};
     while let Some(event) = events.next().await {
-        if matches!(event.kind, MajorityLost { .. } | MemberResponds { .. } | MemberSilent { .. }) {
+        if matches!(event.kind, MajorityLost { .. } | MemberResponds { .. } | MemberSilent { .. })
+            || matches!(event.kind, LostDisk(_) | OldDataDeleted)
+        {
             say(event);
         }
     }
 }
 
+/// The time after which a server with old data also tries the addresses of `--join`.
+const SEARCH_TIME: Duration = Duration::from_secs(30);
 /// The time for which open requests may delay the end of the server.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The file in the data directory that prevents its deletion.
-const KEEP: &str = "keep";
 /// The file in the data directory with the id of the server, if it has formed the cluster. Later
 /// starts cannot tell it from the membership, because the address and the name may change.
 const FOUNDER: &str = "founder";

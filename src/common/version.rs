@@ -28,7 +28,7 @@ impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
     /// The newest version of kontiki's data that this release supports.
-    pub(crate) const KONTIKI: u32 = Self::MARKS;
+    pub(crate) const KONTIKI: u32 = Self::PLACES;
     /// The first version of kontiki's data in which an entry can contain several commands.
     pub(crate) const BATCHES: u32 = 2;
     /// The first version in which the state has a clock and learns of membership changes, and in
@@ -36,6 +36,8 @@ impl Version {
     pub(crate) const TIME: u32 = 3;
     /// The first version in which a server with a database stores marks instead of snapshots.
     pub(crate) const MARKS: u32 = 4;
+    /// The first version in which a server without data can take the place of a voter.
+    pub(crate) const PLACES: u32 = 5;
 
     /// Returns whether both versions are at least those of `other`.
     #[must_use]

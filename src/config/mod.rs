@@ -87,6 +87,12 @@ pub struct Config {
     /// Restricts which servers may join the cluster. A joining server needs the same secret in its
     /// own policy. Default: every server that reaches the peer port may join.
     pub join_policy: JoinPolicy,
+    /// The time after which a server without data takes the place of the silent voter whose address
+    /// and name it has. Default: 2 minutes. Zero switches this off. The value of the leader counts.
+    ///
+    /// Choose more time than a disk may need to be mounted. It begins again with each new leader.
+    /// The [guide](crate::guide::lost_disks) lists the other conditions.
+    pub replace_lost_after: Duration,
     /// The resolution of all durations below. Default: 50 ms. Minimum: 1 ms.
     pub tick: Duration,
     /// The interval between two heartbeats of the leader. Default: 100 ms. Minimum: one tick.
@@ -255,6 +261,7 @@ impl Default for Config {
             role: Role::Voter,
             cluster: Vec::new(),
             join_policy: JoinPolicy::new(),
+            replace_lost_after: Duration::from_secs(120),
             tick: Duration::from_millis(50),
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),

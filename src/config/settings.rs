@@ -52,6 +52,8 @@ settings! {
     min_snapshot_interval: Duration,
     /// How much this server is preferred as leader.
     priority: i32,
+    /// The time after which a server without data takes the place of a silent voter.
+    replace_lost_after: Duration,
     /// The size of applied entries after which a snapshot is taken.
     snapshot_after_bytes: u64,
     /// The number of applied commands after which a snapshot is taken.

@@ -38,6 +38,11 @@ impl Core {
         if options.is_by_autopilot {
             record.set_by_autopilot();
         }
+        if let Change::Remove(id) = change
+            && options.vacates
+        {
+            record.after.vacant = self.membership().member(*id).map(|old| old.label().to_owned());
+        }
         self.check_ready(&record)?;
         if !options.is_forced {
             self.check_quorum(change, &record.after)?;

@@ -108,6 +108,7 @@ impl Driver {
                 snapshots.restore_failed(turn, &error);
             }
             JobDone::NotSynced { synced, needs } => snapshots.not_synced(turn, synced, needs),
+            JobDone::OldDataDeleted(result) => self.directory.old_data_deleted(turn, result),
             JobDone::Restored { log_id, is_database } => {
                 machine.restored(turn, log_id);
                 // Responses to commands in the snapshot are not available.

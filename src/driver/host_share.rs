@@ -1,7 +1,7 @@
 //! What the nodes of one [`Host`](crate::Host) share. A node that runs alone has none of it.
 
 use std::collections::BTreeSet;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", all(feature = "storage-file", feature = "typed")))]
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, Weak};
 use super::messages::Budget;
 use super::shared::SharedNode;
 use crate::common::lock::lock;
+#[cfg(all(feature = "storage-file", feature = "typed"))]
+use crate::storage::DataDir;
 
 /// The limits that all nodes of a host share, and the servers that have failed.
 #[derive(Debug)]
@@ -16,6 +18,9 @@ pub(crate) struct HostShare {
     /// The name of this server.
     #[cfg(feature = "metrics")]
     name: OnceLock<String>,
+    /// Set before the groups are opened, if the host has one.
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) data_dir: OnceLock<Arc<DataDir>>,
     /// Limits the pending commands of all nodes.
     pub(super) budget: Arc<Budget>,
     /// The number of snapshots that nodes may take at the same time.
@@ -34,6 +39,7 @@ impl HostShare {
         Arc::new(Self {
             #[cfg(feature = "metrics")]
             name: OnceLock::new(),
+            data_dir: OnceLock::new(),
             budget: Budget::new(max_pending_bytes),
             max_snapshots,
             snapshots: Mutex::default(),

@@ -482,6 +482,8 @@ pub(super) enum JobDone {
         synced: LogId,
         needs: LogId,
     },
+    /// `false` if the data must stay.
+    OldDataDeleted(Result<bool, StorageError>),
     Restored {
         log_id: LogId,
         is_database: bool,

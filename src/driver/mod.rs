@@ -23,6 +23,7 @@ use std::task::{Context, Poll};
 mod catch_up_rounds;
 mod clock;
 mod commands;
+mod directory;
 mod dispatch;
 mod env;
 mod forming;
@@ -43,6 +44,7 @@ mod report;
 mod sessions;
 mod shared;
 mod shutdown;
+mod site;
 mod sleep;
 mod snapshots;
 pub(crate) mod start;
@@ -54,6 +56,7 @@ mod turn;
 use self::clock::Clock;
 use self::commands::Commands;
 use self::commands::group_commit::GroupCommit;
+use self::directory::Directory;
 pub(crate) use self::forming::first_members::cluster_of;
 use self::forming::state::Forming;
 pub(crate) use self::host_share::HostShare;
@@ -77,6 +80,9 @@ use self::report::timings::Timings;
 #[cfg(feature = "fuzzing")]
 pub(crate) use self::sessions::table::SessionTable;
 pub(crate) use self::shared::SharedNode;
+#[cfg(all(feature = "storage-file", feature = "typed"))]
+pub(crate) use self::site::Groups;
+pub(crate) use self::site::Site;
 use self::sleep::state::Sleep;
 use self::snapshots::Snapshots;
 #[cfg(feature = "operator")]
@@ -90,6 +96,7 @@ use crate::runtime::yield_now;
 struct Driver {
     turn: Turn,
     commands: Commands,
+    directory: Directory,
     forming: Forming,
     leadership: Leadership,
     log: LogWriter,

@@ -6,19 +6,22 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Instant;
 
-use futures::future::select;
+use futures::future::{join, select};
 
 use super::Driver;
+use super::directory::Directory;
 use super::jobs::{ShutdownDeadline, finish_jobs};
 use crate::error::StopReason;
 use crate::results::event::EventKind;
 use crate::results::status::RaftRole;
+use crate::runtime::BoxFuture;
 
 impl Driver {
     /// Fails all calls, stops all tasks, and releases the stores. Callers of `shutdown` wait until
     /// the status contains the reason.
     pub(super) async fn shut_down(mut self: Box<Self>) {
         let reason = self.turn.shutdown.reason.take().unwrap_or(StopReason::Shutdown);
+        let reason = self.directory.check_shutdown(&self.turn, reason).await;
         let start = self.turn.env.runtime.now();
         if reason == StopReason::Shutdown {
             self.turn.announce_shutdown().await;
@@ -49,15 +52,18 @@ impl Driver {
                 shared.applying_callers.expire(runtime.now(), false);
             }
         };
-        select(pin!(self.finish(start, has_failed)), pin!(expire)).await;
+        let keep = Directory::keep_after(&self.turn, &reason);
+        select(pin!(self.finish(start, has_failed, keep)), pin!(expire)).await;
     }
 
-    /// Waits for the tasks of the node, at most for one request timeout from `start` on.
-    async fn finish(&mut self, start: Instant, has_failed: bool) {
+    /// Waits for the tasks of the node and for `keep`, at most for one request timeout from `start`
+    /// on.
+    async fn finish(&mut self, start: Instant, has_failed: bool, keep: BoxFuture<'static>) {
         let timeout = self.turn.env.config.request_timeout;
         // Leaves time for the last write if the transport hangs. Its tasks may then still run.
         let mut deadline = self.turn.env.runtime.timer(start + timeout / 2);
-        select(self.turn.network.transport().detach(self.turn.env.group), &mut deadline).await;
+        let detach = self.turn.network.transport().detach(self.turn.env.group);
+        select(join(detach, keep), &mut deadline).await;
         deadline.as_mut().reset(start + timeout);
         self.finish_writes(has_failed, &mut deadline).await;
         self.snapshots.cancel_transfers();

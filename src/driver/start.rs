@@ -23,9 +23,9 @@ use super::snapshots::restore::{Restored, restore, usable_snapshots};
 use super::snapshots::save::prune;
 use super::turn::Shutdown;
 use super::{
-    Clock, Commands, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership, LogClock,
-    LogWriter, Machine, Members, Reads, RequestDeduplicator, SharedNode, Sleep, Snapshots, Timings,
-    Turn,
+    Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership,
+    LogClock, LogWriter, Machine, Members, Reads, RequestDeduplicator, SharedNode, Site, Sleep,
+    Snapshots, Timings, Turn,
 };
 use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
@@ -36,30 +36,29 @@ use crate::format_0;
 use crate::membership::Membership;
 use crate::results::operations::StartError;
 use crate::results::status::{Counters, RaftRole, Status};
+use crate::runtime::Files;
 use crate::state::machine::StateMachine;
-use crate::storage::{Identity, LogReader, Recovered, SnapshotMeta, WriteBatch};
+use crate::storage::{Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch};
 use crate::transport::Local;
 
 /// Starts a node, which may be one of several in a [`Host`](crate::Host). Returns the state that
-/// its handles share with it. `directory` contains its data, if this is known.
+/// its handles share with it.
 pub(crate) async fn start(
     mut parts: Parts,
     host: Option<Arc<HostShare>>,
-    directory: Option<&Path>,
+    site: Site,
 ) -> Result<Arc<SharedNode>, StartError> {
     let ticks = parts.config.ticks()?;
-    let queue_bytes =
-        parts.transport.check(&parts.config.address, parts.config.max_message_bytes())?;
-    for address in &parts.config.cluster {
-        parts.transport.check(address, 0)?;
-    }
     let (max_inflight_appends, is_in_memory) =
         (parts.config.max_inflight_appends, parts.log.is_in_memory());
-    parts.config.limit_appends_in_flight(queue_bytes);
+    fit_to_transport(&mut parts)?;
     let mut recovered = parts.log.recover().await?;
+    // The catalog of a host compares the log of all groups.
+    let log_directory = own_directory(parts.log.directory().filter(|_| host.is_none())).await?;
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
     supported_membership(&parts.config, &recovered, None)?;
     let identity = identify(&mut parts, &recovered).await?;
+    site.check_old_data(identity.cluster)?;
     recovered.identity = Some(identity);
     if recovered.dropped_bytes > 0 {
         let bytes = recovered.dropped_bytes;
@@ -95,7 +94,7 @@ pub(crate) async fn start(
     let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
     let shared = Arc::new(shared);
     if host.is_none() {
-        log_start(&shared, &parts.config, directory, restored.replayed.last);
+        log_start(&shared, &parts.config, site.path.as_deref(), restored.replayed.last);
     }
     shared.warn_of_ignored(&ignored_settings(&parts, max_inflight_appends));
     if !identity.cluster.is_nil() && host.is_none() {
@@ -109,8 +108,40 @@ pub(crate) async fn start(
         let keep = restored.kind.files_to_keep(parts.config.snapshots_to_keep);
         prune(&*parts.snapshots, &shared, newest, keep).instrument(shared.span.clone()).await;
     }
-    spawn(parts, host, (ticks, seed), core, restored, &shared).await?;
+    spawn(parts, Extras { host, site, log_directory, ticks, seed }, core, restored, &shared)
+        .await?;
     Ok(shared)
+}
+
+/// What a node needs in addition to its [`Parts`].
+struct Extras {
+    host: Option<Arc<HostShare>>,
+    site: Site,
+    log_directory: Option<Arc<dyn Files>>,
+    ticks: Ticks,
+    seed: u64,
+}
+
+/// Checks that the transport supports the configuration, and limits the appends to its queue.
+fn fit_to_transport(parts: &mut Parts) -> Result<(), StartError> {
+    let queue_bytes =
+        parts.transport.check(&parts.config.address, parts.config.max_message_bytes())?;
+    for address in &parts.config.cluster {
+        parts.transport.check(address, 0)?;
+    }
+    parts.config.limit_appends_in_flight(queue_bytes);
+    Ok(())
+}
+
+/// Returns an error if a disk was mounted while the log was read. The snapshots would belong to
+/// another server then.
+async fn own_directory(
+    log: Option<Arc<dyn Files>>,
+) -> Result<Option<Arc<dyn Files>>, StorageError> {
+    match &log {
+        Some(log) if log.is_replaced().await => Err(StorageError::replaced(&**log)),
+        _ => Ok(log),
+    }
 }
 
 /// Returns a warning for each setting without an effect.
@@ -204,6 +235,7 @@ fn first_status(core: &Core, local: &Local, now: Instant) -> Status {
         stalled_at: None,
         progress: Vec::new(),
         silent: Vec::new(),
+        lost_disks: Vec::new(),
         removed: None,
         join_error: None,
         is_asleep: false,
@@ -220,8 +252,7 @@ fn first_status(core: &Core, local: &Local, now: Instant) -> Status {
 /// Restores the sessions, and starts the tasks of the node.
 async fn spawn(
     parts: Parts,
-    host: Option<Arc<HostShare>>,
-    (ticks, seed): (Ticks, u64),
+    Extras { host, site, log_directory, ticks, seed }: Extras,
     mut core: Core,
     restored: Restored,
     shared: &Arc<SharedNode>,
@@ -238,6 +269,7 @@ async fn spawn(
         runtime: Arc::clone(&runtime),
         snapshots: parts.snapshots,
         host,
+        site,
     };
     let (reader, tasks, machine) = (log.reader(), apply_queue.mailbox(), parts.state_machine);
     let mut applier = new_applier(machine, reader, tasks, restored.sessions, &core, &env, shared);
@@ -261,7 +293,7 @@ async fn spawn(
         core,
         env,
     };
-    let mut driver = new_driver(turn, log, apply_queue, first);
+    let mut driver = new_driver(turn, (log, log_directory), apply_queue, first);
     // A state on disk may be between the parts of a backup, if a membership has changed there.
     driver.machine.replacement.set_applied(applier.current_upload(), now);
     driver.spawn(applier);
@@ -276,10 +308,17 @@ struct First {
 }
 
 /// Creates the features.
-fn new_driver(turn: Turn, log: LogWriter, apply_queue: ApplyQueue, first: First) -> Box<Driver> {
+fn new_driver(
+    mut turn: Turn,
+    (log, log_directory): (LogWriter, Option<Arc<dyn Files>>),
+    apply_queue: ApplyQueue,
+    first: First,
+) -> Box<Driver> {
+    let directory = Directory::new(&mut turn, log_directory);
     let Turn { core, env, now, shared, .. } = &turn;
     Box::new(Driver {
         commands: Commands::new(&turn),
+        directory,
         forming: Forming::new(shared.local().cluster, first.orphan, core, env, *now),
         leadership: Leadership::default(),
         log,

@@ -84,6 +84,20 @@ impl<H> Builder<H> {
         self
     }
 
+    /// Lets the start fail unless the [data directory](Self::data_dir) is on another device than
+    /// its parent. Call this in production, if the data has a disk of its own.
+    ///
+    /// Otherwise, a server whose disk is not mounted looks like one that has lost its data. If this
+    /// happens to all servers, they form a new, empty cluster.
+    ///
+    /// A directory below the mount point and a bind mount of the same device do not count. On
+    /// Windows, the start always fails.
+    #[must_use]
+    pub fn require_mount(mut self) -> Self {
+        self.stores.requires_mount = true;
+        self
+    }
+
     /// Stores the data in memory, for tests. The data is lost when the node stops. The last call of
     /// this method and [`data_dir`](Self::data_dir) counts.
     #[must_use]
@@ -191,10 +205,10 @@ impl<H> Builder<H> {
         &self.config
     }
 
-    /// Names the directory in which a host has opened the stores, for the log.
+    /// Describes the host that has opened the stores.
     #[cfg(feature = "typed")]
-    pub(crate) fn opened_in(mut self, directory: Option<PathBuf>) -> Self {
-        self.stores.opened_in = directory;
+    pub(crate) fn site(mut self, site: crate::driver::Site) -> Self {
+        self.stores.site = Some(site);
         self
     }
 
@@ -251,13 +265,15 @@ impl<H> Builder<H> {
     ///
     /// See [`StartError`].
     #[doc(alias("NewRaft"))]
-    pub async fn start(self) -> Result<H, StartError> {
+    pub async fn start(mut self) -> Result<H, StartError> {
         let transport =
             self.transport.ok_or(ConfigError { field: "transport", rule: "must be set" })?;
         if self.is_single {
             check_single(&self.config)?;
         }
-        let (mut ignored, directory) = (self.stores.ignored(), self.stores.directory());
+        let (mut ignored, site) = (self.stores.ignored(), self.stores.site(&self.runtime).await?);
+        // A server with old data looks for its cluster instead.
+        let forms_cluster = self.is_single && site.former.is_none();
         // Opens the directory first. If another process uses the same directory and address, the
         // error names the directory.
         let (log, snapshots) = self.stores.open(&*self.runtime).await?;
@@ -285,9 +301,9 @@ impl<H> Builder<H> {
             snapshots,
             state_machine: self.state_machine,
         };
-        let raft = Raft::start_with((self.wrap)(parts), None, directory.as_deref()).await?;
+        let raft = Raft::start_with((self.wrap)(parts), None, site).await?;
         raft.shared().warn_of_ignored(&ignored);
-        if self.is_single {
+        if forms_cluster {
             form_cluster(&raft, name, version).await?;
         }
         Ok((self.into_handle)(raft))

@@ -1,6 +1,5 @@
 //! Start, cluster formation, snapshots and shutdown.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,7 +10,7 @@ use super::{Handle, Raft};
 use crate::common::id::{ClusterId, GroupId};
 use crate::config::settings::Settings;
 use crate::config::{Config, ConfigError};
-use crate::driver::{self, Call, HostShare};
+use crate::driver::{self, Call, HostShare, Site};
 use crate::error::StopReason;
 use crate::format_0;
 use crate::membership::{Member, Membership};
@@ -64,7 +63,7 @@ impl Raft {
     ///
     /// See [`StartError`].
     pub async fn start(parts: Parts) -> Result<Self, StartError> {
-        Self::start_with(parts, None, None).await
+        Self::start_with(parts, None, Site::default()).await
     }
 
     /// Starts a node that shares limits with the others of a [`Host`](crate::Host).
@@ -73,19 +72,19 @@ impl Raft {
         parts: Parts,
         host: Arc<HostShare>,
     ) -> Result<Self, StartError> {
-        Self::start_with(parts, Some(host), None).await
+        let site = Site { data_dir: host.data_dir.get().cloned(), ..Site::default() };
+        Self::start_with(parts, Some(host), site).await
     }
 
-    /// `directory` contains the data of the node, if this is known.
     pub(super) async fn start_with(
         parts: Parts,
         host: Option<Arc<HostShare>>,
-        directory: Option<&Path>,
+        site: Site,
     ) -> Result<Self, StartError> {
         let (config, runtime) = (parts.config.clone(), Arc::clone(&parts.runtime));
         let transport = Arc::downgrade(&parts.transport);
         let handle = Handle {
-            shared: driver::start::start(parts, host, directory).await?,
+            shared: driver::start::start(parts, host, site).await?,
             request_timeout: config.request_timeout,
             tick: config.tick,
             session_limits: config.sessions,
@@ -181,6 +180,11 @@ impl Raft {
     /// Afterwards, the call takes as long as the state requires. It returns
     /// [`JoinError::CatchingUp`] if the cluster is silent for this time, or sends only heartbeats
     /// for 30 times as long. Do not join again in this case.
+    ///
+    /// A server that has lost its disk is rejected with
+    /// [`AddressTaken`](crate::MembershipError::AddressTaken) until it gets its place back, and
+    /// [`Status::lost_disks`](crate::Status::lost_disks) says what it waits for. Repeat the call
+    /// every second, or list the servers in [`Config::cluster`], which does this itself.
     pub async fn join(
         &self,
         addresses: impl IntoIterator<Item = impl Into<String>>,

@@ -15,7 +15,7 @@ mod membership;
 mod reads;
 mod sessions;
 #[cfg(feature = "storage-file")]
-mod stores;
+pub(crate) mod stores;
 mod tasks;
 #[cfg(feature = "typed")]
 pub(crate) mod typed;

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::ConfigError;
+use crate::driver::Site;
+use crate::recovery::former_cluster;
 use crate::results::operations::StartError;
 use crate::runtime::Runtime;
 use crate::storage::{
-    FileLogStore, FileSnapshotStore, FileStoreConfig, LOG, LogStore, MemoryLogStore,
+    DataDir, FileLogStore, FileSnapshotStore, FileStoreConfig, LOG, LogStore, MemoryLogStore,
     MemorySnapshotStore, SNAPSHOTS, SnapshotStore, StorageError,
 };
 
@@ -22,8 +24,9 @@ pub(super) struct StoreOptions {
     /// Where the other stores are.
     pub(super) place: Option<Place>,
     pub(super) file_config: Option<FileStoreConfig>,
-    /// The directory in which a host has opened both stores.
-    pub(super) opened_in: Option<PathBuf>,
+    pub(super) requires_mount: bool,
+    /// Set by a host, which has opened both stores.
+    pub(super) site: Option<Site>,
 }
 
 pub(super) enum Place {
@@ -54,14 +57,18 @@ impl StoreOptions {
         ignored
     }
 
-    /// Returns the directory that contains a store, if there is one.
-    pub(super) fn directory(&self) -> Option<PathBuf> {
-        match &self.place {
-            Some(Place::Directory(path)) if self.log.is_none() || self.snapshots.is_none() => {
-                Some(path.clone())
-            }
-            _ => self.opened_in.clone(),
-        }
+    /// Examines the data directory, before the stores are opened.
+    pub(super) async fn site(&mut self, runtime: &Arc<dyn Runtime>) -> Result<Site, StartError> {
+        let Some(Place::Directory(path)) = &self.place else {
+            return match self.requires_mount {
+                true => Err(MOUNT_WITHOUT_DIRECTORY.into()),
+                false => Ok(self.site.take().unwrap_or_default()),
+            };
+        };
+        let has_store = self.log.is_none() || self.snapshots.is_none();
+        // The application's own stores may be in this directory, too.
+        let site = examine(runtime, path, self.requires_mount).await?;
+        Ok(Site { path: has_store.then(|| path.clone()), ..site })
     }
 
     /// Opens the stores that the application does not provide, and returns both. If they are in
@@ -120,6 +127,31 @@ impl StoreOptions {
     }
 }
 
+/// Checks the mount, completes an interrupted move, and reads the cluster of the old data.
+pub(crate) async fn examine(
+    runtime: &Arc<dyn Runtime>,
+    path: &Path,
+    requires_mount: bool,
+) -> Result<Site, StartError> {
+    let runtime = Arc::clone(runtime);
+    let examined = async {
+        let directory = DataDir::new(path, move |path| runtime.directory(path))?;
+        if requires_mount {
+            directory.check_mount().await?;
+        }
+        directory.finish_moves().await?;
+        let (former, old_data_error) = match former_cluster(&directory).await {
+            Ok(former) => (former.map(Box::new), None),
+            Err(error) => (None, Some(error)),
+        };
+        let path = Some(directory.path().to_owned());
+        Ok(Site { path, data_dir: Some(Arc::new(directory)), former, old_data_error, groups: None })
+    };
+    examined.await.map_err(|source| StartError::DataDir { path: path.to_owned(), source })
+}
+
+pub(crate) const MOUNT_WITHOUT_DIRECTORY: ConfigError =
+    ConfigError { field: "data_dir", rule: "must be set for require_mount" };
 /// The time that a node may need to stop. The documentation of
 /// [`Builder::start`](super::builder::Builder::start) contains it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);

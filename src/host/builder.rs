@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,8 +14,9 @@ use super::stores::Stores;
 use super::{Host, HostHandle, Kind, reconcile};
 use crate::common::id::NodeId;
 use crate::config::{Config, ConfigError};
-use crate::driver::HostShare;
+use crate::driver::{Groups, HostShare, Site};
 use crate::handle::builder::Builder;
+use crate::handle::stores::{MOUNT_WITHOUT_DIRECTORY, examine};
 use crate::results::operations::StartError;
 use crate::runtime::{Net, Runtime};
 use crate::storage::FileStoreConfig;
@@ -32,6 +33,7 @@ pub struct HostBuilder {
     runtime: Arc<dyn Runtime>,
     catalog: Builder<Node<Catalog>>,
     place: Option<DataPlace>,
+    requires_mount: bool,
     store_config: FileStoreConfig,
     transport: Option<Box<dyn Bind>>,
     kinds: Vec<Kind>,
@@ -59,6 +61,7 @@ impl HostBuilder {
             catalog: Node::builder(Arc::clone(&runtime), Catalog::default()),
             runtime,
             place: None,
+            requires_mount: false,
             store_config: FileStoreConfig::default(),
             transport: None,
             kinds: Vec::new(),
@@ -71,6 +74,14 @@ impl HostBuilder {
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.place = Some(DataPlace::Directory(path.into()));
+        self
+    }
+
+    /// Lets the start fail unless a disk is mounted at the data directory; see
+    /// [`Builder::require_mount`].
+    #[must_use]
+    pub fn require_mount(mut self) -> Self {
+        self.requires_mount = true;
         self
     }
 
@@ -170,15 +181,20 @@ impl HostBuilder {
     pub async fn start(self) -> Result<Host, StartError> {
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
-        let (stores, directory) = match self.place.ok_or_else(|| missing("data_dir"))? {
+        let (stores, site) = match self.place.ok_or_else(|| missing("data_dir"))? {
             DataPlace::Directory(path) => {
-                (Stores::in_directory(&self.runtime, &path, self.store_config).await?, Some(path))
+                let site = examine(&self.runtime, &path, self.requires_mount).await?;
+                (Stores::in_directory(&self.runtime, &path, self.store_config).await?, site)
             }
-            DataPlace::Memory => (Stores::Memory(Mutex::default()), None),
+            DataPlace::Memory if self.requires_mount => return Err(MOUNT_WITHOUT_DIRECTORY.into()),
+            DataPlace::Memory => (Stores::Memory(Mutex::default()), Site::default()),
         };
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
         let limits = HostShare::new(config.max_pending_bytes, MAX_SNAPSHOTS);
+        if let Some(directory) = &site.data_dir {
+            limits.data_dir.get_or_init(|| Arc::clone(directory));
+        }
         let (log, snapshots) = stores.open(LogKey::CATALOG).await?;
         let link = Arc::new(OnceLock::new());
         let linked = Linked {
@@ -188,11 +204,12 @@ impl HostBuilder {
             link: Arc::clone(&link),
         };
         let catalog = self.catalog.log_store(log).snapshot_store(snapshots).transport(linked);
-        let catalog = catalog.opened_in(directory).configure(slow_down).start().await?;
+        let groups = Arc::new(OnceLock::new());
+        let site = Site { groups: Some(Arc::clone(&groups)), ..site };
+        let catalog = catalog.site(site).configure(slow_down).start().await?;
         #[cfg(feature = "metrics")]
         limits.set_name(catalog.raft().name());
         let link = Arc::clone(link.get().expect("the node has opened its transport"));
-        let runtime = Arc::clone(&self.runtime);
         let parts = HostParts {
             runtime: self.runtime,
             catalog,
@@ -204,23 +221,28 @@ impl HostBuilder {
             on_deleted: self.on_deleted,
         };
         let shared = Arc::new(SharedHost::new(parts));
-        let groups = Arc::downgrade(&shared);
-        runtime.spawn(link.watch(move |_| {
-            if let Some(groups) = groups.upgrade() {
-                groups.wake_groups();
-                // A server that has returned can get replicas.
-                groups.work.set();
-            }
-        }));
-        #[cfg(feature = "metrics")]
-        runtime.spawn(Box::pin(super::gauges::publish(Arc::downgrade(&shared))));
-        runtime.spawn(Box::pin(reconcile::run(EndGuard(Arc::clone(&shared)))));
+        groups.get_or_init(|| Arc::downgrade(&shared) as Weak<dyn Groups>);
+        spawn_tasks(&shared, &link);
         Ok(Host { handle: Arc::new(HostHandle { shared }) })
     }
 
     fn with(self, change: impl FnOnce(Builder<Node<Catalog>>) -> Builder<Node<Catalog>>) -> Self {
         Self { catalog: change(self.catalog), ..self }
     }
+}
+
+fn spawn_tasks(shared: &Arc<SharedHost>, link: &Arc<HostLink>) {
+    let (runtime, groups) = (&shared.runtime, Arc::downgrade(shared));
+    runtime.spawn(link.watch(move |_| {
+        if let Some(groups) = groups.upgrade() {
+            groups.wake_groups();
+            // A server that has returned can get replicas.
+            groups.work.set();
+        }
+    }));
+    #[cfg(feature = "metrics")]
+    runtime.spawn(Box::pin(super::gauges::publish(Arc::downgrade(shared))));
+    runtime.spawn(Box::pin(reconcile::run(EndGuard(Arc::clone(shared)))));
 }
 
 /// Halves the rate of the ticks and heartbeats of the catalog, which is most of the work of a host

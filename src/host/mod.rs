@@ -21,6 +21,7 @@ mod catalog;
 mod gauges;
 mod kind;
 mod link;
+mod lost_disks;
 mod operations;
 mod placement;
 mod reconcile;

@@ -14,6 +14,8 @@ use crate::results::status::Status;
 #[derive(Debug, PartialEq)]
 enum NextStep {
     Change(Vec<Member>),
+    /// Keeps only these replicas in the catalog.
+    GiveUp(Vec<PlannedReplica>),
     /// Reports to the catalog that the members are as it requires it.
     Report,
     /// Lets another server lead, because this one was removed and no longer knows the catalog.
@@ -29,9 +31,9 @@ impl SharedHost {
         group: &GroupPlan,
         raft: &Raft,
     ) {
-        let is_removed = self.is_removed();
+        let (is_removed, lost) = (self.is_removed(), self.lost_servers());
         let must_settle = raft.with_status(|status| {
-            status.can_serve && next_step(status, group, is_removed).is_some()
+            status.can_serve && next_step(status, group, is_removed, &lost).is_some()
         });
         if must_settle && !self.is_stopping() && lock(&self.settling).insert(raft.id()) {
             let task = Arc::clone(self).settle(number, raft.clone());
@@ -45,10 +47,13 @@ impl SharedHost {
         while !self.is_stopping() {
             let status = raft.status();
             let Some(group) = self.find(number).filter(|_| status.can_serve) else { break };
-            let Some(step) = next_step(&status, &group, self.is_removed()) else { break };
+            let (is_removed, lost) = (self.is_removed(), self.lost_servers());
+            let Some(step) = next_step(&status, &group, is_removed, &lost) else { break };
             // After an error, the next attempt begins with the current state.
             let is_done = match step {
-                NextStep::Change(_) => self.change_members(number, &raft, &status).await,
+                NextStep::Change(_) | NextStep::GiveUp(_) => {
+                    self.change_members(number, &raft, &status).await
+                }
                 NextStep::Report => {
                     let (token, placed_at) = (group.token.clone(), group.placed_at);
                     let settled = CatalogCommand::Settled { group: number.0, token, placed_at };
@@ -76,7 +81,13 @@ impl SharedHost {
             return false;
         }
         let Some(group) = self.find(number) else { return true };
-        let Some(NextStep::Change(members)) = next_step(status, &group, false) else { return true };
+        let members = match next_step(status, &group, false, &self.lost_servers()) {
+            Some(NextStep::Change(members)) => members,
+            Some(NextStep::GiveUp(replicas)) => {
+                return self.keep_only(number, &group, replicas).await;
+            }
+            _ => return true,
+        };
         if members.iter().any(|member| status.membership.removal(member.id).is_some()) {
             return self.give_up_removed(number, &group, &status.membership).await;
         }
@@ -103,6 +114,15 @@ impl SharedHost {
             let Some(&server) = servers.first() else { return false };
             replicas.push(PlannedReplica { id: self.new_id(), server });
         }
+        self.keep_only(number, group, replicas).await
+    }
+
+    async fn keep_only(
+        &self,
+        number: GroupId,
+        group: &GroupPlan,
+        replicas: Vec<PlannedReplica>,
+    ) -> bool {
         let (token, size) = (group.token.clone(), group.size);
         let place = CatalogCommand::Place { group: number.0, token, replicas, size };
         matches!(self.catalog.propose(&place).await, Ok(Ok(())))
@@ -115,7 +135,13 @@ impl SharedHost {
 }
 
 /// Returns what the leader of `group` does next, or `None` if the members are as they should be.
-fn next_step(status: &Status, group: &GroupPlan, is_removed: bool) -> Option<NextStep> {
+/// The `lost` servers have no data any more.
+fn next_step(
+    status: &Status,
+    group: &GroupPlan,
+    is_removed: bool,
+    lost: &[NodeId],
+) -> Option<NextStep> {
     let membership = &status.membership;
     if !group.members().any(|replica| replica.id == status.id) {
         // The node belongs to an earlier group with this number, and is about to be deleted.
@@ -132,6 +158,14 @@ fn next_step(status: &Status, group: &GroupPlan, is_removed: bool) -> Option<Nex
         membership.is_joint() || !membership.staging.is_empty() || !membership.leaving.is_empty();
     if is_wanted(membership, group) && !is_changing {
         return (!group.is_settled).then_some(NextStep::Report);
+    }
+    // A new replica on a lost server never catches up, and the server is not replaced before the
+    // group is settled.
+    let is_lost =
+        |one: &&PlannedReplica| lost.contains(&one.server) && !membership.is_voter(one.id);
+    let rest: Vec<_> = group.replicas.iter().filter(|one| !is_lost(one)).copied().collect();
+    if (group.replicas.len() / 2 + 1..group.replicas.len()).contains(&rest.len()) {
+        return Some(NextStep::GiveUp(rest));
     }
     // Otherwise, the new members are catching up.
     let must_change = !is_wanted(&membership.target(), group);

@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::change::Step;
 use super::{
-    AutopilotConfig, Change, Leaving, Member, Membership, Role, ServerHealth, StepKind, Tombstone,
+    AutopilotConfig, Change, Leaving, LostDiskStep, Member, Membership, Role, ServerHealth,
+    StepKind, Tombstone,
 };
 use crate::common::codec::{
     Encoder, Field, Nanos, Rest, conversions, encode, fields, invalid, read, read_version, variants,
@@ -35,6 +36,10 @@ impl Membership {
         }
         if let Some(after) = batches_after {
             out.put(&after);
+        }
+        // The removal that has caused this has also made the fields above necessary.
+        if let Some(name) = &self.vacant {
+            out.put(name);
         }
         out.into_bytes()
     }
@@ -84,10 +89,14 @@ impl Membership {
         if membership.version.kontiki >= Version::BATCHES && membership.index > 0 {
             membership.read_batches_after(bytes)?;
         }
+        let has_places = (Version::PLACES..=Version::KONTIKI).contains(&membership.version.kontiki);
+        if has_places && !bytes.is_empty() {
+            membership.vacant = Some(read(bytes)?);
+        }
         Ok(membership)
     }
 
-    /// Reads the last field, which is missing if it is the index of this membership.
+    /// Reads the field that is missing if it is the index of this membership.
     fn read_batches_after(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
         if bytes.is_empty() {
             self.batches_after = Some(self.index);
@@ -123,6 +132,18 @@ variants! { Role, "role" { [0] => Self::Learner, [1] => Self::Voter } }
 variants! { Leaving, "target" { [0] => Self::Cluster, [1] => Self::Voters } }
 variants! { ServerHealth, "health" {
     [0] => Self::Behind, [1] => Self::Healthy, [2] => Self::Silent,
+}}
+variants! { LostDiskStep, "step after a lost disk" {
+    [1, remaining as Nanos] => Self::Waiting { remaining },
+    [2] => Self::OldServerResponds,
+    [3] => Self::NoMajority,
+    [4] => Self::ChangeInProgress,
+    [5] => Self::OtherPlaceVacant,
+    [6] => Self::GroupsNeedIt,
+    [7] => Self::SwitchedOff,
+    [8] => Self::Vacant,
+    [9] => Self::KeepsOldData,
+    [10] => Self::Unsuitable,
 }}
 variants! { StepKind, "step of a change" {
     [0] => Self::Learner, [1] => Self::Remove, [2] => Self::Voter,

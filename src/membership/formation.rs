@@ -147,6 +147,16 @@ pub enum FormationProblem {
         /// The position of the database.
         applied: LogId,
     },
+    /// This server [joins again](crate::recovery::join_again), but no other server reports its
+    /// cluster. Its old data may be the last copy, so it forms no new one.
+    #[error(
+        "this server has old data of cluster {cluster}, but finds no member of it; \
+         start the other servers, or recover the cluster from the folder `replaced`"
+    )]
+    OldData {
+        /// The cluster of the old data.
+        cluster: ClusterId,
+    },
 }
 
 /// Returns the message for a server that must not form a cluster with its database.
@@ -177,6 +187,8 @@ pub(crate) struct Formation {
     responses: BTreeMap<String, Introduction>,
     /// The responses of the previous round, if they allow forming a cluster.
     confirmed: Option<BTreeMap<String, Introduction>>,
+    /// The cluster of this server's old data. The server neither forms nor joins another one.
+    former: Option<ClusterId>,
 }
 
 impl Formation {
@@ -189,7 +201,16 @@ impl Formation {
             round: 0,
             responses: BTreeMap::new(),
             confirmed: None,
+            former: None,
         }
+    }
+
+    /// Looks only for the cluster of this server's old data, also at the addresses of its members.
+    pub(crate) fn with_former(mut self, former: &Cluster) -> Self {
+        self.addresses.extend(former.membership.all_members().map(|old| old.address.clone()));
+        self.addresses.sort();
+        self.addresses.dedup();
+        Self { former: Some(former.id), ..self }
     }
 
     /// Returns the listed addresses, sorted.
@@ -222,6 +243,9 @@ impl Formation {
         if let Some(decision) = self.existing_cluster() {
             return decision;
         }
+        if let Some(cluster) = self.former {
+            return Decision::Wait(FormationProblem::OldData { cluster });
+        }
         if let Some(problem) = self.problem() {
             return Decision::Wait(problem);
         }
@@ -243,6 +267,7 @@ impl Formation {
         let reports = self.responses.iter().filter_map(|(address, response)| {
             response.cluster.as_ref().map(|cluster| (address, cluster))
         });
+        let reports = reports.filter(|(_, cluster)| self.former.is_none_or(|id| id == cluster.id));
         let reports: Vec<(&String, &Cluster)> = reports.collect();
         let newest = reports.iter().max_by_key(|(_, cluster)| cluster.membership.index())?.1;
         let clusters: BTreeMap<ClusterId, &String> =

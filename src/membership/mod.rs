@@ -16,6 +16,7 @@ mod change;
 mod encoding;
 mod error;
 mod formation;
+mod place;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ pub use self::formation::FormationProblem;
 pub(crate) use self::formation::{
     Cluster, Decision, Formation, Introduction, lost_data, state_without_log,
 };
+pub use self::place::{LostDisk, LostDiskStep};
 
 /// The members of a cluster at one index of the log.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -57,6 +59,9 @@ pub struct Membership {
     /// [`Version::BATCHES`], or the first one of a cluster that was created from a backup. It never
     /// changes. `None` before, and in a change that is not in the log yet.
     pub(crate) batches_after: Option<u64>,
+    /// The name or address of the voter that the leader has removed because it had lost its data,
+    /// until the voters change again.
+    pub(crate) vacant: Option<String>,
 }
 
 /// What happens to a member when the target is reached.
@@ -95,9 +100,11 @@ impl Membership {
         }
     }
 
-    /// Returns this membership with only one of its members.
+    /// Returns this membership with only one of its members, or with its removal.
     pub(crate) fn only(&self, id: NodeId) -> Self {
+        let removal = self.tombstones.iter().filter(|removed| removed.id == id.raft_id());
         Self {
+            tombstones: removal.filter(|_| self.removal(id).is_some()).copied().collect(),
             index: self.index,
             version: self.version,
             members: self.member(id).map(|member| (id, member.clone())).into_iter().collect(),
@@ -157,6 +164,16 @@ impl Membership {
     #[must_use]
     pub fn autopilot_index(&self) -> u64 {
         self.positions().of(EntryIndex(self.autopilot_index))
+    }
+
+    /// Returns the name or address of the voter that was removed because it had lost its data,
+    /// until a new voter is promoted or an operator changes the voters.
+    ///
+    /// The leader removes no other voter during this time. To end it without a new voter,
+    /// [set the target](Change::SetTarget) to the present members.
+    #[must_use]
+    pub fn vacant_place(&self) -> Option<&str> {
+        self.vacant.as_deref()
     }
 
     /// Returns all members, sorted by id. In a joint configuration, these are the new ones.

@@ -18,6 +18,20 @@ fn encoding_of_memberships_does_not_change() {
     fixture::check(part(0), &memberships, Membership::encode, |at| Membership::decode(at).ok());
 }
 
+/// The field follows the beginning of batches in a membership, and the flags in a record.
+#[test]
+fn vacant_place_is_the_last_field() {
+    let version = Version { kontiki: Version::PLACES, application: 1 };
+    let stored = Membership { version, batches_after: Some(7), ..complete() };
+    for before in [Membership { index: 0, batches_after: None, ..stored.clone() }, stored] {
+        let vacant = Membership { vacant: Some("n3".into()), ..before.clone() };
+        assert_eq!(vacant.encode(), [&before.encode()[..], b"\x02\0\0\0n3"].concat());
+        assert_eq!(Membership::decode(vacant.encode()).as_ref(), Ok(&vacant));
+        let version = Version { kontiki: Version::MARKS, application: 1 };
+        Membership::decode(Membership { version, ..vacant }.encode()).unwrap_err();
+    }
+}
+
 #[test]
 fn encoding_of_changes_does_not_change() {
     let changes = [

@@ -13,7 +13,9 @@ use super::{OperatorApi, leader_address};
 use crate::common::error_chain::Chain;
 use crate::common::id::{InvalidId, NodeId};
 use crate::http::Body;
-use crate::membership::{Change, Member, Membership, MembershipError, Role};
+use crate::membership::{
+    Change, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role,
+};
 use crate::results::status::{Health, Progress};
 
 #[derive(Deserialize)]
@@ -201,6 +203,7 @@ impl OperatorApi {
             "LeaderAddress": leader_address(&status),
             "LogWriteMs": milliseconds(counters.log_write_time),
             "LogWrites": counters.log_writes,
+            "LostDisks": status.lost_disks.iter().map(lost_disk).collect::<Vec<_>>(),
             "MajorityLost": contacts.is_majority_lost(&status.membership),
             "Ready": health == Health::Ready,
             "Servers": servers,
@@ -324,6 +327,22 @@ fn rejected(error: &MembershipError) -> ApiError {
         NotFound { .. } => ApiError::new(StatusCode::NOT_FOUND, error.to_string()),
         error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
     }
+}
+
+fn lost_disk(lost: &LostDisk) -> Value {
+    let step = match lost.step {
+        LostDiskStep::ChangeInProgress => "change-in-progress",
+        LostDiskStep::GroupsNeedIt => "groups-need-it",
+        LostDiskStep::KeepsOldData => "keeps-old-data",
+        LostDiskStep::NoMajority => "no-majority",
+        LostDiskStep::OldServerResponds => "old-server-responds",
+        LostDiskStep::OtherPlaceVacant => "other-place-vacant",
+        LostDiskStep::SwitchedOff => "switched-off",
+        LostDiskStep::Unsuitable => "unsuitable",
+        LostDiskStep::Vacant => "vacant",
+        LostDiskStep::Waiting { .. } => "waiting",
+    };
+    json!({ "Server": lost.server, "Step": step, "Text": lost.to_string() })
 }
 
 const MAX_EVENTS: usize = 50;

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use super::{RecoveryError, StoppedLog, StoppedServer};
 use crate::runtime::{OsFiles, Owner};
-use crate::storage::{LOG, SNAPSHOTS, StorageError, lock_directory, open_for_tool};
+use crate::storage::{
+    DataDir, LOG, REPLACED, SNAPSHOTS, StorageError, lock_directory, open_for_tool,
+};
 
 /// Opens the [data directory](crate::Builder::data_dir) of a server that is not running. Repairs an
 /// incomplete last write, as a start of the server would. If an administrator calls this, new files
@@ -55,7 +57,8 @@ pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
 }
 
 /// Moves the data of a stopped server to a new directory inside the data directory, and returns
-/// that directory. The server can then join a cluster under a new id.
+/// that directory. The server can then join any cluster under a new id, or form one. The old data
+/// that [`join_again`](super::join_again) has kept moves, too.
 ///
 /// # Errors
 ///
@@ -63,12 +66,16 @@ pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
 /// errors.
 pub async fn move_aside(data_dir: impl AsRef<Path>) -> Result<PathBuf, RecoveryError> {
     let data_dir = data_dir.as_ref();
-    let existing: Vec<&str> =
+    let directory = DataDir::new(data_dir, |path| Ok(Arc::new(OsFiles::new(path)?) as _))?;
+    directory.finish_moves().await?;
+    let stores: Vec<&str> =
         [LOG, SNAPSHOTS].into_iter().filter(|name| data_dir.join(name).is_dir()).collect();
+    let mut existing = stores.clone();
+    existing.extend(directory.has_old_data().await?.then_some(REPLACED));
     if existing.is_empty() {
         return Err(RecoveryError::Uninitialized);
     }
-    for name in &existing {
+    for name in stores {
         let files = OsFiles::new(data_dir.join(name)).and_then(OsFiles::keep_owner);
         let files = files.map_err(StorageError::io("opening the old data"))?;
         lock_directory(&files, "locking the old data").await?;

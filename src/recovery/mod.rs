@@ -16,6 +16,8 @@ use futures::io::AsyncReadExt as _;
 mod directory;
 mod group;
 mod inbox;
+#[cfg(feature = "storage-file")]
+mod join_again;
 mod log;
 #[cfg(feature = "backup")]
 mod restore;
@@ -31,6 +33,10 @@ pub(crate) use self::directory::has_groups;
 #[cfg(feature = "storage-file")]
 pub use self::directory::{move_aside, open};
 use self::inbox::ResponseInbox;
+#[cfg(feature = "storage-file")]
+pub(crate) use self::join_again::former_cluster;
+#[cfg(feature = "storage-file")]
+pub use self::join_again::{join_again, join_again_on};
 use self::log::{LogEnd, StoppedLog};
 #[cfg(feature = "backup")]
 pub use self::restore::restore;
@@ -110,6 +116,13 @@ pub enum RecoveryError {
     /// The data directory belongs to a host, and contains several groups.
     #[error("the data contains several groups, so a single one must be selected")]
     SeveralGroups,
+    /// A node has stopped with [`DataLoss`](crate::StopReason::DataLoss), and has created the file
+    /// `keep` in the data directory.
+    #[error(
+        "this server may have the only copy of some commands, so its data stays; \
+         save them, and then delete the file `keep` in its data directory"
+    )]
+    Kept,
 }
 
 impl std::fmt::Debug for StoppedServer {

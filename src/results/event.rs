@@ -10,7 +10,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::Version;
 use crate::error::{Removed, StopReason};
-use crate::membership::MembershipError;
+use crate::membership::{LostDisk, MembershipError};
 
 /// Something that has happened on a node. [`Raft::events`](crate::Raft::events) returns all events.
 #[derive(Clone, Debug, PartialEq)]
@@ -106,7 +106,8 @@ pub enum EventKind {
     /// This server was removed from the cluster.
     Removed(Removed),
     /// This leader removes a server that has not responded for
-    /// [`dead_server_timeout`](crate::membership::AutopilotConfig::dead_server_timeout).
+    /// [`dead_server_timeout`](crate::membership::AutopilotConfig::dead_server_timeout), or one
+    /// that has lost its data.
     RemovingFailedServer {
         /// The server.
         id: NodeId,
@@ -186,6 +187,18 @@ pub enum EventKind {
         /// The member.
         id: NodeId,
     },
+    /// A server that has lost its disk has reached another step; see
+    /// [`Status::lost_disks`](crate::Status::lost_disks).
+    LostDisk(LostDisk),
+    /// This server votes again, and has deleted the old data that
+    /// [`join_again`](crate::recovery::join_again) had kept.
+    OldDataDeleted,
+    /// This leader removes a learner that has lost its data. The
+    /// [target](crate::Change::SetTarget) of an operator needed it, and is cancelled.
+    TargetCancelled {
+        /// The learner.
+        id: NodeId,
+    },
 }
 
 /// The reason why a server may not join.
@@ -238,6 +251,7 @@ impl EventKind {
             | Self::MemberResponds { id }
             | Self::MemberSilent { id }
             | Self::RemovingFailedServer { id }
+            | Self::TargetCancelled { id }
             | Self::SteppedDown { reason: StepDownReason::Transferred { to: id }, .. } => Some(*id),
             _ => None,
         }
@@ -253,13 +267,15 @@ impl EventKind {
             | Self::Stopped(_) => Severity::Error,
             Self::DiskStalled
             | Self::JoinRejected { .. }
+            | Self::LostDisk(_)
             | Self::MajorityLost { .. }
             | Self::MemberSilent { .. }
             | Self::MembersExchanged { .. }
             | Self::OutdatedEntry { .. }
             | Self::RemovingFailedServer { .. }
             | Self::RequestRejected { .. }
-            | Self::SnapshotFailed { .. } => Severity::Warning,
+            | Self::SnapshotFailed { .. }
+            | Self::TargetCancelled { .. } => Severity::Warning,
             _ => Severity::Info,
         }
     }
@@ -271,9 +287,7 @@ impl fmt::Display for EventKind {
             Self::DiskStalled => f.write_str("the disk does not respond to a write of the log"),
             Self::DiskResponds => f.write_str("the disk responds again"),
             Self::Elected { term, transferred_by } => write_election(f, *term, *transferred_by),
-            Self::Following { term, leader } => {
-                write!(f, "following {leader}, the leader of term {term}")
-            }
+            Self::Following { term, leader } => write_following(f, *term, *leader),
             Self::JoinRejected { id, address, reason } => {
                 // The address is escaped, because any host can send it.
                 write!(f, "rejected {id} at {address:?}, which wants to join: {reason}")
@@ -284,6 +298,7 @@ impl fmt::Display for EventKind {
             Self::LeaderLost { leader, is_replaced: false } => {
                 write!(f, "the leader {leader} does not respond")
             }
+            Self::LostDisk(lost) => write!(f, "{lost}"),
             Self::MajorityLost { silent } => write_lost_majority(f, silent),
             Self::MemberResponds { id } => write!(f, "the server {id} responds again"),
             Self::MemberSilent { id } => write!(f, "the server {id} does not respond"),
@@ -297,6 +312,7 @@ impl fmt::Display for EventKind {
                 "the membership has changed: {voters} voters, {learners} learners, \
                  version {version}, index {index}"
             ),
+            Self::OldDataDeleted => f.write_str("deleted the old data, because this server votes"),
             Self::OutdatedEntry { reason } => {
                 write!(f, "the membership has outdated data about this server: {}", Chain(reason))
             }
@@ -330,6 +346,7 @@ impl fmt::Display for EventKind {
                 write!(f, "stopped leading term {term}, because {reason}")
             }
             Self::Stopped(reason) => write!(f, "the node has stopped: {}", Chain(reason)),
+            Self::TargetCancelled { id } => write!(f, "the target is cancelled: {id} has no data"),
         }
     }
 }
@@ -340,6 +357,10 @@ fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> 
         None => f.write_str("no other leader responded"),
         Some(old) => write!(f, "{old} transferred its leadership"),
     }
+}
+
+fn write_following(f: &mut fmt::Formatter<'_>, term: u64, leader: NodeId) -> fmt::Result {
+    write!(f, "following {leader}, the leader of term {term}")
 }
 
 fn write_lost_majority(f: &mut fmt::Formatter<'_>, silent: &[NodeId]) -> fmt::Result {

@@ -2,6 +2,8 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::path::Path;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -53,6 +55,42 @@ pub trait Files: Debug + Send + Sync + 'static {
 
     /// Closes a file without syncing it. Its id becomes invalid.
     fn close(&self, file: FileId);
+
+    /// Returns whether the path of the locked directory is gone, or leads to another directory, for
+    /// example because a disk was mounted there. Returns `false` if this is unknown, as the default
+    /// implementation does.
+    async fn is_replaced(&self) -> bool {
+        false
+    }
+
+    /// Returns the file system of this directory. The default implementation returns `None`. Then
+    /// [`require_mount`](crate::Builder::require_mount) and
+    /// [`join_again_on`](crate::recovery::join_again_on) return errors.
+    fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
+        None
+    }
+}
+
+/// Operations on whole directories. Paths are like those of
+/// [`Runtime::directory`](super::Runtime::directory).
+///
+/// # Implementing
+///
+/// A change is durable when its method returns. No method may delay the operations of [`Files`].
+#[async_trait]
+pub trait FileSystem: Debug + Send + Sync + 'static {
+    /// Returns whether there is a file or a directory at `path`.
+    async fn exists(&self, path: &Path) -> io::Result<bool>;
+
+    /// Returns whether `path` is a directory on another device than its parent.
+    async fn is_mount_point(&self, path: &Path) -> io::Result<bool>;
+
+    /// Moves a directory atomically, and creates the parent of `to` if it is missing. Returns an
+    /// error if `from` is missing, or if `to` is not empty.
+    async fn move_directory(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    /// Deletes a directory with its content, if it exists. A crash may leave any part of it.
+    async fn remove_directory(&self, path: &Path) -> io::Result<()>;
 }
 
 /// An open file, valid until it is closed. Operations on a closed file return

@@ -23,6 +23,8 @@ mod net;
 #[cfg(feature = "storage-file")]
 mod os_directory;
 #[cfg(feature = "storage-file")]
+mod os_file_system;
+#[cfg(feature = "storage-file")]
 mod os_files;
 #[cfg(feature = "runtime-sim")]
 pub mod sim;
@@ -42,7 +44,7 @@ mod tokio_stream;
 #[cfg(feature = "runtime-async-std")]
 pub use self::async_std::AsyncStd;
 pub use self::connect::{ConnectError, Connector, lookup_host};
-pub use self::files::{FileId, FileOp, Files, OpenMode};
+pub use self::files::{FileId, FileOp, FileSystem, Files, OpenMode};
 #[cfg(feature = "tls")]
 pub(crate) use self::net::{Adapted, StreamAdapter};
 pub use self::net::{BoxStream, ByteReader, FailedStream, Listener, Net, Stream, boxed_stream};

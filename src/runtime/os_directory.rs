@@ -84,6 +84,23 @@ pub(super) fn open(directory: &Path) -> io::Result<Option<File>> {
     File::open(directory).map(Some).map_err(failed("opening", directory))
 }
 
+/// Returns whether `path` is gone, or leads to another directory than `opened`. Other errors prove
+/// nothing.
+#[cfg(unix)]
+pub(super) fn is_replaced(path: &Path, opened: &File) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    match (std::fs::metadata(path), opened.metadata()) {
+        (Ok(now), Ok(own)) => (now.dev(), now.ino()) != (own.dev(), own.ino()),
+        (Ok(_), Err(_)) => false,
+        (Err(error), _) => matches!(error.kind(), NotADirectory | NotFound),
+    }
+}
+
+#[cfg(windows)]
+pub(super) fn is_replaced(_: &Path, _: &File) -> bool {
+    false
+}
+
 /// Makes the names in a directory durable. `opened` avoids that the directory is opened again.
 pub(super) fn sync(directory: &Path, opened: Option<&File>) -> io::Result<()> {
     let synced = match opened {

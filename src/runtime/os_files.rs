@@ -14,8 +14,9 @@ use bytes::Bytes;
 use fs4::fs_std::FileExt as _;
 use futures::channel::oneshot;
 
-use super::files::{FileId, FileOp, Files, OpenMode};
+use super::files::{FileId, FileOp, FileSystem, Files, OpenMode};
 use super::os_directory::{self, Owner, failed};
+use super::os_file_system::OsFileSystem;
 use crate::common::lock::lock;
 
 /// A directory in the file system.
@@ -26,6 +27,8 @@ use crate::common::lock::lock;
 /// at a time.
 pub struct OsFiles {
     directory: PathBuf,
+    /// The same path, which stays valid if the process changes its working directory.
+    absolute: PathBuf,
     owner: Owner,
     changes: mpsc::Sender<Job>,
     reads: mpsc::Sender<Job>,
@@ -51,8 +54,10 @@ impl OsFiles {
     ///
     /// Returns an error if the system cannot start a thread.
     pub fn new(path: impl AsRef<Path>) -> io::Result<Self> {
+        let path = path.as_ref();
         Ok(Self {
-            directory: path.as_ref().to_owned(),
+            directory: path.to_owned(),
+            absolute: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
             owner: Owner::default(),
             changes: worker("kontiki-files")?,
             reads: worker("kontiki-reads")?,
@@ -174,6 +179,9 @@ impl Files for OsFiles {
         let owner = self.owner;
         self.on(worker, move |directory, table| {
             let path = path(directory, &name)?;
+            if mode != OpenMode::Read {
+                check_own(directory, table)?;
+            }
             let mut options = OpenOptions::new();
             options.read(true).write(mode != OpenMode::Read);
             options.create(mode == OpenMode::Create).truncate(mode == OpenMode::Create);
@@ -228,9 +236,38 @@ impl Files for OsFiles {
     fn close(&self, file: FileId) {
         lock(&self.table).open.remove(&file.0);
     }
+
+    async fn is_replaced(&self) -> bool {
+        // The job does not keep the table, so that a disk that hangs does not keep the lock.
+        let Some(opened) = lock(&self.table).directory.clone() else { return false };
+        let ((sender, result), path) = (oneshot::channel(), self.absolute.clone());
+        let compare = move || {
+            // The caller may have been dropped.
+            let _ = sender.send(os_directory::is_replaced(&path, &opened));
+        };
+        self.reads.send(Box::new(compare)).is_ok() && result.await.unwrap_or(false)
+    }
+
+    fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
+        Some(Arc::new(OsFileSystem))
+    }
+}
+
+/// Returns an error if the path leads to the directory of another store now. Files there have the
+/// same names, and may be the only copy of their data.
+fn check_own(directory: &Path, table: &Mutex<Table>) -> io::Result<()> {
+    let opened = lock(table).directory.clone();
+    let is_other = opened.is_some_and(|opened| os_directory::is_replaced(directory, &opened));
+    match is_other && directory.join(LOCK_NAME).exists() {
+        true => Err(io::Error::other(format!("{} is another directory now", directory.display()))),
+        false => Ok(()),
+    }
 }
 
 fn run(directory: &Path, table: &Mutex<Table>, op: FileOp) -> io::Result<()> {
+    if matches!(op, FileOp::Remove { .. } | FileOp::Rename { .. }) {
+        check_own(directory, table)?;
+    }
     match op {
         FileOp::Remove { name } => std::fs::remove_file(path(directory, &name)?),
         FileOp::Rename { from, to } => {

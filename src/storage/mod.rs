@@ -14,8 +14,10 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 #[cfg(feature = "storage-file")]
 use crate::runtime::is_disk_full;
-use crate::runtime::{ByteReader, is_out_of_files};
+use crate::runtime::{ByteReader, Files, is_out_of_files};
 
+#[cfg_attr(not(feature = "storage-file"), allow(dead_code, reason = "only builders create it"))]
+mod data_dir;
 mod entry;
 #[cfg(feature = "storage-file")]
 #[cfg_attr(not(feature = "typed"), allow(dead_code, reason = "only `shared` uses some functions"))]
@@ -24,6 +26,9 @@ mod memory;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) mod shared;
 
+pub(crate) use self::data_dir::DataDir;
+#[cfg(feature = "storage-file")]
+pub(crate) use self::data_dir::{LOG, REPLACED, SNAPSHOTS};
 pub use self::entry::{Entry, HardState, MalformedRecord};
 pub(crate) use self::entry::{EntryKind, copy_if_short, take_bytes};
 #[cfg(all(feature = "backup", feature = "storage-file", feature = "typed"))]
@@ -31,7 +36,7 @@ pub(crate) use self::file::OpenFile;
 #[cfg(feature = "storage-file")]
 pub use self::file::{FileLogStore, FileSnapshotStore, FileStoreConfig};
 #[cfg(feature = "storage-file")]
-pub(crate) use self::file::{LOG, SNAPSHOTS, lock_directory, open_for_tool};
+pub(crate) use self::file::{lock_directory, open_for_tool};
 pub use self::memory::{MemoryLogStore, MemorySnapshotStore};
 
 /// The log of one group on one server, together with the hard state and the server's identity.
@@ -74,6 +79,12 @@ pub trait LogStore: Send + 'static {
     /// `false`.
     fn is_in_memory(&self) -> bool {
         false
+    }
+
+    /// Returns the directory that contains the log. The node stops if it is
+    /// [replaced](Files::is_replaced). The default implementation returns `None`.
+    fn directory(&self) -> Option<Arc<dyn Files>> {
+        None
     }
 }
 
@@ -338,12 +349,26 @@ pub enum StorageError {
          open it with `Node` or `Raft`, or give this host another directory"
     )]
     DataOfNode,
+    /// The data directory is no mount point, although
+    /// [`Builder::require_mount`](crate::Builder::require_mount) demands this. Nothing was changed.
+    #[error("no disk is mounted there")]
+    NotMounted,
+    /// The directory of a running node was deleted, or a disk was mounted over it.
+    #[error("{location} is gone or another directory now; the next start uses what is there")]
+    Replaced {
+        /// The directory.
+        location: String,
+    },
 }
 
 impl StorageError {
     /// Returns a function that converts an I/O error of the operation `action`.
     pub fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, source: Arc::new(source) }
+    }
+
+    pub(crate) fn replaced(directory: &dyn Files) -> Self {
+        Self::Replaced { location: format!("{directory:?}") }
     }
 
     /// Returns whether the operation failed because the disk is full.

@@ -15,7 +15,7 @@ fn new_single_server_serves_before_its_first_tick() {
     run(|machines| async move {
         let builder = machines.builder(1, Journal::default()).single_server();
         let node = builder.configure(|config| config.lease_reads = true).start().await.unwrap();
-        assert_eq!(node.status().membership.version().kontiki, 4);
+        assert_eq!(node.status().membership.version().kontiki, 5);
         node.propose(&"x".to_owned()).await.unwrap();
         assert!(machines.sim.elapsed() < TICK, "{:?}", machines.sim.elapsed());
     });

@@ -32,6 +32,7 @@ mod hosts;
 mod joining;
 mod leadership;
 mod lifecycle;
+mod lost_disks;
 mod machines;
 mod membership;
 mod metrics;

@@ -14,7 +14,7 @@ COPY --from=build /src/target/release/flags /usr/local/bin/flags
 RUN install -d -o 10001 -g 10001 /data
 VOLUME /data
 USER 10001:10001
-ENV FLAGS_DATA=/data FLAGS_HTTP=0.0.0.0:8080 FLAGS_LISTEN=0.0.0.0:4647
+ENV FLAGS_DATA=/data FLAGS_REQUIRE_MOUNT=true FLAGS_HTTP=0.0.0.0:8080 FLAGS_LISTEN=0.0.0.0:4647
 EXPOSE 8080 4647
 # Without a shell, so that the program receives SIGTERM.
 ENTRYPOINT ["/usr/local/bin/flags"]

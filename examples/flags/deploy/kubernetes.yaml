@@ -36,6 +36,7 @@ spec:
       - name: flags
         image: registry.example.com/flags:1.0.0
         args:
+        - --require-mount
         - --advertise=$(POD_NAME).flags:4647
         - --cluster=flags-0.flags:4647,flags-1.flags:4647,flags-2.flags:4647
         env:

@@ -18,7 +18,7 @@ use std::io::{IsTerminal as _, stderr};
 use std::time::Duration;
 
 use axum::Router;
-use kontiki::{BoxError, Error, JoinPolicy, Node, runtime::Tokio, tls::Tls};
+use kontiki::{BoxError, Error, JoinPolicy, Node, Status, recovery, runtime::Tokio, tls::Tls};
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::{net::TcpListener, sync::oneshot, time};
@@ -35,24 +35,40 @@ async fn main() -> Result<(), Error> {
     let mut signals = Signals::new()?;
     // A node publishes its metrics only if the exporter exists when it starts.
     let metrics = collect_metrics()?;
+    while run(&settings, &mut signals, metrics.clone()).await? {
+        // Keeps the old data until this server votes again.
+        recovery::join_again(&settings.data).await?;
+    }
+    Ok(())
+}
 
+/// Runs the node until it fails or a signal arrives. Returns `true` if it has found instead that
+/// the leader has removed it, for example because its disk was mounted too late.
+async fn run(
+    settings: &Settings,
+    signals: &mut Signals,
+    metrics: PrometheusHandle,
+) -> Result<bool, Error> {
     // Loading a large state takes time, and a signal must not wait for it.
     let node = tokio::select! {
-        node = start_node(&settings) => node?,
-        () = signals.next() => return Ok(()),
+        node = start_node(settings) => node?,
+        () = signals.next() => return Ok(false),
     };
     let app = routes::router(&node, settings.operator_token.as_deref(), metrics);
+    let is_replaced = |status: &Status| status.removed.is_some_and(|removed| removed.by_autopilot);
+    let mut joins_again = false;
     let stop = async {
         tokio::select! {
             () = signals.next() => {}
             _ = node.stopped() => {}
+            Ok(_) = node.raft().wait_until(Duration::MAX, is_replaced) => joins_again = true,
         }
     };
-    let served = serve(app, &settings, stop).await;
+    let served = serve(app, settings, stop).await;
     // Transfers the leadership. If the node has failed, returns the reason, so that the exit status
     // is not 0.
     node.shutdown().await?;
-    served
+    served.map(|()| joins_again)
 }
 
 /// Loads the state, and returns when the node responds to other servers. It does not wait for a
@@ -70,6 +86,9 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
         .transport(transport)
         .cluster(&settings.cluster)
         .exactly_once();
+    if settings.require_mount {
+        builder = builder.require_mount();
+    }
     if settings.single_server {
         builder = builder.single_server();
     }

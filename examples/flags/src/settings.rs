@@ -11,6 +11,7 @@ use tracing::level_filters::LevelFilter;
 /// The settings of this server. It does not implement `Debug`, because it contains secrets.
 pub(crate) struct Settings {
     pub(crate) data: PathBuf,
+    pub(crate) require_mount: bool,
     pub(crate) http: String,
     pub(crate) listen: String,
     pub(crate) advertise: Option<String>,
@@ -42,12 +43,14 @@ impl Settings {
         if cluster.is_empty() != single_server {
             return Err(SettingsError::Cluster);
         }
+        let require_mount = pick(options.require_mount, "FLAGS_REQUIRE_MOUNT", file.require_mount)?;
         let http = pick(options.http, "FLAGS_HTTP", file.http)?;
         let listen = pick(options.listen, "FLAGS_LISTEN", file.listen)?;
         let drain = pick(options.drain_seconds, "FLAGS_DRAIN_SECONDS", file.drain_seconds)?;
         let log = pick(options.log, "FLAGS_LOG", file.log)?;
         Ok(Self {
             data: pick(options.data, "FLAGS_DATA", file.data)?.ok_or(SettingsError::NoData)?,
+            require_mount: require_mount.unwrap_or(false),
             http: http.unwrap_or_else(|| "127.0.0.1:8080".to_owned()),
             listen: listen.unwrap_or_else(|| "127.0.0.1:4647".to_owned()),
             advertise: pick(options.advertise, "FLAGS_ADVERTISE", file.advertise)?,
@@ -103,6 +106,9 @@ struct Options {
     /// The directory for the log and the snapshots
     #[arg(long, value_name = "DIRECTORY")]
     data: Option<PathBuf>,
+    /// Do not start unless a disk is mounted at the data directory
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    require_mount: Option<bool>,
     /// The address for clients, probes and operators [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDRESS")]
     http: Option<String>,

@@ -22,8 +22,8 @@ impl Driver {
         }
         #[rustfmt::skip]
         let Self {
-            turn, commands, forming, leadership, log, log_time, machine, members, reads, snapshots,
-            event_loop, sleep: _,
+            turn, commands, directory, forming, leadership, log, log_time, machine, members, reads,
+            snapshots, event_loop, sleep: _,
         } = self;
         if let Some(config) = turn.shared.take_changed_config() {
             turn.env.config = config;
@@ -47,6 +47,7 @@ impl Driver {
         turn.shared.interrupted_snapshot.discard_up_to(turn.core.commit());
 
         log.tick(turn);
+        directory.tick(turn);
         reads.tick(turn);
         leadership.watch_state_machine(turn);
         pass(members.run_autopilot(turn), turn, leadership, members, reads);
@@ -79,6 +80,8 @@ impl Driver {
             turn, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
             // `max_sleep` wakes the node for its next entry.
             event_loop: _, log_time: _,
+            // Only groups sleep, and their host watches the directory.
+            directory: _,
         } = self;
         turn.shared.check_member().is_err()
             || turn.core.leader() == 0
@@ -100,7 +103,7 @@ impl Driver {
         let Self {
             turn, commands, forming, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
-            event_loop: _, log: _, log_time: _, machine: _, sleep: _,
+            directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _,
         } = self;
         for call in turn.shared.calls.close() {
             call.fail(reason);

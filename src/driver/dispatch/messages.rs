@@ -5,6 +5,7 @@ use bytes::{Buf as _, Bytes};
 use super::write_first;
 use crate::common::id::NodeId;
 use crate::driver::Driver;
+use crate::driver::members::places::PlaceMessage;
 use crate::driver::messages::RequestKind;
 use crate::driver::peers::probes::{APPLIED, MEMBER_SHUTDOWN, REQUEST_APPLIED, SHUTDOWN};
 use crate::driver::sleep::message::SleepMessage;
@@ -65,6 +66,8 @@ impl Driver {
             content.advance(APPLIED.len());
             let applied = content.try_get_u64_le().unwrap_or_default();
             self.leadership.handle_applied(&mut self.turn, from, applied);
+        } else if let Some(message) = PlaceMessage::decode(content.clone()) {
+            self.members.places.handle_message(&mut self.turn, from, message);
         } else if let Some(message) = SleepMessage::decode(content) {
             self.handle_sleep_message(from, message);
         }

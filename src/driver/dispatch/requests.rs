@@ -117,6 +117,9 @@ impl Driver {
         let (id, joiner) = (request.id, joiner_address(&request.body));
         let leader =
             self.turn.network.leader(&self.turn.core).filter(|leader| leader.id != Some(id.origin));
+        if let (None, RequestBody::Join { member, .. }) = (&leader, &request.body) {
+            self.members.places.note_without_leader(&self.turn, member);
+        }
         if request.hops > 0
             && let Some(leader) = leader
         {

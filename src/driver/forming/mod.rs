@@ -18,7 +18,7 @@
 //! | catching up | the state machine has applied a membership with this server | member |
 //!
 //! A server that restarts while it catches up continues to do so. A member never searches again:
-//! an operator erases its data first.
+//! its data is erased or moved first.
 //!
 //! The writes run outside the event loop. Deadlines and shutdown therefore work while a disk or a
 //! state machine hangs.
@@ -35,14 +35,16 @@ use self::state::{CatchingUp, Forming, Founding, Joining, Phase, no_response};
 use super::messages::{
     BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
 };
-use super::peers::replies::change_error;
+use super::peers::replies::{change_error, lost_disk_step};
+use super::report::reporter::Source;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
 use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
 use crate::membership::{
-    Cluster, Decision, FormationProblem, Introduction, Member, Membership, MembershipError,
+    Cluster, Decision, FormationProblem, Introduction, LostDisk, LostDiskStep, Member, Membership,
+    MembershipError,
 };
 use crate::results::operations::{BootstrapError, JoinError};
 use crate::storage::{Base, HardState, Recovered, SnapshotMeta, WriteBatch};
@@ -58,6 +60,10 @@ pub(super) enum FirstWrite {
 impl Forming {
     /// Takes the next step into a cluster. `is_applying` states whether the state machine works.
     pub(super) fn tick(&mut self, turn: &mut Turn, is_applying: bool) -> Option<FirstWrite> {
+        let max_age = turn.env.config.request_timeout + turn.env.config.election_timeout;
+        if self.claimed_at.is_some_and(|at| turn.now > at + max_age) {
+            self.report_claim(turn, None);
+        }
         match self.state {
             Phase::Searching => return self.search(turn),
             Phase::Checking(_) => return self.continue_checking(turn),
@@ -139,7 +145,8 @@ impl Forming {
         if matches!(self.state, Phase::Checking(_)) {
             return self.handle_founder(turn, round, address, result);
         }
-        let Some(search) = &mut self.search else {
+        let is_accepted = matches!(self.state, Phase::CatchingUp(_));
+        let Some(search) = self.search.as_mut().filter(|_| !is_accepted) else {
             handle_located(turn, address, result);
             return None;
         };
@@ -166,7 +173,7 @@ impl Forming {
         token: &str,
         responder: Responder<BootstrapResult>,
     ) -> Option<FirstWrite> {
-        let error = if !matches!(self.state, Phase::Searching) {
+        let error = if !matches!(self.state, Phase::Searching) || turn.env.site.former.is_some() {
             BootstrapError::AlreadyInitialized
         } else if let Some(applied) = self.orphan {
             BootstrapError::StateWithoutLog { applied }
@@ -250,7 +257,10 @@ impl Forming {
         responder: Responder<JoinResult>,
         deadline: Instant,
     ) {
-        if !matches!(self.state, Phase::Searching) {
+        // The addresses of a caller replace those that the search has found.
+        let is_automatic =
+            matches!(self.state, Phase::Joining(Joining { responder: Responder::None, .. }));
+        if !matches!(self.state, Phase::Searching) && !is_automatic {
             return responder.fail(JoinError::AlreadyInitialized);
         }
         self.state = Phase::Joining(Joining {
@@ -288,14 +298,16 @@ impl Forming {
 
     pub(super) fn handle_join_response(
         &mut self,
-        turn: &Turn,
+        turn: &mut Turn,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
         // After one request was accepted, the responses to the others do not matter.
         let Phase::Joining(joining) = &mut self.state else { return None };
+        let step = result.as_ref().err().and_then(lost_disk_step);
         let error = match result {
             Ok(Reply::Joined { cluster }) => {
                 let (responder, deadline) = (joining.responder.take(), joining.deadline);
+                self.report_claim(turn, None);
                 return Some(self.adopt(turn, cluster, responder, deadline));
             }
             Ok(_) | Err(Rejection::Unknown) => return None,
@@ -316,8 +328,17 @@ impl Forming {
                 error
             }
         };
+        // The caller finds the step in the status.
+        self.report_claim(turn, step);
         self.fail_joining(turn, error);
         None
+    }
+
+    /// Publishes what this server waits for before it gets the place of a voter.
+    fn report_claim(&mut self, turn: &mut Turn, step: Option<LostDiskStep>) {
+        self.claimed_at = step.map(|_| turn.now);
+        let lost = step.map(|step| LostDisk { server: turn.env.member().label().to_owned(), step });
+        turn.report_lost_disks(Source::Forming, lost.into_iter().collect());
     }
 
     /// Returns to the search. Reports the error to the caller, or in the status if a listed server
@@ -496,11 +517,13 @@ impl Forming {
         (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
     }
 
-    /// Returns this server's cluster, even while the server still writes its first state. Other
-    /// servers must not form another cluster in the meantime.
+    /// Returns this server's cluster, even while the server still writes its first state, or has
+    /// only old data. Other servers must not form another cluster in the meantime.
     fn known_cluster(&self, turn: &Turn) -> Option<Cluster> {
         let id = match &self.state {
-            Phase::Searching | Phase::Checking(_) | Phase::Joining(_) => return None,
+            Phase::Searching | Phase::Checking(_) | Phase::Joining(_) => {
+                turn.env.site.former.as_ref()?.id
+            }
             Phase::Founding(founding) => return Some(founding.cluster.clone()),
             Phase::CatchingUp(catching_up) => catching_up.cluster,
             Phase::Member => turn.shared.local().cluster,
@@ -524,14 +547,16 @@ fn warn_if_open(turn: &Turn) {
     }
 }
 
-/// Remembers the address of a member that has responded to a request of this member.
+/// Remembers the address of a member that has responded to a request of this member. The response
+/// also reports a removal, which this server cannot learn otherwise if all others have new ids.
 fn handle_located(turn: &mut Turn, address: &str, result: Result<Reply, Rejection>) {
     let Ok(Reply::Introduced { introduction }) = result else { return };
     let Ok(introduction) = Introduction::decode(introduction) else { return };
     let own = turn.shared.local().cluster;
-    if introduction.cluster.is_some_and(|cluster| cluster.id == own) {
-        let (membership, id) = (turn.core.membership(), introduction.id);
-        turn.network.peers.note_sender(membership, id, &address.into());
+    let Some(cluster) = introduction.cluster.filter(|cluster| cluster.id == own) else { return };
+    turn.network.peers.note_sender(turn.core.membership(), introduction.id, &address.into());
+    if let Some(removed) = cluster.membership.removal(turn.env.id) {
+        turn.shared.record_removal(removed);
     }
 }
 

@@ -17,14 +17,16 @@ use crate::transport::Transport;
 #[derive(Debug)]
 pub(crate) struct Forming {
     pub(super) state: Phase,
-    /// The search for the servers in [`Config::cluster`](crate::Config::cluster). `None` once this
-    /// server is a member, or if no servers are listed.
+    /// The search for the servers in [`Config::cluster`](crate::Config::cluster) and in the old
+    /// data. `None` once this server is a member, or if there are none.
     pub(super) search: Option<Search>,
     /// The number of times that this server has begun [`Phase::Checking`].
     pub(super) checks: u64,
     /// The position of a database whose log is lost. Its state must not become the first one of a
     /// cluster: the old cluster may still exist, and the other founders have another state.
     pub(super) orphan: Option<LogId>,
+    /// When the leader last said that this server waits for the place of a voter.
+    pub(super) claimed_at: Option<Instant>,
 }
 
 /// The transitions are listed in `mod.rs`.
@@ -124,15 +126,19 @@ impl Forming {
             Phase::CatchingUp(CatchingUp::new(cluster, Responder::None, now, now))
         };
         let (address, listed) = (&env.config.address, &env.config.cluster);
-        let is_searching = !listed.is_empty() && !matches!(state, Phase::Member);
+        let mut formation = Formation::new(env.id, address, listed);
+        if let Some(former) = &env.site.former {
+            formation = formation.with_former(former);
+        }
+        let is_searching = !formation.addresses().is_empty() && !matches!(state, Phase::Member);
         let search = is_searching.then(|| Search {
-            formation: Formation::new(env.id, address, listed),
+            formation,
             is_requesting: false,
             ends_at: now,
             rejection: None,
             has_response: false,
         });
-        Self { state, search, checks: 0, orphan }
+        Self { state, search, checks: 0, orphan, claimed_at: None }
     }
 
     /// Returns whether this server is part of a cluster and has its state.

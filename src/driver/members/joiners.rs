@@ -7,8 +7,10 @@ use super::admission::Joiner;
 use super::moved::{Location, locate};
 use crate::common::id::NodeId;
 use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
+use crate::driver::peers::replies::place_taken;
 use crate::driver::turn::Turn;
-use crate::membership::{Change, ChangeOptions, Member, MembershipError, Role};
+use crate::membership::{Change, ChangeOptions, LostDiskStep, Member, MembershipError, Role};
+use crate::results::event::EventKind;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
 impl Members {
@@ -63,10 +65,18 @@ impl Members {
     pub(crate) fn admit(&mut self, turn: &mut Turn, joiner: Joiner) -> Next {
         let Joiner { id, member, deadline } = joiner;
         let responder = Responder::joiner(id, member.address.clone());
-        if let Some(next) = self.free_entry(turn, &member) {
-            // The joining server repeats its request.
-            turn.respond(responder, Err(MembershipError::InProgress));
-            return next;
+        match self.free_entry(turn, &member) {
+            Entry::Unchanged => {}
+            Entry::Claimed(old, step) => {
+                let rejection = place_taken(member.address.clone(), old, step);
+                turn.network.respond_to_joiner(id, member.address, Err(rejection));
+                return Next::Nothing;
+            }
+            Entry::FreeSoon(next) => {
+                // The joining server repeats its request.
+                turn.respond(responder, Err(MembershipError::InProgress));
+                return next;
+            }
         }
         // An operator may have added the server with another role before.
         let membership = turn.core.membership();
@@ -79,21 +89,57 @@ impl Members {
         self.change(turn, ChangeRequest { change, options, responder, deadline })
     }
 
-    /// Returns `Some` if the address and the name of a joining server will soon be free, although
-    /// another member still has them.
-    ///
-    /// That member has moved, or has lost its data. In the second case, a learner is removed. An
-    /// operator must remove a voter, because the quorum depends on it.
-    fn free_entry(&mut self, turn: &mut Turn, joiner: &Member) -> Option<Next> {
-        let (id, role) = entry_holder(turn, joiner)?;
-        match locate(turn, id) {
-            Location::Known if role == Role::Learner && turn.core.can_serve() => {
-                Some(self.change_as_leader(turn, Change::Remove(id)))
-            }
-            Location::Known => None,
-            Location::Moved | Location::Unknown => Some(Next::Nothing),
+    /// Frees the address and the name of a joining server, if another member still has them. That
+    /// member has moved, or has lost its data.
+    fn free_entry(&mut self, turn: &mut Turn, joiner: &Member) -> Entry {
+        let Some((id, role)) = entry_holder(turn, joiner) else { return Entry::Unchanged };
+        match (locate(turn, id), role) {
+            (Location::Moved | Location::Unknown, _) => Entry::FreeSoon(Next::Nothing),
+            (Location::Known, _) if !turn.core.can_serve() => Entry::Unchanged,
+            (Location::Known, Role::Learner) => self.remove_learner(turn, id),
+            (Location::Known, Role::Voter) => self.claim_place(turn, joiner),
         }
     }
+
+    /// Removes a learner at once, because no quorum of this cluster depends on it.
+    fn remove_learner(&mut self, turn: &mut Turn, id: NodeId) -> Entry {
+        if !turn.env.site.groups_permit(|groups| groups.can_lose(id)) {
+            return Entry::Claimed(id, LostDiskStep::GroupsNeedIt);
+        }
+        let membership = turn.core.membership();
+        let cancels = membership.is_staging(id) && !membership.leaving.is_empty();
+        let was_changing = self.is_changing();
+        let next = self.change_as_leader(turn, Change::Remove(id));
+        if cancels && !was_changing && self.is_changing() {
+            turn.shared.record(EventKind::TargetCancelled { id });
+        }
+        Entry::FreeSoon(next)
+    }
+
+    /// Removes the voter at the address of a joining server, when `places.rs` permits it.
+    fn claim_place(&mut self, turn: &mut Turn, joiner: &Member) -> Entry {
+        let membership = turn.core.membership();
+        // In the groups of a host, the catalog places the replicas.
+        let old = membership.member_at(&joiner.address).filter(|_| turn.env.host.is_none());
+        let Some(old) = old.map(|old| old.id).filter(|old| *old != joiner.id) else {
+            return Entry::Unchanged;
+        };
+        if let Some(step) = self.places.claim(turn, old, joiner) {
+            return Entry::Claimed(old, step);
+        }
+        let options =
+            ChangeOptions { is_by_autopilot: true, vacates: true, ..ChangeOptions::default() };
+        Entry::FreeSoon(self.change_without_caller(turn, Change::Remove(old), options))
+    }
+}
+
+/// What happens to the entry that has the address or the name of a joining server.
+enum Entry {
+    /// There is none, or it stays and the request is rejected.
+    Unchanged,
+    /// It belongs to this member, and the joining server waits for its place.
+    Claimed(NodeId, LostDiskStep),
+    FreeSoon(Next),
 }
 
 /// Returns an error if the state of the cluster does not permit this server to join.

@@ -3,7 +3,7 @@
 //! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
 //! receives the result after the commit is durable, when the status contains the new membership.
 //! After a change of the voters, a majority of the new ones must also confirm it. `moved.rs` finds
-//! members with another address.
+//! members with another address, and `places.rs` replaces voters that have lost their data.
 
 mod admission;
 mod autopilot;
@@ -11,12 +11,14 @@ mod changes;
 mod joiners;
 mod moved;
 mod own_entry;
+pub(super) mod places;
 
 use self::admission::JoinAdmission;
 use self::autopilot::{Autopilot, time};
 use self::changes::MembershipChanges;
 use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
+use self::places::Places;
 use super::messages::{ChangeRequest, Completion, Next, RequestKind, Responder};
 use super::turn::Turn;
 use crate::core::ChangeOutcome;
@@ -30,6 +32,7 @@ use crate::transport::RequestBody;
 pub(super) struct Members {
     pub(super) admission: JoinAdmission,
     pub(super) autopilot: Autopilot,
+    pub(super) places: Places,
     changes: MembershipChanges,
     own_entry: OwnEntry,
 }
@@ -39,6 +42,7 @@ impl Members {
         Self {
             admission: JoinAdmission::new(turn.now),
             autopilot: Autopilot::default(),
+            places: Places::default(),
             changes: MembershipChanges::default(),
             own_entry: OwnEntry::new(turn.now),
         }
@@ -173,6 +177,7 @@ impl Members {
 
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         self.admission.expire(turn);
+        self.places.tick(turn);
         turn.complete_all(self.changes.expire(turn.now));
     }
 
@@ -183,15 +188,18 @@ impl Members {
     /// Makes a change that the leader itself has decided on.
     fn change_as_leader(&mut self, turn: &mut Turn, change: Change) -> Next {
         let is_by_autopilot = matches!(change, Change::Remove(_) | Change::Replace { .. });
-        self.change(
-            turn,
-            ChangeRequest {
-                change,
-                options: ChangeOptions { is_by_autopilot, ..ChangeOptions::default() },
-                responder: Responder::None,
-                deadline: turn.now + turn.env.config.request_timeout,
-            },
-        )
+        let options = ChangeOptions { is_by_autopilot, ..ChangeOptions::default() };
+        self.change_without_caller(turn, change, options)
+    }
+
+    fn change_without_caller(
+        &mut self,
+        turn: &mut Turn,
+        change: Change,
+        options: ChangeOptions,
+    ) -> Next {
+        let deadline = turn.now + turn.env.config.request_timeout;
+        self.change(turn, ChangeRequest { change, options, responder: Responder::None, deadline })
     }
 
     /// Promotes learners that have caught up, and removes servers that have failed.

@@ -183,6 +183,7 @@ mod tests {
             stalled_at: None,
             progress: Vec::new(),
             silent: Vec::new(),
+            lost_disks: Vec::new(),
             removed: None,
             counters: Counters::default(),
             join_error: None,

@@ -1,13 +1,15 @@
 //! Converts the results of operations to replies for other servers, and back.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
-use crate::common::codec::{Encoder, Field, Rest, conversions, fields, read};
+use crate::common::codec::{Encoder, Field, Rest, conversions, encode, fields, read};
 use crate::common::id::NodeId;
 use crate::common::version::UnsupportedVersion;
 use crate::driver::messages::{ChangeResult, ProgressResult, ReadResult, TransferResult};
 use crate::error::{DecodeError, NoLeader};
-use crate::membership::{Membership, MembershipError, Role};
+use crate::membership::{LostDiskStep, Membership, MembershipError, Role};
 use crate::results::operations::{ProposeError, ReadError, TransferError};
 use crate::results::status::Progress;
 use crate::transport::{Rejection, Reply};
@@ -56,6 +58,28 @@ pub(crate) fn change_result(reply: Result<Reply, Rejection>) -> ChangeResult {
 pub(crate) fn log_full(reason: &str) -> Rejection {
     let detail = Detail { text: Some(reason.to_owned()), ..Detail::default() };
     Rejection::Operation { code: 1, detail: detail.encode() }
+}
+
+/// Encodes [`MembershipError::AddressTaken`] for a server that waits for the place of the voter
+/// `old`. Earlier releases ignore the step.
+pub(crate) fn place_taken(address: String, old: NodeId, step: LostDiskStep) -> Rejection {
+    let (kind, seconds) = match step {
+        LostDiskStep::Waiting { remaining } => (1, remaining.as_secs().min(u64::MAX >> 8)),
+        step => (u64::from(encode(&step)[0]), 0),
+    };
+    let number = Some(seconds << 8 | kind);
+    let detail = Detail { server: Some(old), number, text: Some(address), ..Detail::default() };
+    Rejection::Operation { code: 1, detail: detail.encode() }
+}
+
+/// Returns the step in the rejection of a request to join, if there is one.
+pub(crate) fn lost_disk_step(rejection: &Rejection) -> Option<LostDiskStep> {
+    let Rejection::Operation { code: 1, detail } = rejection else { return None };
+    let number = Detail::decode(detail.clone()).number?;
+    match number.to_le_bytes()[0] {
+        1 => Some(LostDiskStep::Waiting { remaining: Duration::from_secs(number >> 8) }),
+        kind => read(&mut Bytes::from(vec![kind])).ok(),
+    }
 }
 
 /// Decodes the error of a command that only some rejections have.
@@ -220,8 +244,6 @@ const MIN_DETAIL_BYTES: usize = 40;
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::common::fixture;
     use crate::common::version::Version;

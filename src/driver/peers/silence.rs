@@ -117,6 +117,12 @@ impl Silence {
         last.is_some_and(|last| self.now - last < SILENT_TIMEOUTS * self.election_ticks)
     }
 
+    /// Returns the number of ticks since the last message of a member, or since the start.
+    pub(crate) fn silent_ticks(&self, id: NodeId) -> u64 {
+        let last = self.find(id.raft_id()).and_then(|at| self.members[at].last_message);
+        self.now - last.unwrap_or_default()
+    }
+
     /// Returns whether a member has ignored attempts for a long time, and whether the last of them
     /// is too old to say anything about the present.
     fn judge(&self, contact: &Contact) -> (bool, bool) {

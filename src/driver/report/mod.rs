@@ -2,8 +2,10 @@
 //! loop lets `reporter.rs` compare the core with the last status. It writes the changes to
 //! `status_cell.rs`, which handles read without the event loop. `timings.rs` measures durations for
 //! `metrics.rs`, which `no_metrics.rs` replaces if the feature `metrics` is disabled.
-//! `peer_gauges.rs` has the metrics about other members.
+//! `peer_gauges.rs` has the metrics about other members, and `lost_disks.rs` lists those without
+//! data.
 
+mod lost_disks;
 #[cfg_attr(not(feature = "metrics"), path = "no_metrics.rs")]
 pub(super) mod metrics;
 #[cfg(feature = "metrics")]

@@ -5,7 +5,7 @@ use std::time::Instant;
 use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::driver::shared::SharedNode;
-use crate::membership::{Member, Membership, Role};
+use crate::membership::{LostDisk, Member, Membership, Role};
 use crate::results::event::{EventKind, StepDownReason};
 use crate::results::status::Status;
 
@@ -24,6 +24,15 @@ pub(crate) struct Reporter {
     transferred_to: Option<(NodeId, u64)>,
     /// Whether this leader steps down because its disk does not respond.
     is_disk_stalled: bool,
+    pub(super) lost_disks: Vec<(Source, LostDisk)>,
+}
+
+/// The feature that reports some of the lost disks.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Source {
+    Directory,
+    Forming,
+    Members,
 }
 
 impl Reporter {

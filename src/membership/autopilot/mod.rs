@@ -248,6 +248,7 @@ impl Observations {
     /// Returns the change that removes a failed server, if that is safe.
     ///
     /// While an operator's [target](Change::SetTarget) is being reached, no other server leaves.
+    /// While a [place is vacant](Membership::vacant_place), no voter does.
     pub(crate) fn next_removal(&self, membership: &Membership) -> Option<Change> {
         let config = &membership.autopilot;
         let is_busy = membership.is_joint() || !membership.leaving.is_empty();
@@ -259,7 +260,9 @@ impl Observations {
         let has_majority =
             voters.iter().filter(|voter| self.is_usable(voter.id)).count() > voters.len() / 2;
         let has_surplus = voters.len() as u64 > config.min_quorum.max(1);
-        let mut failed = membership.members().filter(|member| self.is_dead(membership, member));
+        let may_leave = |one: &&Member| one.role == Role::Learner || membership.vacant.is_none();
+        let candidates = membership.members().filter(may_leave);
+        let mut failed = candidates.filter(|member| self.is_dead(membership, member));
         failed.find_map(|member| {
             let is_voter = member.role == Role::Voter;
             let new = self.replacement(membership, member).filter(|_| is_voter && has_majority);

@@ -125,6 +125,8 @@ pub(crate) struct ChangeOptions {
     pub(crate) is_forced: bool,
     /// The leader itself removes a server that has failed.
     pub(crate) is_by_autopilot: bool,
+    /// The removed voter has lost its data, and its place becomes vacant.
+    pub(crate) vacates: bool,
     /// The leader has found that this member runs at another address. An update can take over the
     /// address and the name in its entry, and the member gets those of the updated one.
     pub(crate) moved: Option<NodeId>,
@@ -275,6 +277,9 @@ impl Membership {
         if after.target().voters().next().is_none() {
             // Such a target could never be reached, and would block all later promotions.
             after.leaving.clear();
+        }
+        if !after.has_voters_of(self) || matches!(change, Change::SetTarget(_)) {
+            after.vacant = None;
         }
         if after == *self {
             return Ok(None);

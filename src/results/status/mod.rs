@@ -10,7 +10,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::position::Positions;
 use crate::error::{Removed, StopReason};
-use crate::membership::{Member, Membership, ServerHealth};
+use crate::membership::{LostDisk, Member, Membership, ServerHealth};
 use crate::results::operations::JoinError;
 
 /// A snapshot of a node's state.
@@ -74,6 +74,9 @@ pub struct Status {
     /// members, a server without a leader knows only the failures that its transport reports. The
     /// list of a follower is empty: use [`Raft::progress`](crate::Raft::progress) there.
     pub silent: Vec<NodeId>,
+    /// The servers that have lost their disks and are not back yet, with what each one waits for.
+    /// The members and the server itself know this.
+    pub lost_disks: Vec<LostDisk>,
     /// Set when this server knows that the cluster has removed it. It then rejects all requests.
     pub removed: Option<Removed>,
     /// The reason why this server is not part of a cluster yet, if

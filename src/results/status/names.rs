@@ -2,15 +2,21 @@
 //! same names.
 
 use super::{Counters, Health, Status};
+use crate::membership::LostDiskStep::{KeepsOldData, Vacant};
 
 impl Status {
     /// Returns the gauges. Indexes are those of entries, so that their differences count entries.
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 9] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 12] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
         let entry = |position| self.positions.entry(position).0 as f64;
+        let steps = || self.lost_disks.iter().map(|lost| lost.step);
+        let waiting = steps().filter(|step| !matches!(step, KeepsOldData | Vacant));
         [
             (IS_READY, flag(self.health() == Health::Ready)),
             ("raft.fsm.isStalled", flag(self.stalled_at.is_some())),
+            ("raft.lostDisks.isVacant", flag(steps().any(|step| step == Vacant))),
+            ("raft.lostDisks.keepsOldData", flag(steps().any(|step| step == KeepsOldData))),
+            ("raft.lostDisks.waiting", waiting.count() as f64),
             ("raft.snapshots.areFailing", flag(self.snapshot_error.is_some())),
             ("raft.appliedIndex", entry(self.applied)),
             ("raft.commitIndex", entry(self.commit)),

@@ -14,10 +14,14 @@ use futures::channel::oneshot;
 use super::SimProcess;
 use super::trace::{Trace, TraceEvent};
 use crate::common::lock::lock;
-use crate::runtime::{FileId, FileOp, Files, OpenMode, Runtime as _};
+use crate::runtime::{FileId, FileOp, FileSystem, Files, OpenMode, Runtime as _};
 
 #[derive(Default)]
 pub(super) struct Disk {
+    /// The path of this directory. `None` after it was deleted.
+    pub(super) path: Option<String>,
+    /// Whether the directory was ever locked, which creates it.
+    pub(super) is_created: bool,
     pub(super) nodes: BTreeMap<u64, Inode>,
     pub(super) names: BTreeMap<String, u64>,
     /// The file names at the last sync of the directory. `name_changes` has the changes since.
@@ -258,6 +262,8 @@ impl NameChange {
 /// again.
 pub struct SimFiles {
     directory: SimDirectory,
+    /// The path with which it was opened. It stays the same directory if it is moved.
+    path: String,
     held_lock: Mutex<Option<Arc<HeldLock>>>,
 }
 
@@ -272,10 +278,10 @@ impl Drop for HeldLock {
 }
 
 impl SimFiles {
-    pub(super) fn open(process: Arc<SimProcess>, directory: &str) -> Arc<Self> {
-        let directory = SimDirectory { key: (process.id, directory.to_owned()), process };
-        directory.process.sim.lock().disks.entry(directory.key.clone()).or_default();
-        Arc::new(Self { directory, held_lock: Mutex::default() })
+    pub(super) fn open(process: Arc<SimProcess>, path: &str) -> Arc<Self> {
+        let key = process.sim.lock().directory_at(process.id, path);
+        let directory = SimDirectory { key, process };
+        Arc::new(Self { directory, path: path.to_owned(), held_lock: Mutex::default() })
     }
 
     /// Makes the next sync fail.
@@ -350,7 +356,7 @@ impl SimFiles {
 #[derive(Clone)]
 struct SimDirectory {
     process: Arc<SimProcess>,
-    /// The id of the process and the name of the directory.
+    /// The id of the process, and a name that stays the same if the directory is moved.
     key: (u64, String),
 }
 
@@ -407,7 +413,7 @@ impl SimDirectory {
 
 impl fmt::Debug for SimFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SimFiles({}/{})", self.directory.process.id, self.directory.key.1)
+        write!(f, "SimFiles({}/{})", self.directory.process.id, self.path)
     }
 }
 
@@ -415,6 +421,7 @@ impl fmt::Debug for SimFiles {
 impl Files for SimFiles {
     async fn lock(&self) -> io::Result<()> {
         self.directory.with(|disk| {
+            disk.is_created = true;
             if std::mem::replace(&mut disk.locked, true) {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
@@ -487,9 +494,17 @@ impl Files for SimFiles {
             disk.open.remove(&file.0);
         });
     }
+
+    async fn is_replaced(&self) -> bool {
+        self.directory.with(|disk| Ok(disk.path.as_ref() != Some(&self.path))).unwrap_or(false)
+    }
+
+    fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
+        Some(self.directory.process.clone())
+    }
 }
 
-fn killed() -> io::Error {
+pub(super) fn killed() -> io::Error {
     io::Error::other("the process was killed")
 }
 
@@ -511,4 +526,4 @@ pub(super) const SECTOR: usize = 512;
 /// The interval at which an operation on a stalled disk checks whether it can continue.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const WRITE_NANOS: std::ops::Range<u64> = 2_000..20_000;
-const SYNC_NANOS: std::ops::Range<u64> = 100_000..2_000_000;
+pub(super) const SYNC_NANOS: std::ops::Range<u64> = 100_000..2_000_000;

@@ -7,7 +7,7 @@
 //! disks. Production code runs in the simulation without changes.
 //! When all tasks are waiting, virtual time advances to the next timer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 mod clock;
 mod damage;
+mod directories;
 mod disk;
 mod faults;
 mod names;
@@ -84,6 +85,8 @@ struct SimState {
     faults: Faults,
     net: VirtualNetwork,
     disks: BTreeMap<(u64, String), Disk>,
+    /// The mount points of each process.
+    mounts: BTreeSet<(u64, String)>,
     resources: Resources,
     trace: Trace,
 }
@@ -156,6 +159,7 @@ impl Sim {
             faults: Faults::default(),
             net: VirtualNetwork::default(),
             disks: BTreeMap::new(),
+            mounts: BTreeSet::new(),
             resources: Resources::default(),
             trace: Trace::default(),
         };

@@ -60,7 +60,7 @@ impl SimState {
         Some(max.saturating_sub(self.directories(process).map(Disk::used).sum()))
     }
 
-    fn directories(&self, process: u64) -> impl Iterator<Item = &Disk> {
+    pub(super) fn directories(&self, process: u64) -> impl Iterator<Item = &Disk> {
         let disks = self.disks.range((process, String::new())..);
         disks.take_while(move |((owner, _), _)| *owner == process).map(|(_, disk)| disk)
     }

@@ -6,10 +6,7 @@ use std::sync::Arc;
 
 use super::{FileLogStore, FileSnapshotStore, FileStoreConfig};
 use crate::runtime::{FileOp, Files, OsFiles};
-use crate::storage::StorageError;
-
-pub(crate) const LOG: &str = "log";
-pub(crate) const SNAPSHOTS: &str = "snapshots";
+use crate::storage::{LOG, SNAPSHOTS, StorageError};
 
 /// Locks the directory of a store for this process, and creates it if it does not exist.
 pub(crate) async fn lock_directory(

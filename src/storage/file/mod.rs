@@ -29,7 +29,7 @@ pub(super) mod tests;
 mod unfinished;
 pub(super) mod writer;
 
-pub(crate) use self::directory::{LOG, SNAPSHOTS, lock_directory, open_for_tool};
+pub(crate) use self::directory::{lock_directory, open_for_tool};
 use self::reader::LogFileReader;
 use self::reserve::Reserve;
 pub use self::snapshot::FileSnapshotStore;
@@ -146,6 +146,7 @@ impl FileLogStore {
     pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
         self.writer.snapshots().add(snapshots);
         let files = Arc::clone(&self.writer.files);
+        snapshots.set_log_directory(Arc::downgrade(&files));
         let reserve = self.writer.reserved.get_or_insert_with(|| Reserve::new(files));
         *lock(&snapshots.log_reserve) = Arc::downgrade(reserve);
         self
@@ -213,6 +214,10 @@ impl LogStore for FileLogStore {
 
     fn is_full(&self) -> bool {
         self.writer.is_full()
+    }
+
+    fn directory(&self) -> Option<Arc<dyn Files>> {
+        Some(Arc::clone(&self.writer.files))
     }
 }
 

@@ -33,6 +33,8 @@ pub struct FileSnapshotStore {
     pub(super) unfinished: Arc<Unfinished>,
     /// The unused segments of a log on the same disk.
     pub(super) log_reserve: Mutex<Weak<Reserve>>,
+    /// The directory of that log.
+    log_directory: Mutex<Option<Weak<dyn Files>>>,
 }
 
 impl FileSnapshotStore {
@@ -64,13 +66,25 @@ impl FileSnapshotStore {
             next_number: AtomicU64::new(next_number),
             unfinished,
             log_reserve: Mutex::default(),
+            log_directory: Mutex::default(),
         })
+    }
+
+    pub(in crate::storage) fn set_log_directory(&self, files: Weak<dyn Files>) {
+        *lock(&self.log_directory) = Some(files);
     }
 
     /// Creates the directory again if it was deleted, for example by a program that cleans up
     /// temporary files. Otherwise, no snapshot could be written until the next start, and no server
     /// could join.
     async fn create_directory_again(&self) -> Result<(), StorageError> {
+        let log = lock(&self.log_directory).as_ref().and_then(Weak::upgrade);
+        if let Some(log) = log
+            && log.is_replaced().await
+        {
+            // No node would start with a snapshot that has no log.
+            return Err(StorageError::replaced(&*log));
+        }
         tracing::warn!(directory = ?self.files, "the directory of the snapshots was deleted");
         let created = self.files.lock().await;
         created.map_err(StorageError::io("creating the snapshots' directory again"))

@@ -11,7 +11,7 @@
 //! files of the others, not even if its node has failed.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use futures::channel::mpsc::{self, UnboundedSender};
 
@@ -33,7 +33,8 @@ use self::store::{Store, WriterHandle};
 use self::writer::{QueuedChange, SharedWriter};
 use super::file::UnfinishedSnapshots;
 use super::{
-    FileSnapshotStore, FileStoreConfig, LogStore, MemoryLogStore, StorageError, lock_directory,
+    FileSnapshotStore, FileStoreConfig, LogStore, MemoryLogStore, Recovered, StorageError,
+    lock_directory,
 };
 use crate::common::lock::lock;
 use crate::common::oneshot;
@@ -47,6 +48,8 @@ pub(crate) struct SharedLog {
     /// `None` after the log was closed.
     state: Arc<Mutex<Option<OpenLog>>>,
     snapshots: UnfinishedSnapshots,
+    /// Weak, so that handles do not keep the directory locked.
+    files: Weak<dyn Files>,
 }
 
 struct OpenLog {
@@ -70,6 +73,7 @@ impl SharedLog {
         let (requests, queue) = mpsc::unbounded();
         // Far below the highest possible number.
         let first_record = runtime.random() >> 2;
+        let directory = Arc::downgrade(&files);
         let (segments, logs, usage) = recovery::open(files, config, first_record).await?;
         let (snapshots, logs) = (segments.snapshots().clone(), Arc::new(logs));
         let mut writer = SharedWriter::new(queue, Arc::clone(&logs), segments, usage);
@@ -79,7 +83,17 @@ impl SharedLog {
             writer.run().await;
             ended.send(());
         }));
-        Ok(Self { requests, state: Arc::new(Mutex::new(Some(OpenLog { logs, end }))), snapshots })
+        let state = Arc::new(Mutex::new(Some(OpenLog { logs, end })));
+        Ok(Self { requests, state, snapshots, files: directory })
+    }
+
+    /// Reads one log in a locked directory that has segments, without a task that writes.
+    pub(crate) async fn read(
+        files: Arc<dyn Files>,
+        key: LogKey,
+    ) -> Result<Recovered, StorageError> {
+        let (_segments, logs, _) = recovery::open(files, FileStoreConfig::default(), 1).await?;
+        logs.open(key).recover().await
     }
 
     /// Returns the keys of all logs that contain something.
@@ -91,7 +105,10 @@ impl SharedLog {
     /// dropped, another one can be opened.
     pub(crate) fn log(&self, key: LogKey) -> Box<dyn LogStore> {
         match self.client() {
-            Some(client) => Box::new(Store { log: client.logs.open(key), client, failed: false }),
+            Some(client) => {
+                let (log, files) = (client.logs.open(key), Weak::clone(&self.files));
+                Box::new(Store { log, client, files, failed: false })
+            }
             None => {
                 // All calls of this store return errors.
                 let closed = MemoryLogStore::new();
@@ -123,6 +140,7 @@ impl SharedLog {
     /// reference.
     pub(crate) fn add_snapshots(&self, snapshots: &FileSnapshotStore) {
         self.snapshots.add(snapshots);
+        snapshots.set_log_directory(Weak::clone(&self.files));
     }
 
     /// Ends the task that writes, and unlocks the directory. All nodes must have stopped. Other

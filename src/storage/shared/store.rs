@@ -1,6 +1,6 @@
 //! The store of one group.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use futures::channel::mpsc::UnboundedSender;
@@ -8,6 +8,7 @@ use futures::channel::mpsc::UnboundedSender;
 use super::logs::{GroupLog, LogChange, Logs};
 use super::writer::QueuedChange;
 use crate::common::oneshot;
+use crate::runtime::Files;
 use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
 
 /// Sends changes to the task that writes.
@@ -33,6 +34,7 @@ impl WriterHandle {
 pub(super) struct Store {
     pub(super) log: Arc<GroupLog>,
     pub(super) client: WriterHandle,
+    pub(super) files: Weak<dyn Files>,
     pub(super) failed: bool,
 }
 
@@ -62,5 +64,9 @@ impl LogStore for Store {
 
     fn is_full(&self) -> bool {
         self.client.logs.is_full()
+    }
+
+    fn directory(&self) -> Option<Arc<dyn Files>> {
+        self.files.upgrade()
     }
 }

@@ -72,9 +72,12 @@ impl Machine {
     ) -> Launch {
         let argument = |argument: &str| match argument.split_once('=') {
             Some((name, value)) => format!("{name}={}", self.value(value)),
+            // The directories of a test are no disks.
+            None if argument == "--require-mount" => format!("{argument}=false"),
             None => self.value(argument),
         };
         let variables = environment.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
+        let variables = variables.filter(|(name, _)| *name != "FLAGS_REQUIRE_MOUNT");
         Launch {
             arguments: arguments.iter().map(|one| argument(one.as_ref())).collect(),
             environment: variables.map(|(name, value)| (name.into(), self.value(value))).collect(),

@@ -47,3 +47,17 @@ fn guide_contains_each_file() {
         assert!(blocks.contains(&&*deployed(&name)), "copy {name} into docs/guide/production.md");
     }
 }
+
+#[test]
+fn each_deployment_requires_a_mounted_disk() {
+    assert!(deployed("flags.service").contains("--data=/var/lib/flags --require-mount "));
+    assert!(deployed("Dockerfile").contains(" FLAGS_REQUIRE_MOUNT=true "));
+    assert!(deployed("kubernetes.yaml").contains("- --require-mount\n"));
+    let directory = tempfile::tempdir().unwrap();
+    let mut flags = std::process::Command::new(env!("CARGO_BIN_EXE_flags"));
+    flags.args(["--single-server", "--require-mount", "--listen=127.0.0.1:0", "--data"]);
+    let ended = flags.arg(directory.path()).output().unwrap();
+    let error = String::from_utf8_lossy(&ended.stderr);
+    assert!(!ended.status.success() && error.contains("no disk is mounted there"), "{error}");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
+}

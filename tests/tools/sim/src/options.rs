@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::kinds::Kind;
 use crate::kinds::are_compatible;
+use crate::lost_disks::LossLimit;
 use crate::pairs::Pair;
 use crate::random::{Stream, log_uniform, stream};
 use crate::releases::NEWEST_RELEASE;
@@ -161,6 +162,8 @@ pub struct Options {
     pub is_overloaded: bool,
     /// `true` if the run ends as soon as the healed cluster serves and agrees.
     pub is_short: bool,
+    /// Set if servers lose their disks, and no operator helps. Such a run has no other faults.
+    pub lost_disks: Option<LossLimit>,
     /// Makes one seed in a hundred fail on purpose, to check that failures are reported.
     pub canary: bool,
 }
@@ -232,6 +235,7 @@ impl Default for Options {
             trials: BTreeSet::new(),
             is_overloaded: false,
             is_short: false,
+            lost_disks: None,
             canary: false,
         }
     }
@@ -544,7 +548,7 @@ impl Options {
             1 if self.has(Kind::Upgrade) => 1,
             2 if self.has(Kind::Upgrade) && self.lease_every > 0 => 2,
             2 if self.has(Kind::Upgrade) && self.database => 3,
-            _ => 4,
+            _ => 5,
         }
     }
 

@@ -1,0 +1,158 @@
+//! Watches the data directory. The node stops if another directory has taken the place of its log,
+//! and deletes the old data of a server that has joined again.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use futures::future::{Either, select};
+
+use super::jobs::spawn_job;
+use super::messages::JobDone;
+use super::report::reporter::Source;
+use super::turn::Turn;
+use crate::common::error_chain::Chain;
+use crate::error::StopReason;
+use crate::membership::{LostDisk, LostDiskStep};
+use crate::results::event::EventKind;
+use crate::runtime::{BoxFuture, Files};
+use crate::storage::{DataDir, StorageError};
+
+pub(super) struct Directory {
+    /// The directory of the log, if it has one.
+    log: Option<Arc<dyn Files>>,
+    /// Ticks poll it. A job would delay the shutdown while a network disk hangs.
+    comparison: Option<BoxFuture<'static, bool>>,
+    next_comparison: Instant,
+    old_data: OldData,
+}
+
+#[derive(Clone, Copy)]
+enum OldData {
+    None,
+    /// The node checks at this time whether it is still needed.
+    Kept(Instant),
+    Deleting,
+}
+
+impl Directory {
+    pub(super) fn new(turn: &mut Turn, log: Option<Arc<dyn Files>>) -> Self {
+        let mut old_data = OldData::None;
+        if turn.env.site.former.is_some() {
+            old_data = OldData::Kept(turn.now);
+            let server = turn.env.member().label().to_owned();
+            let kept = LostDisk { server, step: LostDiskStep::KeepsOldData };
+            turn.report_lost_disks(Source::Directory, vec![kept]);
+        }
+        Self { log, comparison: None, next_comparison: turn.now + INTERVAL, old_data }
+    }
+
+    pub(super) fn tick(&mut self, turn: &mut Turn) {
+        self.compare(turn);
+        if matches!(self.old_data, OldData::Kept(at) if at <= turn.now) {
+            self.old_data = OldData::Kept(turn.now + INTERVAL);
+            if let Some(directory) = turn.env.site.data_dir.clone().filter(|_| is_back(turn)) {
+                self.old_data = OldData::Deleting;
+                let deletion = delete_old_data(directory, self.log.clone());
+                spawn_job(&*turn.env.runtime, &turn.shared, deletion.map(JobDone::OldDataDeleted));
+            }
+        }
+    }
+
+    /// Handles the result of [`delete_old_data`].
+    pub(super) fn old_data_deleted(&mut self, turn: &mut Turn, result: Result<bool, StorageError>) {
+        self.old_data = OldData::Kept(turn.now + RETRY_AFTER);
+        match result {
+            Ok(true) => {
+                self.old_data = OldData::None;
+                turn.report_lost_disks(Source::Directory, Vec::new());
+                turn.shared.record(EventKind::OldDataDeleted);
+            }
+            Ok(false) => {}
+            Err(error) => tracing::warn!(error = %Chain(&error), "cannot delete the old data"),
+        }
+    }
+
+    /// Returns another reason if a removed server is shut down in a hidden directory. The program
+    /// would let the server in the visible one join again.
+    pub(super) fn check_shutdown(
+        &self,
+        turn: &Turn,
+        reason: StopReason,
+    ) -> BoxFuture<'static, StopReason> {
+        let is_removed = reason == StopReason::Shutdown && turn.shared.check_member().is_err();
+        let Some(log) = self.log.clone().filter(|_| is_removed) else {
+            return Box::pin(async { reason });
+        };
+        let timeout = turn.env.runtime.timer(turn.now + turn.env.config.election_timeout);
+        Box::pin(async move {
+            match select(log.is_replaced(), timeout).await {
+                Either::Left((true, _)) => StorageError::replaced(&*log).into(),
+                _ => reason,
+            }
+        })
+    }
+
+    /// Forbids that data of this server is deleted, if it may be the only copy.
+    pub(super) fn keep_after(turn: &Turn, reason: &StopReason) -> BoxFuture<'static> {
+        let directory = turn.env.site.data_dir.clone();
+        let text = matches!(reason, StopReason::DataLoss(_)).then(|| reason.to_string());
+        Box::pin(async move {
+            if let (Some(directory), Some(text)) = (directory, text)
+                && let Err(error) = directory.keep(&text).await
+            {
+                tracing::error!(error = %Chain(&error), "cannot protect the data against deletion");
+            }
+        })
+    }
+
+    fn compare(&mut self, turn: &mut Turn) {
+        let Some(log) = &self.log else { return };
+        if self.comparison.is_none() && turn.now >= self.next_comparison {
+            self.next_comparison = turn.now + INTERVAL;
+            let log = Arc::clone(log);
+            self.comparison = Some(Box::pin(async move { log.is_replaced().await }));
+        }
+        let Some(is_replaced) = self.comparison.as_mut().and_then(|one| one.now_or_never()) else {
+            return;
+        };
+        self.comparison = None;
+        if is_replaced {
+            turn.shutdown.fail(StorageError::replaced(&**log).into());
+        }
+    }
+}
+
+/// Returns whether this server has caught up in the cluster of its old data, so it has all of it.
+fn is_back(turn: &Turn) -> bool {
+    let site = &turn.env.site;
+    let votes = turn.shared.status.get(|status| {
+        site.former.as_ref().is_some_and(|former| former.id == status.cluster)
+            && status.removed.is_none()
+            && status.membership.has_final_role(status.id)
+            && status.applied >= status.membership.index()
+    });
+    votes && site.groups_permit(|groups| groups.are_complete())
+}
+
+/// Returns `false` if the data must stay.
+async fn delete_old_data(
+    directory: Arc<DataDir>,
+    log: Option<Arc<dyn Files>>,
+) -> Result<bool, StorageError> {
+    // The path may lead to the old data of another disk now.
+    if let Some(log) = log
+        && log.is_replaced().await
+    {
+        return Ok(false);
+    }
+    if directory.is_kept().await? {
+        return Ok(false);
+    }
+    directory.delete_old_data().await.map(|()| true)
+}
+
+/// The time between two comparisons. The guide contains it.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which old data that could not be deleted is tried again.
+const RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -1,0 +1,252 @@
+//! Gives the place of a voter that has lost its disk to the server without data at its address.
+//!
+//! Each request of this server to join renews its claim, and lets the leader decide again. The
+//! leader also asks the other members when they last heard of the old server, and tells them the
+//! step, so that each of them can show it. `src/membership/place.rs` has the rules that depend only
+//! on the membership.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::autopilot::time;
+use crate::common::codec::{Encoder, Field, Nanos, encode, read, variants};
+use crate::common::id::NodeId;
+use crate::driver::report::reporter::Source;
+use crate::driver::site::Groups;
+use crate::driver::turn::Turn;
+use crate::error::DecodeError;
+use crate::membership::{LostDisk, LostDiskStep, Member};
+use crate::transport::MessageBody;
+
+/// All times are ticks, which stop while this machine is suspended. All keys are voters, which
+/// limits their number.
+#[derive(Debug, Default)]
+pub(crate) struct Places {
+    /// On the leader: the claims of this term, by the id of the old voter.
+    claims: BTreeMap<NodeId, Claim>,
+    /// On other servers: the steps that they have learned, and when.
+    reported: BTreeMap<NodeId, (LostDiskStep, u64)>,
+}
+
+#[derive(Debug)]
+struct Claim {
+    joiner: NodeId,
+    term: u64,
+    first_request: u64,
+    /// Since this time, the joining server has repeated its request and the voter has been silent.
+    since: u64,
+    last_request: u64,
+    last_probe: Option<u64>,
+    step: LostDiskStep,
+    /// For each other voter: when this leader asked it, and for how long it had not heard of the
+    /// old one.
+    silences: BTreeMap<NodeId, (u64, Duration)>,
+}
+
+/// The content of a probe.
+#[derive(Debug, PartialEq)]
+pub(crate) enum PlaceMessage {
+    /// The leader asks for how long the receiver has not heard of the voter `old`.
+    Request {
+        old: NodeId,
+        asked_at: u64,
+        step: LostDiskStep,
+    },
+    Response {
+        old: NodeId,
+        asked_at: u64,
+        silent_for: Duration,
+    },
+}
+
+impl Places {
+    /// Handles the request of a server that this leader has reached at the address of the voter
+    /// `old`. Returns what the server waits for, or `None` if it may take the place now.
+    pub(super) fn claim(
+        &mut self,
+        turn: &Turn,
+        old: NodeId,
+        joiner: &Member,
+    ) -> Option<LostDiskStep> {
+        let is_suitable = turn.core.membership().can_fill(old, joiner);
+        let joiner = joiner.id;
+        let (now, term) = (turn.core.ticks(), turn.core.term());
+        self.claims.retain(|old, claim| claim.is_current(turn, *old));
+        let claim = self.claims.entry(old).or_insert_with(|| Claim::new(joiner, term, now));
+        if claim.joiner != joiner || claim.step == LostDiskStep::Unsuitable {
+            *claim = Claim::new(joiner, term, now);
+        }
+        claim.last_request = now;
+        let step =
+            if is_suitable { claim.next_step(turn, old) } else { Some(LostDiskStep::Unsuitable) };
+        claim.step = step.unwrap_or(LostDiskStep::Waiting { remaining: Duration::ZERO });
+        step
+    }
+
+    /// Handles a request to join while there is no leader, which may be the result of the loss.
+    pub(crate) fn note_without_leader(&mut self, turn: &Turn, joiner: &Member) {
+        let membership = turn.core.membership();
+        let Some(old) = membership.place_for(joiner) else { return };
+        let silent = turn.network.silence.silent();
+        let responds = |raft_id| !silent.iter().any(|id| id.raft_id() == raft_id);
+        if silent.contains(&old.id) && !membership.has_majority(responds) {
+            self.reported.insert(old.id, (LostDiskStep::NoMajority, turn.core.ticks()));
+        }
+    }
+
+    pub(crate) fn handle_message(&mut self, turn: &mut Turn, from: NodeId, message: PlaceMessage) {
+        let membership = turn.core.membership();
+        match message {
+            PlaceMessage::Request { old, asked_at, step } if membership.is_voter(old) => {
+                self.reported.insert(old, (step, turn.core.ticks()));
+                let silent_for = time(turn.env.config.tick, silent_ticks(turn, old));
+                let response = encode(&PlaceMessage::Response { old, asked_at, silent_for });
+                if let Some(peer) = turn.network.peers.find(membership, from.raft_id()) {
+                    turn.network.send(&peer, MessageBody::Probe(response));
+                }
+            }
+            PlaceMessage::Response { old, asked_at, silent_for } if membership.is_voter(from) => {
+                let Some(claim) = self.claims.get_mut(&old) else { return };
+                let is_newer = claim.silences.get(&from).is_none_or(|(at, _)| *at <= asked_at);
+                if is_newer && asked_at <= turn.core.ticks() {
+                    claim.silences.insert(from, (asked_at, silent_for));
+                }
+            }
+            PlaceMessage::Request { .. } | PlaceMessage::Response { .. } => {}
+        }
+    }
+
+    /// Drops what is outdated, asks the other members, and publishes the steps.
+    pub(super) fn tick(&mut self, turn: &mut Turn) {
+        let (now, interval) = (turn.core.ticks(), turn.env.ticks.election as u64);
+        self.claims.retain(|old, claim| claim.is_current(turn, *old));
+        self.reported.retain(|old, (_, at)| {
+            let is_recent = now - *at <= RECENT_TIMEOUTS * interval;
+            is_recent && !turn.core.is_leader() && turn.core.membership().is_voter(*old)
+        });
+        for (&old, claim) in &mut self.claims {
+            if claim.last_probe.is_none_or(|at| now - at >= interval) {
+                claim.last_probe = Some(now);
+                let request =
+                    encode(&PlaceMessage::Request { old, asked_at: now, step: claim.step });
+                turn.send_probes(&request, |member| member.id != old);
+            }
+        }
+        let membership = turn.core.membership();
+        let claimed = self.claims.iter().map(|(old, claim)| (old, claim.step));
+        let steps = claimed.chain(self.reported.iter().map(|(old, (step, _))| (old, *step)));
+        let named = steps.filter_map(|(old, step)| Some((membership.member(*old)?.label(), step)));
+        let all = named.chain(membership.vacant_place().map(|name| (name, LostDiskStep::Vacant)));
+        let all = all.map(|(server, step)| LostDisk { server: server.to_owned(), step }).collect();
+        turn.report_lost_disks(Source::Members, all);
+    }
+}
+
+impl Claim {
+    fn new(joiner: NodeId, term: u64, now: u64) -> Self {
+        let (step, silences) = (LostDiskStep::OldServerResponds, BTreeMap::new());
+        let (first_request, since, last_request) = (now, now, now);
+        Self { joiner, term, first_request, since, last_request, last_probe: None, step, silences }
+    }
+
+    /// Returns `false` if the waiting time must begin again with the next request.
+    fn is_current(&self, turn: &Turn, old: NodeId) -> bool {
+        let (core, config) = (&turn.core, &turn.env.config);
+        let paused = core.ticks() - self.last_request;
+        let max_pause = MAX_PAUSE.max(config.election_timeout.saturating_mul(10));
+        // Followers do not talk to each other, so only the silence in this term says something.
+        let is_same_leader = core.is_leader() && core.term() == self.term;
+        // The disk was mounted, and the requests have ended.
+        let has_returned = core.is_reachable(old.raft_id())
+            && paused > RECENT_TIMEOUTS * turn.env.ticks.election as u64;
+        is_same_leader
+            && core.membership().is_voter(old)
+            && !has_returned
+            && time(config.tick, paused) <= max_pause
+    }
+
+    fn next_step(&mut self, turn: &Turn, old: NodeId) -> Option<LostDiskStep> {
+        let (core, wait) = (&turn.core, turn.env.config.replace_lost_after);
+        let obstacle =
+            core.membership().obstacle(|id| id != old.raft_id() && core.is_reachable(id));
+        self.since = self.since.max(core.ticks().saturating_sub(silent_ticks(turn, old)));
+        let remaining = wait.saturating_sub(time(turn.env.config.tick, core.ticks() - self.since));
+        if wait.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
+            return Some(LostDiskStep::SwitchedOff);
+        }
+        // Its last message before the loss may be recent.
+        if core.is_reachable(old.raft_id()) && self.since > self.first_request {
+            return Some(LostDiskStep::OldServerResponds);
+        }
+        if !remaining.is_zero() {
+            let seconds = remaining.as_secs().saturating_add((remaining.subsec_nanos() > 0).into());
+            return Some(LostDiskStep::Waiting { remaining: Duration::from_secs(seconds) });
+        }
+        if obstacle.is_some() {
+            return obstacle;
+        }
+        if core.is_reachable(old.raft_id()) || !self.is_confirmed(turn, old) {
+            return Some(LostDiskStep::OldServerResponds);
+        }
+        // An entry that is not applied yet may place a replica on the old server.
+        let is_applied = core.applied().index == core.last().index;
+        let can_lose = |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old);
+        (!turn.env.site.groups_permit(can_lose)).then_some(LostDiskStep::GroupsNeedIt)
+    }
+
+    /// Returns whether each voter that responds has not heard of the old one either. Otherwise,
+    /// only its link to this leader may be broken.
+    fn is_confirmed(&self, turn: &Turn, old: NodeId) -> bool {
+        let (core, max_age) = (&turn.core, RECENT_TIMEOUTS * turn.env.ticks.election as u64);
+        let confirms = |(asked_at, silent_for): &(u64, Duration)| {
+            core.ticks() - asked_at <= max_age && *silent_for >= turn.env.config.replace_lost_after
+        };
+        let others = core.membership().voters().map(|voter| voter.id);
+        let others = others.filter(|id| *id != old && *id != turn.env.id);
+        let mut responding = others.filter(|id| core.is_reachable(id.raft_id()));
+        responding.all(|id| self.silences.get(&id).is_some_and(confirms))
+    }
+}
+
+impl PlaceMessage {
+    /// Decodes a probe. Returns `None` if it has another format.
+    pub(crate) fn decode(mut content: Bytes) -> Option<Self> {
+        read(&mut content).ok()
+    }
+}
+
+variants! { PlaceMessage, "probe" {
+    [7, old, asked_at, step] => Self::Request { old, asked_at, step },
+    [8, old, asked_at, silent_for as Nanos] => Self::Response { old, asked_at, silent_for },
+}}
+
+/// Returns the time since any message of a member, or since the start of this node.
+fn silent_ticks(turn: &Turn, id: NodeId) -> u64 {
+    if id == turn.env.id { 0 } else { turn.network.silence.silent_ticks(id) }
+}
+
+/// The longest time between two requests of a server that has waited without interruption.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The number of election timeouts for which a probe says something about the present.
+const RECENT_TIMEOUTS: u64 = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_of_probes_does_not_change() {
+        let (old, time) = (NodeId::from(3), Duration::from_nanos(5));
+        let step = LostDiskStep::Waiting { remaining: time };
+        let request = PlaceMessage::Request { old, asked_at: 4, step };
+        let response = PlaceMessage::Response { old, asked_at: 4, silent_for: time };
+        for (message, tag, step) in [(request, 7, &[1][..]), (response, 8, &[])] {
+            let numbers = [&4_u64.to_le_bytes()[..], step, &5_u64.to_le_bytes()].concat();
+            let bytes = Bytes::from([&[tag][..], &old.to_bytes(), &numbers].concat());
+            assert_eq!(encode(&message), bytes);
+            assert_eq!(PlaceMessage::decode(bytes), Some(message));
+        }
+    }
+}

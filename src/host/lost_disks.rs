@@ -1,0 +1,53 @@
+//! Tells the node of the catalog whether the groups permit the next step after a lost disk.
+
+use std::sync::atomic::Ordering;
+
+use super::catalog::{GroupPlan, PlannedReplica};
+use super::shared::SharedHost;
+use crate::common::id::NodeId;
+use crate::driver::Groups;
+use crate::membership::LostDiskStep::GroupsNeedIt;
+
+impl Groups for SharedHost {
+    fn are_settled(&self) -> bool {
+        let servers = self.member_ids();
+        let is_member = |replica: &PlannedReplica| servers.contains(&replica.server);
+        self.all_groups(|group| group.is_settled && group.replicas.iter().all(is_member))
+    }
+
+    /// The id of a removed server never returns, even if its disk does. A group that needs its
+    /// replica there would have no majority again.
+    fn can_lose(&self, server: NodeId) -> bool {
+        let members = self.member_ids();
+        let failed = self.failed_servers(&members);
+        let works = |one: &NodeId| *one != server && members.contains(one) && !failed.contains(one);
+        self.all_groups(|group| {
+            let servers = group.replicas.iter().map(|replica| replica.server);
+            let is_affected = group.is_settled && servers.clone().any(|one| one == server);
+            !is_affected || servers.filter(works).count() > group.replicas.len() / 2
+        })
+    }
+
+    fn are_complete(&self) -> bool {
+        let servers = self.member_ids().len();
+        self.are_settled()
+            && self.all_groups(|group| group.replicas.len() >= group.size.min(servers))
+    }
+}
+
+impl SharedHost {
+    /// Returns the servers that have lost their data, and wait only for the groups.
+    pub(super) fn lost_servers(&self) -> Vec<NodeId> {
+        self.catalog.raft().with_status(|status| {
+            let lost = status.lost_disks.iter().filter(|one| one.step == GroupsNeedIt);
+            let find = |name: &str| status.membership.members().find(|one| one.label() == name);
+            lost.filter_map(|one| Some(find(&one.server)?.id)).collect()
+        })
+    }
+
+    /// Returns whether each group fulfils a condition, and `false` while the catalog may be old.
+    fn all_groups(&self, condition: impl Fn(&GroupPlan) -> bool) -> bool {
+        self.is_current.load(Ordering::Acquire)
+            && self.catalog.read_stale(|all| all.groups.values().all(|group| condition(group)))
+    }
+}

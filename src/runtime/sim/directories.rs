@@ -1,0 +1,151 @@
+//! Whole directories of simulated processes, which can be moved, deleted and mounted.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::disk::{Disk, SYNC_NANOS, killed};
+use super::{Sim, SimProcess, SimState};
+use crate::runtime::{FileSystem, Runtime as _};
+
+impl Sim {
+    /// Moves a directory of a process with all below it, and deletes what was at `to`. A running
+    /// process continues to use the directories that it has open.
+    ///
+    /// Two moves simulate a disk that is mounted late: one hides the present directory, and the
+    /// other one puts that of the disk in its place.
+    pub fn move_directory(&self, process: u64, from: &str, to: &str) {
+        let mut state = self.lock();
+        state.change_paths(process, to, |_| None);
+        state.change_paths(process, from, |rest| Some(format!("{to}{rest}")));
+    }
+
+    /// Deletes a directory of a process with all below it, also while the process uses it.
+    pub fn remove_directory(&self, process: u64, path: &str) {
+        self.lock().change_paths(process, path, |_| None);
+    }
+
+    /// Returns whether a process has a file or a directory at `path`.
+    #[must_use]
+    pub fn exists(&self, process: u64, path: &str) -> bool {
+        let state = self.lock();
+        state.directories(process).any(|disk| {
+            let Some(own) = &disk.path else { return false };
+            let name = below(path, own).and_then(|rest| rest.get(1..));
+            let is_used = disk.is_created || !disk.names.is_empty();
+            is_used && below(own, path).is_some()
+                || name.is_some_and(|name| disk.names.contains_key(name))
+        })
+    }
+
+    /// Sets whether a path of a process is a mount point, for
+    /// [`Builder::require_mount`](crate::Builder::require_mount). At first, none is.
+    pub fn set_mount_point(&self, process: u64, path: &str, is_mount_point: bool) {
+        let (mounts, key) = (&mut self.lock().mounts, (process, path.to_owned()));
+        match is_mount_point {
+            true => mounts.insert(key),
+            false => mounts.remove(&key),
+        };
+    }
+}
+
+impl SimState {
+    /// Returns the key of the directory at `path`, which is new if there is none.
+    pub(super) fn directory_at(&mut self, process: u64, path: &str) -> (u64, String) {
+        let own = self.disks.range((process, String::new())..);
+        let mut own = own.take_while(|((owner, _), _)| *owner == process);
+        if let Some((key, _)) = own.find(|(_, disk)| disk.path.as_deref() == Some(path)) {
+            return key.clone();
+        }
+        let mut key = (process, path.to_owned());
+        while self.disks.contains_key(&key) {
+            key.1.push('+');
+        }
+        self.disks.entry(key.clone()).or_default().path = Some(path.to_owned());
+        key
+    }
+
+    /// Gives new paths to a directory and all below it. `new` gets the rest after `path`.
+    fn change_paths(&mut self, process: u64, path: &str, new: impl Fn(&str) -> Option<String>) {
+        let own = self.disks.iter_mut().filter(|((owner, _), _)| *owner == process);
+        for (_, Disk { path: own, .. }) in own {
+            if let Some(rest) = own.as_deref().and_then(|own| below(own, path)) {
+                *own = new(rest);
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl FileSystem for SimProcess {
+    async fn exists(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.sim.exists(self.id, &path.to_string_lossy()))
+    }
+
+    async fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.sim.lock().mounts.contains(&(self.id, path.to_string_lossy().into_owned())))
+    }
+
+    async fn move_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let (from, to) = (from.to_string_lossy(), to.to_string_lossy());
+        self.change_directories(|sim| match sim.exists(self.id, &from) {
+            false => Err(io::ErrorKind::NotFound.into()),
+            true if sim.exists(self.id, &to) => Err(io::ErrorKind::DirectoryNotEmpty.into()),
+            true => {
+                sim.move_directory(self.id, &from, &to);
+                Ok(())
+            }
+        })
+        .await
+    }
+
+    async fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        let path = path.to_string_lossy();
+        let next = || {
+            let state = self.sim.lock();
+            let paths = state.directories(self.id).filter_map(|disk| disk.path.clone());
+            paths.filter(|own| below(own, &path).is_some()).max_by_key(String::len)
+        };
+        // One directory at a time, so that a crash can leave a part.
+        while let Some(part) = next() {
+            self.change_directories(|sim| {
+                sim.remove_directory(self.id, &part);
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}
+
+impl SimProcess {
+    /// Makes a change that takes as long as a sync, and counts as a file operation.
+    async fn change_directories(
+        &self,
+        change: impl FnOnce(&Sim) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let nanos = self.sim.lock().rng.u64(SYNC_NANOS);
+        self.timer(self.now() + Duration::from_nanos(nanos)).await;
+        if !self.is_running() {
+            return Err(killed());
+        }
+        let (is_killed, is_done) = {
+            let mut state = self.sim.lock();
+            (state.faults.count_operation(self.id), state.rng.bool())
+        };
+        let result = if !is_killed || is_done { change(&self.sim) } else { Ok(()) };
+        if is_killed {
+            self.sim.kill(self.id);
+            return Err(killed());
+        }
+        result
+    }
+}
+
+/// Returns the rest of `path` if it is `directory` or below it.
+fn below<'a>(path: &'a str, directory: &str) -> Option<&'a str> {
+    let rest = path.strip_prefix(directory)?;
+    (rest.is_empty() || rest.starts_with(std::path::is_separator)).then_some(rest)
+}

@@ -1,0 +1,74 @@
+//! Servers with many groups that lose their disks.
+
+use futures::future::join_all;
+use kontiki::host::Kind;
+use kontiki::transport::Bound;
+use kontiki::{Change, GroupId, Host, LostDiskStep};
+
+use super::{WAIT, steps, votes};
+use crate::harness::{Journal, address};
+use crate::machines::{LIMIT, Machines, SECOND, run};
+
+const GROUP: GroupId = GroupId(1);
+
+impl Machines {
+    async fn one_host(&self, n: u64) -> Host {
+        let transport = Bound::new(self.network.endpoint(address(n)), address(n));
+        let host = Host::builder(self.sim.process(n)).data_dir("data").transport(transport);
+        let host = host.kind(Kind::new("journal", |_| Journal::default()));
+        host.cluster((1..=4).map(address)).start().await.unwrap()
+    }
+
+    /// Starts four hosts, with a group on the first `replicas` of them.
+    async fn four_hosts(&self, replicas: usize) -> Vec<Host> {
+        let hosts = join_all((1..=4).map(|n| self.one_host(n))).await;
+        self.pause(20 * SECOND).await;
+        let servers: Vec<_> = hosts[..replicas].iter().map(|host| host.raft().id()).collect();
+        hosts[0].create_on(GROUP, "journal", &servers).await.unwrap();
+        hosts[0].node::<Journal>(GROUP).unwrap().propose(&"x".to_owned()).await.unwrap();
+        hosts
+    }
+}
+
+#[test]
+fn server_that_a_group_needs_keeps_its_place() {
+    run(|machines| async move {
+        let hosts = machines.four_hosts(2).await;
+        machines.erase(2);
+        let new = machines.one_host(2).await;
+        machines.pause(3 * WAIT).await;
+        assert_eq!([steps(hosts[0].raft()), steps(new.raft())], [[LostDiskStep::GroupsNeedIt]; 2]);
+    });
+}
+
+#[test]
+fn learner_that_a_group_needs_stays() {
+    run(|machines| async move {
+        let hosts = machines.four_hosts(2).await;
+        let id = hosts[1].raft().id();
+        hosts[0].raft().change_membership(Change::Demote(id)).await.unwrap();
+        machines.erase(2);
+        let new = machines.one_host(2).await;
+        machines.pause(WAIT).await;
+        assert_eq!(steps(new.raft()), [LostDiskStep::GroupsNeedIt]);
+        assert!(hosts[0].raft().status().membership.member(id).is_some());
+    });
+}
+
+/// The group waits for the server, and the server for the group.
+#[test]
+fn move_to_a_lost_server_is_given_up() {
+    run(|machines| async move {
+        let hosts = machines.four_hosts(3).await;
+        machines.erase(4);
+        let servers = [0, 1, 3].map(|at| hosts[at].raft().id());
+        hosts[0].place(GROUP, &servers).await.unwrap_err();
+        let new = machines.one_host(4).await;
+        new.raft().wait_until(2 * WAIT, votes).await.unwrap();
+        machines.pause(LIMIT).await;
+        let group = &new.groups()[0];
+        assert!(group.is_settled && group.servers.len() == 3, "{group:?}");
+        let node = hosts[0].node::<Journal>(GROUP).unwrap();
+        assert_eq!(node.propose(&"y".to_owned()).await.unwrap(), 2);
+    });
+}
