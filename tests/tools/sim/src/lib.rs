@@ -22,6 +22,7 @@
 //
 // `Options::for_groups` selects another kind of run: each server is a `Host` with ten groups. All
 // invariants apply to each group, and to the cluster that the servers form.
+// `Options::for_lost_disks` selects the runs of `lost_disks`, which have their own servers and checks.
 
 #![forbid(unsafe_code)]
 
@@ -47,6 +48,7 @@ pub mod kit;
 mod leases;
 pub mod linearizable;
 mod log;
+mod lost_disks;
 mod machine;
 mod operator;
 mod options;
@@ -78,6 +80,7 @@ pub use self::simulation::{Simulation, SimulationError, Summary};
 #[doc(hidden)]
 pub use self::{
     database::DatabaseFault,
+    lost_disks::{Disturbance, Loss, LossLimit, LossStep},
     options::{DiskKind, Kind, NetworkKind, Options},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},

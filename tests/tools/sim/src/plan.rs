@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::database::DatabaseFault;
 use crate::groups::draw_operations;
+use crate::lost_disks::{Disturbance, Loss, LossStep, draw_losses};
 use crate::options::{Kind, NetworkKind, Options};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
@@ -245,12 +246,18 @@ pub enum Fault {
     Wipe { server: u64 },
     /// Stops a server, and changes its database or what belongs to it.
     Database { server: u64, fault: DatabaseFault },
+    /// Takes the disk or the address of a server away, and disturbs one step of its return. Only in
+    /// runs with `lost_disks`.
+    Loss { server: u64, loss: Loss, step: LossStep, disturbance: Disturbance },
 }
 
 impl Plan {
     /// Draws the faults of a run.
     #[must_use]
     pub fn from_options(options: &Options) -> Self {
+        if options.lost_disks.is_some() {
+            return Self { faults: draw_losses(options) };
+        }
         let mut faults = draw_faults(options);
         faults.extend(draw_operations(options));
         faults.extend(draw_rare_disk_faults(options));

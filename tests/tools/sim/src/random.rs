@@ -39,6 +39,8 @@ pub(crate) enum Stream {
     Time = 44,
     Database = 45,
     DatabaseFaults = 46,
+    LostDisks = 47,
+    Losses = 48,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -17,6 +17,7 @@ use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, State};
 use crate::history::History;
 use crate::kit::Workload;
+use crate::lost_disks;
 use crate::options::{DiskKind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
 use crate::random::{Stream, stream};
@@ -53,13 +54,19 @@ pub struct Report {
 /// Runs a plan.
 #[must_use]
 pub fn run(options: &Options, plan: &Plan) -> Report {
-    run_workload(options, plan, None)
+    match options.lost_disks {
+        Some(_) => lost_disks::run(options, plan, false).0,
+        None => run_workload(options, plan, None),
+    }
 }
 
 /// Runs a plan and also returns its trace: the actions of clients, operators, faults and servers,
 /// up to the violation if there is one. Each line begins with the virtual time in seconds.
 #[must_use]
 pub fn run_traced(options: &Options, plan: &Plan) -> (Report, Vec<String>) {
+    if options.lost_disks.is_some() {
+        return lost_disks::run(options, plan, true);
+    }
     let cluster = Cluster::new(options.clone(), None);
     cluster.checker.keep_trace();
     let report = run_cluster(&cluster, plan);
@@ -108,9 +115,7 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
     let cluster = Arc::clone(&run.cluster);
     let executed = catch_unwind(AssertUnwindSafe(|| run.execute_plan(plan)));
     if let Err(panic) = executed {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
-        cluster.checker.violated(Invariant::NoPanic, text.to_owned());
+        cluster.checker.violated(Invariant::NoPanic, panic_text(&*panic));
     }
     if cluster.options.canary && stream(cluster.options.seed, Stream::Canary).u8(..100) == 0 {
         cluster.checker.violated(Invariant::Canary, "requested violation".to_owned());
@@ -132,6 +137,11 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
     };
     cluster.end();
     report
+}
+
+pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
 }
 
 /// The state of a run.

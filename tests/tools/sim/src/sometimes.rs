@@ -3,6 +3,7 @@
 
 use kontiki::Limits;
 
+use crate::lost_disks::LossLimit;
 use crate::options::{DiskKind, Kind, NetworkKind, Options};
 
 /// A situation that occurs in some runs.
@@ -32,6 +33,15 @@ impl Sometimes {
     #[must_use]
     pub fn of_groups() -> Vec<Self> {
         OF_GROUPS.to_vec()
+    }
+
+    /// Returns the situations that must occur in runs in which servers lose their disks.
+    #[must_use]
+    pub fn of_lost_disks(limit: LossLimit) -> Vec<Self> {
+        match limit {
+            LossLimit::Minority => OF_LOST_DISKS.to_vec(),
+            LossLimit::OnlyHidden => OF_HIDDEN_DISKS.to_vec(),
+        }
     }
 }
 
@@ -117,7 +127,8 @@ impl Cause {
 
 /// Returns whether the table has a situation with this name.
 pub(crate) fn is_known(name: &str) -> bool {
-    SOMETIMES.iter().chain(&OF_GROUPS).any(|one| one.name == name)
+    let tables: [&[Sometimes]; 4] = [&SOMETIMES, &OF_GROUPS, &OF_LOST_DISKS, &OF_HIDDEN_DISKS];
+    tables.into_iter().flatten().any(|one| one.name == name)
 }
 
 use Cause::{
@@ -293,6 +304,33 @@ const OF_GROUPS: [Sometimes; 7] = [
     one("a group was removed", Load),
     one("a replica slept", Load),
     one("all groups slept", Load),
+];
+
+#[rustfmt::skip]
+const OF_LOST_DISKS: [Sometimes; 18] = [
+    one("a disk was mounted late", Load),
+    one("a server crashed before it voted again", Load),
+    one("a server crashed while it deleted its old data", Load),
+    one("a server crashed while it kept its old data", Load),
+    one("a server crashed while it moved its old data", Load),
+    one("a server crashed while it waited for its place", Load),
+    one("a server crashed while its place was vacant", Load),
+    one("a server noticed that its directory was replaced", Load),
+    one("a server started with an empty directory", Load),
+    one("a server with an old disk joined again", Load),
+    one("a server without data took the place of a voter", Load),
+    one("a stranger had the address of a voter that was cut off", Load),
+    one("a stranger had the address of a voter that was off", Load),
+    one("an operator set a target while a disk was lost", Load),
+    one("the directory of a running server was deleted", Load),
+    one("the leader changed while a disk was lost", Load),
+    one("the leader had a damaged snapshot while a disk was lost", Load),
+    one("two servers exchanged their addresses", Load),
+];
+
+#[rustfmt::skip]
+const OF_HIDDEN_DISKS: [Sometimes; 1] = [
+    one("hidden disks let the servers form another cluster", Load),
 ];
 
 const fn one(name: &'static str, cause: Cause) -> Sometimes {

@@ -150,6 +150,13 @@ pub enum Invariant {
     /// An entry adds at most twice the planned interval to the time of the state. At most one call
     /// for a deadline is in progress.
     TimeInSteps = 40,
+    /// A voter loses its place only to a server with its name that has waited, while no voter hears
+    /// of it, no other place is vacant, no operator changes the members, and no group needs it.
+    PlaceKept = 41,
+    /// A server that joins again keeps its old data until it votes, and forms no other cluster.
+    OldDataKept = 42,
+    /// A node stops if its directory is deleted or hidden.
+    DirectoryWatched = 43,
 }
 
 /// A violation of an invariant.

@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kontiki_sim::{
-    Case, Counts, DiskKind, Kind, NetworkKind, Options, Pair, Plan, Report, Sometimes, Violation,
-    run,
+    Case, Counts, DiskKind, Kind, LossLimit, NetworkKind, Options, Pair, Plan, Report, Sometimes,
+    Violation, run,
 };
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::{Failed, failures, processor};
@@ -27,8 +28,12 @@ pub(crate) struct Overrides {
     #[arg(long, conflicts_with_all = ["bytes", "objects"])]
     groups: bool,
     /// Make the run short: it begins directly before faults of this kind, for example `Crash`.
-    #[arg(long, value_name = "KIND", value_parser = kind, conflicts_with = "groups")]
+    #[arg(long, value_name = "KIND", value_parser = variant::<Kind>, conflicts_with = "groups")]
     short: Option<Kind>,
+    /// Let servers lose their disks, without an operator: `Minority` or `OnlyHidden`.
+    #[arg(long, value_name = "LIMIT", value_parser = variant::<LossLimit>)]
+    #[arg(conflicts_with_all = ["bytes", "groups", "objects", "short"])]
+    lost_disks: Option<LossLimit>,
     /// The number of voters.
     #[arg(long)]
     voters: Option<u64>,
@@ -47,16 +52,18 @@ impl Overrides {
         objects: false,
         groups: false,
         short: None,
+        lost_disks: None,
         voters: None,
         settings: Vec::new(),
     };
 
     /// Returns the run of a seed.
     pub(crate) fn case(&self, seed: u64) -> Case {
-        let mut options = match self.short {
-            Some(kind) => Options::short(seed, kind),
-            None if self.groups => Options::for_groups(seed),
-            None => Options::from_seed(seed),
+        let mut options = match (self.short, self.lost_disks) {
+            (Some(kind), _) => Options::short(seed, kind),
+            (_, Some(limit)) => Options::for_lost_disks(seed, limit),
+            _ if self.groups => Options::for_groups(seed),
+            _ => Options::from_seed(seed),
         };
         self.change(&mut options);
         let plan = Plan::from_options(&options);
@@ -91,7 +98,7 @@ impl Overrides {
     }
 }
 
-fn kind(name: &str) -> Result<Kind, String> {
+fn variant<T: DeserializeOwned>(name: &str) -> Result<T, String> {
     serde_json::from_value(name.into()).map_err(|error| error.to_string())
 }
 
@@ -233,14 +240,17 @@ impl Seeds {
             counts.applied,
             counts.messages
         );
-        let all = match self.overrides.groups {
-            true => Sometimes::of_groups(),
-            false => Sometimes::all(),
+        let all = match self.overrides.lost_disks {
+            Some(limit) => Sometimes::of_lost_disks(limit),
+            None if self.overrides.groups => Sometimes::of_groups(),
+            None => Sometimes::all(),
         };
         let seen = all.iter().filter(|one| totals.sometimes.contains_key(one.name)).count();
         println!("{seen} of {} known situations occurred", all.len());
         let pairs = totals.pairs.iter().map(|(pair, runs)| format!("{pair}: {runs}"));
-        println!("runs by feature and fault: {}", pairs.collect::<Vec<_>>().join(", "));
+        if self.overrides.lost_disks.is_none() {
+            println!("runs by feature and fault: {}", pairs.collect::<Vec<_>>().join(", "));
+        }
         if let Some(path) = &self.report {
             let text = serde_json::to_string_pretty(totals).map_err(|error| error.to_string())?;
             std::fs::write(path, text).map_err(|error| error.to_string())?;
@@ -253,7 +263,8 @@ impl Seeds {
         if !unseen.is_empty() {
             println!("missing: {}", unseen.join(", "));
         }
-        let must_see_pairs = self.must_see && !self.overrides.groups;
+        let must_see_pairs =
+            self.must_see && !self.overrides.groups && self.overrides.lost_disks.is_none();
         if let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| must_see_pairs && **runs == 0)
         {
             return Err(Failed::Unseen(format!("no run has {pair}")));

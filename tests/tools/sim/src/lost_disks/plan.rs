@@ -1,0 +1,170 @@
+//! The options and the faults of runs in which servers lose their disks.
+
+use fastrand::Rng;
+use serde::{Deserialize, Serialize};
+
+use super::WAIT_MS;
+use crate::options::Options;
+use crate::plan::{Fault, Timed};
+use crate::random::{Stream, stream};
+
+/// How many disks a run may lose.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[expect(clippy::exhaustive_enums, reason = "plans are edited by hand")]
+pub enum LossLimit {
+    /// Fewer than half of the voters, and the next one only when all places are filled.
+    Minority,
+    /// Any number, but directories are only hidden, and never erased.
+    OnlyHidden,
+}
+
+/// What happens to the disk or the address of a server.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[expect(clippy::exhaustive_enums, reason = "plans are edited by hand")]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum Loss {
+    /// It is off for a while, and starts with an empty directory.
+    Erased { off_ms: u64 },
+    /// Its directory is deleted while it runs.
+    ErasedWhileRunning,
+    /// It and the next server start with empty directories, if they are a minority.
+    ErasedWithNext,
+    /// It and the next server exchange their addresses.
+    ExchangedAddresses,
+    /// It is off for a while, and its disk is mounted some time after its start.
+    LateMount { off_ms: u64, mount_ms: u64 },
+    /// The same for this number of servers, from this one on.
+    LateMounts { count: u64, mount_ms: u64 },
+    /// It is off, and a server with another name has its address.
+    Stranger,
+    /// It is cut off from the leader, which finds an empty server with its name at its address.
+    Twin,
+}
+
+/// A step on the way back into the cluster.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[expect(clippy::exhaustive_enums, reason = "plans are edited by hand")]
+pub enum LossStep {
+    /// The server waits for its place.
+    Waiting,
+    /// The waiting time is almost over.
+    Due,
+    /// The old id was removed.
+    Vacant,
+    /// The server was accepted, and does not vote yet.
+    CatchingUp,
+    /// The server moves its old data.
+    Moving,
+    /// The server has old data, and is no member.
+    KeepsOldData,
+    /// The server deletes its old data.
+    Deleting,
+}
+
+/// What happens in one step.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[expect(clippy::exhaustive_enums, reason = "plans are edited by hand")]
+pub enum Disturbance {
+    /// The server crashes.
+    Crash,
+    /// Another follower crashes.
+    CrashFollower,
+    /// The leader crashes.
+    CrashLeader,
+    /// The snapshot of the leader is damaged.
+    DamageSnapshot,
+    /// All other servers restart with empty directories.
+    HideOthers,
+    /// An operator sets a target that cannot be reached, and cancels it later.
+    SetTarget,
+    /// Another server becomes the leader.
+    Transfer,
+}
+
+impl Options {
+    /// Draws the options of a short run in which servers lose their disks, and no operator helps.
+    /// With two groups, the second one has only two replicas.
+    #[must_use]
+    pub fn for_lost_disks(seed: u64, limit: LossLimit) -> Self {
+        let mut rng = stream(seed, Stream::LostDisks);
+        let has_groups = limit == LossLimit::Minority && rng.u8(..8) == 0;
+        Self {
+            seed,
+            lost_disks: Some(limit),
+            voters: rng.choice([3, 3, 3, 4, 5, 5]).unwrap_or(3),
+            groups: if has_groups { rng.u64(1..=2) } else { 0 },
+            snapshot_after: rng.choice([10, 50]).unwrap_or(10),
+            trailing: rng.choice([0, 5]).unwrap_or(0),
+            segment_bytes: 4 << 10,
+            loss_ppm: rng.choice([0, 0, 10_000, 50_000]).unwrap_or(0),
+            duplication_ppm: rng.choice([0, 50_000]).unwrap_or(0),
+            delay_us: rng.choice([1_000, 20_000]).unwrap_or(1_000),
+            is_short: true,
+            ..Self::default()
+        }
+    }
+}
+
+/// Draws losses. Each one begins when the previous one has ended, so the times only order them.
+pub(crate) fn draw_losses(options: &Options) -> Vec<Timed> {
+    let Some(limit) = options.lost_disks else { return Vec::new() };
+    let mut rng = stream(options.seed, Stream::Losses);
+    let count = if limit == LossLimit::Minority { rng.u64(1..=2) } else { rng.u64(1..=3) };
+    let draw_one = |at_ms| {
+        let loss = draw_loss(options, limit, &mut rng);
+        let returns = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > WAIT_MS);
+        let step = rng.choice(if returns { &STEPS[2..] } else { &STEPS[..4] }).copied();
+        let others: &[_] = match limit {
+            LossLimit::OnlyHidden => &[Disturbance::HideOthers],
+            _ if options.groups > 0 => &OTHERS[..3],
+            _ => &OTHERS,
+        };
+        let disturbance = match rng.choice(others) {
+            Some(other) if rng.bool() => *other,
+            _ => Disturbance::Crash,
+        };
+        let (server, step) = (rng.u64(1..=options.voters), step.unwrap_or(LossStep::Waiting));
+        Timed { at_ms, fault: Fault::Loss { server, loss, step, disturbance } }
+    };
+    (0..count).map(draw_one).collect()
+}
+
+fn draw_loss(options: &Options, limit: LossLimit, rng: &mut Rng) -> Loss {
+    let off_ms = if rng.u8(..4) == 0 { rng.u64(WAIT_MS..2 * WAIT_MS) } else { rng.u64(..1_000) };
+    let mount_ms = match rng.u8(..5) {
+        0 => rng.u64(..WAIT_MS),
+        _ => rng.u64(WAIT_MS..2 * WAIT_MS),
+    };
+    // A group with two replicas needs an operator if one of them is erased.
+    let may_erase = options.groups < 2;
+    match (limit, rng.u8(..16)) {
+        (LossLimit::OnlyHidden, 0..8) => {
+            Loss::LateMounts { count: rng.u64(2..=options.voters), mount_ms }
+        }
+        (LossLimit::Minority, 0..2) if may_erase => Loss::Erased { off_ms },
+        (LossLimit::Minority, 2) if may_erase => Loss::ErasedWhileRunning,
+        (LossLimit::Minority, 3..5) if may_erase => Loss::ErasedWithNext,
+        (LossLimit::Minority, 5) => Loss::ExchangedAddresses,
+        (LossLimit::Minority, 6) => Loss::Stranger,
+        (LossLimit::Minority, 7) => Loss::Twin,
+        _ => Loss::LateMount { off_ms, mount_ms },
+    }
+}
+
+const STEPS: [LossStep; 7] = [
+    LossStep::Waiting,
+    LossStep::Due,
+    LossStep::Vacant,
+    LossStep::CatchingUp,
+    LossStep::Moving,
+    LossStep::KeepsOldData,
+    LossStep::Deleting,
+];
+/// Runs with groups use only the first three.
+const OTHERS: [Disturbance; 5] = [
+    Disturbance::CrashFollower,
+    Disturbance::CrashLeader,
+    Disturbance::Transfer,
+    Disturbance::DamageSnapshot,
+    Disturbance::SetTarget,
+];
