@@ -62,7 +62,8 @@ fn usage() -> String {
     let others = "check | nightly [PART …] | chaos [--seed N] … (Linux) | console | frameworks \
                   | clone | image | minimal-versions | monitoring | nomad-clients [curl] \
                   | bench [ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | bench charts \
-                  | crash [--cycles N] [--seed N] [--groups N] | replace [--rounds N] \
+                  | crash [--cycles N] [--seed N] [--groups N] \
+                  | replace [--rounds N] [--wait SECONDS] \
                   | databases faults [MIB] | databases rate \
                   | porcupine SEEDS | released-benchmark | semver \
                   | soak [SCENARIO …] | upgrade | weak-tests [--count N] [PATH …]";

@@ -77,6 +77,8 @@ fn figures(name: &str) -> Vec<Value> {
             "nightly/sim-objects.json",
             "nightly/sim-bytes.json",
             "nightly/sim-groups.json",
+            "nightly/sim-lost-disks.json",
+            "nightly/sim-hidden-disks.json",
         ],
         "chaos" | "chaos-groups" => &["chaos/report.json"],
         _ => &[],

@@ -37,6 +37,9 @@ pub(crate) fn check() -> Result<(), String> {
     }
     let databases = ["--set", "database=true", "--set", "batches=true"];
     run(simulator()?.args(["seeds", "--short", "Wipe", "--count", "200"]).args(databases))?;
+    for (limit, count) in [("Minority", "400"), ("OnlyHidden", "100")] {
+        run(simulator()?.args(["seeds", "--lost-disks", limit, "--count", count, "--must-see"]))?;
+    }
     run(simulator()?.args(["steps", "--every", "12"]))
 }
 
@@ -55,6 +58,8 @@ pub(crate) fn nightly() -> Result<(), String> {
         ("sim-objects", &["--objects"], "5000"),
         ("sim-bytes", &["--bytes"], "3000"),
         ("sim-groups", &["--groups", "--must-see"], "3000"),
+        ("sim-lost-disks", &["--lost-disks", "Minority", "--must-see"], "10000"),
+        ("sim-hidden-disks", &["--lost-disks", "OnlyHidden", "--must-see"], "3000"),
     ] {
         let report = format!("target/nightly/{name}.json");
         let figures = ["--count", count, "--report", &report];

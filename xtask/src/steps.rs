@@ -51,7 +51,7 @@ pub(crate) fn check() -> Result<(), String> {
 fn test_everything() -> Result<(), String> {
     ["clippy", "test"].into_iter().try_for_each(run_step)?;
     crash(&["--cycles", "10"])?;
-    replace(&["--rounds", "1"])?;
+    replace(&["--rounds", "1", "--wait", "5"])?;
     nomad_clients(&["curl"])?;
     ["docs", "protoc", "package"].into_iter().try_for_each(run_step)
 }

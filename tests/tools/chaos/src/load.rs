@@ -33,6 +33,11 @@ struct Progress {
 
 impl Load {
     pub(crate) fn start(servers: &[Server]) -> Self {
+        Self::with_pause(servers, 0)
+    }
+
+    /// Each client waits for `pause_ms` after a write.
+    pub(crate) fn with_pause(servers: &[Server], pause_ms: u64) -> Self {
         let progress = Progress {
             acknowledged: BTreeMap::new(),
             last: wall::now(),
@@ -46,7 +51,7 @@ impl Load {
         });
         let start = |client| {
             let shared = Arc::clone(&shared);
-            wall::spawn(move || write(client, &shared))
+            wall::spawn(move || write(client, pause_ms, &shared))
         };
         let clients = (0..CLIENTS).map(start).collect();
         Self { shared, clients }
@@ -72,11 +77,12 @@ impl Load {
     }
 }
 
-fn write(client: usize, shared: &Shared) {
+fn write(client: usize, pause_ms: u64, shared: &Shared) {
     let kv = Client::new(Duration::from_secs(3));
     let mut number = 0_u64;
     while !shared.stop.load(Ordering::Relaxed) {
         number += 1;
+        pause(pause_ms);
         let key = format!("{client}-{number}");
         let value = format!("value of {key}");
         let server = {

@@ -17,6 +17,7 @@ mod crash;
 mod host;
 mod kv;
 mod load;
+mod lost_disks;
 mod monitoring;
 mod nomad_clients;
 #[path = "../../../examples/ports.rs"]

@@ -1,24 +1,35 @@
 //! Replaces all servers of a real cluster under load, and checks that no acknowledged write is
-//! lost.
+//! lost. `lost_disks.rs` follows, with the replacements that need no operator.
 
 use std::path::Path;
 use std::time::Duration;
+
+use kontiki::Config;
 
 use crate::crash::check;
 use crate::kv::Client;
 use crate::load::Load;
 use crate::server::{self, JoinMode, Server};
-use crate::stores;
 use crate::wall::pause;
+use crate::{lost_disks, stores};
 
 pub(crate) fn run(words: &[&str]) -> Result<(), String> {
-    let rounds = match words {
-        [] => 2,
-        ["--rounds", rounds] => rounds.parse().map_err(|_| USAGE)?,
-        _ => return Err(USAGE.to_owned()),
-    };
-    println!("== replace: each of {SERVERS} servers, {rounds} times");
+    let (mut rounds, mut wait) = (2, Config::default().replace_lost_after);
+    for option in words.chunks(2) {
+        match option {
+            ["--rounds", count] => rounds = count.parse().map_err(|_| USAGE)?,
+            ["--wait", seconds] => wait = Duration::from_secs(seconds.parse().map_err(|_| USAGE)?),
+            _ => return Err(USAGE.to_owned()),
+        }
+    }
     server::build()?;
+    replace_all(rounds)?;
+    // A directory with open files cannot be moved on Windows.
+    if cfg!(unix) { lost_disks::run(wait) } else { Ok(()) }
+}
+
+fn replace_all(rounds: usize) -> Result<(), String> {
+    println!("== replace: each of {SERVERS} servers, {rounds} times");
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
     let mut cluster = Vec::new();
     for number in 0..SERVERS {
@@ -95,5 +106,5 @@ fn replace_oldest(
     Ok(())
 }
 
-const USAGE: &str = "replace [--rounds N]";
+const USAGE: &str = "replace [--rounds N] [--wait SECONDS]";
 const SERVERS: usize = 5;
