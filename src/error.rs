@@ -37,6 +37,12 @@ pub enum StopReason {
     /// The consensus engine returned an error or panicked. This is a bug.
     #[error("the consensus engine failed: {0}")]
     Engine(String),
+    /// An operator has recovered the cluster from the other server, and has taken the witness away.
+    #[error(
+        "the cluster was recovered from another server; \
+         run `kontiki data reset`, and join again as a new server"
+    )]
+    Recovered,
     /// The node was shut down, or its last handle was dropped.
     #[error("the node was shut down")]
     Shutdown,
@@ -127,7 +133,7 @@ pub struct Removed {
     /// The index of the log entry that removed this server.
     pub index: u64,
     /// `true` if the leader removed this server because it had not responded. The program
-    /// should then let it [join again](crate::recovery::join_again). `false` if an operator
+    /// should then let it [join again](crate::recovery::join_again()). `false` if an operator
     /// removed it.
     pub by_autopilot: bool,
 }

@@ -42,6 +42,7 @@ pages! {
     transports => "transports.md",
     troubleshooting => "troubleshooting.md",
     writes => "writes.md",
+    witness => "witness.md",
 }
 
 /// The tasks of operators, one page for each.

@@ -69,6 +69,7 @@ pub mod tls;
 pub mod transport;
 #[cfg(feature = "typed")]
 pub mod typed;
+pub mod witness;
 
 pub use bytes::Bytes;
 
@@ -91,6 +92,7 @@ pub use self::handle::{Leadership, Parts, Raft, Session};
 pub use self::host::Host;
 pub use self::membership::{
     Change, FormationProblem, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role,
+    WitnessStatus,
 };
 pub use self::results::database::DatabaseMismatch;
 pub use self::results::event::{Event, EventKind, JoinRejection, StepDownReason};

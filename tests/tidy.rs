@@ -156,6 +156,7 @@ fn core_uses_no_clock_runtime_randomness_or_async() {
 const LAYERS: &[&str] = &[
     "common",
     "runtime",
+    "witness",
     "tls",
     "storage",
     "error",

@@ -70,6 +70,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} knows a server that has lost its disk and does not vote again. Run `kontiki status`."
+      - alert: RaftWitnessNotReady
+        expr: raft_witness_isNotReady == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node }} works alone, or cannot use its witness. Run `kontiki status`."
       - alert: RaftStateMachineStalled
         expr: raft_fsm_isStalled == 1
         labels: { severity: critical }

@@ -59,7 +59,7 @@ impl Description {
             id: member.id.to_string(),
             address: member.address.clone(),
         });
-        let Version { kontiki, application } = membership.version();
+        let Version { kontiki, application } = membership.version().without_witness();
         Self {
             version: 1,
             id: format!("{}-{}-{ms}", log_id.term, log_id.index),

@@ -28,7 +28,7 @@ impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
     /// The newest version of kontiki's data that this release supports.
-    pub(crate) const KONTIKI: u32 = Self::PLACES;
+    pub(crate) const KONTIKI: u32 = Self::WITNESS;
     /// The first version of kontiki's data in which an entry can contain several commands.
     pub(crate) const BATCHES: u32 = 2;
     /// The first version in which the state has a clock and learns of membership changes, and in
@@ -38,6 +38,14 @@ impl Version {
     pub(crate) const MARKS: u32 = 4;
     /// The first version in which a server without data can take the place of a voter.
     pub(crate) const PLACES: u32 = 5;
+    /// The first version in which a membership can have a witness. It has nothing else, so it
+    /// becomes active only before one is added.
+    pub(crate) const WITNESS: u32 = 6;
+
+    /// Returns the version that a cluster needs for the same data, but without a witness.
+    pub(crate) fn without_witness(self) -> Self {
+        if self.kontiki == Self::WITNESS { Self { kontiki: Self::PLACES, ..self } } else { self }
+    }
 
     /// Returns whether both versions are at least those of `other`.
     #[must_use]

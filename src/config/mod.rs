@@ -16,6 +16,7 @@ use crate::config::join_policy::JoinPolicy;
 use crate::membership::{MAX_MEMBERSHIP_BYTES, MAX_METADATA_BYTES, MAX_TEXT_BYTES, Member, Role};
 use crate::state::sessions::SessionLimits;
 use crate::storage::Entry;
+use crate::witness::Witness;
 
 /// Configuration of a node.
 ///
@@ -93,6 +94,17 @@ pub struct Config {
     /// Choose more time than a disk may need to be mounted. It begins again with each new leader.
     /// The [guide](crate::guide::lost_disks) lists the other conditions.
     pub replace_lost_after: Duration,
+    /// The store of the [witness](crate::guide::witness), which lets one of two servers continue
+    /// alone. Default: `None`. Both servers need the same one, and a [`Host`](crate::Host) rejects
+    /// it.
+    ///
+    /// The leader adds the witness when the cluster has two voters, unless it was removed before.
+    pub witness: Option<Arc<dyn Witness>>,
+    /// The time between two checks of the witness. Default: 10 minutes. The minimum is an election
+    /// timeout.
+    ///
+    /// A check finds a lost object. An image of a disk from before the last one gets no vote.
+    pub check_witness_every: Duration,
     /// The resolution of all durations below. Default: 50 ms. Minimum: 1 ms.
     pub tick: Duration,
     /// The interval between two heartbeats of the leader. Default: 100 ms. Minimum: one tick.
@@ -262,6 +274,8 @@ impl Default for Config {
             cluster: Vec::new(),
             join_policy: JoinPolicy::new(),
             replace_lost_after: Duration::from_secs(120),
+            witness: None,
+            check_witness_every: Duration::from_secs(600),
             tick: Duration::from_millis(50),
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
@@ -387,6 +401,19 @@ impl Config {
             priority: self.priority,
             version: self.version(),
         }
+    }
+
+    /// Returns an error if a host or one of its groups cannot have this configuration.
+    pub(crate) fn check_for_host(&self) -> Result<(), ConfigError> {
+        let rule = "is not supported with many groups; use three servers";
+        if self.witness.is_some() { Err(ConfigError { field: "witness", rule }) } else { Ok(()) }
+    }
+
+    /// Returns the versions for the entry of this server, if `active` is that of the cluster. The
+    /// entries of a cluster that does not use witnesses do not mention them.
+    pub(crate) fn announced_version(&self, active: Version) -> Version {
+        let is_used = self.witness.is_some() || active.kontiki >= Version::WITNESS;
+        if is_used { self.version() } else { self.version().without_witness() }
     }
 
     /// Returns the newest versions that this release supports.

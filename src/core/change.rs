@@ -28,9 +28,10 @@ impl Core {
         if self.engine.is_changing() {
             return Err(MembershipError::InProgress);
         }
-        let planned = match options.moved {
-            Some(moved) => self.membership().plan_exchange(change, moved),
-            None => self.membership().plan(change),
+        let planned = match (options.witness, options.moved) {
+            (Some(step), _) => self.membership().plan_witness(step),
+            (None, Some(moved)) => self.membership().plan_exchange(change, moved),
+            (None, None) => self.membership().plan(change),
         };
         let Some(mut record) = planned? else { return Ok(None) };
         // This server may have returned to an earlier release, and its entry is not updated yet.
@@ -62,8 +63,10 @@ impl Core {
             !will_respond && !self.is_reachable(voter.id.raft_id())
         };
         let silent: Vec<&Member> = after.voters().filter(is_silent).collect();
+        let failed =
+            silent.len() + usize::from(after.has_witness() && !self.is_witness_reachable());
         match silent.first() {
-            Some(voter) if changes_voters && silent.len() > after.tolerated_failures() => {
+            Some(voter) if changes_voters && failed > after.tolerated_failures() => {
                 // A new leader does not know yet which servers respond.
                 Err(if self.is_new_leader() {
                     MembershipError::InProgress

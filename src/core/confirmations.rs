@@ -5,6 +5,7 @@
 //! failures that the new membership promises only after a majority of it has stored the commit.
 
 use super::Core;
+use super::witness::State;
 use crate::transport::{RaftKind, RaftMessage};
 
 /// The other members that have stored the commit of a membership. This stays true in later terms.
@@ -38,8 +39,11 @@ impl Core {
     pub(crate) fn is_membership_confirmed(&self) -> bool {
         let (membership, Confirmations { index, members }) =
             (self.membership(), &self.confirmations);
-        let has_confirmed =
-            |id| id == self.raft_id() || *index == membership.index && members.contains(&id);
+        // While the record is open, the witness elects no other server.
+        let witness = membership.witness();
+        let witness = witness.filter(|_| matches!(self.witness_state(), State::Open { .. }));
+        let has_stored = |id| *index == membership.index && members.contains(&id);
+        let has_confirmed = |id| id == self.raft_id() || Some(id) == witness || has_stored(id);
         self.is_membership_durable() && membership.has_majority(has_confirmed)
     }
 }

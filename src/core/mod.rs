@@ -32,6 +32,7 @@ mod snapshots;
 mod state;
 #[cfg(test)]
 mod tests;
+pub(crate) mod witness;
 
 pub(crate) use self::apply::ApplyJob;
 use self::confirmations::Confirmations;
@@ -69,6 +70,7 @@ pub(crate) struct Core {
     catching_up: BTreeMap<u64, u64>,
     confirmations: Confirmations,
     leases: Leases,
+    is_witness_shared: bool,
 }
 
 /// The state and the configuration from which a node starts.
@@ -118,6 +120,7 @@ impl Core {
             catching_up: BTreeMap::new(),
             confirmations: Confirmations::default(),
             leases: Leases::default(),
+            is_witness_shared: false,
         };
         core.update_positions();
         Ok(core)

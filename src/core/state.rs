@@ -1,6 +1,7 @@
 //! Read access to the state of the core.
 
 use super::Core;
+use super::witness::State;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions};
 use crate::error::StopReason;
@@ -143,7 +144,9 @@ impl Core {
 
     /// Returns whether the other servers can elect a leader without this one.
     pub(crate) fn is_replaceable(&self) -> bool {
-        let can_vote = |id| id != self.raft_id() && self.is_reachable(id);
+        let witness = self.membership().witness().filter(|_| self.is_witness_shared);
+        let witness = witness.filter(|_| matches!(self.witness_state(), State::Closed { .. }));
+        let can_vote = |id| Some(id) == witness || id != self.raft_id() && self.is_reachable(id);
         self.membership().has_majority(can_vote)
     }
 

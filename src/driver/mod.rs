@@ -52,6 +52,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod turn;
+mod witness;
 
 use self::clock::Clock;
 use self::commands::Commands;
@@ -90,6 +91,8 @@ pub(crate) use self::snapshots::checked_write::Inspect;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::snapshots::save::read_sessions;
 use self::turn::Turn;
+use self::witness::Witnessing;
+pub(crate) use self::witness::object::Store as WitnessStore;
 use crate::runtime::yield_now;
 
 /// Connects the core of a node with its features.
@@ -106,6 +109,7 @@ struct Driver {
     reads: Reads,
     sleep: Sleep,
     snapshots: Snapshots,
+    witness: Witnessing,
     event_loop: EventLoop,
 }
 
@@ -177,6 +181,7 @@ impl Driver {
         self.turn.now = self.turn.env.runtime.now();
         let mut busy = self.poll_log(cx);
         busy |= self.poll_jobs(cx);
+        busy |= self.witness.poll(&mut self.turn, cx);
         if self.turn.shutdown.has_begun() {
             return Poll::Ready(());
         }
@@ -248,6 +253,7 @@ impl Driver {
 
     /// Executes the effects of this turn's events.
     fn execute(&mut self, cx: &mut Context<'_>) {
+        self.witness.start_operation(&mut self.turn, cx);
         if self.turn.reporter.has_leader_changed(&self.turn.core) {
             self.handle_leader_change();
         }

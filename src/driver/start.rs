@@ -25,7 +25,7 @@ use super::turn::Shutdown;
 use super::{
     Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership,
     LogClock, LogWriter, Machine, Members, Reads, RequestDeduplicator, SharedNode, Site, Sleep,
-    Snapshots, Timings, Turn,
+    Snapshots, Timings, Turn, Witnessing,
 };
 use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
@@ -49,6 +49,7 @@ pub(crate) async fn start(
     site: Site,
 ) -> Result<Arc<SharedNode>, StartError> {
     let ticks = parts.config.ticks()?;
+    host.iter().try_for_each(|_| parts.config.check_for_host())?;
     let (max_inflight_appends, is_in_memory) =
         (parts.config.max_inflight_appends, parts.log.is_in_memory());
     fit_to_transport(&mut parts)?;
@@ -236,6 +237,8 @@ fn first_status(core: &Core, local: &Local, now: Instant) -> Status {
         progress: Vec::new(),
         silent: Vec::new(),
         lost_disks: Vec::new(),
+        witness: None,
+        alone_since: None,
         removed: None,
         join_error: None,
         is_asleep: false,
@@ -328,6 +331,7 @@ fn new_driver(
         reads: Reads::new(),
         sleep: Sleep::new(env.incarnation),
         snapshots: Snapshots::new(&turn, first.state, first.kind),
+        witness: Witnessing::default(),
         event_loop: EventLoop {
             clock: Clock::new(&*env.runtime, *now, env.config.tick),
             deduplicator: RequestDeduplicator::new(core.term(), Arc::clone(&shared.limits)),

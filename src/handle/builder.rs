@@ -15,6 +15,7 @@ use crate::runtime::{Net, Runtime};
 use crate::state::machine::StateMachine;
 use crate::storage::{FileStoreConfig, LogStore, SnapshotStore};
 use crate::transport::Bind;
+use crate::witness::Witness;
 
 /// Configures and starts a node. `H` is the handle that [`start`](Self::start) returns.
 ///
@@ -176,6 +177,22 @@ impl<H> Builder<H> {
         self
     }
 
+    /// Gives a cluster of two servers a [witness](crate::guide::witness), so that one of them can
+    /// continue alone. New commands are then on one disk only.
+    ///
+    /// ```
+    /// # use kontiki::{Builder, witness::SharedFolder};
+    /// # fn configure<H>(builder: Builder<H>) -> Builder<H> {
+    /// builder.witness(SharedFolder::new("/mnt/witness/flags"))
+    /// # }
+    /// ```
+    #[must_use]
+    #[doc(alias("arbiter", "tiebreaker"))]
+    pub fn witness(mut self, store: impl Witness) -> Self {
+        self.config.witness = Some(Arc::new(store));
+        self
+    }
+
     /// Sets the name of this server, which appears in logs and in the operator API.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
@@ -291,7 +308,7 @@ impl<H> Builder<H> {
         if config.name.is_empty() {
             config.name.clone_from(&config.address);
         }
-        let (name, version) = (config.name.clone(), config.version());
+        let (name, version) = (config.name.clone(), config.announced_version(Version::FIRST));
         let parts = Parts {
             config,
             group: GroupId::default(),

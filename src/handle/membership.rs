@@ -99,6 +99,16 @@ impl Raft {
         self.change(change, options).await
     }
 
+    /// Lets the leader add a new witness after the last one was removed; see
+    /// [`Change::AddWitness`].
+    ///
+    /// # Errors
+    ///
+    /// See [`MembershipError`].
+    pub async fn add_witness(&self) -> Result<(), MembershipError> {
+        self.change_membership(Change::AddWitness).await.map(drop)
+    }
+
     async fn change(
         &self,
         change: Change,

@@ -179,6 +179,7 @@ impl HostBuilder {
     ///
     /// See [`Builder::start`].
     pub async fn start(self) -> Result<Host, StartError> {
+        self.catalog.config().check_for_host()?;
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
         let (stores, site) = match self.place.ok_or_else(|| missing("data_dir"))? {

@@ -245,7 +245,8 @@ impl SharedHost {
     /// able to receive every group, and the others to return to its release.
     fn hold_version(&self, is_current: bool) {
         let is_older = |server: &crate::Member| {
-            !server.version.is_unknown() && server.version.kontiki < self.config.kontiki_version
+            !server.version.is_unknown()
+                && server.version.kontiki < self.config.version().without_witness().kontiki
         };
         let is_held = |status: &crate::Status| {
             status.membership.is_version_held() || status.membership.members().any(is_older)

@@ -28,6 +28,9 @@ mod stall_timeout;
 mod status;
 #[cfg(feature = "tower")]
 mod tower;
+#[cfg(feature = "http-client")]
+mod witness_client;
+mod witness_handler;
 
 #[cfg(feature = "http-client")]
 pub use self::client::Client;
@@ -35,6 +38,9 @@ pub use self::client::Client;
 pub use self::server::{Server, ServerConfig};
 #[cfg(feature = "tower")]
 pub use self::tower::Tower;
+#[cfg(feature = "http-client")]
+pub use self::witness_client::HttpWitness;
+pub use self::witness_handler::WitnessHandler;
 use crate::runtime::ByteReader;
 
 /// Handles HTTP requests.

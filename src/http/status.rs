@@ -138,6 +138,7 @@ impl MembershipError {
             | Self::Superseded { .. }
             | Self::UnsupportedVersion(_)
             | Self::UsedId { .. }
+            | Self::WitnessNeedsPair
             | Self::WouldLoseQuorum { .. } => StatusCode::CONFLICT,
         }
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::change::Step;
 use super::{
-    AutopilotConfig, Change, Leaving, LostDiskStep, Member, Membership, Role, ServerHealth,
-    StepKind, Tombstone,
+    AutopilotConfig, Change, Leaving, LostDiskStep, Member, Membership, Role, Seat, SeatState,
+    ServerHealth, StepKind, Tombstone,
 };
 use crate::common::codec::{
     Encoder, Field, Nanos, Rest, conversions, encode, fields, invalid, read, read_version, variants,
@@ -37,9 +37,12 @@ impl Membership {
         if let Some(after) = batches_after {
             out.put(&after);
         }
-        // The removal that has caused this has also made the fields above necessary.
-        if let Some(name) = &self.vacant {
-            out.put(name);
+        // The changes that have caused these fields have also made those above necessary.
+        if self.vacant.is_some() || self.seat.is_some() {
+            out.put(&self.vacant.clone().unwrap_or_default());
+        }
+        if let Some(seat) = &self.seat {
+            out.put(seat);
         }
         out.into_bytes()
     }
@@ -91,9 +94,19 @@ impl Membership {
         }
         let has_places = (Version::PLACES..=Version::KONTIKI).contains(&membership.version.kontiki);
         if has_places && !bytes.is_empty() {
-            membership.vacant = Some(read(bytes)?);
+            membership.read_vacancy_and_seat(bytes)?;
         }
         Ok(membership)
+    }
+
+    /// Before a seat, an empty name means that no place is vacant.
+    fn read_vacancy_and_seat(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
+        let name: String = read(bytes)?;
+        if self.version.kontiki >= Version::WITNESS && !bytes.is_empty() {
+            self.seat = Some(read(bytes)?);
+        }
+        self.vacant = (!name.is_empty() || self.seat.is_none()).then_some(name);
+        Ok(())
     }
 
     /// Reads the field that is missing if it is the index of this membership.
@@ -121,6 +134,7 @@ impl Member {
 }
 
 fields! { Member { id, role, name, address, metadata, priority, version } }
+fields! { Seat { id, state, is_outgoing } }
 fields! { Step { kind, id } }
 fields! { AutopilotConfig {
     cleanup_dead_servers, enable_redundancy_zones, disable_upgrade_migration,
@@ -130,6 +144,9 @@ fields! { AutopilotConfig {
 
 variants! { Role, "role" { [0] => Self::Learner, [1] => Self::Voter } }
 variants! { Leaving, "target" { [0] => Self::Cluster, [1] => Self::Voters } }
+variants! { SeatState, "state of the witness" {
+    [0] => Self::Voter, [1] => Self::Wanted, [2] => Self::Removed,
+}}
 variants! { ServerHealth, "health" {
     [0] => Self::Behind, [1] => Self::Healthy, [2] => Self::Silent,
 }}
@@ -144,6 +161,7 @@ variants! { LostDiskStep, "step after a lost disk" {
     [8] => Self::Vacant,
     [9] => Self::KeepsOldData,
     [10] => Self::Unsuitable,
+    [11] => Self::HasWitness,
 }}
 variants! { StepKind, "step of a change" {
     [0] => Self::Learner, [1] => Self::Remove, [2] => Self::Voter,
@@ -160,6 +178,10 @@ variants! { Change, "change" {
     [8, members as Rest] => Self::SetTarget(members),
     [9] => Self::ReachTarget,
     [10, config] => Self::SetAutopilot(config),
+    [11] => Self::AddWitness,
+    [12] => Self::RemoveWitness,
+    [13, id] => Self::RemoveWithWitness(id),
+    [14, id] => Self::ReplaceWitness(id),
 }}
 
 conversions! {

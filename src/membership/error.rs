@@ -126,4 +126,10 @@ pub enum MembershipError {
          do not delete a removed server yet, and repeat the request"
     )]
     Unconfirmed,
+    /// A [witness](crate::guide::witness) would vote with more or fewer than two servers.
+    #[error(
+        "a witness needs exactly two servers with data; \
+         replace a server in one step, or remove the witness with the same change"
+    )]
+    WitnessNeedsPair,
 }

@@ -147,7 +147,7 @@ pub enum FormationProblem {
         /// The position of the database.
         applied: LogId,
     },
-    /// This server [joins again](crate::recovery::join_again), but no other server reports its
+    /// This server [joins again](crate::recovery::join_again()), but no other server reports its
     /// cluster. Its old data may be the last copy, so it forms no new one.
     #[error(
         "this server has old data of cluster {cluster}, but finds no member of it; \

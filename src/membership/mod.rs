@@ -20,6 +20,7 @@ mod place;
 mod target;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 #[cfg(feature = "operator")]
 pub(crate) use self::autopilot::MIN_DEAD_SERVER_TIMEOUT;
@@ -34,6 +35,9 @@ pub(crate) use self::formation::{
     Cluster, Decision, Formation, Introduction, lost_data, state_without_log,
 };
 pub use self::place::{LostDisk, LostDiskStep};
+pub use self::witness::WitnessStatus;
+pub(crate) use self::witness::WitnessStep;
+use self::witness::{Seat, SeatState};
 
 /// The members of a cluster at one index of the log.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -62,6 +66,8 @@ pub struct Membership {
     /// The name or address of the voter that the leader has removed because it had lost its data,
     /// until the voters change again.
     pub(crate) vacant: Option<String>,
+    /// `None` if the cluster never had a witness.
+    pub(crate) seat: Option<Seat>,
 }
 
 /// What happens to a member when the target is reached.
@@ -147,10 +153,10 @@ impl Membership {
     }
 
     /// Returns the newest version that all members support. Members that have not announced one yet
-    /// support the first one.
+    /// support the first one. A witness supports every version.
     pub(crate) fn supported_version(&self) -> Version {
         let announced = self.all_members().map(|member| member.version.max(Version::FIRST));
-        announced.reduce(Version::min).unwrap_or_default().max(self.version)
+        announced.reduce(Version::min).unwrap_or_default().without_witness().max(self.version)
     }
 
     /// Returns the settings by which the leader judges and maintains the servers.
@@ -193,13 +199,14 @@ impl Membership {
         self.members().find(|member| member.address == address)
     }
 
-    /// Returns all voters.
+    /// Returns all voters, except a [witness](Self::has_witness).
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members().filter(|member| member.role == Role::Voter)
     }
 
     pub(crate) fn has_voters_of(&self, other: &Self) -> bool {
         self.voters().map(|one| one.id).eq(other.voters().map(|one| one.id))
+            && self.voting_witness() == other.voting_witness()
     }
 
     pub(crate) fn is_voter(&self, id: NodeId) -> bool {
@@ -225,14 +232,21 @@ impl Membership {
 
     /// Returns whether a majority of the voters has a property, by their
     /// [`raft_id`](NodeId::raft_id). In a joint configuration, this must also be true for the old
-    /// voters.
+    /// voters. A witness is one of them.
     pub(crate) fn has_majority(&self, has_property: impl Fn(u64) -> bool) -> bool {
-        let is_majority = |voters: Vec<&Member>| {
-            let count = voters.iter().filter(|voter| has_property(voter.id.raft_id())).count();
-            count > voters.len() / 2
+        self.quorums().all(|voters| {
+            voters.iter().filter(|id| has_property(id.raft_id())).count() > voters.len() / 2
+        })
+    }
+
+    /// Returns the voters with the witness, and in a joint configuration also the old ones.
+    fn quorums(&self) -> impl Iterator<Item = Vec<NodeId>> {
+        let ids = |voters: &mut dyn Iterator<Item = &Member>, witness: Option<u64>| {
+            voters.map(|voter| voter.id).chain(witness.map(NodeId::from)).collect()
         };
-        is_majority(self.voters().collect())
-            && (!self.is_joint() || is_majority(self.outgoing_voters().collect()))
+        let old =
+            self.is_joint().then(|| ids(&mut self.outgoing_voters(), self.outgoing_witness()));
+        [ids(&mut self.voters(), self.voting_witness())].into_iter().chain(old)
     }
 
     /// Returns whether the member is a learner that the leader promotes after it has caught up.
@@ -274,6 +288,7 @@ impl Membership {
         let mut all = self.members.keys().chain(self.outgoing.keys());
         all.all(|id| *known.entry(id.raft_id()).or_insert(*id) == *id)
             && self.voters().next().is_some()
+            && self.witness().is_none_or(|id| id != 0 && self.by_raft_id(id).is_none())
     }
 
     /// Returns whether this membership, and a joint configuration after it, fit into a message.

@@ -48,12 +48,15 @@ pub enum LostDiskStep {
     SwitchedOff,
     /// The old id was removed, and no new voter has caught up yet.
     Vacant,
-    /// The server [joins again](crate::recovery::join_again), and still has its old data. Only the
-    /// server itself reports this.
+    /// The server [joins again](crate::recovery::join_again()), and still has its old data. Only
+    /// the server itself reports this.
     KeepsOldData,
     /// The server has another name than the voter, or would not become a voter because of its role,
     /// its release or its zone.
     Unsuitable,
+    /// The cluster has a [witness](crate::guide::witness), so its voters are not replaced
+    /// automatically.
+    HasWitness,
 }
 
 /// A sentence without a period.
@@ -84,6 +87,10 @@ impl fmt::Display for LostDisk {
             LostDiskStep::GroupsNeedIt => {
                 "a group has no majority without it, or is still changing its members; \
                  mount its disk, or start the failed servers"
+            }
+            LostDiskStep::HasWitness => {
+                "the cluster has a witness; \
+                 mount its disk, or remove the old member together with the witness"
             }
             LostDiskStep::NoMajority => "there is no majority without it; start the other voters",
             LostDiskStep::OldServerResponds => {

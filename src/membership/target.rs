@@ -39,13 +39,11 @@ impl Membership {
 
     /// Returns how many of the voters that respond may fail without interrupting the cluster.
     pub(crate) fn spare_voters(&self, responds: impl Fn(NodeId) -> bool) -> usize {
-        let spare = |voters: Vec<&Member>| {
-            let majority = voters.len() / 2 + 1;
-            let responding = voters.iter().filter(|voter| responds(voter.id)).count();
-            responding.saturating_sub(majority)
+        let spare = |voters: Vec<NodeId>| {
+            let responding = voters.iter().filter(|id| responds(**id)).count();
+            responding.saturating_sub(voters.len() / 2 + 1)
         };
-        let new = spare(self.voters().collect());
-        if self.is_joint() { new.min(spare(self.outgoing_voters().collect())) } else { new }
+        self.quorums().map(spare).min().unwrap_or_default()
     }
 
     /// Adds missing members as learners, and marks the changes that follow when they have caught

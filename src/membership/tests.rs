@@ -98,6 +98,29 @@ fn complete() -> Membership {
     }
 }
 
+#[test]
+fn witness_is_at_the_end_and_survives_all_changes() {
+    let version = Version { kontiki: Version::WITNESS, application: 1 };
+    let voter = |n: u64| Member { version, ..Member::voter(n.into(), format!("a{n}")) };
+    let mut members = Membership::first([voter(1), voter(2)]);
+    let mut apply = |plan: &dyn Fn(&Membership) -> Option<ChangeRecord>| {
+        let record = plan(&members).map(|record| ChangeRecord::decode(record.encode()).unwrap());
+        members = members.after(record.as_ref(), members.index + 1).unwrap();
+        assert_eq!(Membership::decode(members.encode()).unwrap(), members);
+        members.clone()
+    };
+    let raised = apply(&|now| now.plan(&Change::RaiseVersion).unwrap());
+    assert_eq!(raised.version.kontiki, Version::PLACES);
+    apply(&|now| now.plan_witness(now.next_witness_step(9)).unwrap());
+    let added = apply(&|now| now.plan_witness(now.next_witness_step(9)).unwrap());
+    assert!(added.encode().ends_with(&[0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0]));
+
+    let joint = apply(&|now| now.plan(&Change::RemoveWithWitness(2.into())).unwrap());
+    assert!(joint.encode().ends_with(&[9, 0, 0, 0, 0, 0, 0, 0, 2, 1]));
+    assert!(joint.has_majority(|id| id != 2) && !joint.has_majority(|id| id == 1));
+    assert_eq!((joint.witness(), apply(&|_| None).witness()), (Some(9), None));
+}
+
 fn learner() -> Member {
     let metadata = [("rack".into(), "r1".into()), ("zone".into(), "z1".into())].into();
     let version = Version { kontiki: 2, application: 3 };

@@ -14,9 +14,9 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{InvalidId, NodeId};
 use crate::http::Body;
 use crate::membership::{
-    Change, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role,
+    Change, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role, WitnessStatus,
 };
-use crate::results::status::{Health, Progress};
+use crate::results::status::{Health, Progress, Status};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "PascalCase")]
@@ -32,10 +32,14 @@ struct ChangeRequest {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 enum RequestedChange {
+    AddWitness,
     Demote(Id),
     HoldVersion(bool),
     Promote(Id),
     Remove(Id),
+    RemoveWithWitness(Id),
+    RemoveWitness,
+    ReplaceWitness(Id),
     #[serde(rename_all = "PascalCase")]
     Replace {
         old: Id,
@@ -73,6 +77,10 @@ impl RequestedChange {
             |Id(id): Id| membership.member(id).cloned().ok_or(MembershipError::NotFound { id });
         let with_role = |id: Id, role| find(id).map(|member| Member { role, ..member });
         Ok(match self {
+            Self::AddWitness => Change::AddWitness,
+            Self::RemoveWithWitness(id) => Change::RemoveWithWitness(id.0),
+            Self::RemoveWitness => Change::RemoveWitness,
+            Self::ReplaceWitness(id) => Change::ReplaceWitness(id.0),
             Self::Demote(id) => Change::Demote(id.0),
             Self::HoldVersion(held) => Change::HoldVersion(held),
             Self::Promote(id) => Change::Promote(id.0),
@@ -114,9 +122,11 @@ impl PeerContacts {
     }
 
     /// Returns whether so many voters are known to be silent that the others are no majority.
-    fn is_majority_lost(&self, membership: &Membership) -> bool {
+    fn is_majority_lost(&self, status: &Status) -> bool {
+        let (membership, witness) = (&status.membership, status.useless_witness());
         let is_silent = |member: &Member| self.responds(member.id) == Some(false);
-        let may_respond = |raft_id| !membership.by_raft_id(raft_id).is_some_and(is_silent);
+        let may_respond =
+            |id| Some(id) != witness && !membership.by_raft_id(id).is_some_and(is_silent);
         membership.all_members().any(is_silent) && !membership.has_majority(may_respond)
     }
 
@@ -134,7 +144,9 @@ impl OperatorApi {
         membership: &Membership,
         responds: impl Fn(NodeId) -> bool,
     ) -> usize {
-        let servers = membership.spare_voters(&responds);
+        let is_ready = self.raft.status().witness == Some(WitnessStatus::Ready);
+        let witness = membership.witness().filter(|_| is_ready);
+        let servers = membership.spare_voters(|id| Some(id.raft_id()) == witness || responds(id));
         let works = |id: NodeId| membership.member(id).is_some() && responds(id);
         let groups = self.groups.as_ref().map(|groups| groups.tolerated_failures(works));
         groups.map_or(servers, |groups| groups.min(servers))
@@ -204,7 +216,7 @@ impl OperatorApi {
             "LogWriteMs": milliseconds(counters.log_write_time),
             "LogWrites": counters.log_writes,
             "LostDisks": status.lost_disks.iter().map(lost_disk).collect::<Vec<_>>(),
-            "MajorityLost": contacts.is_majority_lost(&status.membership),
+            "MajorityLost": contacts.is_majority_lost(&status),
             "Ready": health == Health::Ready,
             "Servers": servers,
             "SnapshotError": status.snapshot_error,
@@ -212,6 +224,7 @@ impl OperatorApi {
             "Term": status.term,
             "ToleratedFailures": contacts.tolerated_failures(self, &status.membership),
             "VersionHeld": status.membership.is_version_held(),
+            "Witness": witness(&status),
         });
         if self.groups.is_some() {
             reply["HasGroups"] = true.into();
@@ -253,10 +266,7 @@ impl OperatorApi {
             self.confirm_removals(deadline).await.map_err(|error| rejected(&error))?;
         }
         let change = change.map_err(|error| rejected(&error))?;
-        let removed = match change {
-            Change::Remove(id) | Change::Replace { old: id, .. } => Some(id),
-            _ => None,
-        };
+        let removed = change.removed();
         let changed = async {
             match request.index {
                 index if request.dry_run => {
@@ -329,10 +339,35 @@ fn rejected(error: &MembershipError) -> ApiError {
     }
 }
 
+fn witness(status: &Status) -> Option<Value> {
+    let witness = status.witness.as_ref()?;
+    let state = match witness {
+        WitnessStatus::Alone => "alone",
+        WitnessStatus::Lost { .. } => "lost",
+        WitnessStatus::NotAdded => "not-added",
+        WitnessStatus::NotConfigured => "not-configured",
+        WitnessStatus::NotReady => "not-ready",
+        WitnessStatus::NotShared { .. } => "not-shared",
+        WitnessStatus::Ready => "ready",
+        WitnessStatus::Unreachable { .. } => "unreachable",
+        WitnessStatus::Waits { .. } => "waits",
+    };
+    // `humantime` panics at earlier times.
+    let since = status.alone_since.map(|time| time.max(std::time::UNIX_EPOCH));
+    let since = since.map(|time| humantime::format_rfc3339_seconds(time).to_string());
+    let text = match (&since, witness) {
+        (None, _) => witness.to_string(),
+        (Some(since), WitnessStatus::Alone) => format!("{witness}, since {since}"),
+        (Some(since), _) => format!("{witness}; {}, since {since}", WitnessStatus::Alone),
+    };
+    Some(json!({ "AloneSince": since, "State": state, "Text": text }))
+}
+
 fn lost_disk(lost: &LostDisk) -> Value {
     let step = match lost.step {
         LostDiskStep::ChangeInProgress => "change-in-progress",
         LostDiskStep::GroupsNeedIt => "groups-need-it",
+        LostDiskStep::HasWitness => "has-witness",
         LostDiskStep::KeepsOldData => "keeps-old-data",
         LostDiskStep::NoMajority => "no-majority",
         LostDiskStep::OldServerResponds => "old-server-responds",

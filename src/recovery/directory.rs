@@ -58,7 +58,7 @@ pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
 
 /// Moves the data of a stopped server to a new directory inside the data directory, and returns
 /// that directory. The server can then join any cluster under a new id, or form one. The old data
-/// that [`join_again`](super::join_again) has kept moves, too.
+/// that [`join_again`](super::join_again()) has kept moves, too.
 ///
 /// # Errors
 ///

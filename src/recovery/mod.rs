@@ -27,6 +27,7 @@ mod state;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::directory::has_groups;
@@ -65,6 +66,8 @@ pub struct StoppedServer {
     recovered: Recovered,
     membership: Membership,
     skipped: Skipped,
+    /// The witness that may still vote for another server.
+    witness: Option<u64>,
     /// The servers of the cluster, if this is a group of a host. The replicas have them as
     /// addresses.
     pub(crate) servers: Option<Arc<BTreeSet<String>>>,
@@ -123,6 +126,12 @@ pub enum RecoveryError {
          save them, and then delete the file `keep` in its data directory"
     )]
     Kept,
+    /// The cluster has a witness, which was not [retired](StoppedServer::retire_witness).
+    #[error("the witness may still vote for the other server: {reason}")]
+    Witness {
+        /// The reason why it was not retired.
+        reason: String,
+    },
 }
 
 impl std::fmt::Debug for StoppedServer {
@@ -160,7 +169,11 @@ impl StoppedServer {
         let membership =
             membership_at(&recovered, u64::MAX).map_err(RecoveryError::Inconsistent)?;
         let (log, skipped) = (Mutex::new(log), Skipped::new(membership.positions()));
-        Ok(Self { log, snapshots, identity, recovered, membership, skipped, servers: None })
+        // A removal that is not known to be committed may not be in force on the other server.
+        let committed = membership_at(&recovered, recovered.hard_state.commit());
+        let witness = membership.witness().or_else(|| committed.ok()?.witness());
+        let servers = None;
+        Ok(Self { log, snapshots, identity, recovered, membership, skipped, witness, servers })
     }
 
     /// Returns the id of the server.
@@ -291,10 +304,16 @@ impl StoppedServer {
     /// # Errors
     ///
     /// Returns an error if this server is not a member, if a group of a host
-    /// [needs no recovery](Self::ensure_majority_lost), or if the write fails.
+    /// [needs no recovery](Self::ensure_majority_lost), if it
+    /// [needs the witness](Self::needs_witness), or if the write fails.
     #[doc(alias("ImportSnapshot", "RecoverCluster"))]
     pub async fn recover(self, cluster: ClusterId) -> Result<(), RecoveryError> {
         self.ensure_majority_lost()?;
+        if self.needs_witness() {
+            return Err(RecoveryError::Witness {
+                reason: "call `retire_witness` first".to_owned(),
+            });
+        }
         let cluster = if self.servers.is_some() { self.identity.cluster } else { cluster };
         let id = self.identity.node;
         let term = self.recovered.hard_state.term() + 1;
@@ -339,6 +358,14 @@ fn removals(
     };
     if membership.is_joint() {
         membership = append(&membership, None);
+    }
+    if let Some(record) = membership.plan(&Change::RemoveWitness)? {
+        membership = append(&membership, Some(record));
+    }
+    if membership.seat.is_some() {
+        // The new cluster gets a witness like any other one.
+        let record = membership.plan_without_seat()?;
+        membership = append(&membership, record);
     }
     if membership.member(id).is_some_and(|member| member.role == Role::Learner) {
         let record = membership.plan(&Change::Promote(id))?;

@@ -10,7 +10,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::Version;
 use crate::error::{Removed, StopReason};
-use crate::membership::{LostDisk, MembershipError};
+use crate::membership::{LostDisk, MembershipError, WitnessStatus};
 
 /// Something that has happened on a node. [`Raft::events`](crate::Raft::events) returns all events.
 #[derive(Clone, Debug, PartialEq)]
@@ -190,8 +190,10 @@ pub enum EventKind {
     /// A server that has lost its disk has reached another step; see
     /// [`Status::lost_disks`](crate::Status::lost_disks).
     LostDisk(LostDisk),
+    /// The witness has another status; see [`Status::witness`](crate::Status::witness).
+    Witness(WitnessStatus),
     /// This server votes again, and has deleted the old data that
-    /// [`join_again`](crate::recovery::join_again) had kept.
+    /// [`join_again`](crate::recovery::join_again()) had kept.
     OldDataDeleted,
     /// This leader removes a learner that has lost its data. The
     /// [target](crate::Change::SetTarget) of an operator needed it, and is cancelled.
@@ -260,7 +262,10 @@ impl EventKind {
     pub(crate) fn severity(&self) -> Severity {
         match self {
             Self::Stopped(StopReason::Shutdown) => Severity::Info,
+            Self::Witness(WitnessStatus::NotAdded | WitnessStatus::NotReady)
+            | Self::Witness(WitnessStatus::Ready) => Severity::Info,
             Self::Removed(_)
+            | Self::Witness(WitnessStatus::Lost { .. } | WitnessStatus::NotConfigured)
             | Self::StateMachineStalled { .. }
             | Self::StateNotSaved { .. }
             | Self::StatesDiffer { .. }
@@ -275,7 +280,8 @@ impl EventKind {
             | Self::RemovingFailedServer { .. }
             | Self::RequestRejected { .. }
             | Self::SnapshotFailed { .. }
-            | Self::TargetCancelled { .. } => Severity::Warning,
+            | Self::TargetCancelled { .. }
+            | Self::Witness(_) => Severity::Warning,
             _ => Severity::Info,
         }
     }
@@ -338,15 +344,13 @@ impl fmt::Display for EventKind {
             Self::StateNotSaved { reason } => {
                 write!(f, "no snapshot can be taken, so the log grows: {reason}")
             }
-            Self::StatesDiffer { at } => write!(
-                f,
-                "the servers have different states after entry {at}, and no majority agrees"
-            ),
+            Self::StatesDiffer { at } => write_difference(f, *at),
             Self::SteppedDown { term, reason } => {
                 write!(f, "stopped leading term {term}, because {reason}")
             }
             Self::Stopped(reason) => write!(f, "the node has stopped: {}", Chain(reason)),
             Self::TargetCancelled { id } => write!(f, "the target is cancelled: {id} has no data"),
+            Self::Witness(status) => write!(f, "{status}"),
         }
     }
 }
@@ -357,6 +361,10 @@ fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> 
         None => f.write_str("no other leader responded"),
         Some(old) => write!(f, "{old} transferred its leadership"),
     }
+}
+
+fn write_difference(f: &mut fmt::Formatter<'_>, at: u64) -> fmt::Result {
+    write!(f, "the servers have different states after entry {at}, and no majority agrees")
 }
 
 fn write_following(f: &mut fmt::Formatter<'_>, term: u64, leader: NodeId) -> fmt::Result {

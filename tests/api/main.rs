@@ -315,3 +315,4 @@ on_every_runtime! {
     targets::voter_with_a_higher_priority_leads,
     units::commands_of_a_call_are_applied_in_order,
 }
+mod witness;

@@ -199,6 +199,8 @@ pub(super) fn conf_state(membership: &Membership) -> ConfState {
         }
     }
     state.voters_outgoing = membership.outgoing.keys().map(|id| id.raft_id()).collect();
+    state.voters.extend(membership.voting_witness());
+    state.voters_outgoing.extend(membership.outgoing_witness());
     state.auto_leave = membership.is_joint();
     state
 }

@@ -38,6 +38,7 @@ impl Engine {
     pub(super) fn step_checked(&mut self, from: u64, mut message: RaftMessage) {
         if self.raw.raft.prs().get(from).is_some() {
             self.contacts.record(from);
+            self.note_partner(from, &message);
         }
         self.guarded(|engine| match engine.inspect(from, &mut message) {
             Inspection::Valid => {
@@ -62,6 +63,7 @@ impl Engine {
         let is_malformed = !(1..=MAX_TERM).contains(&message.term)
             || from == 0
             || from == self.raw.raft.id
+            || self.is_witness(from)
             || message.snapshot.is_some() != (message.kind == RaftKind::Snapshot)
             || !message.entries.is_empty() && message.kind != RaftKind::Append
             // kontiki never makes the engine request a snapshot.

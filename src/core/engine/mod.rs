@@ -34,6 +34,7 @@ mod start;
 mod status;
 #[cfg(test)]
 pub(super) mod tests;
+mod witness;
 mod writes;
 
 pub(super) use self::convert::Proposal;
@@ -42,6 +43,7 @@ pub(crate) use self::inspect::is_valid_snapshot;
 pub(crate) use self::log::Fetch;
 pub(super) use self::log::LogCache;
 use self::probes::Probes;
+use self::witness::Witness;
 pub(crate) use self::writes::WriteJob;
 use self::writes::Writes;
 use super::contacts::Contacts;
@@ -94,6 +96,7 @@ pub(super) struct Engine {
     conflict_term: u64,
     contacts: Contacts,
     promises: Promises,
+    witness: Option<Box<Witness>>,
     /// Peers to which the engine tried to send a snapshot that a newer one has replaced.
     outdated_snapshot_sends: Vec<u64>,
     /// The last change that this node proposed, if its outcome is open, and whether it is joint.
@@ -320,6 +323,9 @@ impl Engine {
         let run = AssertUnwindSafe(|| {
             input(self);
             self.process_ready();
+            while self.stop_reason.is_none() && self.installing.is_none() && self.serve_witness() {
+                self.process_ready();
+            }
         });
         if let Err(panic) = catch_unwind(run) {
             self.stop_reason = Some(StopReason::Engine(panic_text(&*panic)));

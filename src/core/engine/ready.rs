@@ -93,6 +93,9 @@ impl Engine {
     fn plan_message(&mut self, message: &mut eraftpb::Message, immediately: bool) {
         let snapshot = self.raw.store().snapshot_meta();
         let Some(mut converted) = convert::message_from_engine(message, snapshot) else { return };
+        if self.history.current().newest_witness() == Some(message.to) {
+            return self.send_to_witness(converted);
+        }
         if converted.kind == RaftKind::Snapshot {
             let index = message.get_snapshot().get_metadata().index;
             match &converted.snapshot {

@@ -62,6 +62,7 @@ impl Engine {
             conflict_term: 0,
             contacts: Contacts::new(id, ticks.election as u64),
             promises: Promises::new(config, ticks),
+            witness: None,
             outdated_snapshot_sends: Vec::new(),
             pending_change: None,
             changes_done: Vec::new(),

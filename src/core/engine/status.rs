@@ -79,7 +79,8 @@ impl Engine {
         if !self.is_leader() {
             return u64::MAX;
         }
-        let selected = self.raw.raft.prs().iter().filter(|(id, _)| is_selected(**id));
+        let selected = self.raw.raft.prs().iter();
+        let selected = selected.filter(|(id, _)| is_selected(**id) && !self.is_witness(**id));
         selected.map(|(_, progress)| progress.matched).min().unwrap_or_default()
     }
 

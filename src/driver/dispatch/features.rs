@@ -23,7 +23,7 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             turn, commands, directory, forming, leadership, log, log_time, machine, members, reads,
-            snapshots, event_loop, sleep: _,
+            snapshots, witness, event_loop, sleep: _,
         } = self;
         if let Some(config) = turn.shared.take_changed_config() {
             turn.env.config = config;
@@ -54,6 +54,7 @@ impl Driver {
         let is_changing = members.is_changing() || machine.replacement.blocks_snapshots();
         pass(leadership.prefer_leader(turn, is_changing), turn, leadership, members, reads);
         pass(members.raise_version(turn), turn, leadership, members, reads);
+        pass(witness.tick(turn), turn, leadership, members, reads);
         machine.cancel_upload(turn);
         log_time.tick(turn, machine.replacement.blocks_snapshots());
         machine.compare_states(turn);
@@ -80,8 +81,8 @@ impl Driver {
             turn, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
             // `max_sleep` wakes the node for its next entry.
             event_loop: _, log_time: _,
-            // Only groups sleep, and their host watches the directory.
-            directory: _,
+            // Only groups sleep, and their host watches the directory. They have no witness.
+            directory: _, witness: _,
         } = self;
         turn.shared.check_member().is_err()
             || turn.core.leader() == 0
@@ -103,7 +104,7 @@ impl Driver {
         let Self {
             turn, commands, forming, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
-            directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _,
+            directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
         } = self;
         for call in turn.shared.calls.close() {
             call.fail(reason);

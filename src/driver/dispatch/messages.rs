@@ -9,6 +9,7 @@ use crate::driver::members::places::PlaceMessage;
 use crate::driver::messages::RequestKind;
 use crate::driver::peers::probes::{APPLIED, MEMBER_SHUTDOWN, REQUEST_APPLIED, SHUTDOWN};
 use crate::driver::sleep::message::SleepMessage;
+use crate::driver::witness::sharing::WitnessMessage;
 use crate::membership::read_id;
 use crate::transport::{Message, MessageBody, RaftKind, Response};
 
@@ -68,6 +69,8 @@ impl Driver {
             self.leadership.handle_applied(&mut self.turn, from, applied);
         } else if let Some(message) = PlaceMessage::decode(content.clone()) {
             self.members.places.handle_message(&mut self.turn, from, message);
+        } else if let Some(message) = WitnessMessage::decode(content.clone()) {
+            self.witness.handle_message(&mut self.turn, from, message);
         } else if let Some(message) = SleepMessage::decode(content) {
             self.handle_sleep_message(from, message);
         }

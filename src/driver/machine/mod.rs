@@ -106,7 +106,8 @@ impl Machine {
         at: u64,
         digest: StateDigest,
     ) -> Option<(Bytes, ProposeCaller)> {
-        if turn.env.config.version() != turn.core.membership().version() {
+        let active = turn.core.membership().version();
+        if turn.env.config.version().without_witness() != active.without_witness() {
             // During an upgrade, releases may encode equal states differently.
             return None;
         }

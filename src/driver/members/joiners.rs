@@ -6,6 +6,7 @@ use super::Members;
 use super::admission::Joiner;
 use super::moved::{Location, locate};
 use crate::common::id::NodeId;
+use crate::common::version::Version;
 use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
 use crate::driver::peers::replies::place_taken;
 use crate::driver::turn::Turn;
@@ -84,7 +85,10 @@ impl Members {
             Some(known) => known.role,
             None => member.role,
         };
-        let change = Change::Add(Member { role, ..member });
+        // A server that uses a witness announces this version itself.
+        let is_active = membership.version().kontiki >= Version::WITNESS;
+        let version = if is_active { member.version } else { member.version.without_witness() };
+        let change = Change::Add(Member { role, version, ..member });
         let options = ChangeOptions::default();
         self.change(turn, ChangeRequest { change, options, responder, deadline })
     }

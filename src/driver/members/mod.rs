@@ -286,9 +286,7 @@ fn can_raise_version(turn: &Turn) -> bool {
 
 /// Returns whether a caller removes a server again. It may delete the server after the response.
 fn is_repeated_removal(request: &ChangeRequest, membership: &Membership) -> bool {
-    let (Change::Remove(id) | Change::Replace { old: id, .. }) = request.change else {
-        return false;
-    };
+    let Some(id) = request.change.removed() else { return false };
     let has_caller = !matches!(request.responder, Responder::None);
     has_caller && !request.options.is_forced && membership.removal(id).is_some()
 }

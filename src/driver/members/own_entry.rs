@@ -97,7 +97,7 @@ pub(crate) fn wanted_entry(core: &Core, env: &Env, is_full_host: bool) -> Option
         wanted.metadata.clone_from(&config.metadata);
     }
     wanted.priority = if is_full_host { i32::MIN } else { config.priority };
-    wanted.version = config.version();
+    wanted.version = config.announced_version(core.membership().version());
     (wanted != *listed).then_some(wanted)
 }
 

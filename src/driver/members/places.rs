@@ -71,16 +71,21 @@ impl Places {
         joiner: &Member,
     ) -> Option<LostDiskStep> {
         let is_suitable = turn.core.membership().can_fill(old, joiner);
+        let obstacle = match turn.core.membership().has_witness() {
+            true => LostDiskStep::HasWitness,
+            false => LostDiskStep::Unsuitable,
+        };
         let joiner = joiner.id;
         let (now, term) = (turn.core.ticks(), turn.core.term());
         self.claims.retain(|old, claim| claim.is_current(turn, *old));
         let claim = self.claims.entry(old).or_insert_with(|| Claim::new(joiner, term, now));
-        if claim.joiner != joiner || claim.step == LostDiskStep::Unsuitable {
+        let was_unsuitable =
+            matches!(claim.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
+        if claim.joiner != joiner || was_unsuitable {
             *claim = Claim::new(joiner, term, now);
         }
         claim.last_request = now;
-        let step =
-            if is_suitable { claim.next_step(turn, old) } else { Some(LostDiskStep::Unsuitable) };
+        let step = if is_suitable { claim.next_step(turn, old) } else { Some(obstacle) };
         claim.step = step.unwrap_or(LostDiskStep::Waiting { remaining: Duration::ZERO });
         step
     }

@@ -184,6 +184,8 @@ mod tests {
             progress: Vec::new(),
             silent: Vec::new(),
             lost_disks: Vec::new(),
+            witness: None,
+            alone_since: None,
             removed: None,
             counters: Counters::default(),
             join_error: None,

@@ -189,6 +189,7 @@ error_codes! {
         13 => WouldLoseQuorum { unreachable: server },
         14 => StateNotSaved { reason: text },
         15 => Unconfirmed,
+        16 => WitnessNeedsPair,
     }
 }
 
@@ -282,6 +283,7 @@ mod tests {
             (13, MembershipError::WouldLoseQuorum { unreachable: id }),
             (14, MembershipError::StateNotSaved { reason: "x: invalid type".into() }),
             (15, MembershipError::Unconfirmed),
+            (16, MembershipError::WitnessNeedsPair),
         ];
         for (number, error) in errors {
             let rejection = change_rejection(error.clone());

@@ -23,6 +23,8 @@ pub(crate) struct Silence {
     /// Sorted by their Raft ids.
     members: Vec<Contact>,
     is_majority_lost: bool,
+    /// The witness, while it cannot give this server a majority.
+    pub(crate) useless_witness: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +52,7 @@ impl Silence {
             membership_index: 0,
             members: Vec::new(),
             is_majority_lost: false,
+            useless_witness: None,
         }
     }
 
@@ -133,7 +136,10 @@ impl Silence {
 
     /// Returns an event if the silent voters have just become too many.
     fn check_majority(&mut self, membership: &Membership) -> Option<EventKind> {
-        let may_respond = |id| self.find(id).is_none_or(|at| !self.members[at].is_reported);
+        let may_respond = |id| {
+            Some(id) != self.useless_witness
+                && self.find(id).is_none_or(|at| !self.members[at].is_reported)
+        };
         let mut reported = self.members.iter().filter(|contact| contact.is_reported).peekable();
         let is_lost = reported.peek().is_some() && !membership.has_majority(may_respond);
         let was_lost = std::mem::replace(&mut self.is_majority_lost, is_lost);

@@ -20,7 +20,7 @@ use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::membership::Member;
 use crate::results::event::EventKind;
-use crate::results::status::Progress;
+use crate::results::status::{Progress, Status};
 
 impl Turn {
     pub(super) fn publish(&mut self) {
@@ -53,6 +53,9 @@ impl Turn {
         let has_other_leader = self.core.leader() != 0 && !self.core.is_leader();
         // The members have no reason to respond to a server that they have removed.
         let is_following = has_other_leader || self.shared.check_member().is_err();
+        if membership.newest_witness().is_some() {
+            self.network.silence.useless_witness = self.shared.status.get(Status::useless_witness);
+        }
         let events = self.network.silence.handle_tick(membership, is_following);
         let silent = self.network.silence.silent();
         self.shared.update(|status| status.silent = silent);

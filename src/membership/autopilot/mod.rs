@@ -85,10 +85,11 @@ impl Membership {
         self.autopilot_index == Self::FIRST_INDEX && self.autopilot == AutopilotConfig::default()
     }
 
-    /// Returns whether a learner waits until the voter of its zone is removed.
+    /// Returns whether a learner waits until the voter of its zone is removed, or until it replaces
+    /// a voter of a pair with a witness.
     pub(crate) fn is_standby(&self, id: NodeId) -> bool {
         let is_taken = |member| self.voters().any(|voter| self.is_in_zone_of(voter, member));
-        self.member(id).is_some_and(is_taken)
+        self.keeps_pair() || self.member(id).is_some_and(is_taken)
     }
 
     fn is_in_zone_of(&self, one: &Member, other: &Member) -> bool {
@@ -230,11 +231,11 @@ impl Observations {
         wait.is_zero() || self.health(id).is_some_and(is_stable)
     }
 
-    /// Returns the learner that can replace a failed voter of the same zone.
+    /// Returns the learner that can replace a failed voter of the same zone, or of a pair.
     fn replacement(&self, membership: &Membership, failed: &Member) -> Option<Member> {
         let mut standbys = membership.members().filter(|member| {
             membership.is_staging(member.id)
-                && membership.is_in_zone_of(member, failed)
+                && (membership.has_witness() || membership.is_in_zone_of(member, failed))
                 && self.is_usable(member.id)
                 && self.may_promote(membership, member.id)
         });
@@ -257,9 +258,11 @@ impl Observations {
         }
         let voters: Vec<&Member> = membership.voters().collect();
         // A majority of the current voters is also a majority after the removal of another one.
-        let has_majority =
-            voters.iter().filter(|voter| self.is_usable(voter.id)).count() > voters.len() / 2;
-        let has_surplus = voters.len() as u64 > config.min_quorum.max(1);
+        // A leader of a pair has one with the witness.
+        let has_majority = membership.has_witness()
+            || voters.iter().filter(|voter| self.is_usable(voter.id)).count() > voters.len() / 2;
+        let has_surplus =
+            voters.len() as u64 > config.min_quorum.max(1) && !membership.has_witness();
         let may_leave = |one: &&Member| one.role == Role::Learner || membership.vacant.is_none();
         let candidates = membership.members().filter(may_leave);
         let mut failed = candidates.filter(|member| self.is_dead(membership, member));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     AutopilotConfig, Leaving, MAX_MEMBERSHIP_BYTES, Member, Membership, MembershipError, Role,
-    Tombstone,
+    SeatState, Tombstone, WitnessStep,
 };
 use crate::common::codec::{Encoder, decode, encode, invalid, read};
 use crate::common::id::NodeId;
@@ -89,9 +89,32 @@ pub enum Change {
     /// membership. Servers that have not applied the change yet respond to the address that the
     /// member reports.
     Update(Member),
+    /// Lets the leader add a new [witness](crate::guide::witness) after the last one was removed.
+    /// The first one needs only [`Config::witness`](crate::Config::witness).
+    ///
+    /// The call returns at once. [`Status::witness`](crate::Status::witness) shows when the witness
+    /// is ready, or what it waits for.
+    AddWitness,
+    /// Removes the witness. Afterwards, both servers are needed. A restart does not add it again.
+    RemoveWitness,
+    /// Removes a voter and the witness in one step, so that the other server is the only voter.
+    /// Use it if a lost server must return with its old address or name.
+    RemoveWithWitness(NodeId),
+    /// Makes a learner the third voter instead of the witness, in one step.
+    ReplaceWitness(NodeId),
 }
 
 impl Change {
+    /// Returns the server that the change removes.
+    pub(crate) fn removed(&self) -> Option<NodeId> {
+        match self {
+            Self::Remove(id) | Self::RemoveWithWitness(id) | Self::Replace { old: id, .. } => {
+                Some(*id)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns whether a message can contain the change.
     pub(crate) fn fits_messages(&self) -> bool {
         self.encode().len() <= MAX_MEMBERSHIP_BYTES
@@ -105,9 +128,9 @@ impl Change {
         match bytes[..] {
             _ if bytes.len() > MAX_MEMBERSHIP_BYTES => Err(invalid("length of a change")),
             // These changes have a fixed length.
-            [6] | [6, 2..=255] | [6, _, _, ..] | [7 | 9, _, ..] => Err(invalid("change")),
+            [6] | [6, 2..=255] | [6, _, _, ..] | [7 | 9 | 11 | 12, _, ..] => Err(invalid("change")),
             // An unknown change is expected to begin with an id.
-            [11..=255, ..] if bytes.len() <= size_of::<NodeId>() => Err(DecodeError::Truncated),
+            [15..=255, ..] if bytes.len() <= size_of::<NodeId>() => Err(DecodeError::Truncated),
             _ => decode(bytes),
         }
     }
@@ -130,6 +153,8 @@ pub(crate) struct ChangeOptions {
     /// The leader has found that this member runs at another address. An update can take over the
     /// address and the name in its entry, and the member gets those of the updated one.
     pub(crate) moved: Option<NodeId>,
+    /// The leader itself adds or exchanges the witness. This replaces the change.
+    pub(crate) witness: Option<WitnessStep>,
 }
 
 /// The content of a configuration entry: the steps for the engine, and the resulting members.
@@ -233,7 +258,7 @@ impl Membership {
         if self.is_joint() {
             return Err(MembershipError::InProgress);
         }
-        let mut steps = match change {
+        let steps = match change {
             Change::Add(member) => vec![after.add(member)?],
             Change::Demote(id) => vec![after.set_role(*id, Role::Learner)?],
             Change::HoldVersion(held) => {
@@ -260,7 +285,33 @@ impl Membership {
                 let role = self.existing(member.id)?.role;
                 vec![after.insert(Member { role, ..member.clone() })?]
             }
+            Change::AddWitness => after.want_witness().map(|()| Vec::new())?,
+            Change::RemoveWitness => Vec::from_iter(after.remove_witness(SeatState::Removed)),
+            Change::RemoveWithWitness(id) => {
+                let step = after.remove(*id)?;
+                [step].into_iter().chain(after.remove_witness(SeatState::Removed)).collect()
+            }
+            Change::ReplaceWitness(id) => {
+                let step = after.set_role(*id, Role::Voter)?;
+                [step].into_iter().chain(after.remove_witness(SeatState::Removed)).collect()
+            }
         };
+        if matches!(change, Change::SetTarget(_)) {
+            after.vacant = None;
+            // Without leaving members, its new voters would wait for ever.
+            if after.has_witness() && after.target().voters().count() != 2 {
+                return Err(MembershipError::WitnessNeedsPair);
+            }
+        }
+        self.record_of(after, steps)
+    }
+
+    /// Completes a planned change. Returns `None` if it has no effect.
+    pub(super) fn record_of(
+        &self,
+        mut after: Self,
+        mut steps: Vec<Step>,
+    ) -> Result<Option<ChangeRecord>, MembershipError> {
         let Some(voter) = after.voters().next() else { return Err(MembershipError::LastVoter) };
         if steps.is_empty() {
             // The engine rejects changes without steps, so this step changes nothing.
@@ -278,7 +329,8 @@ impl Membership {
             // Such a target could never be reached, and would block all later promotions.
             after.leaving.clear();
         }
-        if !after.has_voters_of(self) || matches!(change, Change::SetTarget(_)) {
+        after.check_pair()?;
+        if !after.has_voters_of(self) {
             after.vacant = None;
         }
         if after == *self {
@@ -307,6 +359,9 @@ impl Membership {
         if record.is_some_and(ChangeRecord::is_joint) {
             after.outgoing = self.voters().map(|old| (old.id, old.clone())).collect();
         }
+        if let Some(seat) = &mut after.seat {
+            seat.is_outgoing = !after.outgoing.is_empty() && self.has_witness();
+        }
         let new = after.tombstones.iter_mut().filter(|removed| removed.index == 0);
         new.for_each(|removed| removed.index = index);
         if after.autopilot_index == 0 {
@@ -323,7 +378,13 @@ impl Membership {
     /// the record, which the servers publish.
     fn results_in(&self, record: &ChangeRecord) -> bool {
         let role = |member: &Member| (member.id.raft_id(), member.role);
-        let mut roles: BTreeMap<u64, Role> = self.members().map(role).collect();
+        let roles_in = |one: &Self| -> BTreeMap<u64, Role> {
+            one.members()
+                .map(role)
+                .chain(one.voting_witness().map(|id| (id, Role::Voter)))
+                .collect()
+        };
+        let mut roles = roles_in(self);
         for step in &record.steps {
             match step.kind {
                 StepKind::Learner => roles.insert(step.id, Role::Learner),
@@ -332,15 +393,16 @@ impl Membership {
             };
         }
         let members = &record.after.members;
-        let after: BTreeMap<u64, Role> = members.values().map(role).collect();
+        let after = roles_in(&record.after);
         let known = |member: &Member| self.by_raft_id(member.id.raft_id());
         let has_id_conflict =
             |member: &Member| known(member).is_some_and(|known| known.id != member.id);
         !self.is_joint()
             && !record.steps.is_empty()
             && roles == after
-            && after.len() == members.len()
-            && after.values().any(|role| *role == Role::Voter)
+            && after.len() == members.len() + usize::from(record.after.has_witness())
+            && record.after.voters().next().is_some()
+            && self.voting_witness().is_none_or(|id| record.after.newest_witness() == Some(id))
             && !members.values().any(has_id_conflict)
             && record.after.version.includes(self.version)
     }
@@ -382,7 +444,7 @@ impl Membership {
         let id = member.id.raft_id();
         let taken = self.members.keys().any(|known| *known != member.id && known.raft_id() == id);
         let removed = self.tombstones.iter().any(|removed| removed.id == id);
-        if taken || removed {
+        if taken || removed || self.newest_witness() == Some(id) {
             return Err(MembershipError::UsedId { id: member.id });
         }
         if let Some(other) = self.member_at(&member.address)

@@ -10,7 +10,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::position::Positions;
 use crate::error::{Removed, StopReason};
-use crate::membership::{LostDisk, Member, Membership, ServerHealth};
+use crate::membership::{LostDisk, Member, Membership, ServerHealth, WitnessStatus};
 use crate::results::operations::JoinError;
 
 /// A snapshot of a node's state.
@@ -77,6 +77,11 @@ pub struct Status {
     /// The servers that have lost their disks and are not back yet, with what each one waits for.
     /// The members and the server itself know this.
     pub lost_disks: Vec<LostDisk>,
+    /// What this server knows about the [witness](crate::guide::witness). `None` if the cluster has
+    /// none, and this server would add none.
+    pub witness: Option<WitnessStatus>,
+    /// The time since which this leader commits with the witness instead of the other server.
+    pub alone_since: Option<std::time::SystemTime>,
     /// Set when this server knows that the cluster has removed it. It then rejects all requests.
     pub removed: Option<Removed>,
     /// The reason why this server is not part of a cluster yet, if
@@ -99,6 +104,16 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns the id of the witness, if it cannot give this server a majority.
+    pub(crate) fn useless_witness(&self) -> Option<u64> {
+        use WitnessStatus::{Lost, NotConfigured, Unreachable, Waits};
+        let is_useless = matches!(
+            self.witness,
+            Some(Lost { .. } | NotConfigured | Unreachable { .. } | Waits { .. })
+        );
+        self.membership.witness().filter(|_| is_useless && self.alone_since.is_none())
+    }
+
     /// Returns whether this server can serve requests, and why not.
     ///
     /// A server that cannot take snapshots serves requests; see

@@ -3,10 +3,11 @@
 
 use super::{Counters, Health, Status};
 use crate::membership::LostDiskStep::{KeepsOldData, Vacant};
+use crate::membership::WitnessStatus::Ready;
 
 impl Status {
     /// Returns the gauges. Indexes are those of entries, so that their differences count entries.
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 12] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 14] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
         let entry = |position| self.positions.entry(position).0 as f64;
         let steps = || self.lost_disks.iter().map(|lost| lost.step);
@@ -18,6 +19,8 @@ impl Status {
             ("raft.lostDisks.keepsOldData", flag(steps().any(|step| step == KeepsOldData))),
             ("raft.lostDisks.waiting", waiting.count() as f64),
             ("raft.snapshots.areFailing", flag(self.snapshot_error.is_some())),
+            ("raft.witness.isAlone", flag(self.alone_since.is_some())),
+            ("raft.witness.isNotReady", flag(self.witness.iter().any(|one| *one != Ready))),
             ("raft.appliedIndex", entry(self.applied)),
             ("raft.commitIndex", entry(self.commit)),
             ("raft.lastIndex", entry(self.last.index)),

@@ -44,7 +44,7 @@ impl Machines {
     }
 
     /// Writes files to a folder of a machine.
-    async fn write_files(&self, n: u64, folder: &str, content: Vec<(String, Vec<u8>)>) {
+    pub(crate) async fn write_files(&self, n: u64, folder: &str, content: Vec<(String, Vec<u8>)>) {
         let files = self.sim.process(n).files(folder);
         for (name, bytes) in content {
             let file = files.open(&name, OpenMode::Create).await.unwrap();
@@ -53,7 +53,7 @@ impl Machines {
         }
     }
 
-    async fn read_files(&self, n: u64, folder: &str) -> Vec<(String, Vec<u8>)> {
+    pub(crate) async fn read_files(&self, n: u64, folder: &str) -> Vec<(String, Vec<u8>)> {
         let (files, mut content) = (self.sim.process(n).files(folder), Vec::new());
         for (name, len) in files.list().await.unwrap() {
             let file = files.open(&name, OpenMode::Read).await.unwrap();

@@ -1,0 +1,145 @@
+//! Connects the engine with the deputy of the witness. `src/core/witness` has the rules.
+
+use super::{Engine, convert};
+use crate::core::witness::{Deputy, Operation, Outcome, Partner, View};
+use crate::error::StopReason;
+use crate::transport::{RaftKind, RaftMessage};
+
+/// Exists while the membership has a witness.
+pub(super) struct Witness {
+    deputy: Deputy,
+    /// Exists while this server leads.
+    partner: Option<Partner>,
+}
+
+impl Engine {
+    pub(crate) fn deputy(&self) -> Option<(&Deputy, View)> {
+        Some((&self.witness.as_ref()?.deputy, self.view()))
+    }
+
+    pub(crate) fn next_witness_operation(&mut self, attempt: u64, check: u64) -> Option<Operation> {
+        if self.stop_reason.is_some() || self.installing.is_some() {
+            return None;
+        }
+        let view = self.view();
+        let deputy = &mut self.witness.as_mut()?.deputy;
+        let operation = deputy.next_operation(&view, attempt, check);
+        if !deputy.responses.is_empty() {
+            self.guarded(|_| {});
+        }
+        operation
+    }
+
+    pub(crate) fn handle_witness_outcome(&mut self, id: u64, outcome: Outcome) {
+        self.guarded(|engine| {
+            let view = engine.view();
+            let Some(witness) = engine.witness.as_mut().filter(|one| one.deputy.witness == id)
+            else {
+                return;
+            };
+            match outcome {
+                // D16.
+                Outcome::Read(record, _) if record.is_final() => {
+                    engine.stop_reason = Some(StopReason::Recovered);
+                }
+                outcome => witness.deputy.handle_outcome(outcome, &view),
+            }
+        });
+    }
+
+    pub(super) fn is_witness(&self, id: u64) -> bool {
+        self.witness.as_ref().is_some_and(|one| one.deputy.witness == id)
+    }
+
+    pub(super) fn send_to_witness(&mut self, message: RaftMessage) {
+        let view = self.view();
+        if let Some(witness) = &mut self.witness {
+            witness.deputy.handle_message(message, &view);
+        }
+    }
+
+    pub(super) fn tick_witness(&mut self) {
+        let Some((_, view)) = self.deputy() else { return };
+        let Some(witness) = &mut self.witness else { return };
+        witness.deputy.tick(&view);
+        if let Some(partner) = &mut witness.partner {
+            partner.tick(self.raw.raft.raft_log.last_index());
+        }
+    }
+
+    pub(super) fn note_partner(&mut self, from: u64, message: &RaftMessage) {
+        if let Some(partner) = self.witness.as_mut().and_then(|one| one.partner.as_mut())
+            && matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse)
+            && message.term == partner.term
+        {
+            partner.handle_response(from, message.commit);
+        }
+    }
+
+    /// Shows the deputy the state of the engine, and passes its responses on. Returns whether there
+    /// were any. They bypass the checks and the promises of other messages (D8).
+    pub(super) fn serve_witness(&mut self) -> bool {
+        // D15.
+        let Some(id) = self.history.current().witness() else {
+            self.witness = None;
+            return false;
+        };
+        let own_id = self.raw.raft.id;
+        if !self.is_witness(id) {
+            let deputy = Deputy::new(id, own_id, self.election_ticks as u64);
+            self.witness = Some(Box::new(Witness { deputy, partner: None }));
+        }
+        self.observe_partner(id);
+        let view = self.view();
+        let Some(Witness { deputy, .. }) = self.witness.as_deref_mut() else { return false };
+        deputy.observe(&view);
+        deputy.waits &= self.raw.raft.leader_id == raft::INVALID_ID;
+        let responses = std::mem::take(&mut deputy.responses);
+        let has_responses = !responses.is_empty();
+        for response in responses {
+            // Raft tolerates lost messages.
+            let _ = self.raw.step(convert::message_to_engine(id, own_id, response));
+        }
+        has_responses
+    }
+
+    fn observe_partner(&mut self, witness_id: u64) {
+        let is_leader = self.is_leader();
+        let Some(Witness { partner, .. }) = self.witness.as_deref_mut() else { return };
+        let raft = &mut self.raw.raft;
+        partner.take_if(|partner| !is_leader || partner.term != raft.term);
+        if !is_leader {
+            return;
+        }
+        // The engine sends no entries to a voter that receives a snapshot, and this one never
+        // arrives. It would otherwise read them from the disk.
+        if let Some(progress) = raft.mut_prs().get_mut(witness_id) {
+            progress.become_snapshot(u64::MAX);
+        }
+        let (raft, members) = (&*raft, self.history.current());
+        let (last, ticks) = (raft.raft_log.last_index(), self.election_ticks as u64);
+        let voters = members.members.values().filter(|one| members.is_voter(one.id));
+        let others = voters.chain(members.outgoing.values()).map(|one| one.id.raft_id());
+        let others = others.filter(|id| *id != raft.id);
+        let matched = others.map(|id| (id, raft.prs().get(id).map_or(0, |one| one.matched)));
+        partner.get_or_insert_with(|| Partner::new(raft.term, last, ticks)).observe(matched, last);
+    }
+
+    fn view(&self) -> View {
+        let raft = &self.raw.raft;
+        let partner = self.witness.as_ref().and_then(|one| one.partner.as_ref());
+        let partner = partner.filter(|partner| self.is_leader() && partner.term == raft.term);
+        let mut view = View {
+            term: raft.term,
+            leads: partner.is_some(),
+            campaigns: self.is_campaigning(),
+            is_saved: self.is_log_durable() && self.vote_barrier <= self.durable,
+            durable: raft.raft_log.persisted,
+            ..View::default()
+        };
+        if let Some(partner) = partner {
+            partner.describe(&mut view, self.history.current().index);
+        }
+        view
+    }
+}

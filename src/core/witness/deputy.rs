@@ -1,0 +1,313 @@
+//! The protocol of the witness. Comments refer to the rules in `mod.rs`.
+
+use super::record::Record;
+use crate::common::id::LogId;
+use crate::transport::{RaftKind, RaftMessage};
+
+/// Responds to the messages of the engine in the name of one witness.
+#[derive(Debug)]
+pub(crate) struct Deputy {
+    pub(crate) witness: u64,
+    own_id: u64,
+    election_ticks: u64,
+    /// The term of `state` and `acked`.
+    term: u64,
+    state: State,
+    /// The last entry that the witness has acknowledged.
+    acked: u64,
+    /// The last replacement, while its outcome is unknown.
+    written: Option<Record>,
+    /// The last record that was read and its tag, unless this server has replaced it since.
+    known: Option<(Record, String)>,
+    /// Whether `known` was read just now.
+    is_fresh: bool,
+    /// The highest number in a record that this process has read or confirmed.
+    highest: u64,
+    /// The last request for a vote, and the ticks for which it still waits for the other server.
+    request: Option<(RaftMessage, u64)>,
+    /// The ticks until the next operation after a rejected vote.
+    pause: u64,
+    /// The ticks since the record was replaced, or found unchanged.
+    age: u64,
+    /// Whether the last operation has failed.
+    has_failed: bool,
+    /// Whether the witness has refused to vote, because this server may lack entries.
+    pub(crate) waits: bool,
+    /// The messages that the engine has not received yet.
+    pub(crate) responses: Vec<RaftMessage>,
+}
+
+/// What the leader of a term knows about the record.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum State {
+    /// Nothing is certain. The witness is silent.
+    Unknown,
+    /// Only this server can replace the record. The witness acknowledges entries, unless the other
+    /// server is about to reach it.
+    Open { is_closing: bool },
+    /// Commits need both servers, and either one can lead.
+    Closed { attempt: u64 },
+}
+
+/// What the deputy knows about its engine.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct View {
+    pub(crate) term: u64,
+    pub(crate) leads: bool,
+    pub(crate) campaigns: bool,
+    /// Whether the term, the vote and the whole log are durable.
+    pub(crate) is_saved: bool,
+    /// The last durable entry.
+    pub(crate) durable: u64,
+    /// An early entry of this leader's own term.
+    pub(crate) first: u64,
+    /// The last entry that the other server has acknowledged.
+    pub(crate) other: u64,
+    /// Whether the other server responds and acknowledges new entries.
+    pub(crate) other_works: bool,
+    /// Whether it has done so for a while, lacks few entries, and knows the membership.
+    pub(crate) other_keeps_up: bool,
+    /// Whether it has stored the commit of the membership.
+    pub(crate) other_knows_members: bool,
+}
+
+/// An operation on the object.
+#[derive(Debug)]
+pub(crate) enum Operation {
+    Read,
+    Replace { tag: String, record: Record },
+}
+
+/// The result of an [`Operation`].
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    /// There was an error, no response or no valid record, or a replacement has returned `false`.
+    Unknown,
+    Read(Record, String),
+    Replaced,
+}
+
+impl Deputy {
+    pub(crate) fn new(witness: u64, own_id: u64, election_ticks: u64) -> Self {
+        Self {
+            witness,
+            own_id,
+            election_ticks,
+            term: 0,
+            state: State::Unknown,
+            acked: 0,
+            written: None,
+            known: None,
+            is_fresh: false,
+            highest: 0,
+            request: None,
+            pause: 0,
+            age: 0,
+            has_failed: false,
+            waits: false,
+            responses: Vec::new(),
+        }
+    }
+
+    pub(crate) fn tick(&mut self, view: &View) {
+        self.age += 1;
+        self.pause = self.pause.saturating_sub(1);
+        // D7.
+        if let Some((_, ticks)) = self.request.as_mut().filter(|_| view.is_saved) {
+            *ticks = ticks.saturating_sub(1);
+        }
+    }
+
+    /// Takes a message of the engine to the witness. Entries are acknowledged without one.
+    pub(crate) fn handle_message(&mut self, message: RaftMessage, view: &View) {
+        match message.kind {
+            RaftKind::PreVote | RaftKind::Vote => self.request = Some((message, WAIT_FOR_OTHER)),
+            // D8.
+            RaftKind::Heartbeat if self.is_open(view) => {
+                self.respond(RaftKind::HeartbeatResponse, message.term).context = message.context;
+            }
+            _ => {}
+        }
+    }
+
+    /// Follows the engine, and acknowledges its new entries. Call this after each input.
+    pub(crate) fn observe(&mut self, view: &View) {
+        if self.term != view.term {
+            (self.term, self.state, self.acked) = (view.term, State::Unknown, 0);
+        }
+        if !view.campaigns {
+            self.request = None;
+        }
+        // D1.
+        let State::Open { is_closing } = self.state(view) else { return };
+        let is_closing = view.other_works && (is_closing || view.other_keeps_up);
+        self.state = State::Open { is_closing };
+        // D4.
+        let last = view.durable;
+        if !is_closing && last >= view.first && last > self.acked {
+            self.acked = last;
+            self.respond(RaftKind::AppendResponse, view.term).log_id.index = last;
+        }
+    }
+
+    pub(crate) fn state(&self, view: &View) -> State {
+        if view.leads && self.term == view.term { self.state } else { State::Unknown }
+    }
+
+    pub(crate) fn is_open(&self, view: &View) -> bool {
+        matches!(self.state(view), State::Open { .. })
+    }
+
+    /// Returns whether the witness acknowledges entries, or probably would if it had to.
+    pub(crate) fn is_reachable(&self, view: &View) -> bool {
+        self.is_open(view) || self.highest > 0 && !self.has_failed
+    }
+
+    /// Returns the next operation. The outcome of the previous one must have been reported.
+    /// `attempt` is new for each call, and `check_ticks` is the time between two regular checks.
+    pub(crate) fn next_operation(
+        &mut self,
+        view: &View,
+        attempt: u64,
+        check_ticks: u64,
+    ) -> Option<Operation> {
+        let is_fresh = std::mem::take(&mut self.is_fresh);
+        if self.pause > 0 || !self.has_work(view, self.has_failed || self.age >= check_ticks) {
+            return None;
+        }
+        let is_pre_vote = self.request.iter().any(|(one, _)| one.kind == RaftKind::PreVote);
+        let needs_read = !is_fresh && (is_pre_vote || self.stays_open(view));
+        let Some((old, tag)) = self.known.clone().filter(|_| !needs_read) else {
+            return Some(Operation::Read);
+        };
+        let (end, is_open) = match view.leads {
+            true => self.lead(&old, view)?,
+            false => self.vote(&old, view)?,
+        };
+        // D10.
+        let (number, term, server) = (self.highest + 1, view.term, self.own_id);
+        let record = Record { number, attempt, term, server, end, is_open };
+        // D5: from now on, the record may change at any time, also much later.
+        self.state = State::Unknown;
+        (self.written, self.known) = (Some(record), None);
+        Some(Operation::Replace { tag, record })
+    }
+
+    pub(crate) fn handle_outcome(&mut self, outcome: Outcome, view: &View) {
+        self.has_failed = matches!(outcome, Outcome::Unknown);
+        let confirmed = match outcome {
+            // D6.
+            Outcome::Unknown => None,
+            Outcome::Replaced => self.written.take(),
+            Outcome::Read(record, tag) => {
+                self.highest = self.highest.max(record.number);
+                (self.known, self.is_fresh) = (Some((record, tag)), true);
+                // D6.
+                self.written.take_if(|written| *written == record)
+            }
+        };
+        if let Some(record) = confirmed {
+            self.confirm(&record, view);
+        }
+    }
+
+    /// Handles a record that this server has written for certain.
+    fn confirm(&mut self, record: &Record, view: &View) {
+        self.highest = self.highest.max(record.number);
+        if record.term != view.term {
+            return;
+        }
+        self.age = 0;
+        self.state = match record.is_open {
+            true => State::Open { is_closing: false },
+            false => State::Closed { attempt: record.attempt },
+        };
+        let is_vote = |one: &RaftMessage| one.kind == RaftKind::Vote && one.term == record.term;
+        if self.request.take_if(|(one, _)| is_vote(one)).is_some() {
+            self.respond(RaftKind::VoteResponse, record.term);
+        }
+    }
+
+    fn has_work(&self, view: &View, is_check_due: bool) -> bool {
+        match self.state(view) {
+            _ if !view.leads => self.request.iter().any(|(_, ticks)| *ticks == 0),
+            State::Open { .. } => is_check_due || !self.stays_open(view),
+            _ if !view.other_works => true,
+            // D12.
+            State::Closed { .. } => is_check_due && self.may_close(view),
+            // D9.
+            State::Unknown => self.may_close(view),
+        }
+    }
+
+    /// Returns whether the record is open, and an operation could only check it.
+    fn stays_open(&self, view: &View) -> bool {
+        let State::Open { is_closing } = self.state(view) else { return false };
+        !(is_closing && self.may_close(view))
+    }
+
+    /// D3.
+    fn may_close(&self, view: &View) -> bool {
+        let needed = self.acked.max(view.first);
+        view.other_works && view.other_knows_members && view.other.min(view.durable) >= needed
+    }
+
+    /// Returns the end of the record that replaces `old`, and whether it is open.
+    fn lead(&mut self, old: &Record, view: &View) -> Option<(LogId, bool)> {
+        // D11.
+        if old.term > view.term {
+            self.respond(RaftKind::AppendResponse, old.term);
+            return None;
+        }
+        let is_own = old.is_open && (old.term, old.server) == (view.term, self.own_id);
+        // D13.
+        if self.stays_open(view) && is_own && old.number == self.highest {
+            self.age = 0;
+            return None;
+        }
+        if self.stays_open(view) || !view.other_works {
+            return Some((old.end, true));
+        }
+        Some((LogId { term: view.term, index: view.other.min(view.durable) }, false))
+    }
+
+    /// Responds to the request for a vote, or returns the record that is the vote.
+    fn vote(&mut self, old: &Record, view: &View) -> Option<(LogId, bool)> {
+        // D13.
+        if old.number < self.highest {
+            (self.known, self.pause) = (None, self.pause_ticks());
+            return None;
+        }
+        let (request, _) = self.request.as_ref()?;
+        // D2.
+        let may_follow = !old.is_open || old.server == self.own_id;
+        self.waits = !may_follow || request.log_id < old.end;
+        let is_granted = !self.waits && request.term > old.term;
+        let kind = match request.kind {
+            // D7.
+            RaftKind::Vote if is_granted => return Some((old.end, true)),
+            RaftKind::Vote => RaftKind::VoteResponse,
+            _ => RaftKind::PreVoteResponse,
+        };
+        let term = if is_granted { request.term } else { old.term.max(view.term) };
+        self.respond(kind, term).reject = !is_granted;
+        self.request = None;
+        if !is_granted {
+            (self.known, self.pause) = (None, self.pause_ticks());
+        }
+        None
+    }
+
+    fn pause_ticks(&self) -> u64 {
+        self.election_ticks.div_ceil(10)
+    }
+
+    fn respond(&mut self, kind: RaftKind, term: u64) -> &mut RaftMessage {
+        self.responses.push(RaftMessage { kind, term, ..RaftMessage::default() });
+        self.responses.last_mut().expect("one was just added")
+    }
+}
+
+/// The other server gets a whole tick to respond to a candidate. Otherwise, each election would use
+/// the object.
+const WAIT_FOR_OTHER: u64 = 2;

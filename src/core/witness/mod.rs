@@ -1,0 +1,87 @@
+//! The witness: an ordinary voter of Raft whose log nobody stores.
+//!
+//! On each server, a [`Deputy`] responds to the engine's messages to the witness. One [`Record`] in
+//! a shared object says which server's log contains that of the witness, and where it ends. While
+//! the record is **closed**, the witness is silent, so commits need both servers. While it is
+//! **open** for a leader, the witness acknowledges the entries of this leader. Each response is one
+//! that a real voter could give, and a voter may always be silent, so the proof of Raft holds.
+//!
+//! A replacement is **confirmed** if the store has returned `true` for the last one that this
+//! process has sent, or if a later read returns exactly this record. The rules, each with the
+//! result of its violation:
+//!
+//! - D1: the witness acknowledges entries only after the record is confirmed to be open. Otherwise,
+//!   the other server gets the vote without them.
+//! - D2: while the record is open, the witness votes only for its server. The same result.
+//! - D3: the record is closed only when both servers have all acknowledged entries, one of the
+//!   leader's own term, which covers earlier terms and processes, and the commit of the membership.
+//!   Otherwise, the other server leads without commands, or needs a server that was deleted.
+//! - D4: the witness acknowledges only entries on the leader's own disk, from its own term on.
+//!   Otherwise, the leader returns without a committed entry, and gets the vote.
+//! - D5: from the moment when a replacement is sent, the witness is silent until it is confirmed.
+//!   Otherwise, a late close forgets entries.
+//! - D6: no response is no success, and a read of an earlier open record confirms nothing.
+//! - D7: a vote is requested only when the term, the own vote and the log are durable, and it is
+//!   the replacement itself. Otherwise, a term has two leaders.
+//! - D8: the witness confirms reads and the quorum only while the record is open for this leader,
+//!   and never takes part in a lease. Otherwise, a replaced leader returns old data.
+//! - D9: each new leader closes the record once. Otherwise, a late write of an earlier term opens
+//!   it, and the other server must wait although it has everything.
+//! - D10: no content ever returns. Otherwise, its tag does, and a late write succeeds.
+//! - D11: a leader never replaces a record of a later term. Otherwise, two leaders commit.
+//! - D12: the regular check of a closed record moves its end. Otherwise, an old image of a disk
+//!   gets the vote.
+//! - D13: a lower number than a known one is an old read or a restored object. A candidate reads
+//!   again, and a leader replaces it.
+//! - D14: a lost object is never created again, because it would forget that a server has worked
+//!   alone. Only a new witness gets a new object (`src/driver/witness`).
+//! - D15: the witness responds while it votes in either half of a joint configuration. Otherwise,
+//!   one failure during its removal stops the cluster.
+//! - D16: a [final](Record::is_final) record stops the node.
+
+mod deputy;
+mod partner;
+mod record;
+
+pub(super) use self::deputy::{Deputy, View};
+pub(crate) use self::deputy::{Operation, Outcome, State};
+pub(super) use self::partner::Partner;
+pub(crate) use self::record::{ObjectId, Record};
+use super::Core;
+
+impl Core {
+    /// Returns the next operation on the object of the witness. The caller reports its outcome
+    /// before it takes another one. `attempt` must differ from that of all earlier calls, also in
+    /// other processes. `check_ticks` is the time between two regular checks.
+    pub(crate) fn take_witness_operation(
+        &mut self,
+        attempt: u64,
+        check_ticks: u64,
+    ) -> Option<Operation> {
+        self.step(|engine| engine.next_witness_operation(attempt, check_ticks))
+    }
+
+    /// Handles the outcome of an operation on the object of `witness`, unless it was removed since.
+    pub(crate) fn handle_witness_outcome(&mut self, witness: u64, outcome: Outcome) {
+        self.step(|engine| engine.handle_witness_outcome(witness, outcome));
+    }
+
+    /// Returns what this server knows about the record. Only a leader knows anything.
+    pub(crate) fn witness_state(&self) -> State {
+        self.engine.deputy().map_or(State::Unknown, |(deputy, view)| deputy.state(&view))
+    }
+
+    /// Returns whether the witness refuses to elect this server, because it may lack entries.
+    pub(crate) fn waits_for_partner(&self) -> bool {
+        self.engine.deputy().is_some_and(|(deputy, _)| deputy.waits)
+    }
+
+    /// Records whether the other server has found the object, so that it could get the vote.
+    pub(crate) fn set_witness_shared(&mut self, is_shared: bool) {
+        self.is_witness_shared = is_shared;
+    }
+
+    pub(super) fn is_witness_reachable(&self) -> bool {
+        self.engine.deputy().is_some_and(|(deputy, view)| deputy.is_reachable(&view))
+    }
+}

@@ -1,0 +1,102 @@
+//! Judges whether the other server of a pair works. In a joint configuration, there may be two.
+
+use std::collections::BTreeMap;
+
+use super::deputy::View;
+
+/// What a leader has observed of the other voters with data, in its term.
+#[derive(Debug)]
+pub(crate) struct Partner {
+    pub(crate) term: u64,
+    election_ticks: u64,
+    /// An early entry of the leader's own term.
+    first: u64,
+    /// The ticks since the leader has begun to observe.
+    ticks: u64,
+    servers: BTreeMap<u64, Server>,
+    /// The last entry of the leader, at most a quarter of an election timeout ago.
+    recent: u64,
+    /// The last tick at which the other server did not work.
+    failed_at: Option<u64>,
+    /// For how many election timeouts it must work after that. It grows if the link flaps.
+    probation: u64,
+}
+
+#[derive(Debug)]
+struct Server {
+    matched: u64,
+    /// The highest commit index in its responses. It has stored all changes up to there.
+    commit: u64,
+    heard_at: u64,
+    /// The last tick at which it has acknowledged a new entry, or had all.
+    advanced_at: u64,
+}
+
+impl Partner {
+    /// `last` is the last entry of the leader.
+    pub(crate) fn new(term: u64, last: u64, election_ticks: u64) -> Self {
+        let (servers, failed_at) = (BTreeMap::new(), None);
+        let (first, recent) = (last, last);
+        Self { term, election_ticks, first, ticks: 0, servers, recent, failed_at, probation: 1 }
+    }
+
+    pub(crate) fn tick(&mut self, last: u64) {
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(self.election_ticks.div_ceil(4)) {
+            self.recent = last;
+        }
+    }
+
+    /// Records a response in this term.
+    pub(crate) fn handle_response(&mut self, from: u64, commit: u64) {
+        if let Some(server) = self.servers.get_mut(&from) {
+            (server.heard_at, server.commit) = (self.ticks, server.commit.max(commit));
+        }
+    }
+
+    /// Records the other voters, each with the last entry that it has acknowledged.
+    pub(crate) fn observe(&mut self, voters: impl Iterator<Item = (u64, u64)> + Clone, last: u64) {
+        let now = self.ticks;
+        self.servers.retain(|id, _| voters.clone().any(|(voter, _)| voter == *id));
+        for (id, matched) in voters {
+            let new = Server { matched, commit: 0, heard_at: now, advanced_at: now };
+            let server = self.servers.entry(id).or_insert(new);
+            if matched > server.matched || matched == last {
+                (server.matched, server.advanced_at) = (matched, now);
+            }
+        }
+        if !self.works() {
+            self.probation = match self.failed_at.map(|at| (now - at) / self.election_ticks) {
+                Some(worked) if worked < self.probation => self.probation,
+                Some(worked) if worked < FLAPPING => (2 * self.probation).min(MAX_PROBATION),
+                _ => 1,
+            };
+            self.failed_at = Some(now);
+        }
+    }
+
+    /// Completes the view of a leader whose membership is the entry `members`.
+    pub(crate) fn describe(&self, view: &mut View, members: u64) {
+        let probation = self.probation * self.election_ticks;
+        let is_steady = self.failed_at.is_none_or(|at| self.ticks - at > probation);
+        view.first = self.first;
+        view.other = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
+        view.other_works = self.works();
+        view.other_knows_members = self.servers.values().all(|one| one.commit >= members);
+        view.other_keeps_up = is_steady && view.other >= self.recent && view.other_knows_members;
+    }
+
+    /// The limit is below an election timeout, after which a leader without a quorum steps down.
+    /// A server that only responds, or is far behind a new leader, would stop all writes.
+    fn works(&self) -> bool {
+        let is_recent = |tick| self.ticks - tick < (self.election_ticks * 7 / 10).max(2);
+        self.servers.values().all(|one| {
+            is_recent(one.heard_at.min(one.advanced_at))
+                && (one.matched >= self.first || is_recent(0))
+        })
+    }
+}
+
+/// A link flaps if it fails again within this number of election timeouts.
+const FLAPPING: u64 = 30;
+const MAX_PROBATION: u64 = 8;

@@ -1,0 +1,106 @@
+//! The content of the object of a witness, as `docs/formats.md` describes it.
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+
+use crate::common::codec::{Encoder, Field, decode, fields};
+use crate::common::id::{ClusterId, LogId};
+use crate::error::DecodeError;
+
+/// All that a witness remembers: which server's log contains its own, and where that ends.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Record {
+    /// Increases with each replacement, so that an old read or a restored copy is noticed.
+    pub(crate) number: u64,
+    /// Differs for each attempt to write. A tag may be a hash, so no content must ever return.
+    pub(crate) attempt: u64,
+    /// The term of the witness.
+    pub(crate) term: u64,
+    /// The server that it has voted for, or follows.
+    pub(crate) server: u64,
+    /// The last entry that the witness has for certain.
+    pub(crate) end: LogId,
+    /// Whether it may have more entries of `server`, which can then commit alone.
+    pub(crate) is_open: bool,
+}
+
+fields! { Record { number, attempt, term, server, end, is_open } }
+
+/// Identifies the object of one witness.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct ObjectId {
+    pub(crate) cluster: ClusterId,
+    pub(crate) witness: u64,
+}
+
+impl Record {
+    /// Returns whether the cluster was recovered from one server. No server replaces such a record.
+    pub(crate) fn is_final(&self) -> bool {
+        self.is_open && self.server == 0
+    }
+}
+
+impl ObjectId {
+    pub(crate) fn name(self) -> String {
+        format!("{}-{:016x}", hex(self.cluster), self.witness)
+    }
+
+    /// Returns the name of the object on which servers test the store.
+    pub(crate) fn test_name(cluster: ClusterId) -> String {
+        format!("{}-test", hex(cluster))
+    }
+
+    /// `written_at` is in seconds since 1970. Only people read it.
+    pub(crate) fn encode(self, record: &Record, written_at: u64) -> Bytes {
+        let mut out = Encoder::default();
+        out.raw(&self.head()).put(record).put(&written_at);
+        let content = out.into_bytes();
+        [&content, &Sha256::digest(&content)[..CHECKSUM_BYTES]].concat().into()
+    }
+
+    /// Returns the record and its time, unless the content is damaged or that of another object.
+    pub(crate) fn decode(self, content: &Bytes) -> Option<(Record, u64)> {
+        let (checked, checksum) = content.split_last_chunk::<CHECKSUM_BYTES>()?;
+        let fields = checked.strip_prefix(&self.head()[..])?;
+        let decoded: (Record, u64) = decode(content.slice_ref(fields)).ok()?;
+        let is_in_range = decoded.0.number.max(decoded.0.term) <= u64::MAX >> 1;
+        (is_in_range && Sha256::digest(checked).starts_with(checksum)).then_some(decoded)
+    }
+
+    fn head(self) -> Vec<u8> {
+        [MAGIC, &self.cluster.to_bytes(), &self.witness.to_le_bytes()].concat()
+    }
+}
+
+fn hex(cluster: ClusterId) -> String {
+    format!("{:032x}", u128::from_be_bytes(cluster.to_bytes()))
+}
+
+const MAGIC: &[u8] = b"KTKWITN1";
+const CHECKSUM_BYTES: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_does_not_change_and_all_damage_is_found() {
+        let id = ObjectId { cluster: ClusterId::from_bytes([1; 16]), witness: 2 };
+        let end = LogId { term: 7, index: 8 };
+        let record = Record { number: 3, attempt: 4, term: 5, server: 6, end, is_open: true };
+        let content = id.encode(&record, 9);
+        let numbers = [2_u64, 3, 4, 5, 6, 7, 8].map(u64::to_le_bytes).concat();
+        let expected = [&b"KTKWITN1"[..], &[1; 16], &numbers, &[1], &9_u64.to_le_bytes()].concat();
+        assert_eq!(content, [&expected, &Sha256::digest(&expected)[..8]].concat());
+        assert_eq!(id.name(), format!("{}-0000000000000002", "01".repeat(16)));
+        assert_eq!(id.decode(&content), Some((record, 9)));
+
+        assert_eq!(ObjectId { witness: 3, ..id }.decode(&content), None);
+        assert_eq!(ObjectId { cluster: ClusterId::NIL, ..id }.decode(&content), None);
+        for at in 0..content.len() {
+            let mut damaged = content.to_vec();
+            damaged[at] ^= 1;
+            assert_eq!([id.decode(&damaged.into()), id.decode(&content.slice(..at))], [None; 2]);
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Checks that both servers use the same object.
+//!
+//! The leader reports the attempt in a record that it has written, and the other server looks for
+//! it. This finds a folder that is not mounted, a copy of the store, and a missing setting.
+
+use bytes::Bytes;
+
+use crate::common::codec::{Encoder, Field, decode, encode, variants};
+use crate::common::id::NodeId;
+use crate::driver::turn::Turn;
+use crate::error::DecodeError;
+use crate::membership::Role;
+
+/// The content of a probe. Only servers that support witnesses receive it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum WitnessMessage {
+    /// From the leader, once in each election timeout. `attempt` is 0 unless the record is closed.
+    Report { witness: u64, attempt: u64, is_ready: bool },
+    /// The response, and the result of each read.
+    Found { witness: u64, is_found: bool },
+}
+
+variants! { WitnessMessage, "message about the witness" {
+    [9, witness, attempt, is_ready] => Self::Report { witness, attempt, is_ready },
+    [10, witness, is_found] => Self::Found { witness, is_found },
+}}
+
+impl WitnessMessage {
+    pub(crate) fn decode(content: Bytes) -> Option<Self> {
+        decode(content).ok()
+    }
+
+    /// Sends the message to the other voter.
+    fn send(self, turn: &mut Turn) {
+        turn.send_probes(&encode(&self), |member| member.role == Role::Voter);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sharing {
+    /// The last report of this leader, and its tick.
+    sent: Option<(WitnessMessage, u64)>,
+    /// The last response: its sender, the witness, and whether the attempt was found.
+    response: Option<(NodeId, u64, bool)>,
+    /// The witness and the attempt that this follower has to look for.
+    wanted: Option<(u64, u64)>,
+    /// The witness and the attempt that it has found last, and the tick.
+    found: Option<(u64, u64, u64)>,
+    /// The tick of the last report, if it said that the witness is ready.
+    ready_at: Option<u64>,
+}
+
+impl Sharing {
+    /// Reports a record as the leader, if it is new or the last report is old.
+    pub(super) fn report(&mut self, turn: &mut Turn, witness: u64, attempt: u64, is_ready: bool) {
+        let (report, now) =
+            (WitnessMessage::Report { witness, attempt, is_ready }, turn.core.ticks());
+        let interval = turn.env.ticks.election as u64;
+        if self.sent.is_none_or(|(last, at)| last != report || now >= at + interval) {
+            self.sent = Some((report, now));
+            report.send(turn);
+        }
+    }
+
+    /// `check_ticks` is the time between two regular checks.
+    pub(super) fn handle_message(
+        &mut self,
+        turn: &mut Turn,
+        from: NodeId,
+        message: WitnessMessage,
+        check_ticks: u64,
+    ) {
+        let now = turn.core.ticks();
+        match message {
+            WitnessMessage::Found { witness, is_found } => {
+                self.response = Some((from, witness, is_found));
+            }
+            WitnessMessage::Report { .. } if from.raft_id() != turn.core.leader() => {}
+            WitnessMessage::Report { witness, attempt, is_ready } => {
+                self.ready_at = is_ready.then_some(now);
+                // An election or the return of a server is no reason to read again.
+                let is_found = self.found.is_some_and(|(id, known, at)| {
+                    id == witness && (known == attempt || now - at < check_ticks)
+                });
+                if attempt == 0 {
+                    self.wanted = None;
+                } else if is_found || turn.env.config.witness.is_none() {
+                    WitnessMessage::Found { witness, is_found }.send(turn);
+                } else {
+                    self.wanted = Some((witness, attempt));
+                }
+            }
+        }
+    }
+
+    /// Returns the witness whose object this follower has to read, and the expected attempt.
+    pub(super) fn take_wanted(&mut self) -> Option<(u64, u64)> {
+        self.wanted.take()
+    }
+
+    pub(super) fn handle_read(&mut self, turn: &mut Turn, wanted: (u64, u64), is_found: bool) {
+        let (witness, attempt) = wanted;
+        self.found = is_found.then_some((witness, attempt, turn.core.ticks()));
+        WitnessMessage::Found { witness, is_found }.send(turn);
+    }
+
+    /// Forgets what this server has found, because an operation has failed since.
+    pub(super) fn handle_failure(&mut self) {
+        self.found = None;
+    }
+
+    /// Responds to a report that this server cannot check.
+    pub(super) fn refuse(&mut self, turn: &mut Turn) {
+        if let Some(wanted) = self.wanted.take() {
+            self.handle_read(turn, wanted, false);
+        }
+    }
+
+    /// Returns whether the other voter has found the object of `witness`, if it has responded.
+    pub(super) fn is_shared(&self, turn: &Turn, witness: u64) -> Option<bool> {
+        let (from, id, is_found) = self.response?;
+        (id == witness && turn.core.membership().is_voter(from)).then_some(is_found)
+    }
+
+    /// Returns whether the leader has just reported that the witness is ready.
+    pub(super) fn is_reported_ready(&self, turn: &Turn) -> bool {
+        let max_age = 3 * turn.env.ticks.election as u64;
+        turn.core.leader() != 0 && self.ready_at.is_some_and(|at| turn.core.ticks() < at + max_age)
+    }
+}

@@ -1,0 +1,230 @@
+//! A witness in a folder, without locks, which a file server can lose.
+//!
+//! Each content is a file `NAME-NUMBER`, and the number is its tag. A replacement creates the next
+//! number as a hard link, which fails if another client was faster.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::channel::oneshot;
+
+use super::{MAX_OBJECT_BYTES, Witness, check_name};
+
+/// A [`Witness`] in a folder that a third machine shares over NFS or SMB.
+///
+/// The folder must exist and support hard links. NFS needs an export with `sync`, and the mount
+/// options `lookupcache=none,actimeo=0`. **A synchronized folder, such as one of Syncthing or
+/// OneDrive, lets both servers lead.**
+///
+/// Each operation has its own thread. While 16 of them hang, further ones fail. The folder keeps
+/// the last 1,000 contents of each object.
+#[derive(Clone, Debug)]
+pub struct SharedFolder {
+    path: PathBuf,
+    /// Each thread has a clone.
+    threads: Arc<()>,
+}
+
+impl SharedFolder {
+    /// Uses the folder at `path`. It is not created, because it may be one that is not mounted.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self { path: path.into(), threads: Arc::default() }
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Object) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        check_name(name)?;
+        let object = Object { folder: self.path.clone(), name: name.to_owned() };
+        let (thread, (sender, result)) = (Arc::clone(&self.threads), oneshot::channel());
+        let run = move || {
+            let done = work(&object);
+            drop(thread);
+            // The caller may have been dropped.
+            drop(sender.send(done));
+        };
+        let done = match Arc::strong_count(&self.threads) > MAX_THREADS + 1 {
+            true => Err(io::Error::new(ErrorKind::TimedOut, "earlier operations hang")),
+            false => {
+                std::thread::Builder::new().name("kontiki-witness".to_owned()).spawn(run)?;
+                result.await.unwrap_or_else(|_| Err(io::Error::other("an operation has panicked")))
+            }
+        };
+        let path = self.path.display();
+        done.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))
+    }
+}
+
+#[async_trait]
+impl Witness for SharedFolder {
+    async fn read(&self, name: &str) -> io::Result<Option<(Bytes, String)>> {
+        self.run(name, Object::read).await
+    }
+
+    async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
+        let tag = tag.map(str::to_owned);
+        self.run(name, move |object| object.replace(tag.as_deref(), &content)).await
+    }
+}
+
+struct Object {
+    folder: PathBuf,
+    name: String,
+}
+
+impl Object {
+    fn read(&self) -> io::Result<Option<(Bytes, String)>> {
+        for _ in 0..MAX_READS {
+            let Some(number) = self.numbers()?.into_iter().max() else { return Ok(None) };
+            let file = match File::open(self.file(number)) {
+                // It was replaced and deleted since.
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                file => file?,
+            };
+            let mut content = Vec::new();
+            file.take(MAX_OBJECT_BYTES as u64).read_to_end(&mut content)?;
+            // The writer may have failed before its own sync.
+            self.sync(number)?;
+            return Ok(Some((content.into(), number.to_string())));
+        }
+        Err(io::Error::new(ErrorKind::NotFound, "the newest file cannot be opened"))
+    }
+
+    fn replace(&self, tag: Option<&str>, content: &[u8]) -> io::Result<bool> {
+        // An invented tag would otherwise create the newest file.
+        let newest = self.numbers()?.into_iter().max();
+        if newest.map(|number| number.to_string()).as_deref() != tag {
+            return Ok(false);
+        }
+        let next = newest.unwrap_or_default().checked_add(1);
+        self.publish(next.ok_or_else(|| io::Error::other("no numbers are left"))?, content)
+    }
+
+    /// Creates the file with this number. Returns whether it is the newest one.
+    fn publish(&self, number: u64, content: &[u8]) -> io::Result<bool> {
+        // A link is the same file, so a draft that is used again would change a published content.
+        let random = RandomState::new().hash_one(std::process::id());
+        let draft = self.folder.join(format!("{DRAFT}{random:016x}"));
+        let mut file = File::create_new(&draft)?;
+        let written = file.write_all(content).and_then(|()| file.sync_all());
+        let created = file.metadata().and_then(|metadata| metadata.modified());
+        drop(file);
+        let linked = written.and_then(|()| fs::hard_link(&draft, self.file(number)));
+        // A later replacement removes it.
+        let _ = fs::remove_file(&draft);
+        match linked {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
+            linked => linked?,
+        }
+        self.sync(number)?;
+        // A client that was suspended can create a number that was deleted long ago.
+        let numbers = self.numbers()?;
+        if numbers.iter().max() != Some(&number) {
+            return Ok(false);
+        }
+        // Files that stay do no harm.
+        for old in numbers.into_iter().filter(|old| number - old > KEPT_FILES) {
+            let _ = fs::remove_file(self.file(old));
+        }
+        let _ = created.and_then(|now| remove_old_drafts(&self.folder, now));
+        Ok(true)
+    }
+
+    /// Makes the name of a file durable. Windows cannot sync a folder.
+    fn sync(&self, number: u64) -> io::Result<()> {
+        match cfg!(unix) {
+            true => File::open(&self.folder)?.sync_all(),
+            false => File::options().write(true).open(self.file(number))?.sync_all(),
+        }
+    }
+
+    fn numbers(&self) -> io::Result<Vec<u64>> {
+        let mut numbers = Vec::new();
+        for entry in fs::read_dir(&self.folder)? {
+            let name = entry?.file_name();
+            let rest = name.to_str().and_then(|name| name.strip_prefix(&self.name));
+            let number = rest.and_then(|rest| rest.strip_prefix('-'));
+            numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
+        }
+        Ok(numbers)
+    }
+
+    fn file(&self, number: u64) -> PathBuf {
+        self.folder.join(format!("{}-{number}", self.name))
+    }
+}
+
+/// `now` is the time of the file server.
+fn remove_old_drafts(folder: &Path, now: std::time::SystemTime) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(DRAFT)
+            && now.duration_since(entry.metadata()?.modified()?).is_ok_and(|age| age > DAY)
+        {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// No name of an object contains an underscore.
+const DRAFT: &str = "draft_";
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const KEPT_FILES: u64 = 1_000;
+const MAX_READS: usize = 3;
+const MAX_THREADS: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(folder: &Path) -> Object {
+        Object { folder: folder.to_owned(), name: "a".to_owned() }
+    }
+
+    #[test]
+    fn link_after_a_thousand_replacements_fails() {
+        let folder = tempfile::tempdir().unwrap();
+        let object = object(folder.path());
+        for number in 1..KEPT_FILES + 3 {
+            fs::write(object.file(number), "old").unwrap();
+        }
+        assert!(object.replace(Some("1002"), b"new").unwrap());
+        assert!(!object.file(2).exists() && object.file(3).exists());
+        assert!(!object.publish(2, b"late").unwrap());
+        assert_eq!(object.read().unwrap(), Some((Bytes::from("new"), "1003".to_owned())));
+    }
+
+    #[test]
+    fn draft_that_has_stayed_is_never_written_again_and_removed_after_a_day() {
+        let folder = tempfile::tempdir().unwrap();
+        let (object, draft) = (object(folder.path()), folder.path().join("draft_1"));
+        assert!(object.replace(None, b"first").unwrap());
+        fs::hard_link(object.file(1), &draft).unwrap();
+        assert!(object.replace(Some("1"), b"second").unwrap());
+        assert_eq!(fs::read(&draft).unwrap(), b"first");
+
+        let file = File::options().write(true).open(&draft).unwrap();
+        file.set_modified(file.metadata().unwrap().modified().unwrap() - 2 * DAY).unwrap();
+        drop(file);
+        assert!(object.replace(Some("2"), b"third").unwrap());
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
+    }
+
+    #[test]
+    fn missing_folder_and_bad_name_are_errors() {
+        let folder = tempfile::tempdir().unwrap();
+        let read = |path: PathBuf, name| smol::block_on(SharedFolder::new(path).read(name));
+        let error = read(folder.path().join("missing"), "a").unwrap_err();
+        assert!(error.to_string().contains("missing"), "{error}");
+        assert_eq!(read(folder.path().into(), "../a").unwrap_err().kind(), ErrorKind::InvalidInput);
+    }
+}
