@@ -10,3 +10,4 @@ mod runtimes;
 mod stores;
 mod tls;
 mod transports;
+mod witnesses;

@@ -38,6 +38,7 @@
 //! | [`SnapshotStore`][snapshots] | [`SnapshotStoreFixture`] | [`snapshot_store_tests!`] |
 //! | [`State`](kontiki::State) | [`typed_state()`] | [`state_machine_tests!`] |
 //! | [`StateMachine`](kontiki::StateMachine) | [`StateMachineFixture`] | [`state_machine_tests!`] |
+//! | [`Witness`](kontiki::witness::Witness) | [`WitnessFixture`] | [`witness_tests!`] |
 //!
 //! The tests have the same names for each fixture, so give each fixture its own module.
 //!
@@ -119,6 +120,7 @@ pub mod snapshot_store;
 pub mod state_machine;
 pub mod transport;
 mod typed_state;
+pub mod witness;
 
 pub use self::disk::Disk;
 pub use self::files::FilesFixture;
@@ -131,6 +133,7 @@ pub use self::snapshot_store::{SnapshotStoreFixture, SnapshotsOnDisk};
 pub use self::state_machine::StateMachineFixture;
 pub use self::transport::{Server, TransportFixture};
 pub use self::typed_state::typed_state;
+pub use self::witness::WitnessFixture;
 
 /// Runs the cases of a suite. Every fixture implements it.
 pub trait Fixture: Send + Sync + 'static {

@@ -1,0 +1,118 @@
+//! Stores for a witness.
+
+use std::io;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use http::{Method, Request};
+use kontiki::Bytes;
+use kontiki::http::{Body, Handler as _, HttpWitness, Server, ServerConfig, WitnessHandler};
+use kontiki::runtime::Smol;
+use kontiki::witness::{MemoryWitness, SharedFolder, Witness};
+use kontiki_conformance::{Fixture, WitnessFixture};
+
+struct Connect(Box<dyn Fn() -> Arc<dyn Witness> + Send + Sync>);
+
+impl Fixture for Connect {}
+
+impl WitnessFixture for Connect {
+    fn witness(&self) -> Arc<dyn Witness> {
+        (self.0)()
+    }
+}
+
+fn connect<W: Witness>(client: impl Fn() -> W + Send + Sync + 'static) -> Connect {
+    Connect(Box::new(move || Arc::new(client())))
+}
+
+mod memory {
+    fn fixture() -> super::Connect {
+        let store = super::MemoryWitness::new();
+        super::connect(move || store.clone())
+    }
+
+    kontiki_conformance::witness_tests!(fixture());
+}
+
+mod shared_folder {
+    fn fixture() -> super::Connect {
+        let folder = tempfile::tempdir().unwrap();
+        super::connect(move || super::SharedFolder::new(folder.path()))
+    }
+
+    kontiki_conformance::witness_tests!(fixture());
+}
+
+mod over_http {
+    use super::*;
+
+    fn fixture() -> Connect {
+        let (folder, runtime) = (tempfile::tempdir().unwrap(), Arc::new(Smol::new()));
+        let handler =
+            Arc::new(WitnessHandler::new(SharedFolder::new(folder.path())).with_token("t"));
+        let config = ServerConfig::default();
+        let server = Server::bind(runtime.clone(), runtime, "127.0.0.1:0", handler, config);
+        let both = (smol::block_on(server).unwrap(), folder);
+        connect(move || {
+            let (server, _folder) = &both;
+            let url = format!("http://{}", server.local_address());
+            HttpWitness::new(Smol::new(), &url).unwrap().with_token("t")
+        })
+    }
+
+    kontiki_conformance::witness_tests!(fixture());
+
+    #[test]
+    fn bad_requests_change_nothing() {
+        let store = MemoryWitness::new();
+        let handler = WitnessHandler::new(store.clone()).with_token("t");
+        let (token, new) = (("authorization", "Bearer t"), ("if-none-match", "*"));
+        let cases = [
+            (Method::PUT, "/a", [new, ("authorization", "Bearer u")], 1, 403),
+            (Method::GET, "/a", [new, ("accept", "*/*")], 0, 403),
+            (Method::PUT, "/../a", [new, token], 1, 400),
+            (Method::PUT, "/a", [("accept", "*/*"), token], 1, 428),
+            (Method::PUT, "/a", [("if-match", "*"), token], 1, 412),
+            (Method::PUT, "/a", [new, token], 4_097, 413),
+            (Method::DELETE, "/a", [new, token], 0, 405),
+        ];
+        for (method, path, [first, second], bytes, status) in cases {
+            let head = Request::builder().method(method).uri(path);
+            let head = head.header(first.0, first.1).header(second.0, second.1);
+            let request = head.body(Body::from(vec![0; bytes])).unwrap();
+            assert_eq!(smol::block_on(handler.handle(request)).status(), status);
+        }
+        assert_eq!(smol::block_on(store.read("a")).unwrap(), None);
+    }
+}
+
+/// Checks the condition, and writes later.
+#[derive(Clone, Default)]
+struct Racing(MemoryWitness);
+
+#[async_trait]
+impl Witness for Racing {
+    async fn read(&self, name: &str) -> io::Result<Option<(Bytes, String)>> {
+        self.0.read(name).await
+    }
+
+    async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
+        let current = async || self.0.read(name).await.unwrap().map(|(_, tag)| tag);
+        if current().await.as_deref() != tag {
+            return Ok(false);
+        }
+        smol::future::yield_now().await;
+        self.0.replace(name, current().await.as_deref(), content).await
+    }
+}
+
+#[test]
+fn store_without_an_atomic_replacement_fails() {
+    let fails = |case: &&kontiki_conformance::Case<dyn WitnessFixture>| {
+        let store = Racing::default();
+        let fixture: Arc<dyn WitnessFixture> = Arc::new(connect(move || store.clone()));
+        case.check(&fixture).is_err()
+    };
+    let failed = kontiki_conformance::witness::CASES.iter().filter(fails).map(|case| case.name());
+    assert_eq!(failed.collect::<Vec<_>>(), ["eight_writers_lose_nothing"]);
+}
