@@ -19,6 +19,7 @@ use kontiki_transport_tcp::Tcp;
 use serde::Deserialize;
 
 use crate::skip::{self, Selection};
+use crate::witness::Retirement;
 
 mod host;
 
@@ -93,6 +94,8 @@ pub(crate) struct Recover {
     /// transport than TCP.
     #[arg(long)]
     skip_leader_check: bool,
+    #[command(flatten)]
+    witness: Retirement,
 }
 
 /// An entry of a peers.json file.
@@ -170,6 +173,9 @@ async fn inspect(
         let role = if member.role == Role::Voter { "voter" } else { "learner" };
         println!("{role:11} {}", describe(member));
     }
+    if membership.has_witness() {
+        println!("witness     votes");
+    }
     let mut damage = None;
     for snapshot in server.snapshots().await? {
         files.remove(&format!(
@@ -210,6 +216,7 @@ async fn recover(options: &Recover, mut server: StoppedServer) -> Result<(), Box
         return Ok(());
     }
     let others = check_others(options, &server).await?;
+    options.witness.run(&mut server, options.yes).await?;
     println!("server {} has all entries up to {}.", server.id(), server.last());
     println!("It {} the only voter of a new cluster.", if options.yes { "is" } else { "would be" });
     let id = server.id();

@@ -18,6 +18,7 @@ mod skip;
 mod status;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 use std::process::ExitCode;
 
@@ -49,6 +50,7 @@ enum Command {
     #[command(subcommand)]
     Server(server::Command),
     Status(status::Options),
+    Witness(witness::Options),
 }
 
 fn main() -> ExitCode {
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         Command::Operator(command) => smol::block_on(operator::run(&command)),
         Command::Server(command) => smol::block_on(server::run(&command)),
         Command::Status(options) => smol::block_on(status::run(&options)),
+        Command::Witness(options) => smol::block_on(witness::run(&options)),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -14,7 +14,7 @@ use http::{Method, Response};
 use kontiki::http::Body;
 use kontiki::runtime::{Runtime as _, Smol};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::autopilot;
@@ -45,6 +45,11 @@ pub(crate) enum Command {
 /// Show and change the members.
 #[derive(Subcommand)]
 pub(crate) enum Raft {
+    /// Let the leader add a new witness, after the last one was removed.
+    AddWitness {
+        #[command(flatten)]
+        connection: Connection,
+    },
     /// List the members.
     ListPeers {
         /// Accept the answer of a server that has no leader.
@@ -60,6 +65,17 @@ pub(crate) enum Raft {
         /// The id of the member.
         #[arg(long)]
         peer_id: Option<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Remove the witness. Without an option, both servers are needed afterwards.
+    RemoveWitness {
+        /// Remove the voter with this id in the same step, for example a lost one.
+        #[arg(long, value_name = "ID")]
+        with_peer: Option<String>,
+        /// Make the learner with this id the third voter in the same step.
+        #[arg(long, value_name = "ID", conflicts_with = "with_peer")]
+        promote: Option<String>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -144,6 +160,21 @@ pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
 
 async fn raft(command: &Raft) -> Result<(), Box<dyn Error>> {
     match command {
+        Raft::AddWitness { connection } => {
+            change_members(json!("AddWitness"), connection).await?;
+            println!("The leader adds the witness; `kontiki status` shows when it is ready");
+            Ok(())
+        }
+        Raft::RemoveWitness { with_peer, promote, connection } => {
+            let change = match (with_peer, promote) {
+                (Some(id), _) => json!({ "RemoveWithWitness": id }),
+                (_, Some(id)) => json!({ "ReplaceWitness": id }),
+                _ => json!("RemoveWitness"),
+            };
+            change_members(change, connection).await?;
+            println!("The cluster has no witness");
+            Ok(())
+        }
         Raft::ListPeers { stale, format, connection } => {
             list_peers(*stale, format, connection).await
         }
@@ -175,6 +206,12 @@ async fn raft(command: &Raft) -> Result<(), Box<dyn Error>> {
             Ok(())
         }
     }
+}
+
+async fn change_members(change: Value, connection: &Connection) -> Result<(), String> {
+    let body = json!({ "Change": change }).to_string().into();
+    let changed = connection.send(Method::POST, "/v1/kontiki/membership", body).await;
+    changed.map(drop).map_err(failed("Error changing the members"))
 }
 
 async fn list_peers(

@@ -35,7 +35,7 @@ struct Status {
     leader_address: String,
     /// Missing in the responses of older releases.
     #[serde(default)]
-    lost_disks: Vec<LostDisk>,
+    lost_disks: Vec<Note>,
     /// Missing in the responses of older releases.
     #[serde(default)]
     majority_lost: bool,
@@ -46,6 +46,9 @@ struct Status {
     snapshot_error: Option<String>,
     term: u64,
     tolerated_failures: Option<usize>,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
+    witness: Option<Note>,
 }
 
 #[derive(Deserialize)]
@@ -64,7 +67,7 @@ struct Server {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct LostDisk {
+struct Note {
     text: String,
 }
 
@@ -111,6 +114,9 @@ fn print_text(status: &Status) {
     }
     for lost in &status.lost_disks {
         println!("Lost disk: {}", lost.text);
+    }
+    if let Some(witness) = &status.witness {
+        println!("Witness: {}", witness.text);
     }
     let leader = status.servers.iter().find(|server| server.leader);
     let leader = leader.map_or("none", Server::title);

@@ -45,12 +45,13 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Parser, ValueEnum};
 use futures::future::select;
-use kontiki::http::{Server, ServerConfig};
+use kontiki::http::{HttpWitness, Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, Authorizer, OperatorApi, TokenList};
 use kontiki::runtime::{AsyncStd, Net, Runtime, Smol, Tokio};
 use kontiki::storage::FileStoreConfig;
 use kontiki::tls::Tls;
 use kontiki::transport::Bind;
+use kontiki::witness::SharedFolder;
 use kontiki::{
     Chain, Config, EventKind, Events, JoinError, JoinPolicy, LostDiskStep, Member, Node, Raft,
     recovery,
@@ -95,6 +96,9 @@ struct Options {
     /// Join the cluster that these peers belong to.
     #[arg(long, value_delimiter = ',')]
     join: Vec<String>,
+    /// With two servers, the folder or the URL of their witness.
+    #[arg(long)]
+    witness: Option<String>,
     /// A file with the secret that servers need to join. It is the same on all servers.
     #[arg(long)]
     join_secret_file: Option<PathBuf>,
@@ -274,6 +278,11 @@ where
             config.replace_lost_after = Duration::from_millis(scale.replace_lost_after_ms);
         });
     let node = if options.require_mount { node.require_mount() } else { node };
+    let node = match &options.witness {
+        Some(url) if url.contains("://") => node.witness(HttpWitness::new(runtime.clone(), url)?),
+        Some(folder) => node.witness(SharedFolder::new(folder)),
+        None => node,
+    };
     Ok(node.start().await?)
 }
 
@@ -329,7 +338,7 @@ async fn form_or_join(
 
 /// Joins a cluster. Repeats the request if this server has lost its disk, until it gets its place.
 async fn join(runtime: &dyn Runtime, raft: &Raft, options: &Options) -> Result<(), Failure> {
-    use LostDiskStep::{SwitchedOff, Unsuitable};
+    use LostDiskStep::{HasWitness, SwitchedOff, Unsuitable};
     let mut shown = None;
     loop {
         let error = match raft.join(&options.join).await {
@@ -342,7 +351,7 @@ async fn join(runtime: &dyn Runtime, raft: &Raft, options: &Options) -> Result<(
         };
         match raft.status().lost_disks.first() {
             _ if matches!(error, JoinError::Stopped(_)) => return Err(error.into()),
-            Some(lost) if !matches!(lost.step, SwitchedOff | Unsuitable) => {
+            Some(lost) if !matches!(lost.step, HasWitness | SwitchedOff | Unsuitable) => {
                 if shown.replace(discriminant(&lost.step)) != shown {
                     say(lost);
                 }
