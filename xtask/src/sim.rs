@@ -40,6 +40,7 @@ pub(crate) fn check() -> Result<(), String> {
     for (limit, count) in [("Minority", "400"), ("OnlyHidden", "100")] {
         run(simulator()?.args(["seeds", "--lost-disks", limit, "--count", count, "--must-see"]))?;
     }
+    run(simulator()?.args(["seeds", "--witness", "--count", "600", "--must-see"]))?;
     run(simulator()?.args(["steps", "--every", "12"]))
 }
 
@@ -60,6 +61,7 @@ pub(crate) fn nightly() -> Result<(), String> {
         ("sim-groups", &["--groups", "--must-see"], "3000"),
         ("sim-lost-disks", &["--lost-disks", "Minority", "--must-see"], "10000"),
         ("sim-hidden-disks", &["--lost-disks", "OnlyHidden", "--must-see"], "3000"),
+        ("sim-witness", &["--witness", "--must-see"], "20000"),
     ] {
         let report = format!("target/nightly/{name}.json");
         let figures = ["--count", count, "--report", &report];

@@ -22,7 +22,7 @@
 //
 // `Options::for_groups` selects another kind of run: each server is a `Host` with ten groups. All
 // invariants apply to each group, and to the cluster that the servers form.
-// `Options::for_lost_disks` selects the runs of `lost_disks`, which have their own servers and checks.
+// The runs of `lost_disks` and `witness` have their own servers and checks.
 
 #![forbid(unsafe_code)]
 
@@ -70,6 +70,7 @@ mod trials;
 mod units;
 mod unknown_peers;
 mod wire;
+mod witness;
 
 /// The source of randomness for commands, from the crate `fastrand`.
 pub use fastrand::Rng;
@@ -90,4 +91,5 @@ pub use self::{
     sometimes::{Cause, Sometimes},
     steps::{Step, steps},
     trials::Trial,
+    witness::WitnessFault,
 };

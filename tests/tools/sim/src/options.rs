@@ -164,11 +164,14 @@ pub struct Options {
     pub is_short: bool,
     /// Set if servers lose their disks, and no operator helps. Such a run has no other faults.
     pub lost_disks: Option<LossLimit>,
+    /// `true` if there are two servers and a witness. Such a run has its own faults.
+    pub witness: bool,
     /// Makes one seed in a hundred fail on purpose, to check that failures are reported.
     pub canary: bool,
 }
 
 impl Default for Options {
+    #[rustfmt::skip]
     fn default() -> Self {
         Self {
             seed: 0,
@@ -234,9 +237,7 @@ impl Default for Options {
             kinds: BTreeSet::new(),
             trials: BTreeSet::new(),
             is_overloaded: false,
-            is_short: false,
-            lost_disks: None,
-            canary: false,
+            is_short: false, lost_disks: None, witness: false, canary: false,
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::lost_disks::{Disturbance, Loss, LossStep, draw_losses};
 use crate::options::{Kind, NetworkKind, Options};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
+use crate::witness::{WitnessFault, draw_witness_faults};
 
 /// The faults of a run, in order of time.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -249,6 +250,8 @@ pub enum Fault {
     /// Takes the disk or the address of a server away, and disturbs one step of its return. Only in
     /// runs with `lost_disks`.
     Loss { server: u64, loss: Loss, step: LossStep, disturbance: Disturbance },
+    /// Only in runs with a witness.
+    Witness { server: u64, fault: WitnessFault, for_ms: u64 },
 }
 
 impl Plan {
@@ -257,6 +260,9 @@ impl Plan {
     pub fn from_options(options: &Options) -> Self {
         if options.lost_disks.is_some() {
             return Self { faults: draw_losses(options) };
+        }
+        if options.witness {
+            return Self { faults: draw_witness_faults(options) };
         }
         let mut faults = draw_faults(options);
         faults.extend(draw_operations(options));

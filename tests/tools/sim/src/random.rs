@@ -41,6 +41,9 @@ pub(crate) enum Stream {
     DatabaseFaults = 46,
     LostDisks = 47,
     Losses = 48,
+    Witness = 49,
+    WitnessFaults = 50,
+    WitnessStore = 51,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -17,10 +17,10 @@ use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, State};
 use crate::history::History;
 use crate::kit::Workload;
-use crate::lost_disks;
 use crate::options::{DiskKind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
 use crate::random::{Stream, stream};
+use crate::{lost_disks, witness};
 
 mod databases;
 mod end;
@@ -51,11 +51,30 @@ pub struct Report {
     pub sometimes: BTreeMap<&'static str, u64>,
 }
 
+impl Report {
+    /// Returns the report of a run with its own checks, in which each situation counts once.
+    pub(crate) fn of_short_run(
+        options: &Options,
+        sim: &kontiki::runtime::sim::Sim,
+        checker: &crate::checker::Checker,
+    ) -> Self {
+        Self {
+            seed: options.seed,
+            violation: checker.violation(),
+            trace: sim.trace_hash(),
+            virtual_time: sim.elapsed(),
+            counts: checker.counts(),
+            sometimes: checker.all_sometimes().into_keys().map(|name| (name, 1)).collect(),
+        }
+    }
+}
+
 /// Runs a plan.
 #[must_use]
 pub fn run(options: &Options, plan: &Plan) -> Report {
     match options.lost_disks {
         Some(_) => lost_disks::run(options, plan, false).0,
+        None if options.witness => witness::run(options, plan, false).0,
         None => run_workload(options, plan, None),
     }
 }
@@ -66,6 +85,9 @@ pub fn run(options: &Options, plan: &Plan) -> Report {
 pub fn run_traced(options: &Options, plan: &Plan) -> (Report, Vec<String>) {
     if options.lost_disks.is_some() {
         return lost_disks::run(options, plan, true);
+    }
+    if options.witness {
+        return witness::run(options, plan, true);
     }
     let cluster = Cluster::new(options.clone(), None);
     cluster.checker.keep_trace();

@@ -35,6 +35,12 @@ impl Sometimes {
         OF_GROUPS.to_vec()
     }
 
+    /// Returns the situations that must occur in runs with a witness.
+    #[must_use]
+    pub fn of_witness() -> Vec<Self> {
+        OF_WITNESS.to_vec()
+    }
+
     /// Returns the situations that must occur in runs in which servers lose their disks.
     #[must_use]
     pub fn of_lost_disks(limit: LossLimit) -> Vec<Self> {
@@ -127,7 +133,8 @@ impl Cause {
 
 /// Returns whether the table has a situation with this name.
 pub(crate) fn is_known(name: &str) -> bool {
-    let tables: [&[Sometimes]; 4] = [&SOMETIMES, &OF_GROUPS, &OF_LOST_DISKS, &OF_HIDDEN_DISKS];
+    let tables: [&[Sometimes]; 5] =
+        [&SOMETIMES, &OF_GROUPS, &OF_LOST_DISKS, &OF_HIDDEN_DISKS, &OF_WITNESS];
     tables.into_iter().flatten().any(|one| one.name == name)
 }
 
@@ -331,6 +338,22 @@ const OF_LOST_DISKS: [Sometimes; 18] = [
 #[rustfmt::skip]
 const OF_HIDDEN_DISKS: [Sometimes; 1] = [
     one("hidden disks let the servers form another cluster", Load),
+];
+
+#[rustfmt::skip]
+const OF_WITNESS: [Sometimes; 12] = [
+    one("a rejected replacement had succeeded", Load),
+    one("a response of the witness was misleading", Load),
+    one("a server of a pair installed a snapshot", Load),
+    one("a server used the witness", Load),
+    one("a server waited for the other one", Load),
+    one("a server worked alone", Load),
+    one("an old copy replaced the object", Load),
+    one("an operation on the witness had no response", Load),
+    one("an operation on the witness was late", Load),
+    one("an operation on the witness was repeated", Load),
+    one("the store ignored conditions", Load),
+    one("the witness was lost", Load),
 ];
 
 const fn one(name: &'static str, cause: Cause) -> Sometimes {

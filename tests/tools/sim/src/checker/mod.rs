@@ -157,6 +157,12 @@ pub enum Invariant {
     OldDataKept = 42,
     /// A node stops if its directory is deleted or hidden.
     DirectoryWatched = 43,
+    /// Each server that the witness could elect has all committed commands, and the end of a closed
+    /// record moves with each check.
+    WitnessTruthful = 44,
+    /// The record of a witness never returns to an earlier term or content, is never created again,
+    /// and is not kept in a store that ignores conditions.
+    RecordKept = 45,
 }
 
 /// A violation of an invariant.

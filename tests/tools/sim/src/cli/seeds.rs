@@ -34,6 +34,10 @@ pub(crate) struct Overrides {
     #[arg(long, value_name = "LIMIT", value_parser = variant::<LossLimit>)]
     #[arg(conflicts_with_all = ["bytes", "groups", "objects", "short"])]
     lost_disks: Option<LossLimit>,
+    /// Run two servers with a witness.
+    #[arg(long, conflicts_with = "voters")]
+    #[arg(conflicts_with_all = ["bytes", "groups", "lost_disks", "objects", "short"])]
+    witness: bool,
     /// The number of voters.
     #[arg(long)]
     voters: Option<u64>,
@@ -53,6 +57,7 @@ impl Overrides {
         groups: false,
         short: None,
         lost_disks: None,
+        witness: false,
         voters: None,
         settings: Vec::new(),
     };
@@ -63,6 +68,7 @@ impl Overrides {
             (Some(kind), _) => Options::short(seed, kind),
             (_, Some(limit)) => Options::for_lost_disks(seed, limit),
             _ if self.groups => Options::for_groups(seed),
+            _ if self.witness => Options::for_witness(seed),
             _ => Options::from_seed(seed),
         };
         self.change(&mut options);
@@ -243,12 +249,14 @@ impl Seeds {
         let all = match self.overrides.lost_disks {
             Some(limit) => Sometimes::of_lost_disks(limit),
             None if self.overrides.groups => Sometimes::of_groups(),
+            None if self.overrides.witness => Sometimes::of_witness(),
             None => Sometimes::all(),
         };
         let seen = all.iter().filter(|one| totals.sometimes.contains_key(one.name)).count();
         println!("{seen} of {} known situations occurred", all.len());
         let pairs = totals.pairs.iter().map(|(pair, runs)| format!("{pair}: {runs}"));
-        if self.overrides.lost_disks.is_none() {
+        let has_pairs = self.overrides.lost_disks.is_none() && !self.overrides.witness;
+        if has_pairs {
             println!("runs by feature and fault: {}", pairs.collect::<Vec<_>>().join(", "));
         }
         if let Some(path) = &self.report {
@@ -263,8 +271,7 @@ impl Seeds {
         if !unseen.is_empty() {
             println!("missing: {}", unseen.join(", "));
         }
-        let must_see_pairs =
-            self.must_see && !self.overrides.groups && self.overrides.lost_disks.is_none();
+        let must_see_pairs = self.must_see && !self.overrides.groups && has_pairs;
         if let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| must_see_pairs && **runs == 0)
         {
             return Err(Failed::Unseen(format!("no run has {pair}")));

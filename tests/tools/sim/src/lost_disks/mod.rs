@@ -44,14 +44,7 @@ pub(crate) fn run(options: &Options, plan: &Plan, is_traced: bool) -> (Report, V
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run.execute(plan))) {
         world.checker.violated(Invariant::NoPanic, panic_text(&*panic));
     }
-    let report = Report {
-        seed: options.seed,
-        violation: world.checker.violation(),
-        trace: world.sim.trace_hash(),
-        virtual_time: world.sim.elapsed(),
-        counts: world.checker.counts(),
-        sometimes: world.checker.all_sometimes().into_keys().map(|name| (name, 1)).collect(),
-    };
+    let report = Report::of_short_run(options, &world.sim, &world.checker);
     let lines = world.checker.take_trace();
     // The tasks and the world would keep each other in memory.
     world.servers().chain([STRANGER]).for_each(|n| world.kill(n));
@@ -77,7 +70,14 @@ impl Run {
         let groups = world.options.groups.min(2);
         for (group, kind) in (1..=groups).zip(KINDS) {
             let Some(Handle::Host(host)) = world.handle(1) else { return };
-            let create = async move { while host.create(GroupId(group), kind).await.is_err() {} };
+            let clock = world.sim.process(OPERATOR);
+            let create = async move {
+                // After an unknown outcome, the group may exist.
+                while (host.groups().len() as u64) < group {
+                    let _ = host.create(GroupId(group), kind).await;
+                    clock.timer(clock.now() + INTERVAL).await;
+                }
+            };
             world.sim.process(OPERATOR).spawn(Box::pin(create));
             self.until(MAX_TIME, |world| has_groups(world, group));
         }

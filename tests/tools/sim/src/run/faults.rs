@@ -95,7 +95,7 @@ impl Run {
             | Fault::SyncFails { .. }
             | Fault::Wipe { .. } => self.disk_fault(&fault, now),
             Fault::Database { server, fault } => self.database_fault(server, fault, now),
-            Fault::Loss { .. } => {}
+            Fault::Loss { .. } | Fault::Witness { .. } => {}
             Fault::Upgrade { server, release } => {
                 self.cluster.set_release(server, release);
                 self.crash(server, now + 50);
