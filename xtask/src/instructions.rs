@@ -41,7 +41,8 @@ fn count() -> Result<Option<Counts>, String> {
     cargo("build --quiet --profile bench --package bench-instructions")?;
     let mut workloads = BTreeMap::new();
     let start_of_groups = count_workload("groups-start")?;
-    for (workload, start) in [("sequential", 0), ("concurrent", 0), ("groups", start_of_groups)] {
+    for workload in ["sequential", "concurrent", "groups", "pair", "pair-witness"] {
+        let start = if workload == "groups" { start_of_groups } else { 0 };
         let count = count_workload(workload)? - start;
         println!("   {workload}: {count}");
         workloads.insert(workload.to_owned(), count);

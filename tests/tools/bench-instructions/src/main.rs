@@ -12,6 +12,7 @@ use kontiki::runtime::sim::Sim;
 mod groups;
 #[path = "../../memory_cluster.rs"]
 mod memory_cluster;
+mod pair;
 #[path = "../../sim/src/stateless.rs"]
 mod stateless;
 
@@ -23,17 +24,22 @@ fn main() {
         // Measures the full cost of one command without concurrent ones.
         Some("sequential") => (1_000, 1),
         // Measures the cost of one of many concurrent commands: 256 are pending at any time.
-        Some("concurrent") => (100, 256),
+        Some("concurrent" | "pair" | "pair-witness") => (100, 256),
         // Measures the cost of a command in a small batch: each of 16 groups has four clients.
         Some("groups") => (100, 64),
         // The part of this run that precedes the commands.
         Some("groups-start") => (0, 64),
-        _ => panic!("expected `sequential`, `concurrent`, `groups` or `groups-start`"),
+        _ => panic!("expected `sequential`, `concurrent`, `groups`, `pair` or a variant of them"),
     };
     let (sim, limit) = (Sim::new(SEED), Duration::from_secs(600));
-    let done = match workload.is_some_and(|name| name.starts_with("groups")) {
-        true => sim.run_until(limit, groups::run(sim.clone(), rounds, concurrency)),
-        false => sim.run_until(limit, run(sim.clone(), rounds, concurrency)),
+    let done = match workload.as_deref() {
+        Some("groups" | "groups-start") => {
+            sim.run_until(limit, groups::run(sim.clone(), rounds, concurrency))
+        }
+        Some(name @ ("pair" | "pair-witness")) => {
+            sim.run_until(limit, pair::run(sim.clone(), rounds, concurrency, name != "pair"))
+        }
+        _ => sim.run_until(limit, run(sim.clone(), rounds, concurrency)),
     };
     assert_eq!(done.expect("the run completes"), rounds * concurrency);
 }
