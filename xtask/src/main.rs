@@ -44,6 +44,7 @@ fn main() -> ExitCode {
         ["soak", ref names @ ..] => steps::soak(names),
         ["upgrade"] => released::upgrade(),
         ["weak-tests", ref options @ ..] => weak_tests::search(options),
+        ["witness", ref options @ ..] => porcupine::witness(options),
         ["instructions", "--write"] => instructions::write(),
         [step] if steps::STEPS.iter().any(|(name, _)| *name == step) => steps::run_step(step),
         _ => Err(usage()),
@@ -66,7 +67,8 @@ fn usage() -> String {
                   | replace [--rounds N] [--wait SECONDS] \
                   | databases faults [MIB] | databases rate \
                   | porcupine SEEDS | released-benchmark | semver \
-                  | soak [SCENARIO …] | upgrade | weak-tests [--count N] [PATH …]";
+                  | soak [SCENARIO …] | upgrade | weak-tests [--count N] [PATH …] \
+                  | witness [--kills N] (Linux)";
     let sim = "sim seeds|replay|show|shrink … | mutants [--fresh|--record] [--only NAME]";
     let fuzz = "fuzz [--seconds N] [--inputs N] [--seed N] [--target NAME] | fuzz replay|seeds …";
     format!("cargo xtask {others} | {fuzz} | {sim} | instructions --write | {}", steps.join(" | "))

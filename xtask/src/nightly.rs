@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 24] = [
+const PARTS: [(&str, Part); 25] = [
     ("sim", crate::sim::nightly),
     ("mutants", || crate::patches::find(&["--fresh"])),
     ("porcupine", || crate::porcupine::check("1000")),
+    ("witness", || crate::porcupine::witness(&[])),
     ("formation", crate::steps::formation),
     ("fuzz", || {
         crate::fuzz::forward(&["--inputs", "5000000", "--seed", &crate::sim::first_seed_of_today()])
@@ -79,6 +80,7 @@ fn figures(name: &str) -> Vec<Value> {
             "nightly/sim-groups.json",
             "nightly/sim-lost-disks.json",
             "nightly/sim-hidden-disks.json",
+            "nightly/sim-witness.json",
         ],
         "chaos" | "chaos-groups" => &["chaos/report.json"],
         _ => &[],

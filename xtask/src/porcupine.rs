@@ -1,19 +1,18 @@
-//! Checks histories of the simulator with Porcupine, an outside checker. Requires Go.
+//! Checks histories with Porcupine, an outside checker. Requires Go.
 
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::patches;
 use crate::project::target;
-use crate::steps::run;
+use crate::steps::{cargo_command, run};
+use crate::{patches, released};
 
 /// Checks `count` new seeds without groups, and a fourth of them with groups.
 pub(crate) fn check(count: &str) -> Result<(), String> {
     let count: u64 = count.parse().map_err(|_| "the number of seeds is invalid")?;
     let first: u64 = crate::sim::first_seed_of_today().parse().map_err(|_| "invalid seed")?;
-    let checker = target()?.join(format!("porcupine{}", std::env::consts::EXE_SUFFIX));
-    let mut build = Command::new("go");
-    run(build.current_dir("tests/tools/sim/porcupine").args(["build", "-o"]).arg(&checker))?;
+    let checker = build()?;
     patches::build()?;
     // A checker that accepts everything would pass, too.
     let case = format!("tests/tools/sim/mutants/{DEFECT}.json");
@@ -32,6 +31,23 @@ pub(crate) fn check(count: &str) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Kills two real servers with a witness, and checks the histories of their clients. Also starts an
+/// earlier release on their data.
+pub(crate) fn witness(options: &[&str]) -> Result<(), String> {
+    let (checker, histories) = (build()?, target()?.join("witness-histories.json"));
+    let mut chaos = cargo_command("run --quiet --package chaos -- witness --old");
+    run(chaos.arg(released::newest_server()?).arg("--histories").arg(&histories).args(options))?;
+    run(Command::new(checker).stdin(File::open(histories).map_err(|error| error.to_string())?))
+}
+
+/// Returns the path of the checker.
+fn build() -> Result<PathBuf, String> {
+    let checker = target()?.join(format!("porcupine{}", std::env::consts::EXE_SUFFIX));
+    let mut build = Command::new("go");
+    run(build.current_dir("tests/tools/sim/porcupine").args(["build", "-o"]).arg(&checker))?;
+    Ok(checker)
 }
 
 /// Returns whether the checker accepts the histories that `simulator` prints, and its output.

@@ -44,6 +44,11 @@ pub(crate) fn upgrade() -> Result<(), String> {
     })
 }
 
+/// Builds the example `kv` of the newest release, and returns its path.
+pub(crate) fn newest_server() -> Result<PathBuf, String> {
+    Ok(build(RELEASES[RELEASES.len() - 1], "--example kv")?.join("debug/examples/kv"))
+}
+
 /// Builds the benchmark of the first release, and prints its path. The current benchmark uses this
 /// command, and runs the program.
 pub(crate) fn benchmark() -> Result<(), String> {

@@ -52,6 +52,9 @@ fn test_everything() -> Result<(), String> {
     ["clippy", "test"].into_iter().try_for_each(run_step)?;
     crash(&["--cycles", "10"])?;
     replace(&["--rounds", "1", "--wait", "5"])?;
+    if cfg!(target_os = "linux") {
+        cargo("run --quiet --package chaos -- witness --kills 3")?;
+    }
     nomad_clients(&["curl"])?;
     ["docs", "protoc", "package"].into_iter().try_for_each(run_step)
 }
@@ -101,9 +104,11 @@ pub(crate) fn formation() -> Result<(), String> {
 
 /// Tests the examples for other web frameworks, which are a separate workspace.
 pub(crate) fn frameworks() -> Result<(), String> {
-    let manifest = "--manifest-path examples/frameworks/Cargo.toml";
-    cargo(&format!("fmt --check {manifest}"))?;
-    cargo(&format!("test --locked --target-dir target/frameworks {manifest}"))
+    ["frameworks", "s3_witness"].into_iter().try_for_each(|example| {
+        let manifest = format!("--manifest-path examples/{example}/Cargo.toml");
+        cargo(&format!("fmt --check {manifest}"))?;
+        cargo(&format!("test --locked --target-dir target/frameworks {manifest}"))
+    })
 }
 
 /// Builds the container image of the example `flags`, and starts its program. Without Docker, the

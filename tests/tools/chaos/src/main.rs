@@ -2,6 +2,7 @@
 //!
 //! `cargo xtask crash` kills servers, and `cargo xtask replace` replaces them, on any system.
 //! `cargo xtask upgrade` upgrades servers of an earlier release.
+//! `cargo xtask witness` kills two servers that have a witness, on Linux.
 //! `cargo xtask nomad-clients` uses the operator API with the clients of Nomad.
 //! `cargo xtask console` opens the web console in Chromium, and `cargo xtask monitoring` runs
 //! Prometheus.
@@ -53,6 +54,8 @@ fn main() -> ExitCode {
         ["replace", ref options @ ..] => replace::run(options),
         ["upgrade", old] => upgrade::run(old, false),
         ["upgrade", old, "--same-version"] => upgrade::run(old, true),
+        #[cfg(target_os = "linux")]
+        ["witness", ref options @ ..] => chaos::witness::run(options),
         _ => Err("unknown command; use `cargo xtask`".to_owned()),
     };
     match done {

@@ -35,7 +35,7 @@ pub(crate) fn check(cluster: &mut Cluster, recorder: &Recorder) -> Result<String
 }
 
 /// Searches for a valid order of the operations. `reason` is added to the result.
-fn search(history: &History, reason: &str) -> Result<String, Failure> {
+pub(super) fn search(history: &History, reason: &str) -> Result<String, Failure> {
     match linearizable::check(history, Budget::default()) {
         CheckResult::Linearizable => Ok(format!("by search{reason}")),
         CheckResult::NotLinearizable(found) => {

@@ -23,6 +23,7 @@ mod plan;
 mod report;
 mod shell;
 mod tracer;
+pub(crate) mod witness;
 mod workload;
 
 pub(crate) use self::inside::run as run_inside;
