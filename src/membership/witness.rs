@@ -217,7 +217,7 @@ impl Membership {
     }
 
     /// Returns an error if a witness would vote with more or fewer than two servers, now or on the
-    /// way to a target. One server and a witness would have one copy for ever. With three, the
+    /// way to a target. One server and a witness would always have one copy. With three, the
     /// record could not say which ones have a command.
     pub(super) fn check_pair(&self) -> Result<(), MembershipError> {
         let stays = self.voters().any(|voter| !self.leaving.contains_key(&voter.id));

@@ -298,7 +298,7 @@ impl Membership {
         };
         if matches!(change, Change::SetTarget(_)) {
             after.vacant = None;
-            // Without leaving members, its new voters would wait for ever.
+            // Without leaving members, its new voters would never be promoted.
             if after.has_witness() && after.target().voters().count() != 2 {
                 return Err(MembershipError::WitnessNeedsPair);
             }
