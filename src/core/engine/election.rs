@@ -29,6 +29,7 @@ impl Engine {
         self.probes.tick(is_leader);
         self.promises.tick();
         self.contacts.tick(is_leader, |id| members.get(id).is_some());
+        self.reset_windows();
         self.tick_witness();
         self.guarded(|engine| {
             if !engine.is_leader() && engine.must_not_campaign() {

@@ -1,7 +1,7 @@
 //! Checks messages from peers before the engine processes them. The engine panics on 27 known kinds
 //! of invalid message.
 
-use raft::StateRole;
+use raft::{ProgressState, StateRole};
 
 use super::{Engine, convert};
 use crate::common::id::LogId;
@@ -157,7 +157,13 @@ impl Engine {
         }
         let Some(progress) = raft.prs().get(from) else { return Inspection::Outdated };
         if !message.reject {
-            return Inspection::Valid;
+            // After a snapshot, the engine probes at its end. A late acknowledgement of compacted
+            // entries would move it back before the log, and it would send another snapshot. These
+            // entries are committed, so the acknowledgement has no other use.
+            let base = self.raw.store().base().index;
+            let probes_in_log = progress.state == ProgressState::Probe && progress.next_idx > base;
+            let is_late = probes_in_log && message.log_id.index < base;
+            return if is_late { Inspection::Outdated } else { Inspection::Valid };
         }
         // A follower rejects the entry at an index and hints at an earlier one.
         if message.reject_hint > message.log_id.index {

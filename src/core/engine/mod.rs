@@ -34,6 +34,7 @@ mod start;
 mod status;
 #[cfg(test)]
 pub(super) mod tests;
+mod window;
 mod witness;
 mod writes;
 
@@ -43,6 +44,7 @@ pub(crate) use self::inspect::is_valid_snapshot;
 pub(crate) use self::log::Fetch;
 pub(super) use self::log::LogCache;
 use self::probes::Probes;
+use self::window::Windows;
 use self::witness::Witness;
 pub(crate) use self::writes::WriteJob;
 use self::writes::Writes;
@@ -92,6 +94,7 @@ pub(super) struct Engine {
     /// The last commit index that this leader has sent to all followers.
     announced: u64,
     probes: Probes,
+    windows: Windows,
     /// The last term whose leader had other entries than this node has committed.
     conflict_term: u64,
     contacts: Contacts,

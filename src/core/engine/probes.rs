@@ -82,6 +82,7 @@ impl Engine {
     /// most one more per heartbeat interval. Otherwise, frequent reads would fill the queue of a
     /// slow connection.
     pub(super) fn step_with_limit(&mut self, message: Message) -> raft::Result<()> {
+        self.adapt_window(&message);
         let (from, leads) = (message.from, self.is_leader() && message.term == self.raw.raft.term);
         let progress = self.raw.raft.mut_prs().get_mut(from);
         let full = progress.filter(|progress| {

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use raft::RawNode;
 
-use super::{Contacts, Engine, History, LogCache, Output, Probes, Promises, Writes, convert};
+use super::{
+    Contacts, Engine, History, LogCache, Output, Probes, Promises, Windows, Writes, convert,
+};
 use crate::common::id::LogId;
 use crate::core::Start;
 use crate::core::history::decode;
@@ -59,6 +61,7 @@ impl Engine {
             ready_to_apply: applied,
             announced: 0,
             probes: Probes::new(&ticks),
+            windows: Windows::new(),
             conflict_term: 0,
             contacts: Contacts::new(id, ticks.election as u64),
             promises: Promises::new(config, ticks),

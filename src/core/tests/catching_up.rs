@@ -250,3 +250,57 @@ fn reordered_messages_do_not_reduce_progress() {
     }
     assert!(late_rejections > 1_000, "{late_rejections}");
 }
+
+/// The transfer of a snapshot is faster than an acknowledgement that the follower has sent before.
+#[test]
+fn late_acknowledgement_causes_no_second_snapshot() {
+    let mut cluster = Cluster::of(&[voter(1), voter(2), voter(3)]);
+    cluster.campaign(1, true);
+    cluster.isolated.insert(2);
+    let late = cluster.propose(1, "a");
+    cluster.propose(1, "b");
+    cluster.node(1).handle_unreachable(2);
+    cluster.snapshot(1, 0);
+    cluster.streams = Some(Vec::new());
+    let response =
+        |kind, log_id| RaftMessage { kind, term: late.term, log_id, ..Default::default() };
+    cluster.node(1).handle_message(2, response(RaftKind::HeartbeatResponse, LogId::default()));
+    cluster.settle();
+    assert_eq!(cluster.streams.replace(Vec::new()).unwrap().len(), 1);
+
+    cluster.node(1).handle_snapshot_sent(2, true);
+    cluster.node(1).handle_message(2, response(RaftKind::AppendResponse, late));
+    cluster.node(1).handle_message(2, response(RaftKind::HeartbeatResponse, LogId::default()));
+    cluster.settle();
+    assert_eq!(cluster.streams.unwrap(), []);
+}
+
+/// The link reorders appends, so the follower rejects one after each acknowledgement.
+#[test]
+fn rejections_shrink_the_window_and_acknowledgements_restore_it() {
+    let config = Config { max_append_bytes: 1, ..Config::default() };
+    let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
+    cluster.campaign(1, true);
+    let first = cluster.node(1).last();
+    cluster.isolated.insert(2);
+    (0..200).for_each(|_| drop(cluster.propose(1, "x")));
+    // Returns the number of appends that a response causes.
+    let mut respond = |offset, reject| {
+        let (term, index) = (first.term, first.index + offset);
+        let (kind, log_id) = (RaftKind::AppendResponse, LogId { term, index });
+        let reject_hint = if reject { index - 1 } else { 0 };
+        let response =
+            RaftMessage { kind, term, log_id, reject, reject_hint, ..Default::default() };
+        cluster.node(1).handle_message(2, response);
+        std::mem::take(&mut cluster.node(1).output().messages).len()
+    };
+    let windows = [1, 2, 3, 4, 5, 6].map(|offset| {
+        respond(offset, true);
+        respond(offset, false)
+    });
+    assert_eq!(windows, [16, 8, 4, 2, 1, 1]);
+
+    // Each acknowledgement replaces one append, and adds one until the window is full.
+    let appends: Vec<usize> = (7..47).map(|offset| respond(offset, false)).collect();
+    assert_eq!(appends, [&[2; 31][..], &[1; 9]].concat());
+}
