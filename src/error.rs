@@ -20,8 +20,10 @@ use crate::storage::StorageError;
 #[non_exhaustive]
 #[doc(alias("Fatal"))]
 pub enum StopReason {
-    /// This server has lost data that it had acknowledged, or it has commands that a majority has
-    /// lost. The text says which. The node deletes nothing.
+    /// This server has lost data that it had acknowledged, it has commands that a majority has
+    /// lost, or it has met another leader of its own term (split brain). The text says which. The
+    /// node deletes nothing. After split brain, it does not start again until an operator has
+    /// [chosen the surviving data](crate::guide::tasks::recover).
     #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
     /// The state of this server differs from that of a majority. Either the state machine is not
@@ -37,9 +39,11 @@ pub enum StopReason {
     /// The consensus engine returned an error or panicked. This is a bug.
     #[error("the consensus engine failed: {0}")]
     Engine(String),
-    /// An operator has recovered the cluster from the other server, and has taken the witness away.
+    /// The witness in this server's data is retired: an operator has recovered or restored the
+    /// cluster on another server, or the cluster has removed the witness since.
     #[error(
-        "the cluster was recovered from another server; \
+        "the cluster was recovered from another server, \
+         or this data is from before the removal of the witness; \
          run `kontiki data reset`, and join again as a new server"
     )]
     Recovered,

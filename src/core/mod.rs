@@ -39,7 +39,7 @@ use self::confirmations::Confirmations;
 #[cfg(test)]
 pub(crate) use self::engine::tests::check_config as check_engine;
 use self::engine::{Engine, Proposal};
-pub(crate) use self::engine::{Fetch, HeadStart, WriteJob, is_valid_snapshot};
+pub(crate) use self::engine::{Fetch, HeadStart, WriteJob, check_split_brain, is_valid_snapshot};
 pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;
@@ -129,6 +129,11 @@ impl Core {
     /// Lets this node campaign before its election timeout, now or at a later tick.
     pub(crate) fn give_head_start(&mut self, head_start: HeadStart) {
         self.step(|engine| engine.give_head_start(head_start));
+    }
+
+    /// Forbids or permits that this node campaigns while it is the only voter.
+    pub(crate) fn hold_campaign(&mut self, is_held: bool) {
+        self.engine.hold_campaign(is_held);
     }
 
     /// Advances the time by one tick.

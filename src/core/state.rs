@@ -14,6 +14,22 @@ impl Core {
         self.engine.status().stop_reason
     }
 
+    /// Returns whether the node has stopped because of split brain. Its last write records this.
+    pub(crate) fn has_split_brain(&self) -> bool {
+        self.engine.status().has_split_brain
+    }
+
+    pub(crate) fn is_only_voter(&self) -> bool {
+        self.engine.is_only_voter()
+    }
+
+    /// Returns whether the log reaches a membership, even if it is not known to be committed.
+    pub(crate) fn has_reached(&self, membership: &Membership) -> bool {
+        let own = self.membership().index;
+        let newest = self.engine.log().changes_after(own).last();
+        newest.map_or(own, |change| change.index) >= membership.index
+    }
+
     /// Returns the number of elections that this node has started after a timeout.
     pub(crate) fn elections(&self) -> u64 {
         self.engine.status().elections

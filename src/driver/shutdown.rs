@@ -74,6 +74,8 @@ impl Driver {
     /// Writes everything that is pending. After a failure, only waits for the current write, which
     /// uses the store.
     async fn finish_writes(&mut self, has_failed: bool, deadline: &mut ShutdownDeadline) {
+        // Only the last write prevents that the server returns as a follower of the other leader.
+        let has_failed = has_failed && !self.turn.core.has_split_brain();
         if !has_failed {
             self.turn.core.flush();
         }

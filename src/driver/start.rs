@@ -31,7 +31,7 @@ use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, Ticks};
-use crate::core::{Core, HeadStart, Start, committed_membership};
+use crate::core::{Core, HeadStart, Start, check_split_brain, committed_membership};
 use crate::format_0;
 use crate::membership::Membership;
 use crate::results::operations::StartError;
@@ -54,6 +54,7 @@ pub(crate) async fn start(
         (parts.config.max_inflight_appends, parts.log.is_in_memory());
     fit_to_transport(&mut parts)?;
     let mut recovered = parts.log.recover().await?;
+    check_split_brain(recovered.hard_state).map_err(StartError::Inconsistent)?;
     // The catalog of a host compares the log of all groups.
     let log_directory = own_directory(parts.log.directory().filter(|_| host.is_none())).await?;
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);

@@ -24,7 +24,14 @@ pub(crate) fn run<F>(test: impl FnOnce(Machines) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let sim = Sim::new(1);
+    run_with_seed(1, test);
+}
+
+pub(crate) fn run_with_seed<F>(seed: u64, test: impl FnOnce(Machines) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let sim = Sim::new(seed);
     let network = Network::new(sim.process(0));
     sim.run_until(100 * LIMIT, test(Machines { sim: sim.clone(), network })).unwrap();
 }
@@ -50,6 +57,21 @@ impl Machines {
 
     pub(crate) async fn three<S: State + Default>(&self) -> Vec<Node<S>> {
         join_all((1..=3).map(|n| start(self.member(n, S::default())))).await
+    }
+
+    /// Copies the data directory of server `n` to the directory `image`.
+    pub(crate) async fn take_image(&self, n: u64) {
+        for folder in ["log", "snapshots"] {
+            let files = self.read_files(n, &format!("data/{folder}")).await;
+            self.write_files(n, &format!("image/{folder}"), files).await;
+        }
+    }
+
+    /// Switches server `n` off, and replaces its data directory with the image.
+    pub(crate) fn restore_image(&self, n: u64) {
+        self.sim.kill(n);
+        self.sim.remove_directory(n, "data");
+        self.sim.move_directory(n, "image", "data");
     }
 
     pub(crate) async fn pause(&self, time: Duration) {

@@ -38,6 +38,7 @@ mod membership;
 mod metrics;
 mod mixed_runtimes;
 mod network;
+mod old_images;
 mod proposals;
 mod reads;
 mod recovery;

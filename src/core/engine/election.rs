@@ -24,6 +24,10 @@ impl Engine {
         self.guarded(Self::campaign_early);
     }
 
+    pub(crate) fn hold_campaign(&mut self, is_held: bool) {
+        self.is_campaign_held = is_held;
+    }
+
     pub(crate) fn tick(&mut self) {
         let (is_leader, members) = (self.is_leader(), self.raw.raft.prs());
         self.probes.tick(is_leader);
@@ -153,12 +157,13 @@ impl Engine {
     }
 
     /// Returns whether this node could elect itself although the end of its log is not durable
-    /// (W5). This is the case for the only voter, in `(1)` and in `(1)&&(1)`.
+    /// (W5), or although the driver holds its campaign. This is the case for the only voter, in
+    /// `(1)` and in `(1)&&(1)`.
     pub(super) fn must_not_campaign(&self) -> bool {
-        !self.is_log_durable() && self.is_only_voter()
+        (self.is_campaign_held || !self.is_log_durable()) && self.is_only_voter()
     }
 
-    fn is_only_voter(&self) -> bool {
+    pub(crate) fn is_only_voter(&self) -> bool {
         let raft = &self.raw.raft;
         raft.prs().conf().voters().ids().iter().all(|id| id == raft.id)
     }

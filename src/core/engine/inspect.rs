@@ -29,6 +29,8 @@ pub(crate) enum Inspection {
     UncommittedConflict(u64),
     /// The message proves that this node or a majority has lost entries that it acknowledged.
     DataLoss(String),
+    /// The sender leads in a term in which this server has led.
+    SplitBrain,
     /// The cluster uses a version that this node does not support.
     UnsupportedVersion(UnsupportedVersion),
 }
@@ -54,6 +56,7 @@ impl Engine {
             Inspection::Conflict(index) => engine.probe_at(from, index),
             Inspection::UncommittedConflict(index) => engine.report_conflict(message.term, index),
             Inspection::DataLoss(text) => engine.stop_reason = Some(StopReason::DataLoss(text)),
+            Inspection::SplitBrain => engine.stop_for_split_brain(),
             Inspection::UnsupportedVersion(error) => engine.stop_reason = Some(error.into()),
         });
     }
@@ -80,9 +83,14 @@ impl Engine {
         }
         match message.kind {
             RaftKind::Append if !is_valid_append(message) => Inspection::Malformed,
+            RaftKind::Snapshot if !is_valid_snapshot(message) => Inspection::Malformed,
+            RaftKind::Append | RaftKind::Heartbeat | RaftKind::Snapshot
+                if message.term == self.led_term && message.term == self.raw.raft.term =>
+            {
+                self.inspect_other_leader(from)
+            }
             RaftKind::AppendResponse => self.inspect_append_response(from, message),
             RaftKind::Heartbeat => self.inspect_heartbeat(message),
-            RaftKind::Snapshot if !is_valid_snapshot(message) => Inspection::Malformed,
             RaftKind::Append | RaftKind::Snapshot => self.inspect_conflicts(message),
             // W5: a server requests votes only when its log is durable, so this response is
             // outdated.

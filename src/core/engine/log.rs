@@ -270,7 +270,7 @@ impl LogCache {
     }
 
     /// Returns the membership changes after the entry `index`.
-    pub(super) fn changes_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn changes_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         self.changes.range(index.saturating_add(1)..).map(|(_, change)| change)
     }
 

@@ -15,7 +15,8 @@
 //! - W5: the only voter does not campaign while its log is not durable (`election.rs`).
 //! - W6: a failed write is final. No input reports it; the driver stops the node.
 //! - W7: a server that has lost acknowledged data stops and reports the loss (`start.rs`,
-//!   `inspect.rs`). So does one with committed entries that a majority has lost (`conflicts.rs`).
+//!   `inspect.rs`). So does one with committed entries that a majority has lost (`conflicts.rs`),
+//!   and one of two leaders of a term (`split_brain.rs`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -30,6 +31,7 @@ mod inspect;
 mod log;
 mod probes;
 mod ready;
+mod split_brain;
 mod start;
 mod status;
 #[cfg(test)]
@@ -44,6 +46,7 @@ pub(crate) use self::inspect::is_valid_snapshot;
 pub(crate) use self::log::Fetch;
 pub(super) use self::log::LogCache;
 use self::probes::Probes;
+pub(crate) use self::split_brain::check_split_brain;
 use self::window::Windows;
 use self::witness::Witness;
 pub(crate) use self::writes::WriteJob;
@@ -71,6 +74,11 @@ pub(super) struct Engine {
     /// The number of ticks for which the clock of the engine still stands.
     paused_ticks: usize,
     head_start: Option<HeadStart>,
+    /// Whether the only voter must not campaign, because its disk may be an old image.
+    is_campaign_held: bool,
+    /// The last term in which this process has led, or 0.
+    led_term: u64,
+    has_split_brain: bool,
     /// The membership at each index of the log.
     history: History,
     writes: Writes,
@@ -332,6 +340,9 @@ impl Engine {
         });
         if let Err(panic) = catch_unwind(run) {
             self.stop_reason = Some(StopReason::Engine(panic_text(&*panic)));
+        }
+        if self.is_leader() {
+            self.led_term = self.raw.raft.term;
         }
         self.release_changes();
         self.raw.mut_store().start_fetches(&mut self.output.fetches);

@@ -28,6 +28,7 @@ use std::time::Instant;
 
 pub(super) mod first_members;
 mod fixed_id;
+mod only_voter;
 pub(super) mod state;
 
 use self::first_members::{check_first_members, cluster_of};
@@ -64,6 +65,7 @@ impl Forming {
         if self.claimed_at.is_some_and(|at| turn.now > at + max_age) {
             self.report_claim(turn, None);
         }
+        self.only_voter.take_if(|check| !check.tick(turn));
         match self.state {
             Phase::Searching => return self.search(turn),
             Phase::Checking(_) => return self.continue_checking(turn),
@@ -147,7 +149,12 @@ impl Forming {
         }
         let is_accepted = matches!(self.state, Phase::CatchingUp(_));
         let Some(search) = self.search.as_mut().filter(|_| !is_accepted) else {
-            handle_located(turn, address, result);
+            // `Unknown` means that no response has arrived.
+            let has_response = result != Err(Rejection::Unknown);
+            let found = handle_located(turn, address, result);
+            if let Some(check) = self.only_voter.as_mut().filter(|_| has_response) {
+                check.handle_response(&turn.core, address, found);
+            }
             return None;
         };
         // `Unknown` means that no response has arrived.
@@ -549,15 +556,21 @@ fn warn_if_open(turn: &Turn) {
 
 /// Remembers the address of a member that has responded to a request of this member. The response
 /// also reports a removal, which this server cannot learn otherwise if all others have new ids.
-fn handle_located(turn: &mut Turn, address: &str, result: Result<Reply, Rejection>) {
-    let Ok(Reply::Introduced { introduction }) = result else { return };
-    let Ok(introduction) = Introduction::decode(introduction) else { return };
+/// Returns the membership in the response, if it is that of this server's cluster.
+fn handle_located(
+    turn: &mut Turn,
+    address: &str,
+    result: Result<Reply, Rejection>,
+) -> Option<Membership> {
+    let Ok(Reply::Introduced { introduction }) = result else { return None };
+    let introduction = Introduction::decode(introduction).ok()?;
     let own = turn.shared.local().cluster;
-    let Some(cluster) = introduction.cluster.filter(|cluster| cluster.id == own) else { return };
+    let cluster = introduction.cluster.filter(|cluster| cluster.id == own)?;
     turn.network.peers.note_sender(turn.core.membership(), introduction.id, &address.into());
     if let Some(removed) = cluster.membership.removal(turn.env.id) {
         turn.shared.record_removal(removed);
     }
+    Some(cluster.membership)
 }
 
 /// The first position in the log of every cluster.

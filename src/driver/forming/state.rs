@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use super::only_voter::OnlyVoter;
 use crate::common::id::{ClusterId, LogId};
 use crate::config::Config;
 use crate::core::Core;
@@ -27,6 +28,7 @@ pub(crate) struct Forming {
     pub(super) orphan: Option<LogId>,
     /// When the leader last said that this server waits for the place of a voter.
     pub(super) claimed_at: Option<Instant>,
+    pub(super) only_voter: Option<OnlyVoter>,
 }
 
 /// The transitions are listed in `mod.rs`.
@@ -138,7 +140,8 @@ impl Forming {
             rejection: None,
             has_response: false,
         });
-        Self { state, search, checks: 0, orphan, claimed_at: None }
+        let only_voter = OnlyVoter::new(core, env, now);
+        Self { state, search, checks: 0, orphan, claimed_at: None, only_voter }
     }
 
     /// Returns whether this server is part of a cluster and has its state.

@@ -1,0 +1,77 @@
+//! Prevents that an old image of a single server leads beside the cluster that has grown from it.
+//!
+//! Such a server is the only voter of its own membership, so it would elect itself, and acknowledge
+//! writes until the real leader reaches it. If [`Config::cluster`](crate::Config::cluster) names
+//! other servers, it first requests their membership, for at most three election timeouts.
+//!
+//! The check cannot stop a healthy cluster. Only a membership of the same cluster that is beyond
+//! this server's log prevents the campaign. The only voter takes part in the commit of the next
+//! change, so with an intact disk, it has every membership that another server can report.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use super::request_introduction;
+use crate::core::Core;
+use crate::driver::env::Env;
+use crate::driver::turn::Turn;
+use crate::membership::Membership;
+
+/// Exists from the start of the only voter until it leads, or until there are other voters.
+#[derive(Debug)]
+pub(super) struct OnlyVoter {
+    /// The listed addresses that have not responded yet.
+    pending: BTreeSet<String>,
+    deadline: Instant,
+    next_request: Instant,
+    /// The newest reported membership that is beyond this server's log.
+    newer: Option<Box<Membership>>,
+}
+
+impl OnlyVoter {
+    /// Returns `None` unless a server that starts needs the check.
+    pub(super) fn new(core: &Core, env: &Env, now: Instant) -> Option<Self> {
+        let others = env.config.cluster.iter().filter(|address| **address != env.config.address);
+        let pending: BTreeSet<String> = others.cloned().collect();
+        let is_needed = core.membership().is_voter(env.id) && core.is_only_voter();
+        let deadline = now + MAX_TIMEOUTS * env.config.election_timeout;
+        let check = Self { pending, deadline, next_request: now, newer: None };
+        (is_needed && !check.pending.is_empty()).then_some(check)
+    }
+
+    /// Holds or releases the campaign, and repeats the requests. Returns whether the check is still
+    /// needed. The first tick is before the earliest campaign of a server with a disk.
+    pub(super) fn tick(&mut self, turn: &mut Turn) -> bool {
+        let is_needed = turn.core.is_only_voter() && !turn.core.is_leader();
+        if turn.now >= self.deadline {
+            self.pending.clear();
+        }
+        self.newer.take_if(|newer| turn.core.has_reached(newer));
+        turn.core.hold_campaign(is_needed && (self.newer.is_some() || !self.pending.is_empty()));
+        if is_needed && turn.now >= self.next_request {
+            self.next_request = turn.now + turn.env.config.election_timeout / 4;
+            for address in &self.pending {
+                request_introduction(turn, 0, address.clone(), self.deadline);
+            }
+        }
+        is_needed
+    }
+
+    /// Handles a response, which has a membership if its sender belongs to this server's cluster.
+    pub(super) fn handle_response(&mut self, core: &Core, from: &str, found: Option<Membership>) {
+        self.pending.remove(from);
+        let Some(found) = found.filter(|found| !core.has_reached(found)) else { return };
+        if self.newer.as_ref().is_none_or(|known| known.index < found.index) {
+            tracing::warn!(
+                server = from,
+                "another server has a newer membership, so this data is an old copy, and this \
+                 server does not elect itself; if the others have no leader, run \
+                 `kontiki data recover` on the server with the newest data"
+            );
+            self.newer = Some(Box::new(found));
+        }
+    }
+}
+
+/// The election timeouts for which silent servers delay the campaign. The guide contains it.
+const MAX_TIMEOUTS: u32 = 3;
