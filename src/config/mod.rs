@@ -103,7 +103,8 @@ pub struct Config {
     /// The time between two checks of the witness. Default: 10 minutes. The minimum is an election
     /// timeout.
     ///
-    /// A check finds a lost object. An image of a disk from before the last one gets no vote.
+    /// A check replaces the object, so that an image of a disk from before it gets no vote. Between
+    /// the checks, both servers read the object every ten seconds, to notice a failed store.
     pub check_witness_every: Duration,
     /// The resolution of all durations below. Default: 50 ms. Minimum: 1 ms.
     pub tick: Duration,

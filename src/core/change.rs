@@ -58,13 +58,21 @@ impl Core {
         let sets_target = matches!(change, Change::SetTarget(_));
         let after = if sets_target { after.target() } else { after.clone() };
         let changes_voters = !after.has_voters_of(now);
+        let is_other =
+            |voter: &Member| now.is_voter(voter.id) && voter.id.raft_id() != self.raft_id();
         let is_silent = |voter: &&Member| {
             let will_respond = sets_target && !now.is_voter(voter.id);
-            !will_respond && !self.is_reachable(voter.id.raft_id())
+            // The other server of a pair responds also while its disk hangs. Without the witness,
+            // all commits would wait for it.
+            let is_behind = is_other(voter) && self.is_partner_behind();
+            !will_respond && (is_behind || !self.is_reachable(voter.id.raft_id()))
         };
         let silent: Vec<&Member> = after.voters().filter(is_silent).collect();
-        let failed =
-            silent.len() + usize::from(after.has_witness() && !self.is_witness_reachable());
+        // This leader knows only that the witness serves itself. If it left, a successor without
+        // access to the store would stop a cluster that has worked until then.
+        let stays = after.voters().any(|voter| voter.id.raft_id() == self.raft_id());
+        let has_witness = stays && self.is_witness_reachable();
+        let failed = silent.len() + usize::from(after.has_witness() && !has_witness);
         match silent.first() {
             Some(voter) if changes_voters && failed > after.tolerated_failures() => {
                 // A new leader does not know yet which servers respond.

@@ -46,4 +46,16 @@ impl Core {
         let has_confirmed = |id| id == self.raft_id() || Some(id) == witness || has_stored(id);
         self.is_membership_durable() && membership.has_majority(has_confirmed)
     }
+
+    /// Returns whether every voter has stored the commit of the membership, so that none returns to
+    /// an earlier one.
+    pub(crate) fn is_membership_confirmed_by_all(&self) -> bool {
+        let (membership, Confirmations { index, members }) =
+            (self.membership(), &self.confirmations);
+        let has_stored =
+            |id| id == self.raft_id() || *index == membership.index && members.contains(&id);
+        self.is_membership_durable()
+            && !membership.is_joint()
+            && membership.voters().all(|voter| has_stored(voter.id.raft_id()))
+    }
 }

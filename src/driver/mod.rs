@@ -93,6 +93,7 @@ pub(crate) use self::snapshots::save::read_sessions;
 use self::turn::Turn;
 use self::witness::Witnessing;
 pub(crate) use self::witness::object::Store as WitnessStore;
+use crate::error::StopReason;
 use crate::runtime::yield_now;
 
 /// Connects the core of a node with its features.
@@ -137,6 +138,9 @@ impl Driver {
             if have_responses {
                 self.event_loop.group_commit.callers_have_run();
             }
+        }
+        if self.turn.shutdown.reason == Some(StopReason::Shutdown) {
+            self.witness.release(&mut self.turn).await;
         }
         self.shut_down().await;
     }

@@ -22,6 +22,7 @@ use super::sessions::table::SessionTable;
 use super::snapshots::restore::{Restored, restore, usable_snapshots};
 use super::snapshots::save::prune;
 use super::turn::Shutdown;
+use super::witness::numbers::RecordNumbers;
 use super::{
     Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership,
     LogClock, LogWriter, Machine, Members, Reads, RequestDeduplicator, SharedNode, Site, Sleep,
@@ -276,6 +277,7 @@ async fn spawn(
         site,
     };
     let (reader, tasks, machine) = (log.reader(), apply_queue.mailbox(), parts.state_machine);
+    let witness = Witnessing::new(record_numbers(&env, log_directory.clone()).await?);
     let mut applier = new_applier(machine, reader, tasks, restored.sessions, &core, &env, shared);
     let (snapshot, state) = (restored.replayed.first - 1, restored.replayed.last.index);
     let first = First { state, kind: restored.kind, orphan: restored.orphan };
@@ -297,11 +299,25 @@ async fn spawn(
         core,
         env,
     };
-    let mut driver = new_driver(turn, (log, log_directory), apply_queue, first);
+    let mut driver = new_driver(turn, (log, log_directory), apply_queue, witness, first);
     // A state on disk may be between the parts of a backup, if a membership has changed there.
     driver.machine.replacement.set_applied(applier.current_upload(), now);
     driver.spawn(applier);
     Ok(())
+}
+
+/// Loads the numbers of the witness's records. They are beside the log, or in the data directory if
+/// the log has no directory.
+async fn record_numbers(
+    env: &Env,
+    log_directory: Option<Arc<dyn Files>>,
+) -> Result<RecordNumbers, StorageError> {
+    let files = match (log_directory, &env.site.data_dir) {
+        _ if env.config.witness.is_none() => None,
+        (None, Some(data_dir)) => Some(data_dir.files("")?),
+        (log_directory, _) => log_directory,
+    };
+    RecordNumbers::load(files).await
 }
 
 /// The position of the state with which the node starts, and the other fields of [`Restored`].
@@ -316,6 +332,7 @@ fn new_driver(
     mut turn: Turn,
     (log, log_directory): (LogWriter, Option<Arc<dyn Files>>),
     apply_queue: ApplyQueue,
+    witness: Witnessing,
     first: First,
 ) -> Box<Driver> {
     let directory = Directory::new(&mut turn, log_directory);
@@ -332,7 +349,7 @@ fn new_driver(
         reads: Reads::new(),
         sleep: Sleep::new(env.incarnation),
         snapshots: Snapshots::new(&turn, first.state, first.kind),
-        witness: Witnessing::default(),
+        witness,
         event_loop: EventLoop {
             clock: Clock::new(&*env.runtime, *now, env.config.tick),
             deduplicator: RequestDeduplicator::new(core.term(), Arc::clone(&shared.limits)),

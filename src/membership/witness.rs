@@ -54,15 +54,16 @@ pub enum WitnessStatus {
     /// The cluster has a witness, but this server has no [store](crate::Config::witness). It cannot
     /// continue alone.
     NotConfigured,
-    /// There is no leader, or it has not confirmed that both servers have all commands.
+    /// There is no leader, or it has not confirmed that both servers have all commands and can use
+    /// the store.
     NotReady,
     /// The other server does not find what this leader has written.
     NotShared {
         /// The name of the other server.
         server: String,
     },
-    /// The object is missing or damaged, or the store has ignored the condition of a replacement.
-    /// While both servers work, the leader creates a new object.
+    /// The object is missing, damaged or an old copy, or the store has ignored the condition of a
+    /// replacement. While both servers work, the leader creates a new object.
     Lost {
         /// What is wrong.
         reason: String,
@@ -77,6 +78,9 @@ pub enum WitnessStatus {
         /// The name of the server that may have more commands.
         server: String,
     },
+    /// Two voters have a [store](crate::Config::witness), but an operator has removed the witness.
+    /// A failure of either server stops the cluster.
+    Removed,
 }
 
 /// A sentence without a period.
@@ -84,9 +88,10 @@ impl fmt::Display for WitnessStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ready => f.write_str("the witness is ready"),
-            Self::Alone => {
-                f.write_str("this server works alone; new commands are on one disk only")
-            }
+            Self::Alone => f.write_str(
+                "this server works alone until the other one has kept up for some seconds; \
+                 new commands are on one disk only",
+            ),
             Self::NotAdded => f.write_str(
                 "the witness is not added yet; it needs exactly two voters that work, \
                  the setting on all servers, and a version that is not held",
@@ -94,7 +99,9 @@ impl fmt::Display for WitnessStatus {
             Self::NotConfigured => {
                 f.write_str("the cluster has a witness; call `.witness(…)` on this server")
             }
-            Self::NotReady => f.write_str("the witness is not ready until both servers work"),
+            Self::NotReady => f.write_str(
+                "the witness is not ready until both servers have all commands and can use its store",
+            ),
             Self::NotShared { server } => write!(
                 f,
                 "{server} does not find the object of the witness; \
@@ -104,7 +111,12 @@ impl fmt::Display for WitnessStatus {
             Self::Unreachable { reason } => write!(f, "the witness is unreachable: {reason}"),
             Self::Waits { server } => write!(
                 f,
-                "this server waits for {server}, which may have commands that this server lacks"
+                "this server waits for {server}, which may have commands that this server lacks; \
+                 start it with its data, or, if that data is lost, run `kontiki data recover` here"
+            ),
+            Self::Removed => f.write_str(
+                "the witness was removed, so both servers are needed; \
+                 run `kontiki operator raft add-witness`, or remove the setting",
             ),
         }
     }
@@ -142,9 +154,14 @@ impl Membership {
         self.seat.is_none_or(|seat| seat.state == SeatState::Wanted)
     }
 
+    /// Returns whether the cluster has a witness, or gets a new one instead of a removed one.
+    pub(super) fn keeps_witness(&self) -> bool {
+        self.seat.is_some_and(|seat| seat.state != SeatState::Removed)
+    }
+
     /// Returns whether there are two voters that have a witness, or get a new one.
-    pub(super) fn keeps_pair(&self) -> bool {
-        self.seat.is_some_and(|seat| seat.state != SeatState::Removed) && self.voters().count() == 2
+    pub(crate) fn keeps_pair(&self) -> bool {
+        self.keeps_witness() && self.voters().count() == 2
     }
 
     /// Returns whether the members permit a new witness now.
@@ -200,7 +217,9 @@ impl Membership {
 
     /// Lets the leader add a new witness, if the last one was removed.
     pub(super) fn want_witness(&mut self) -> Result<(), MembershipError> {
-        if self.voters().count() != 2 {
+        // After `RemoveWithWitness`, the second server may not have returned yet.
+        let is_waiting = self.keeps_witness() && self.voters().count() == 1;
+        if self.voters().count() != 2 && !is_waiting {
             return Err(MembershipError::WitnessNeedsPair);
         }
         if let Some(seat) = self.seat.as_mut().filter(|seat| seat.state == SeatState::Removed) {

@@ -349,6 +349,7 @@ fn witness(status: &Status) -> Option<Value> {
         WitnessStatus::NotReady => "not-ready",
         WitnessStatus::NotShared { .. } => "not-shared",
         WitnessStatus::Ready => "ready",
+        WitnessStatus::Removed => "removed",
         WitnessStatus::Unreachable { .. } => "unreachable",
         WitnessStatus::Waits { .. } => "waits",
     };

@@ -1,7 +1,8 @@
 //! Connects the engine with the deputy of the witness. `src/core/witness` has the rules.
 
 use super::{Engine, convert};
-use crate::core::witness::{Deputy, Operation, Outcome, Partner, View};
+use crate::common::id::LogId;
+use crate::core::witness::{Deputy, NonVoter, Operation, Outcome, Partner, View};
 use crate::error::StopReason;
 use crate::transport::{RaftKind, RaftMessage};
 
@@ -38,8 +39,8 @@ impl Engine {
                 return;
             };
             match outcome {
-                // D16.
-                Outcome::Read(record, _) if record.is_final() => {
+                // D16. A learner that has not received the removal yet cannot lead, and continues.
+                Outcome::Read(record, _) if record.is_final() && engine.raw.raft.promotable() => {
                     engine.stop_reason = Some(StopReason::Recovered);
                 }
                 outcome => witness.deputy.handle_outcome(outcome, &view),
@@ -68,6 +69,16 @@ impl Engine {
     }
 
     pub(super) fn note_partner(&mut self, from: u64, message: &RaftMessage) {
+        let is_rejection = message.reject
+            && matches!(message.kind, RaftKind::PreVoteResponse | RaftKind::VoteResponse);
+        // In a joint configuration, the sender may be unable to lead with this server's vote alone.
+        let is_pair = |id| id == from || id == self.raw.raft.id;
+        if is_rejection
+            && self.history.current().has_majority(is_pair)
+            && let Some(witness) = &mut self.witness
+        {
+            witness.deputy.handle_rejection();
+        }
         if let Some(partner) = self.witness.as_mut().and_then(|one| one.partner.as_mut())
             && matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse)
             && message.term == partner.term
@@ -79,7 +90,7 @@ impl Engine {
     /// Shows the deputy the state of the engine, and passes its responses on. Returns whether there
     /// were any. They bypass the checks and the promises of other messages (D8).
     pub(super) fn serve_witness(&mut self) -> bool {
-        // D15.
+        // D15: the old half of a joint configuration may need the witness.
         let Some(id) = self.history.current().witness() else {
             self.witness = None;
             return false;
@@ -93,7 +104,6 @@ impl Engine {
         let view = self.view();
         let Some(Witness { deputy, .. }) = self.witness.as_deref_mut() else { return false };
         deputy.observe(&view);
-        deputy.waits &= self.raw.raft.leader_id == raft::INVALID_ID;
         let responses = std::mem::take(&mut deputy.responses);
         let has_responses = !responses.is_empty();
         for response in responses {
@@ -125,6 +135,17 @@ impl Engine {
         partner.get_or_insert_with(|| Partner::new(raft.term, last, ticks)).observe(matched, last);
     }
 
+    fn non_voter(&self) -> Option<NonVoter> {
+        let log = &self.raw.raft.raft_log;
+        // A committed change that is not applied yet may make this server a voter.
+        if self.raw.raft.promotable() || log.applied < log.committed {
+            return None;
+        }
+        let committed = LogId { term: log.term(log.committed).ok()?, index: log.committed };
+        let last = LogId { term: log.last_term(), index: log.last_index() };
+        Some(NonVoter { committed, last, led_term: self.led_term })
+    }
+
     fn view(&self) -> View {
         let raft = &self.raw.raft;
         let partner = self.witness.as_ref().and_then(|one| one.partner.as_ref());
@@ -133,6 +154,8 @@ impl Engine {
             term: raft.term,
             leads: partner.is_some(),
             campaigns: self.is_campaigning(),
+            knows_leader: raft.leader_id != raft::INVALID_ID,
+            non_voter: self.non_voter(),
             is_saved: self.is_log_durable() && self.vote_barrier <= self.durable,
             durable: raft.raft_log.persisted,
             ..View::default()

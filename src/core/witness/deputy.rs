@@ -31,8 +31,12 @@ pub(crate) struct Deputy {
     age: u64,
     /// Whether the last operation has failed.
     has_failed: bool,
-    /// Whether the witness has refused to vote, because this server may lack entries.
-    pub(crate) waits: bool,
+    /// Whether this process has neither known a leader nor completed a round of pre-votes.
+    is_starting: bool,
+    /// Whether this server no longer votes, and has made sure that the record is not open for it.
+    has_released: bool,
+    /// The record for which the witness has refused to vote, because this server may lack entries.
+    pub(crate) refusal: Option<Record>,
     /// The messages that the engine has not received yet.
     pub(crate) responses: Vec<RaftMessage>,
 }
@@ -55,6 +59,9 @@ pub(crate) struct View {
     pub(crate) term: u64,
     pub(crate) leads: bool,
     pub(crate) campaigns: bool,
+    pub(crate) knows_leader: bool,
+    /// Exists if this server votes in neither half of its newest committed membership.
+    pub(crate) non_voter: Option<NonVoter>,
     /// Whether the term, the vote and the whole log are durable.
     pub(crate) is_saved: bool,
     /// The last durable entry.
@@ -65,10 +72,21 @@ pub(crate) struct View {
     pub(crate) other: u64,
     /// Whether the other server responds and acknowledges new entries.
     pub(crate) other_works: bool,
-    /// Whether it has done so for a while, lacks few entries, and knows the membership.
+    /// Whether it works and lacks few entries, so that commits would continue without the witness.
+    pub(crate) other_is_current: bool,
+    /// Whether it has worked for a while, lacks few entries, and knows the membership.
     pub(crate) other_keeps_up: bool,
     /// Whether it has stored the commit of the membership.
     pub(crate) other_knows_members: bool,
+}
+
+/// The log of a learner or a removed server, which may have been a voter.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NonVoter {
+    pub(crate) committed: LogId,
+    pub(crate) last: LogId,
+    /// The last term in which this process has led, or 0.
+    pub(crate) led_term: u64,
 }
 
 /// An operation on the object.
@@ -82,6 +100,7 @@ pub(crate) enum Operation {
 #[derive(Debug)]
 pub(crate) enum Outcome {
     /// There was an error, no response or no valid record, or a replacement has returned `false`.
+    /// A record with a lower number than this server has seen is not valid (D13).
     Unknown,
     Read(Record, String),
     Replaced,
@@ -104,7 +123,9 @@ impl Deputy {
             pause: 0,
             age: 0,
             has_failed: false,
-            waits: false,
+            is_starting: true,
+            has_released: false,
+            refusal: None,
             responses: Vec::new(),
         }
     }
@@ -112,7 +133,7 @@ impl Deputy {
     pub(crate) fn tick(&mut self, view: &View) {
         self.age += 1;
         self.pause = self.pause.saturating_sub(1);
-        // D7.
+        // D7: a candidate that forgets its own vote in a crash could give it to the other server.
         if let Some((_, ticks)) = self.request.as_mut().filter(|_| view.is_saved) {
             *ticks = ticks.saturating_sub(1);
         }
@@ -121,13 +142,22 @@ impl Deputy {
     /// Takes a message of the engine to the witness. Entries are acknowledged without one.
     pub(crate) fn handle_message(&mut self, message: RaftMessage, view: &View) {
         match message.kind {
+            // D18: after a power failure of both servers, this disk may have lost writes. The other
+            // server gets a whole round to start, connect and object.
+            RaftKind::PreVote if self.is_starting => self.is_starting = false,
             RaftKind::PreVote | RaftKind::Vote => self.request = Some((message, WAIT_FOR_OTHER)),
-            // D8.
+            // D8: while the record is closed, the other server may have been elected.
             RaftKind::Heartbeat if self.is_open(view) => {
                 self.respond(RaftKind::HeartbeatResponse, message.term).context = message.context;
             }
             _ => {}
         }
+    }
+
+    /// Drops the request for a vote, because the other server has rejected it (D18). That server
+    /// may have commands that the witness lacks, and needs only this one's vote to lead.
+    pub(crate) fn handle_rejection(&mut self) {
+        self.request = None;
     }
 
     /// Follows the engine, and acknowledges its new entries. Call this after each input.
@@ -138,11 +168,14 @@ impl Deputy {
         if !view.campaigns {
             self.request = None;
         }
-        // D1.
+        self.is_starting &= !view.knows_leader;
+        self.has_released &= !view.campaigns;
+        self.refusal.take_if(|_| view.knows_leader);
+        // D1: unless the record is open, the other server gets the vote without these entries.
         let State::Open { is_closing } = self.state(view) else { return };
         let is_closing = view.other_works && (is_closing || view.other_keeps_up);
         self.state = State::Open { is_closing };
-        // D4.
+        // D4: after a crash, this server gets the vote, so it must have what the witness has.
         let last = view.durable;
         if !is_closing && last >= view.first && last > self.acked {
             self.acked = last;
@@ -163,6 +196,11 @@ impl Deputy {
         self.is_open(view) || self.highest > 0 && !self.has_failed
     }
 
+    /// Returns whether this process has led, no longer votes, and may have left the record open.
+    pub(crate) fn must_release(&self, view: &View) -> bool {
+        !self.has_released && view.non_voter.is_some_and(|own| own.led_term > 0)
+    }
+
     /// Returns the next operation. The outcome of the previous one must have been reported.
     /// `attempt` is new for each call, and `check_ticks` is the time between two regular checks.
     pub(crate) fn next_operation(
@@ -172,6 +210,10 @@ impl Deputy {
         check_ticks: u64,
     ) -> Option<Operation> {
         let is_fresh = std::mem::take(&mut self.is_fresh);
+        if let Some(own) = view.non_voter {
+            let read = self.known.take().filter(|_| is_fresh);
+            return self.release(read, own, view.term, attempt);
+        }
         if self.pause > 0 || !self.has_work(view, self.has_failed || self.age >= check_ticks) {
             return None;
         }
@@ -184,7 +226,7 @@ impl Deputy {
             true => self.lead(&old, view)?,
             false => self.vote(&old, view)?,
         };
-        // D10.
+        // D10: if a content returned, so would its tag, and a late write could succeed.
         let (number, term, server) = (self.highest + 1, view.term, self.own_id);
         let record = Record { number, attempt, term, server, end, is_open };
         // D5: from now on, the record may change at any time, also much later.
@@ -196,13 +238,13 @@ impl Deputy {
     pub(crate) fn handle_outcome(&mut self, outcome: Outcome, view: &View) {
         self.has_failed = matches!(outcome, Outcome::Unknown);
         let confirmed = match outcome {
-            // D6.
+            // D6: the replacement may be lost, or take effect later.
             Outcome::Unknown => None,
             Outcome::Replaced => self.written.take(),
             Outcome::Read(record, tag) => {
                 self.highest = self.highest.max(record.number);
                 (self.known, self.is_fresh) = (Some((record, tag)), true);
-                // D6.
+                // D6: an earlier open record proves nothing, because a close may be on its way.
                 self.written.take_if(|written| *written == record)
             }
         };
@@ -233,9 +275,9 @@ impl Deputy {
             _ if !view.leads => self.request.iter().any(|(_, ticks)| *ticks == 0),
             State::Open { .. } => is_check_due || !self.stays_open(view),
             _ if !view.other_works => true,
-            // D12.
+            // D12: the check moves the end, so that an old image of a disk gets no vote.
             State::Closed { .. } => is_check_due && self.may_close(view),
-            // D9.
+            // D9: a late write of an earlier term could open a record that seems closed.
             State::Unknown => self.may_close(view),
         }
     }
@@ -246,7 +288,7 @@ impl Deputy {
         !(is_closing && self.may_close(view))
     }
 
-    /// D3.
+    /// Returns whether the other server could lead with all that the witness has acknowledged (D3).
     fn may_close(&self, view: &View) -> bool {
         let needed = self.acked.max(view.first);
         view.other_works && view.other_knows_members && view.other.min(view.durable) >= needed
@@ -254,14 +296,14 @@ impl Deputy {
 
     /// Returns the end of the record that replaces `old`, and whether it is open.
     fn lead(&mut self, old: &Record, view: &View) -> Option<(LogId, bool)> {
-        // D11.
+        // D11: the other server may lead with this record, so this leader steps down.
         if old.term > view.term {
             self.respond(RaftKind::AppendResponse, old.term);
             return None;
         }
         let is_own = old.is_open && (old.term, old.server) == (view.term, self.own_id);
-        // D13.
-        if self.stays_open(view) && is_own && old.number == self.highest {
+        // The regular check of an open record only reads it.
+        if self.stays_open(view) && is_own {
             self.age = 0;
             return None;
         }
@@ -273,18 +315,14 @@ impl Deputy {
 
     /// Responds to the request for a vote, or returns the record that is the vote.
     fn vote(&mut self, old: &Record, view: &View) -> Option<(LogId, bool)> {
-        // D13.
-        if old.number < self.highest {
-            (self.known, self.pause) = (None, self.pause_ticks());
-            return None;
-        }
         let (request, _) = self.request.as_ref()?;
-        // D2.
+        // D2: the server of an open record may have committed entries after its end.
         let may_follow = !old.is_open || old.server == self.own_id;
-        self.waits = !may_follow || request.log_id < old.end;
-        let is_granted = !self.waits && request.term > old.term;
+        let waits = !may_follow || request.log_id < old.end;
+        self.refusal = waits.then_some(*old);
+        let is_granted = !waits && request.term > old.term;
         let kind = match request.kind {
-            // D7.
+            // D7: both servers may read the same record, but only one can replace it.
             RaftKind::Vote if is_granted => return Some((old.end, true)),
             RaftKind::Vote => RaftKind::VoteResponse,
             _ => RaftKind::PreVoteResponse,
@@ -296,6 +334,34 @@ impl Deputy {
             (self.known, self.pause) = (None, self.pause_ticks());
         }
         None
+    }
+
+    /// Closes a record that is open for this server, which can no longer lead (D17). The remaining
+    /// servers would otherwise never get the vote. `read` is the record, if it was read just now.
+    fn release(
+        &mut self,
+        read: Option<(Record, String)>,
+        own: NonVoter,
+        term: u64,
+        attempt: u64,
+    ) -> Option<Operation> {
+        let Some((old, tag)) = read else {
+            return (!self.has_released).then_some(Operation::Read);
+        };
+        // A learner whose log ends before the term of the record is an old image of the voter. It
+        // does not know which entries the witness has.
+        if !old.is_open || old.server != self.own_id || own.committed.term < old.term {
+            self.has_released = true;
+            return None;
+        }
+        // The end must cover each entry that was committed with the witness. Only the leader of the
+        // record's term has counted its acknowledgements, and that leader stored its commit index
+        // when it stepped down. A successor has this entry. If a restarted server has followed a
+        // later leader, its commit index may be lower, but its log still has all these entries.
+        let end = if [term, own.led_term].contains(&old.term) { own.committed } else { own.last };
+        let (number, end) = (self.highest + 1, end.max(old.end));
+        let record = Record { number, attempt, end, is_open: false, ..old };
+        Some(Operation::Replace { tag, record })
     }
 
     fn pause_ticks(&self) -> u64 {

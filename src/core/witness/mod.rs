@@ -31,19 +31,26 @@
 //! - D11: a leader never replaces a record of a later term. Otherwise, two leaders commit.
 //! - D12: the regular check of a closed record moves its end. Otherwise, an old image of a disk
 //!   gets the vote.
-//! - D13: a lower number than a known one is an old read or a restored object. A candidate reads
-//!   again, and a leader replaces it.
-//! - D14: a lost object is never created again, because it would forget that a server has worked
-//!   alone. Only a new witness gets a new object (`src/driver/witness`).
+//! - D13: a lower number than this server has seen, also before a restart, is an old read or an old
+//!   copy of the object. It grants nothing, and no record replaces it (`src/driver/witness`).
+//!   Otherwise, one server leads with the copy, and the other one with the original.
+//! - D14: an object is created once, in one place. A lost one would forget that a server has worked
+//!   alone, and one below a mount point would stay valid. Each creation has a new witness.
 //! - D15: the witness responds while it votes in either half of a joint configuration. Otherwise,
 //!   one failure during its removal stops the cluster.
-//! - D16: a [final](Record::is_final) record stops the node.
+//! - D16: a [final](Record::is_final) record stops a voter. The leader writes it when all voters
+//!   have stored the removal of the witness. Otherwise, an old image of a disk gets the vote at any
+//!   later time. Before, a voter may still need the witness, and would stop.
+//! - D17: a server that no longer votes closes a record that is open for it. Otherwise, the
+//!   remaining pair tolerates no failure.
+//! - D18: the witness stays silent if the other server rejects the candidate, and in the first round
+//!   of pre-votes after a start. Otherwise, it elects a disk that has lost its last writes.
 
 mod deputy;
 mod partner;
 mod record;
 
-pub(super) use self::deputy::{Deputy, View};
+pub(super) use self::deputy::{Deputy, NonVoter, View};
 pub(crate) use self::deputy::{Operation, Outcome, State};
 pub(super) use self::partner::Partner;
 pub(crate) use self::record::{ObjectId, Record};
@@ -71,14 +78,31 @@ impl Core {
         self.engine.deputy().map_or(State::Unknown, |(deputy, view)| deputy.state(&view))
     }
 
-    /// Returns whether the witness refuses to elect this server, because it may lack entries.
-    pub(crate) fn waits_for_partner(&self) -> bool {
-        self.engine.deputy().is_some_and(|(deputy, _)| deputy.waits)
+    /// Returns the record for which the witness refuses to elect this server.
+    pub(crate) fn witness_refusal(&self) -> Option<Record> {
+        self.engine.deputy()?.0.refusal
+    }
+
+    /// Returns whether this former leader may still have to close the record (D17).
+    pub(crate) fn must_release_witness(&self) -> bool {
+        self.engine.deputy().is_some_and(|(deputy, view)| deputy.must_release(&view))
+    }
+
+    /// Returns whether this leader would continue to commit without its witness, and the other
+    /// server has worked for a while. That server may respond although its disk hangs, or while it
+    /// receives a snapshot.
+    pub(crate) fn partner_keeps_up(&self) -> bool {
+        self.engine.deputy().is_none_or(|(_, view)| view.other_keeps_up)
     }
 
     /// Records whether the other server has found the object, so that it could get the vote.
     pub(crate) fn set_witness_shared(&mut self, is_shared: bool) {
         self.is_witness_shared = is_shared;
+    }
+
+    /// Returns whether this leader has a witness, and commits only because of it.
+    pub(super) fn is_partner_behind(&self) -> bool {
+        self.engine.deputy().is_some_and(|(_, view)| !view.other_is_current)
     }
 
     pub(super) fn is_witness_reachable(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Judges whether the other server of a pair works. In a joint configuration, there may be two.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::deputy::View;
 
@@ -14,8 +14,8 @@ pub(crate) struct Partner {
     /// The ticks since the leader has begun to observe.
     ticks: u64,
     servers: BTreeMap<u64, Server>,
-    /// The last entry of the leader, at most a quarter of an election timeout ago.
-    recent: u64,
+    /// The last entry of the leader at each tick within the [limit](Self::limit), oldest first.
+    recent: VecDeque<u64>,
     /// The last tick at which the other server did not work.
     failed_at: Option<u64>,
     /// For how many election timeouts it must work after that. It grows if the link flaps.
@@ -36,14 +36,15 @@ impl Partner {
     /// `last` is the last entry of the leader.
     pub(crate) fn new(term: u64, last: u64, election_ticks: u64) -> Self {
         let (servers, failed_at) = (BTreeMap::new(), None);
-        let (first, recent) = (last, last);
+        let (first, recent) = (last, VecDeque::from([last]));
         Self { term, election_ticks, first, ticks: 0, servers, recent, failed_at, probation: 1 }
     }
 
     pub(crate) fn tick(&mut self, last: u64) {
         self.ticks += 1;
-        if self.ticks.is_multiple_of(self.election_ticks.div_ceil(4)) {
-            self.recent = last;
+        self.recent.push_back(last);
+        if self.recent.len() as u64 > self.limit() {
+            self.recent.pop_front();
         }
     }
 
@@ -83,17 +84,26 @@ impl Partner {
         view.other = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
         view.other_works = self.works();
         view.other_knows_members = self.servers.values().all(|one| one.commit >= members);
-        view.other_keeps_up = is_steady && view.other >= self.recent && view.other_knows_members;
+        // With a lower limit than that of `works`, a pair on a distant link would never close the
+        // record again: while the witness acknowledges entries, nothing slows the leader down.
+        let lacks_few = self.recent.front().is_some_and(|recent| view.other >= *recent);
+        view.other_is_current = view.other_works && lacks_few;
+        view.other_keeps_up = is_steady && view.other_is_current && view.other_knows_members;
     }
 
-    /// The limit is below an election timeout, after which a leader without a quorum steps down.
     /// A server that only responds, or is far behind a new leader, would stop all writes.
     fn works(&self) -> bool {
-        let is_recent = |tick| self.ticks - tick < (self.election_ticks * 7 / 10).max(2);
+        let is_recent = |tick| self.ticks - tick < self.limit();
         self.servers.values().all(|one| {
             is_recent(one.heard_at.min(one.advanced_at))
                 && (one.matched >= self.first || is_recent(0))
         })
+    }
+
+    /// Returns the ticks for which the other server may be silent or behind. They are less than an
+    /// election timeout, after which a leader without a quorum steps down.
+    fn limit(&self) -> u64 {
+        (self.election_ticks * 7 / 10).max(2)
     }
 }
 

@@ -1,111 +1,92 @@
-//! Runs the operations on the store of the witness, one at a time, and adds or exchanges the
-//! witness. The core decides what to read and write (`src/core/witness`).
+//! Runs the operations on the store of the witness, one at a time. The core decides which records
+//! to write (`src/core/witness`).
 //!
-//! A process first tests the store (`object.rs`). A leader that needs a new witness creates its
-//! object, waits until the other server has found it (`sharing.rs`), and then changes the members.
+//! A process first tests the store (`object.rs`). Each voter then reads the object regularly, so
+//! that the status shows a failed store (`health.rs`), and stores its number (`numbers.rs`). The
+//! leader adds, exchanges and retires the witness (`exchange.rs`).
 
+mod exchange;
+mod health;
+pub(super) mod numbers;
 pub(super) mod object;
 pub(super) mod sharing;
 mod status;
 
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::select;
 
+use self::exchange::{Retirement, Successor, cancel_without_store};
+use self::health::Health;
+use self::numbers::RecordNumbers;
 use self::object::{Problem, Store};
 use self::sharing::{Sharing, WitnessMessage};
-use super::messages::{ChangeRequest, Next, Responder};
+use super::messages::Next;
 use super::turn::Turn;
 use crate::common::id::NodeId;
-use crate::core::witness::{ObjectId, Outcome, State};
-use crate::membership::{Change, ChangeOptions, Member, WitnessStatus};
+use crate::core::witness::{ObjectId, Operation, Outcome, State};
+use crate::membership::WitnessStatus;
 use crate::runtime::BoxFuture;
 
 #[derive(Default)]
 pub(super) struct Witnessing {
     /// The event loop polls it. A job would delay the shutdown while the store hangs.
-    operation: Option<(Purpose, BoxFuture<'static, Result<Outcome, Problem>>)>,
+    operation: Option<Pending>,
     is_tested: bool,
-    /// The result of the last operation on the store or on the object of the witness.
-    problem: Option<Problem>,
-    /// The number of failures since the last successful replacement, or the last quiet time.
-    failures: u32,
-    /// The first tick at which the next operation may start.
-    resume_at: u64,
+    health: Health,
+    numbers: RecordNumbers,
     /// The number of attempts that this process has drawn.
     attempts: u64,
     /// The witness of the membership at the last tick.
     current: Option<u64>,
+    /// The tick at which this server has last used the object of the current witness.
+    used_at: u64,
     successor: Option<Successor>,
+    retirement: Option<Retirement>,
     sharing: Sharing,
 }
 
+type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>);
+
+/// Why an operation runs. The first number is the id of a witness.
 #[derive(Clone, Copy)]
 enum Purpose {
     Create(u64),
-    Deputy(u64),
-    /// A witness, and the attempt that its record should have.
+    /// An operation of the core, with the number of the record that it writes.
+    Deputy(u64, Option<u64>),
+    /// A follower looks for the attempt that the leader has reported.
     Find(u64, u64),
+    Retire(u64),
     Test,
-}
-
-/// A new witness that this leader prepares.
-#[derive(Clone, Copy)]
-struct Successor {
-    id: u64,
-    attempt: u64,
-    term: u64,
-    /// The tick at which its object was created.
-    created_at: Option<u64>,
-    /// Whether the other server has found the object.
-    is_found: bool,
+    /// The leader looks for the object that it has created.
+    Verify(u64),
+    /// The regular read.
+    Watch(u64),
 }
 
 impl Witnessing {
+    pub(super) fn new(numbers: RecordNumbers) -> Self {
+        Self { numbers, ..Self::default() }
+    }
+
     /// Starts the next operation, if one is due. Call this in each turn.
     pub(super) fn start_operation(&mut self, turn: &mut Turn, cx: &mut Context<'_>) {
-        if turn.env.config.witness.is_none()
-            || self.operation.is_some()
-            || turn.core.ticks() < self.resume_at
-        {
+        if turn.env.config.witness.is_none() || turn.core.ticks() < self.health.resume_at {
             return;
         }
-        self.operation = self.next_operation(turn);
-        if self.operation.is_some() {
+        let next = match self.operation {
+            None => self.next_operation(turn),
+            // These must not delay a failover, and can be repeated at any time.
+            Some((Purpose::Retire(_) | Purpose::Watch(_), _)) => self.serve_core(turn),
+            Some(_) => None,
+        };
+        if next.is_some() {
+            self.operation = next;
             // The next turn polls it.
             cx.waker().wake_by_ref();
         }
-    }
-
-    fn next_operation(
-        &mut self,
-        turn: &mut Turn,
-    ) -> Option<(Purpose, BoxFuture<'static, Result<Outcome, Problem>>)> {
-        let (members, done) = (turn.core.membership(), |()| Outcome::Replaced);
-        let witness = members.witness();
-        if !self.is_tested {
-            let is_needed = witness.is_some() || members.wants_witness() && members.index() > 0;
-            let (store, id) = open(turn, 0).filter(|_| is_needed)?;
-            let test = async move { store.test(id.cluster).await.map(done) };
-            return Some((Purpose::Test, test.boxed()));
-        }
-        let (attempt, check_ticks) = (self.new_attempt(turn), check_ticks(turn));
-        let successor = self.successor.filter(|new| new.created_at.is_none());
-        // A lost object is read again and again, so its successor takes every other turn.
-        if let Some(new) = successor.filter(|_| witness.is_none() || self.failures % 2 == 1) {
-            let (store, id) = open(turn, new.id)?;
-            let create = async move { store.create(id, new.attempt).await.map(done) };
-            return Some((Purpose::Create(new.id), create.boxed()));
-        }
-        if let Some(work) = turn.core.take_witness_operation(attempt, check_ticks) {
-            let (store, id) = open(turn, witness?)?;
-            let execute = async move { store.execute(id, work).await };
-            return Some((Purpose::Deputy(id.witness), execute.boxed()));
-        }
-        let (witness, attempt) = self.sharing.take_wanted()?;
-        let (store, id) = open(turn, witness)?;
-        let read = async move { store.read(id).await.map(|(one, _, tag)| Outcome::Read(one, tag)) };
-        Some((Purpose::Find(witness, attempt), read.boxed()))
     }
 
     /// Returns whether an operation has ended.
@@ -115,92 +96,59 @@ impl Witnessing {
             return false;
         };
         self.operation = None;
-        self.note_result(turn, purpose, &result);
-        match purpose {
-            Purpose::Create(id) => {
-                if let Some(new) = self.successor.as_mut().filter(|new| new.id == id) {
-                    new.created_at = result.is_ok().then(|| turn.core.ticks());
-                }
-            }
-            // D14: a missing object is an unknown outcome like any other.
-            Purpose::Deputy(id) => {
-                turn.core.handle_witness_outcome(id, result.unwrap_or(Outcome::Unknown));
-            }
-            Purpose::Find(id, attempt) => {
-                let is_found =
-                    matches!(result, Ok(Outcome::Read(one, _)) if one.attempt == attempt);
-                self.sharing.handle_read(turn, (id, attempt), is_found);
-            }
-            Purpose::Test if result.is_ok() => self.is_tested = true,
-            Purpose::Test => self.sharing.refuse(turn),
-        }
+        self.handle_result(turn, purpose, result);
         true
     }
 
-    /// Records the problem, and pauses after repeated failures.
-    fn note_result(&mut self, turn: &Turn, purpose: Purpose, result: &Result<Outcome, Problem>) {
-        let (now, timeout) = (turn.core.ticks(), turn.env.ticks.election as u64);
-        let witness = turn.core.membership().witness();
-        let is_current = match purpose {
-            Purpose::Create(_) => witness.is_none(),
-            Purpose::Deputy(id) | Purpose::Find(id, _) => witness.is_none_or(|own| own == id),
-            Purpose::Test => true,
+    /// Closes the record before a former leader shuts down (D17). Applications stop a server as
+    /// soon as it is removed, and the remaining pair could not get the vote without it.
+    pub(super) async fn release(&mut self, turn: &mut Turn) {
+        if turn.env.config.witness.is_none() || !turn.core.must_release_witness() {
+            return;
+        }
+        let deadline = turn.env.runtime.now() + turn.env.config.request_timeout / 2;
+        let deadline = turn.env.runtime.timer(deadline);
+        let operations = async {
+            self.operation = None;
+            for _ in 0..MAX_RELEASE_OPERATIONS {
+                let Some((purpose, operation)) = self.serve_core(turn) else { return };
+                let result = operation.await;
+                self.handle_result(turn, purpose, result);
+            }
         };
-        if is_current {
-            self.problem = result.as_ref().err().cloned();
-        }
-        match result {
-            Ok(Outcome::Read(..)) => {}
-            Ok(Outcome::Replaced) => self.failures = 0,
-            Err(Problem::IgnoresConditions) => {
-                (self.is_tested, self.problem) = (false, Some(Problem::IgnoresConditions));
-                self.resume_at = now + QUIET_TIMEOUTS * timeout;
-            }
-            Ok(Outcome::Unknown) | Err(_) => {
-                // The first rejection is normal: the other server has replaced the record.
-                let pause = (1_u64 << self.failures.min(16)) - 1;
-                self.resume_at = now + pause.min(timeout);
-                self.failures = self.failures.wrapping_add(1);
-                if result.is_err() {
-                    self.sharing.handle_failure();
-                }
-            }
-        }
+        select(Box::pin(operations), deadline).await;
     }
 
     /// Returns the next change of the witness, if this leader should make one.
     pub(super) fn tick(&mut self, turn: &mut Turn) -> Next {
         let witness = turn.core.membership().witness();
         if witness.is_none() && self.current.is_none() && turn.env.config.witness.is_none() {
-            return Next::Nothing;
+            return cancel_without_store(turn);
         }
         if std::mem::replace(&mut self.current, witness) != witness && self.is_tested {
-            // It was that of another object.
-            self.problem = None;
+            self.health.clear_problem();
         }
-        if turn.core.ticks() > self.resume_at + QUIET_TIMEOUTS * turn.env.ticks.election as u64 {
-            self.failures = 0;
-        }
+        self.health.tick(turn.core.ticks(), turn.env.ticks.election as u64);
+        self.numbers.tick(turn.core.ticks(), watch_ticks(turn));
+        self.note_removal(turn);
         self.select_successor(turn);
         let was_ready = turn.shared.status.get(|one| one.witness == Some(WitnessStatus::Ready));
-        let is_replacing = matches!(self.operation, Some((Purpose::Deputy(_), _)));
-        if was_ready && is_replacing && turn.core.is_leader() && self.failures == 0 {
+        let is_replacing = matches!(self.operation, Some((Purpose::Deputy(..), _)));
+        if was_ready && is_replacing && turn.core.is_leader() && self.health.failures == 0 {
             // Otherwise, each regular check would change the status twice.
             return Next::Nothing;
         }
-        self.publish(turn);
-        let is_ready = self.status(turn) == Some(WitnessStatus::Ready);
+        let is_ready = self.publish(turn) == Some(WitnessStatus::Ready);
         turn.core.set_witness_shared(is_ready);
-        match (self.successor, witness) {
-            (Some(new), _) if new.created_at.is_some() => return self.add(turn, new),
-            (_, Some(id)) if turn.core.is_leader() => {
-                let attempt = match turn.core.witness_state() {
-                    State::Closed { attempt } => attempt,
-                    _ => 0,
-                };
-                self.sharing.report(turn, id, attempt, is_ready);
-            }
-            _ => {}
+        if let Some(next) = self.add_successor(turn) {
+            return next;
+        }
+        if let Some(id) = witness.filter(|_| turn.core.is_leader()) {
+            let attempt = match turn.core.witness_state() {
+                State::Closed { attempt } => attempt,
+                _ => 0,
+            };
+            self.sharing.report(turn, id, attempt, is_ready);
         }
         Next::Nothing
     }
@@ -209,46 +157,132 @@ impl Witnessing {
         self.sharing.handle_message(turn, from, one, check_ticks(turn));
     }
 
-    /// Begins or ends the preparation of a new witness. Only a pair that works can change it.
-    fn select_successor(&mut self, turn: &Turn) {
-        let (core, members) = (&turn.core, turn.core.membership());
-        let is_lost = members.has_witness() && self.problem.as_ref().is_some_and(Problem::is_lost);
-        // An id that the membership has had is never used again (D14).
-        self.successor = self.successor.filter(|new| {
-            new.term == core.term()
-                && members.newest_witness() != Some(new.id)
-                && (members.wants_witness() || members.has_witness() && self.problem.is_some())
-        });
-        let works = |voter: &Member| core.is_reachable(voter.id.raft_id());
-        if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
-            self.successor = None;
-        } else if self.successor.is_none() && self.is_tested && (is_lost || members.wants_witness())
-        {
-            let (id, attempt) = (turn.env.runtime.random() | 1 << 63, self.new_attempt(turn));
-            let term = core.term();
-            self.successor =
-                Some(Successor { id, attempt, term, created_at: None, is_found: false });
+    fn next_operation(&mut self, turn: &mut Turn) -> Option<Pending> {
+        let members = turn.core.membership();
+        let is_needed =
+            members.witness().is_some() || members.wants_witness() && members.index() > 0;
+        // With a read-only store, each pre-vote would succeed, and each vote would raise the term.
+        let must_write = self.health.cannot_write() && !turn.core.is_leader();
+        if !self.is_tested || must_write {
+            return if is_needed { test(turn) } else { self.retire(turn) };
+        }
+        (self.prepare_successor(turn))
+            .or_else(|| self.serve_core(turn))
+            .or_else(|| self.find(turn))
+            .or_else(|| self.retire(turn))
+            .or_else(|| self.watch(turn))
+    }
+
+    fn serve_core(&mut self, turn: &mut Turn) -> Option<Pending> {
+        let members = turn.core.membership();
+        let witness = members.witness().filter(|_| self.is_tested)?;
+        // A server that has only heard of its removal still campaigns. The final record would stop
+        // it, although the application may want to let it join again.
+        if turn.core.leader() == 0 && is_voter(turn) && turn.shared.check_member().is_err() {
+            return None;
+        }
+        let attempt = self.new_attempt(turn);
+        let work = turn.core.take_witness_operation(attempt, check_ticks(turn))?;
+        let number = match &work {
+            Operation::Read => None,
+            Operation::Replace { record, .. } => Some(record.number),
+        };
+        self.execute(turn, Purpose::Deputy(witness, number), witness, work)
+    }
+
+    fn find(&mut self, turn: &Turn) -> Option<Pending> {
+        // The report is from the time before this server's election.
+        let (witness, attempt) = self.sharing.take_wanted().filter(|_| !turn.core.is_leader())?;
+        self.execute(turn, Purpose::Find(witness, attempt), witness, Operation::Read)
+    }
+
+    /// Reads the object regularly, and repeats that until a problem has ended.
+    fn watch(&self, turn: &Turn) -> Option<Pending> {
+        let witness = turn.core.membership().witness()?;
+        let is_due = self.health.problem.is_some()
+            || turn.core.ticks() >= self.used_at.saturating_add(watch_ticks(turn));
+        if !is_due || !is_voter(turn) || turn.shared.check_member().is_err() {
+            return None;
+        }
+        match self.health.cannot_write() {
+            true => test(turn),
+            false => self.execute(turn, Purpose::Watch(witness), witness, Operation::Read),
         }
     }
 
-    /// Makes the next change towards a new witness, once the other server has found its object.
-    fn add(&mut self, turn: &mut Turn, mut new: Successor) -> Next {
-        self.sharing.report(turn, new.id, new.attempt, false);
-        new.is_found |= self.sharing.is_shared(turn, new.id) == Some(true);
-        // The object may be below a folder that was mounted since. No witness has used it yet.
-        let patience = CREATION_TIMEOUTS * turn.env.ticks.election as u64;
-        new.created_at.take_if(|at| !new.is_found && turn.core.ticks() > *at + patience);
-        self.successor = Some(new);
-        if !new.is_found {
-            return Next::Nothing;
+    fn execute(&self, turn: &Turn, why: Purpose, witness: u64, work: Operation) -> Option<Pending> {
+        let ((store, id), highest) = (open(turn, witness)?, self.numbers.highest(witness));
+        Some((why, async move { store.execute(id, work, highest).await }.boxed()))
+    }
+
+    fn handle_result(&mut self, turn: &mut Turn, why: Purpose, result: Result<Outcome, Problem>) {
+        if let Purpose::Retire(id) = why {
+            // The store of a removed witness may be gone for good, which is no problem.
+            return self.retired(turn, id, matches!(result, Ok(Outcome::Replaced)));
         }
-        let witness = Some(turn.core.membership().next_witness_step(new.id));
-        Next::Change(ChangeRequest {
-            change: Change::AddWitness,
-            options: ChangeOptions { witness, ..ChangeOptions::default() },
-            responder: Responder::None,
-            deadline: turn.now + turn.env.config.request_timeout,
-        })
+        self.note_health(turn, why, &result);
+        match (why, &result) {
+            (Purpose::Deputy(id, Some(number)), Ok(Outcome::Replaced)) => {
+                self.numbers.note(id, number)
+            }
+            (
+                Purpose::Deputy(id, _) | Purpose::Find(id, _) | Purpose::Watch(id),
+                Ok(Outcome::Read(one, _)),
+            ) => {
+                self.numbers.note(id, one.number);
+            }
+            _ => {}
+        }
+        // D14: a missing object is an unknown outcome like any other.
+        let (is_ok, outcome) = (result.is_ok(), result.unwrap_or(Outcome::Unknown));
+        match (why, outcome) {
+            (Purpose::Create(id) | Purpose::Verify(id), _) => {
+                self.successor_prepared(turn, id, is_ok)
+            }
+            (Purpose::Deputy(id, _), outcome) => turn.core.handle_witness_outcome(id, outcome),
+            (Purpose::Find(id, attempt), outcome) => {
+                let number = match outcome {
+                    Outcome::Read(record, _) if record.attempt == attempt => Some(record.number),
+                    _ => None,
+                };
+                self.sharing.handle_read(turn, (id, attempt), number);
+            }
+            (Purpose::Test, _) if is_ok => self.is_tested = true,
+            (Purpose::Test, _) => self.sharing.refuse(turn),
+            // The core reads the record again before it uses the tag.
+            (Purpose::Watch(_), Outcome::Read(record, _)) if !record.is_final() => {}
+            // A leader must not count a failed witness in a change, and stops at a final record.
+            (Purpose::Watch(id), outcome) if turn.core.is_leader() => {
+                turn.core.handle_witness_outcome(id, outcome);
+            }
+            (Purpose::Retire(_) | Purpose::Watch(_), _) => {}
+        }
+    }
+
+    fn note_health(&mut self, turn: &Turn, purpose: Purpose, result: &Result<Outcome, Problem>) {
+        let (now, witness) = (turn.core.ticks(), turn.core.membership().witness());
+        let is_current = match purpose {
+            Purpose::Create(_) => witness.is_none(),
+            Purpose::Deputy(id, _) | Purpose::Watch(id) => witness == Some(id),
+            Purpose::Find(id, _) => witness.is_none_or(|own| own == id),
+            Purpose::Retire(_) | Purpose::Verify(_) => false,
+            Purpose::Test => true,
+        };
+        if is_current {
+            let is_write = matches!(purpose, Purpose::Deputy(_, Some(_)))
+                || matches!((purpose, result), (Purpose::Test, Ok(_)));
+            self.health.note_problem(result, is_write);
+            self.used_at = now;
+            if result.is_err() {
+                self.sharing.handle_failure();
+            }
+        }
+        if matches!((purpose, result), (Purpose::Watch(_), Ok(Outcome::Read(..)))) {
+            // The failed reads of an outage must not delay the next failover.
+            self.health.failures = 0;
+        }
+        self.is_tested &= !matches!(result, Err(Problem::IgnoresConditions));
+        self.health.note_result(result, now, turn.env.ticks.election as u64);
     }
 
     /// Returns a number that is not 0, and that no other process draws.
@@ -258,6 +292,12 @@ impl Witnessing {
     }
 }
 
+fn test(turn: &Turn) -> Option<Pending> {
+    let (store, id) = open(turn, 0)?;
+    let test = async move { store.test(id.cluster).await.map(|()| Outcome::Replaced) };
+    Some((Purpose::Test, test.boxed()))
+}
+
 fn open(turn: &Turn, witness: u64) -> Option<(Store, ObjectId)> {
     let (config, cluster) = (&turn.env.config, turn.shared.local().cluster);
     let (runtime, timeout) = (turn.env.runtime.clone(), config.election_timeout);
@@ -265,14 +305,30 @@ fn open(turn: &Turn, witness: u64) -> Option<(Store, ObjectId)> {
     (!cluster.is_nil()).then_some((store, ObjectId { cluster, witness }))
 }
 
+/// Returns whether this server votes in either half of its membership.
+fn is_voter(turn: &Turn) -> bool {
+    let members = turn.core.membership();
+    members.is_voter(turn.env.id) || members.outgoing.contains_key(&turn.env.id)
+}
+
 /// Returns the ticks between two regular checks.
 fn check_ticks(turn: &Turn) -> u64 {
+    ticks(turn, turn.env.config.check_witness_every)
+}
+
+/// Returns the ticks between two regular reads.
+fn watch_ticks(turn: &Turn) -> u64 {
+    ticks(turn, WATCH_INTERVAL)
+}
+
+/// Converts an interval, which is at least an election timeout.
+fn ticks(turn: &Turn, interval: Duration) -> u64 {
     let config = &turn.env.config;
-    let interval = config.check_witness_every.max(config.election_timeout);
+    let interval = interval.max(config.election_timeout);
     u64::try_from(interval.as_millis() / config.tick.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The election timeouts after which failures are forgotten, and a failed test is repeated.
-const QUIET_TIMEOUTS: u64 = 60;
-/// The election timeouts after which an object that the other server misses is created again.
-const CREATION_TIMEOUTS: u64 = 10;
+/// The time after which a voter reads the object again. The guide contains it.
+const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+/// Enough for three attempts, each with a read and a replacement.
+const MAX_RELEASE_OPERATIONS: usize = 6;

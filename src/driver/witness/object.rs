@@ -27,6 +27,7 @@ pub(crate) enum Problem {
     Damaged,
     IgnoresConditions,
     Missing,
+    Outdated,
     Unreachable(String),
 }
 
@@ -53,27 +54,50 @@ impl Store {
     pub(super) async fn create(&self, id: ObjectId, attempt: u64) -> Result<(), Problem> {
         self.test(id.cluster).await?;
         let record = Record { number: 1, attempt, ..Record::default() };
-        // An earlier attempt may have succeeded. The other server checks the content.
+        // The store may return `false` after a success. The other server checks the content.
         self.replace(id, None, &record).await.map(drop)
     }
 
-    pub(super) async fn execute(&self, id: ObjectId, work: Operation) -> Result<Outcome, Problem> {
-        Ok(match work {
+    /// `highest` is the highest number that this server has seen in a record of this object.
+    pub(super) async fn execute(
+        &self,
+        id: ObjectId,
+        work: Operation,
+        highest: u64,
+    ) -> Result<Outcome, Problem> {
+        match work {
             Operation::Read => {
                 let (record, _, tag) = self.read(id).await?;
-                Outcome::Read(record, tag)
+                if record.number < highest && !record.is_final() {
+                    return self.invalidate(id, &tag).await;
+                }
+                Ok(Outcome::Read(record, tag))
             }
             Operation::Replace { tag, record } => {
                 let is_replaced = self.replace(id, Some(&tag), &record).await?;
-                if is_replaced { Outcome::Replaced } else { Outcome::Unknown }
+                Ok(if is_replaced { Outcome::Replaced } else { Outcome::Unknown })
             }
-        })
+        }
+    }
+
+    /// Writes the final record of a removed witness. Returns whether the object grants no votes.
+    pub(super) async fn retire(&self, id: ObjectId) -> Result<bool, Problem> {
+        let (old, _, tag) = match self.read(id).await {
+            Err(problem) if problem.is_lost() => return Ok(true),
+            read => read?,
+        };
+        let (number, attempt) = (old.number + 1, self.runtime.random());
+        let record = Record { number, attempt, server: 0, is_open: true, ..old };
+        Ok(old.is_final() || self.replace(id, Some(&tag), &record).await?)
     }
 
     /// Returns the record, the time at which it was written, and its tag.
     pub(crate) async fn read(&self, id: ObjectId) -> Result<(Record, u64, String), Problem> {
         let found = self.limited(self.witness.read(&id.name())).await?;
         let (content, tag) = found.ok_or(Problem::Missing)?;
+        if content.starts_with(INVALID) {
+            return Err(Problem::Outdated);
+        }
         let (record, written_at) = id.decode(&content).ok_or(Problem::Damaged)?;
         Ok((record, written_at, tag))
     }
@@ -87,6 +111,21 @@ impl Store {
         let now = self.runtime.wall_clock().duration_since(SystemTime::UNIX_EPOCH);
         let content = id.encode(record, now.unwrap_or_default().as_secs());
         self.limited(self.witness.replace(&id.name(), tag, content)).await
+    }
+
+    /// Handles a record that is older than a known one (D13).
+    ///
+    /// If the read was merely old, its tag is outdated, and this replacement fails. Otherwise, the
+    /// object is an old copy. The other server may not know the newer number, and could get the
+    /// vote while this one works alone. A valid record must not replace the copy either: the
+    /// original may still exist elsewhere. The copy therefore becomes a lost object, which grants
+    /// nothing to any release. The loss of an object never affects safety.
+    async fn invalidate(&self, id: ObjectId, tag: &str) -> Result<Outcome, Problem> {
+        let content = [INVALID, &self.runtime.random().to_le_bytes()].concat().into();
+        match self.limited(self.witness.replace(&id.name(), Some(tag), content)).await {
+            Ok(false) => Ok(Outcome::Unknown),
+            Ok(true) | Err(_) => Err(Problem::Outdated),
+        }
     }
 
     async fn limited<T>(&self, operation: BoxFuture<'_, io::Result<T>>) -> Result<T, Problem> {
@@ -107,6 +146,7 @@ impl Problem {
             Self::Damaged => "its object is damaged, or belongs to another cluster",
             Self::IgnoresConditions => "the store has ignored the condition of a replacement",
             Self::Missing => "its object is missing",
+            Self::Outdated => "its object is an old copy; check that the right store is mounted",
             Self::Unreachable(reason) => reason,
         }
     }
@@ -116,4 +156,6 @@ impl Problem {
     }
 }
 
+/// The beginning of the content that replaces an old copy of a record.
+const INVALID: &[u8] = b"KTKSTALE";
 const MAX_ATTEMPTS: usize = 10;

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use super::numbers::FIRST;
 use crate::common::codec::{Encoder, Field, decode, encode, variants};
 use crate::common::id::NodeId;
 use crate::driver::turn::Turn;
@@ -44,10 +45,18 @@ pub(super) struct Sharing {
     response: Option<(NodeId, u64, bool)>,
     /// The witness and the attempt that this follower has to look for.
     wanted: Option<(u64, u64)>,
-    /// The witness and the attempt that it has found last, and the tick.
-    found: Option<(u64, u64, u64)>,
-    /// The tick of the last report, if it said that the witness is ready.
-    ready_at: Option<u64>,
+    found: Option<Found>,
+    /// The tick of the last report, and whether it said that the witness is ready.
+    reported: Option<(u64, bool)>,
+}
+
+/// The record that this follower has found last.
+#[derive(Clone, Copy, Debug)]
+struct Found {
+    witness: u64,
+    attempt: u64,
+    number: u64,
+    tick: u64,
 }
 
 impl Sharing {
@@ -59,6 +68,9 @@ impl Sharing {
         if self.sent.is_none_or(|(last, at)| last != report || now >= at + interval) {
             self.sent = Some((report, now));
             report.send(turn);
+            // A learner needs only the status. Without an attempt, it does not read or respond.
+            let status = WitnessMessage::Report { witness, attempt: 0, is_ready };
+            turn.send_probes(&encode(&status), |member| member.role == Role::Learner);
         }
     }
 
@@ -77,10 +89,12 @@ impl Sharing {
             }
             WitnessMessage::Report { .. } if from.raft_id() != turn.core.leader() => {}
             WitnessMessage::Report { witness, attempt, is_ready } => {
-                self.ready_at = is_ready.then_some(now);
-                // An election or the return of a server is no reason to read again.
-                let is_found = self.found.is_some_and(|(id, known, at)| {
-                    id == witness && (known == attempt || now - at < check_ticks)
+                self.reported = Some((now, is_ready));
+                // An election or the return of a server is no reason to read again. But the server
+                // must see a later number than the first one, to recognize a copy of that record.
+                let is_found = self.found.is_some_and(|known| {
+                    let is_recent = known.number > FIRST && now - known.tick < check_ticks;
+                    known.witness == witness && (known.attempt == attempt || is_recent)
                 });
                 if attempt == 0 {
                     self.wanted = None;
@@ -98,10 +112,11 @@ impl Sharing {
         self.wanted.take()
     }
 
-    pub(super) fn handle_read(&mut self, turn: &mut Turn, wanted: (u64, u64), is_found: bool) {
-        let (witness, attempt) = wanted;
-        self.found = is_found.then_some((witness, attempt, turn.core.ticks()));
-        WitnessMessage::Found { witness, is_found }.send(turn);
+    /// `number` is that of the record, if it has the wanted attempt.
+    pub(super) fn handle_read(&mut self, turn: &mut Turn, wanted: (u64, u64), number: Option<u64>) {
+        let ((witness, attempt), tick) = (wanted, turn.core.ticks());
+        self.found = number.map(|number| Found { witness, attempt, number, tick });
+        WitnessMessage::Found { witness, is_found: number.is_some() }.send(turn);
     }
 
     /// Forgets what this server has found, because an operation has failed since.
@@ -112,7 +127,7 @@ impl Sharing {
     /// Responds to a report that this server cannot check.
     pub(super) fn refuse(&mut self, turn: &mut Turn) {
         if let Some(wanted) = self.wanted.take() {
-            self.handle_read(turn, wanted, false);
+            self.handle_read(turn, wanted, None);
         }
     }
 
@@ -122,9 +137,14 @@ impl Sharing {
         (id == witness && turn.core.membership().is_voter(from)).then_some(is_found)
     }
 
-    /// Returns whether the leader has just reported that the witness is ready.
-    pub(super) fn is_reported_ready(&self, turn: &Turn) -> bool {
-        let max_age = 3 * turn.env.ticks.election as u64;
-        turn.core.leader() != 0 && self.ready_at.is_some_and(|at| turn.core.ticks() < at + max_age)
+    /// Returns whether this follower has found a record of the leader in the object of `witness`.
+    pub(super) fn has_found(&self, witness: u64) -> bool {
+        self.found.is_some_and(|found| found.witness == witness)
+    }
+
+    /// Returns whether the witness is ready, if the leader has just reported it.
+    pub(super) fn reported_readiness(&self, turn: &Turn) -> Option<bool> {
+        let (at, is_ready) = self.reported.filter(|_| turn.core.leader() != 0)?;
+        (turn.core.ticks() < at + 3 * turn.env.ticks.election as u64).then_some(is_ready)
     }
 }

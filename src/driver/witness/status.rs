@@ -2,44 +2,49 @@
 
 use std::mem::discriminant;
 
-use super::Witnessing;
-use crate::core::witness::State;
+use super::{Witnessing, is_voter};
+use crate::core::witness::{Record, State};
 use crate::driver::turn::Turn;
 use crate::membership::WitnessStatus;
 use crate::results::event::EventKind;
 
 impl Witnessing {
-    /// Each new kind of status is an event, but not each new reason.
-    pub(super) fn publish(&self, turn: &Turn) {
-        let new = self.status(turn);
+    /// Publishes and returns the status. Each new kind of status is an event, but not each reason.
+    pub(super) fn publish(&self, turn: &Turn) -> Option<WitnessStatus> {
+        let new =
+            if is_voter(turn) { self.status_of_voter(turn) } else { self.status_of_learner(turn) };
         let is_alone = matches!(turn.core.witness_state(), State::Open { .. });
         let (old, since) = turn.shared.status.get(|one| (one.witness.clone(), one.alone_since));
         if (&old, since.is_some()) == (&new, is_alone) {
-            return;
+            return new;
         }
         let since = is_alone.then(|| since.unwrap_or_else(|| turn.env.runtime.wall_clock()));
         turn.shared.announce(|status| (status.witness, status.alone_since) = (new.clone(), since));
-        if let Some(new) =
-            new.filter(|new| old.as_ref().map(discriminant) != Some(discriminant(new)))
+        if let Some(new) = &new
+            && old.as_ref().map(discriminant) != Some(discriminant(new))
         {
-            turn.shared.record(EventKind::Witness(new));
+            turn.shared.record(EventKind::Witness(new.clone()));
         }
+        new
     }
 
-    pub(super) fn status(&self, turn: &Turn) -> Option<WitnessStatus> {
+    /// A learner needs no store, so it repeats what the leader reports.
+    fn status_of_learner(&self, turn: &Turn) -> Option<WitnessStatus> {
+        turn.core.membership().witness()?;
+        let is_ready = self.sharing.reported_readiness(turn)?;
+        Some(if is_ready { WitnessStatus::Ready } else { WitnessStatus::NotReady })
+    }
+
+    fn status_of_voter(&self, turn: &Turn) -> Option<WitnessStatus> {
         let (core, members) = (&turn.core, turn.core.membership());
         if turn.env.config.witness.is_none() {
             return members.has_witness().then_some(WitnessStatus::NotConfigured);
         }
         let witness = members.witness();
         if witness.is_none() && !members.wants_witness() {
-            return None;
+            return (members.voters().count() == 2).then_some(WitnessStatus::Removed);
         }
-        let server = || {
-            let other = members.voters().find(|voter| voter.id != turn.env.id);
-            other.map(|other| other.label().to_owned()).unwrap_or_default()
-        };
-        if let Some(problem) = &self.problem {
+        if let Some(problem) = &self.health.problem {
             let reason = problem.reason().to_owned();
             return Some(match problem.is_lost() {
                 true => WitnessStatus::Lost { reason },
@@ -48,14 +53,37 @@ impl Witnessing {
         }
         let id = witness.or_else(|| self.successor.map(|new| new.id));
         let is_shared = id.and_then(|id| self.sharing.is_shared(turn, id));
-        Some(match (core.witness_state(), is_shared.filter(|_| core.is_leader())) {
-            (State::Open { .. }, _) => WitnessStatus::Alone,
-            (_, Some(false)) => WitnessStatus::NotShared { server: server() },
-            _ if witness.is_none() => WitnessStatus::NotAdded,
-            (State::Closed { .. }, Some(true)) => WitnessStatus::Ready,
-            _ if core.waits_for_partner() => WitnessStatus::Waits { server: server() },
-            _ if !core.is_leader() && self.sharing.is_reported_ready(turn) => WitnessStatus::Ready,
+        let (state, is_shared) = (core.witness_state(), is_shared.filter(|_| core.is_leader()));
+        Some(match (state, witness, core.witness_refusal()) {
+            (State::Open { .. }, ..) => WitnessStatus::Alone,
+            _ if is_shared == Some(false) => WitnessStatus::NotShared { server: other_voter(turn) },
+            (_, None, _) => WitnessStatus::NotAdded,
+            (.., Some(record)) => WitnessStatus::Waits { server: awaited_server(turn, &record) },
+            // An operator restarts a server in this status, perhaps without the share.
+            (_, Some(id), _) if !self.numbers.rejects_first_record(id) => WitnessStatus::NotReady,
+            (State::Closed { .. }, ..) if is_shared == Some(true) => WitnessStatus::Ready,
+            (_, Some(id), _) if self.is_ready_for_follower(turn, id) => WitnessStatus::Ready,
             _ => WitnessStatus::NotReady,
         })
     }
+
+    fn is_ready_for_follower(&self, turn: &Turn, witness: u64) -> bool {
+        !turn.core.is_leader()
+            && self.sharing.has_found(witness)
+            && self.sharing.reported_readiness(turn) == Some(true)
+    }
+}
+
+/// Returns the name of the server that has the entries for which the witness refuses its vote.
+fn awaited_server(turn: &Turn, record: &Record) -> String {
+    if !record.is_open || record.server == turn.core.raft_id() {
+        return other_voter(turn);
+    }
+    let member = turn.core.membership().by_raft_id(record.server);
+    member.map_or("the server that was removed last", |member| member.label()).to_owned()
+}
+
+fn other_voter(turn: &Turn) -> String {
+    let other = turn.core.membership().voters().find(|voter| voter.id != turn.env.id);
+    other.map(|other| other.label().to_owned()).unwrap_or_default()
 }

@@ -99,6 +99,9 @@ pub enum Change {
     RemoveWitness,
     /// Removes a voter and the witness in one step, so that the other server is the only voter.
     /// Use it if a lost server must return with its old address or name.
+    ///
+    /// The leader adds a new witness when the cluster has two voters again. To prevent that, follow
+    /// this change with [`RemoveWitness`](Self::RemoveWitness).
     RemoveWithWitness(NodeId),
     /// Makes a learner the third voter instead of the witness, in one step.
     ReplaceWitness(NodeId),
@@ -289,7 +292,10 @@ impl Membership {
             Change::RemoveWitness => Vec::from_iter(after.remove_witness(SeatState::Removed)),
             Change::RemoveWithWitness(id) => {
                 let step = after.remove(*id)?;
-                [step].into_iter().chain(after.remove_witness(SeatState::Removed)).collect()
+                // The pair would otherwise stay without a witness after the return of the server.
+                let state =
+                    if after.keeps_witness() { SeatState::Wanted } else { SeatState::Removed };
+                [step].into_iter().chain(after.remove_witness(state)).collect()
             }
             Change::ReplaceWitness(id) => {
                 let step = after.set_role(*id, Role::Voter)?;

@@ -1,0 +1,153 @@
+//! Adds a new witness, and retires a removed one.
+//!
+//! A leader that needs a new witness creates its object, waits until the other server has found it
+//! (`sharing.rs`), and then changes the members.
+
+use futures::FutureExt as _;
+
+use super::object::Problem;
+use super::{Pending, Purpose, Witnessing, open, watch_ticks};
+use crate::core::witness::{Operation, Outcome};
+use crate::driver::messages::{ChangeRequest, Next, Responder};
+use crate::driver::turn::Turn;
+use crate::membership::{Change, ChangeOptions, Member};
+
+/// A new witness that this leader prepares.
+#[derive(Clone, Copy)]
+pub(super) struct Successor {
+    pub(super) id: u64,
+    attempt: u64,
+    term: u64,
+    /// The tick at which its object was created, or at which this leader has last found it.
+    seen_at: Option<u64>,
+    /// Whether the other server has found the object.
+    is_found: bool,
+}
+
+/// A removed witness, whose object may still grant votes.
+#[derive(Clone, Copy)]
+pub(super) struct Retirement {
+    id: u64,
+    /// The tick of the next attempt, or `None` after a success.
+    due_at: Option<u64>,
+}
+
+impl Witnessing {
+    /// Begins or ends the preparation of a new witness. Only a pair that works can change it.
+    pub(super) fn select_successor(&mut self, turn: &Turn) {
+        let (core, members, problem) = (&turn.core, turn.core.membership(), &self.health.problem);
+        let is_lost = members.has_witness() && problem.as_ref().is_some_and(Problem::is_lost);
+        // An id that the membership has had is never used again (D14).
+        self.successor = self.successor.filter(|new| {
+            new.term == core.term()
+                && members.newest_witness() != Some(new.id)
+                && (members.wants_witness() || members.has_witness() && problem.is_some())
+        });
+        let works = |voter: &Member| core.is_reachable(voter.id.raft_id());
+        if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
+            self.successor = None;
+        } else if self.successor.is_none() && self.is_tested && (is_lost || members.wants_witness())
+        {
+            let (id, attempt) = (turn.env.runtime.random() | 1 << 63, self.new_attempt(turn));
+            let term = core.term();
+            self.successor = Some(Successor { id, attempt, term, seen_at: None, is_found: false });
+        }
+    }
+
+    /// Creates the object of the successor, or reads it while the other server misses it.
+    pub(super) fn prepare_successor(&self, turn: &Turn) -> Option<Pending> {
+        // A lost object is read again and again, so its successor takes every other turn.
+        let has_turn = turn.core.membership().witness().is_none() || self.health.failures % 2 == 1;
+        let new = self.successor.filter(|new| has_turn && !new.is_found)?;
+        let (store, id) = open(turn, new.id)?;
+        let Some(seen_at) = new.seen_at else {
+            let create =
+                async move { store.create(id, new.attempt).await.map(|()| Outcome::Replaced) };
+            return Some((Purpose::Create(new.id), create.boxed()));
+        };
+        // The object may be below a folder that was mounted since.
+        let is_due =
+            turn.core.ticks() > seen_at + CREATION_TIMEOUTS * turn.env.ticks.election as u64;
+        let read = async move { store.execute(id, Operation::Read, 0).await };
+        is_due.then(|| (Purpose::Verify(new.id), read.boxed()))
+    }
+
+    /// Handles the result of [`prepare_successor`](Self::prepare_successor).
+    pub(super) fn successor_prepared(&mut self, turn: &Turn, id: u64, exists: bool) {
+        let Some(new) = self.successor.as_mut().filter(|new| new.id == id) else { return };
+        new.seen_at = Some(turn.core.ticks());
+        if !exists {
+            // D14: the object may exist in a place that is hidden now. With the same id in a second
+            // place, that copy would grant every vote once it is visible again.
+            self.successor = None;
+        }
+    }
+
+    /// Makes the next change towards a new witness, once the other server has found its object.
+    /// Returns `None` if there is no such object.
+    pub(super) fn add_successor(&mut self, turn: &mut Turn) -> Option<Next> {
+        let new = self.successor.as_mut().filter(|new| new.seen_at.is_some())?;
+        self.sharing.report(turn, new.id, new.attempt, false);
+        new.is_found |= self.sharing.is_shared(turn, new.id) == Some(true);
+        // A leader that works alone commits the removal of a lost witness by itself, but each later
+        // commit needs the other server. Waiting only keeps the pair as it is.
+        if !new.is_found || !turn.core.partner_keeps_up() {
+            return Some(Next::Nothing);
+        }
+        let witness = Some(turn.core.membership().next_witness_step(new.id));
+        Some(change(
+            turn,
+            Change::AddWitness,
+            ChangeOptions { witness, ..ChangeOptions::default() },
+        ))
+    }
+
+    /// Remembers a removed witness. The membership forgets it when the next one is added.
+    pub(super) fn note_removal(&mut self, turn: &Turn) {
+        let members = turn.core.membership();
+        if let Some(id) = members.newest_witness().filter(|_| members.witness().is_none())
+            && self.retirement.is_none_or(|known| known.id != id)
+        {
+            self.retirement = Some(Retirement { id, due_at: Some(0) });
+        }
+    }
+
+    /// Writes the final record of a removed witness (D16).
+    pub(super) fn retire(&self, turn: &Turn) -> Option<Pending> {
+        let old =
+            self.retirement.filter(|old| old.due_at.is_some_and(|at| turn.core.ticks() >= at))?;
+        // A voter that does not know of the removal may still request the vote, and would stop.
+        if !turn.core.is_leader() || !turn.core.is_membership_confirmed_by_all() {
+            return None;
+        }
+        let (store, id) = open(turn, old.id)?;
+        let outcome = |is_done| if is_done { Outcome::Replaced } else { Outcome::Unknown };
+        Some((Purpose::Retire(old.id), async move { store.retire(id).await.map(outcome) }.boxed()))
+    }
+
+    /// Handles the result of [`retire`](Self::retire).
+    pub(super) fn retired(&mut self, turn: &Turn, id: u64, is_done: bool) {
+        if let Some(old) = self.retirement.as_mut().filter(|old| old.id == id) {
+            old.due_at = (!is_done).then(|| turn.core.ticks() + watch_ticks(turn));
+        }
+    }
+}
+
+/// Lets a pair grow if its leader has no store. It would keep a third server as a learner, for a
+/// witness that never comes.
+pub(super) fn cancel_without_store(turn: &Turn) -> Next {
+    let members = turn.core.membership();
+    let is_waiting = members.wants_witness() && !members.staging.is_empty() && members.keeps_pair();
+    match is_waiting && turn.core.can_serve() {
+        true => change(turn, Change::RemoveWitness, ChangeOptions::default()),
+        false => Next::Nothing,
+    }
+}
+
+fn change(turn: &Turn, change: Change, options: ChangeOptions) -> Next {
+    let deadline = turn.now + turn.env.config.request_timeout;
+    Next::Change(ChangeRequest { change, options, responder: Responder::None, deadline })
+}
+
+/// The election timeouts after which the leader looks for an object that the other server misses.
+const CREATION_TIMEOUTS: u64 = 5;

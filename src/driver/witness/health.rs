@@ -1,0 +1,74 @@
+//! Tracks the failures of operations on the store, and the pauses after them.
+
+use super::object::Problem;
+use crate::core::witness::Outcome;
+
+/// What the last operations have shown. All times are in ticks.
+#[derive(Default)]
+pub(super) struct Health {
+    /// Why the store or the object of the current witness cannot be used.
+    pub(super) problem: Option<Problem>,
+    /// The number of failures since the last successful replacement, or the last quiet time.
+    pub(super) failures: u32,
+    /// The number of consecutive replacements of the record that have ended with an error.
+    failed_writes: u32,
+    /// The first tick at which the next operation may start.
+    pub(super) resume_at: u64,
+}
+
+impl Health {
+    /// Records the result of an operation that concerns the current witness.
+    pub(super) fn note_problem(&mut self, result: &Result<Outcome, Problem>, is_write: bool) {
+        match result {
+            Err(problem) if problem.is_lost() => self.failed_writes = 0,
+            Err(_) => self.failed_writes = self.failed_writes.saturating_add(is_write.into()),
+            Ok(_) if is_write => self.failed_writes = 0,
+            // A store that is full or read-only still serves reads.
+            Ok(_) if self.cannot_write() => return,
+            Ok(_) => {}
+        }
+        self.problem = result.as_ref().err().cloned();
+    }
+
+    /// Pauses after repeated failures, for at most one election `timeout`.
+    pub(super) fn note_result(
+        &mut self,
+        result: &Result<Outcome, Problem>,
+        now: u64,
+        timeout: u64,
+    ) {
+        match result {
+            Ok(Outcome::Read(..)) => {}
+            Ok(Outcome::Replaced) => self.failures = 0,
+            Err(Problem::IgnoresConditions) => {
+                self.problem = Some(Problem::IgnoresConditions);
+                self.resume_at = now + QUIET_TIMEOUTS * timeout;
+            }
+            Ok(Outcome::Unknown) | Err(_) => {
+                // The first rejection is normal: the other server has replaced the record.
+                let pause = (1_u64 << self.failures.min(16)) - 1;
+                self.resume_at = now + pause.min(timeout);
+                self.failures = self.failures.wrapping_add(1);
+            }
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: u64, timeout: u64) {
+        if now > self.resume_at + QUIET_TIMEOUTS * timeout {
+            self.failures = 0;
+        }
+    }
+
+    /// Forgets the problem, because it concerns the object of an earlier witness.
+    pub(super) fn clear_problem(&mut self) {
+        (self.problem, self.failed_writes) = (None, 0);
+    }
+
+    /// Returns whether only a successful write shows that the store works again.
+    pub(super) fn cannot_write(&self) -> bool {
+        self.failed_writes >= 2
+    }
+}
+
+/// The election timeouts after which failures are forgotten, and a failed test is repeated.
+const QUIET_TIMEOUTS: u64 = 60;
