@@ -6,7 +6,7 @@ use kontiki::{LostDiskStep, Member, MembershipError, Role};
 use super::*;
 
 /// Starts a third server, and returns it with its entry as a voter.
-async fn third(machines: &Machines, store: &Store) -> (Node<Journal>, Member) {
+pub(super) async fn third(machines: &Machines, store: &Store) -> (Node<Journal>, Member) {
     let node = machines.with_witness(3, store).await;
     node.ready(LIMIT).await.unwrap();
     machines.pause(10 * SECOND).await;
@@ -54,7 +54,7 @@ fn removed_witness_returns_only_on_request() {
         machines.pause(LIMIT).await;
         assert_eq!(
             (first.status().membership.has_witness(), first.status().witness),
-            (false, None)
+            (false, Some(WitnessStatus::Removed))
         );
         first.raft().add_witness().await.unwrap();
         until(&first, WitnessStatus::Ready).await;
@@ -117,11 +117,57 @@ fn server_without_its_disk_returns_after_its_removal_with_the_witness() {
         machines.pause(CHECK).await;
         assert_eq!(first.status().lost_disks[0].step, LostDiskStep::HasWitness);
         first.raft().change_membership(Change::RemoveWithWitness(old.raft().id())).await.unwrap();
-        first.raft().wait_until(LIMIT, |one| one.membership.voters().count() == 2).await.unwrap();
-        first.raft().add_witness().await.unwrap();
         until(&new, WitnessStatus::Ready).await;
+        first.raft().add_witness().await.unwrap();
         machines.sim.kill(a);
         assert_eq!(write(&new).await, 2);
+    });
+}
+
+#[test]
+fn pair_without_the_setting_grows_after_a_removal_with_the_witness() {
+    run(|machines| async move {
+        let (_store, [(a, first), (b, old)]) = machines.pair().await;
+        machines.sim.kill(b);
+        first.raft().change_membership(Change::RemoveWithWitness(old.raft().id())).await.unwrap();
+        first.raft().add_witness().await.unwrap();
+        machines.sim.kill(a);
+        machines.sim.remove_directory(b, "data");
+        let nodes = machines.three::<Journal>().await;
+        let has_grown = |one: &Status| one.membership.voters().count() == 3;
+        nodes[0].raft().wait_until(LIMIT, has_grown).await.unwrap();
+    });
+}
+
+#[test]
+fn learners_report_the_status_of_the_pair_with_or_without_the_setting() {
+    run(|machines| async move {
+        let (store, [(_, _first), (b, _second)]) = machines.pair().await;
+        let learners = [third(&machines, &store).await.0, start(machines.of_pair(4)).await];
+        join_all(learners.iter().map(|node| until(node, WitnessStatus::Ready))).await;
+        machines.sim.kill(b);
+        join_all(learners.iter().map(|node| until(node, WitnessStatus::NotReady))).await;
+    });
+}
+
+/// The voter that is off still has the witness in its membership, and requests its vote.
+#[test]
+fn removed_witness_is_retired_only_when_all_voters_know() {
+    run(|machines| async move {
+        let (store, [(a, first), (b, _)]) = machines.pair().await;
+        let (_third, new) = third(&machines, &store).await;
+        machines.sim.kill(b);
+        first.raft().change_membership(Change::ReplaceWitness(new.id)).await.unwrap();
+        machines.network.isolate(&address(b));
+        let second = machines.with_witness(b, &store).await;
+        until(&second, WitnessStatus::Waits { server: address(a) }).await;
+        let name = store.names().remove(0);
+        let before = store.read(&name).await.unwrap();
+
+        machines.network.heal();
+        machines.pause(LIMIT).await;
+        assert_eq!(write(&second).await, 2);
+        assert_ne!(store.read(&name).await.unwrap(), before);
     });
 }
 

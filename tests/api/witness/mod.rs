@@ -1,5 +1,6 @@
 //! Two servers with a witness. The simulator combines their failures with those of the store.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -7,12 +8,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::{join, join_all};
+use kontiki::runtime::Runtime as _;
+use kontiki::runtime::sim::SimProcess;
 use kontiki::witness::{MemoryWitness, Witness};
 use kontiki::{Builder, Bytes, Change, Config, EventKind, Node, Status, WitnessStatus};
 
 use crate::harness::{Journal, address};
-use crate::machines::{LIMIT, Machines, SECOND, leader, run, start};
+use crate::machines::{LIMIT, Machines, SECOND, leader, run, run_with_seed, start};
 
+mod copies;
+mod failures;
 mod members;
 mod recovery;
 
@@ -24,6 +29,11 @@ struct Store {
     objects: Arc<Mutex<MemoryWitness>>,
     operations: Arc<AtomicU64>,
     is_off: Arc<AtomicBool>,
+    is_read_only: Arc<AtomicBool>,
+    /// The time that each operation takes, and its clock.
+    latency: Arc<Mutex<Option<(Arc<SimProcess>, Duration)>>>,
+    /// The names of the witnesses' objects that were written through this handle.
+    names: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Store {
@@ -31,6 +41,13 @@ impl Store {
         self.operations.fetch_add(1, Relaxed);
         let objects = self.objects.lock().unwrap().clone();
         if self.is_off.load(Relaxed) { Err(io::Error::other("no route")) } else { Ok(objects) }
+    }
+
+    async fn wait(&self) {
+        let latency = self.latency.lock().unwrap().clone();
+        if let Some((clock, time)) = latency {
+            clock.timer(clock.now() + time).await;
+        }
     }
 
     /// Returns the number of operations since the last call.
@@ -41,16 +58,43 @@ impl Store {
     fn erase(&self) {
         *self.objects.lock().unwrap() = MemoryWitness::new();
     }
+
+    /// Shows the objects of another store instead of the own ones, as a mount does.
+    fn mount(&self, other: &Self) {
+        *self.objects.lock().unwrap() = other.objects().unwrap();
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.names.lock().unwrap().iter().cloned().collect()
+    }
+
+    /// Returns an independent store with the same objects.
+    async fn copy(&self) -> Self {
+        let copy = Self::default();
+        for name in self.names() {
+            if let Some((content, _)) = self.read(&name).await.unwrap() {
+                copy.replace(&name, None, content).await.unwrap();
+            }
+        }
+        copy
+    }
 }
 
 #[async_trait]
 impl Witness for Store {
     async fn read(&self, name: &str) -> io::Result<Option<(Bytes, String)>> {
+        self.wait().await;
         self.objects()?.read(name).await
     }
 
     async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
-        self.objects()?.replace(name, tag, content).await
+        self.wait().await;
+        let objects = self.objects()?;
+        if self.is_read_only.load(Relaxed) {
+            return Err(io::Error::other("read-only"));
+        }
+        self.names.lock().unwrap().extend((!name.ends_with("test")).then(|| name.to_owned()));
+        objects.replace(name, tag, content).await
     }
 }
 
@@ -84,41 +128,55 @@ fn events(node: &Node<Journal>) -> Vec<EventKind> {
     std::iter::from_fn(|| events.try_next()).map(|event| event.kind).collect()
 }
 
+/// Returns the statuses of the witness that a server has reported.
+fn statuses(node: &Node<Journal>) -> Vec<WitnessStatus> {
+    let status = |event| if let EventKind::Witness(one) = event { Some(one) } else { None };
+    events(node).into_iter().filter_map(status).collect()
+}
+
 async fn until(node: &Node<Journal>, wanted: WitnessStatus) -> Status {
     let reached = node.raft().wait_until(LIMIT, |one| one.witness.as_ref() == Some(&wanted)).await;
     reached.unwrap_or_else(|_| panic!("{:?} instead of {wanted:?}", node.status().witness))
 }
 
 #[test]
-fn object_is_used_only_for_failures_returns_elections_and_checks() {
+fn object_is_read_regularly_and_written_only_for_failures_elections_and_checks() {
     run(|machines| async move {
         let (store, [(a, first), (b, second)]) = machines.pair().await;
+        let name = store.names().remove(0);
+        let tag = async || store.read(&name).await.unwrap().unwrap().1.parse::<u64>().unwrap();
+        let before = tag().await;
         store.count();
         for _ in 0..500 {
             machines.pause(SECOND).await;
             write(&second).await;
         }
-        assert_eq!(store.count(), 0);
+        let count = store.count();
+        assert!((96..=102).contains(&count), "{count}: each server reads every ten seconds");
+        assert_eq!(tag().await, before);
         machines.pause(CHECK / 2).await;
-        assert_eq!(store.count(), 3, "the leader reads and replaces, and the other server reads");
+        assert_eq!(tag().await, before + 1);
 
         machines.network.partition(&address(a), &address(b));
         machines.sim.pause(b);
         write(&first).await;
         assert!(until(&first, WitnessStatus::Alone).await.alone_since.is_some());
         machines.pause(20 * SECOND).await;
-        assert_eq!(store.count(), 2);
+        assert_eq!(tag().await, before + 2);
         machines.network.heal();
         machines.sim.resume(b);
         assert_eq!(until(&first, WitnessStatus::Ready).await.alone_since, None);
-        assert_eq!(store.count(), 2);
+        assert_eq!(tag().await, before + 3);
 
         first.raft().transfer_leadership(second.raft().id()).await.unwrap();
         machines.pause(20 * SECOND).await;
-        assert_eq!((second.status().witness, store.count()), (Some(WitnessStatus::Ready), 3));
+        assert_eq!(
+            (second.status().witness, tag().await),
+            (Some(WitnessStatus::Ready), before + 4)
+        );
         machines.sim.kill(b);
         assert_eq!(write(&first).await, 503);
-        assert_eq!(store.count(), 2);
+        assert_eq!(tag().await, before + 5);
     });
 }
 
@@ -205,9 +263,11 @@ fn witness_is_added_after_the_leader_has_mounted_the_folder() {
             join_all([1, 2].map(|n| machines.with_witness(n, &stores[n as usize - 1]))).await;
         machines.pause(LIMIT).await;
         let first = leader(&nodes) as usize - 1;
-        *stores[first].objects.lock().unwrap() = stores[1 - first].objects().unwrap();
+        assert_eq!(stores[first].names().len(), 1, "the leader waits with one object");
+        stores[first].mount(&stores[1 - first]);
         let term = nodes[first].status().term;
         assert_eq!(until(&nodes[first], WitnessStatus::Ready).await.term, term);
+        assert_eq!(stores[first].names().len(), 2, "the hidden object belongs to no witness");
     });
 }
 
@@ -236,17 +296,24 @@ fn witness_waits_for_an_old_release_and_a_held_version() {
 #[test]
 fn failed_store_is_reported_and_tried_with_pauses() {
     run(|machines| async move {
-        let (store, [(_, first), _second]) = machines.pair().await;
+        let (store, [(_, first), (_, second)]) = machines.pair().await;
         store.is_off.store(true, Relaxed);
-        machines.pause(CHECK).await;
-        until(&first, WitnessStatus::Unreachable { reason: "no route".to_owned() }).await;
+        machines.pause(12 * SECOND).await;
+        let unreachable = Some(WitnessStatus::Unreachable { reason: "no route".to_owned() });
+        assert_eq!(
+            [&first, &second].map(|one| one.status().witness),
+            [(); 2].map(|()| unreachable.clone())
+        );
         store.count();
         machines.pause(LIMIT).await;
         assert_eq!(write(&first).await, 2);
         let count = store.count();
         assert!((50..=202).contains(&count), "{count}: each server tries once a second");
         store.is_off.store(false, Relaxed);
-        until(&first, WitnessStatus::Ready).await;
+        machines.pause(5 * SECOND).await;
+        assert!(
+            [first, second].iter().all(|one| one.status().witness == Some(WitnessStatus::Ready))
+        );
     });
 }
 

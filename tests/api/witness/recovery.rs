@@ -6,7 +6,7 @@ use kontiki::{ClusterId, StopReason};
 
 use super::*;
 
-async fn stopped(machines: &Machines, n: u64) -> StoppedServer {
+pub(super) async fn stopped(machines: &Machines, n: u64) -> StoppedServer {
     let process = machines.sim.process(n);
     let log = FileLogStore::open(process.files("data/log"), FileStoreConfig::default());
     let snapshots = FileSnapshotStore::open(process.files("data/snapshots"));
@@ -20,18 +20,14 @@ fn image_from_before_the_last_check_gets_no_vote() {
     run(|machines| async move {
         let (store, [(a, first), (b, _)]) = machines.pair().await;
         machines.sim.kill(b);
-        for folder in ["log", "snapshots"] {
-            let files = machines.read_files(b, &format!("data/{folder}")).await;
-            machines.write_files(b, &format!("image/{folder}"), files).await;
-        }
+        machines.take_image(b).await;
         let second = machines.with_witness(b, &store).await;
         until(&second, WitnessStatus::Ready).await;
         write(&first).await;
         machines.pause(CHECK + SECOND).await;
 
-        [a, b].into_iter().for_each(|n| machines.sim.kill(n));
-        machines.sim.remove_directory(b, "data");
-        machines.sim.move_directory(b, "image", "data");
+        machines.sim.kill(a);
+        machines.restore_image(b);
         let old = machines.with_witness(b, &store).await;
         until(&old, WitnessStatus::Waits { server: address(a) }).await;
     });
