@@ -341,10 +341,11 @@ const OF_HIDDEN_DISKS: [Sometimes; 1] = [
 ];
 
 #[rustfmt::skip]
-const OF_WITNESS: [Sometimes; 12] = [
+const OF_WITNESS: [Sometimes; 13] = [
     one("a rejected replacement had succeeded", Load),
     one("a response of the witness was misleading", Load),
     one("a server of a pair installed a snapshot", Load),
+    one("a server started above an old copy", Load),
     one("a server used the witness", Load),
     one("a server waited for the other one", Load),
     one("a server worked alone", Load),

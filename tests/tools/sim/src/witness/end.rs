@@ -60,7 +60,7 @@ impl Run {
         self.expect_commands("the remaining servers do not serve");
     }
 
-    /// Checks that only the regular check uses the object, and that it moves the end of the record.
+    /// Checks that the object is rarely used, and that the regular check moves the end of the record.
     fn check_quiet(&mut self) {
         self.until(CHECK, is_ready);
         let before = self.world.objects().record();
@@ -72,8 +72,8 @@ impl Run {
         self.wait(CHECK + 2);
         let after = self.world.objects().record();
         let all = self.world.objects().operations;
-        // Two checks, each with a replacement and a read of each server.
-        if all > operations + 7 {
+        // Two checks, each with a replacement and a read of each server, and two regular reads.
+        if all > operations + 9 {
             self.violated(Invariant::Quiet, &format!("{} operations", all - operations));
         }
         if after.map(|record| record.end) <= before.map(|record| record.end) {

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use kontiki::Change;
 use kontiki::runtime::Runtime as _;
+use kontiki::{Change, WitnessStatus};
 
 pub use self::plan::WitnessFault;
 pub(crate) use self::plan::draw_witness_faults;
@@ -96,6 +96,8 @@ impl Run {
             WitnessFault::SlowStore => drop(world.objects().slow.insert(n)),
             WitnessFault::Stall | WitnessFault::StallAndCrash => self.set_stalled(n, true),
             WitnessFault::Transfer => self.transfer(n),
+            WitnessFault::Unmount => drop(world.objects().unmounted.insert(n)),
+            WitnessFault::UnmountAboveCopy => self.unmount_above_copy(n, time),
         }
     }
 
@@ -117,6 +119,7 @@ impl Run {
                     self.set_stalled(n, false);
                     world.start(n);
                 }
+                WitnessFault::Unmount => drop(world.objects().unmounted.remove(&n)),
                 _ => {}
             }
         }
@@ -138,6 +141,24 @@ impl Run {
         world.check_record();
         world.objects().fault_percent = percent;
         world.start(3 - leader);
+    }
+
+    /// Earlier releases have left such copies. The server must have seen the real object before.
+    fn unmount_above_copy(&mut self, n: u64, time: Duration) {
+        let (world, percent) = (Arc::clone(&self.world), self.world.objects().fault_percent);
+        let is_ready = |world: &World| {
+            world.node(n).is_some_and(|node| node.status().witness == Some(WitnessStatus::Ready))
+        };
+        if self.settle().is_none() || !self.until(CHECK, is_ready) {
+            return;
+        }
+        world.checker.sometimes("a server started above an old copy");
+        world.objects().copy_first_record(n);
+        world.objects().fault_percent = percent;
+        let time = time + 4 * world.options.election_timeout();
+        self.begin(n, WitnessFault::Crash, Duration::ZERO);
+        self.begin(n, WitnessFault::Unmount, time);
+        self.begin(n, WitnessFault::CutLink, time);
     }
 
     fn set_stalled(&self, n: u64, is_stalled: bool) {

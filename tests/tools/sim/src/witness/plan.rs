@@ -34,6 +34,10 @@ pub enum WitnessFault {
     StallAndCrash,
     /// The server gets the leadership.
     Transfer,
+    /// The share is not mounted, so the server finds a directory of its own instead of the store.
+    Unmount,
+    /// The server restarts without its network, and finds the first record below the mount point.
+    UnmountAboveCopy,
 }
 
 impl Options {
@@ -63,7 +67,7 @@ impl Options {
 pub(crate) fn draw_witness_faults(options: &Options) -> Vec<Timed> {
     use WitnessFault::{
         Crash, CutLink, CutStore, Isolate, LoseObject, Pause, Remove, RestoreObject, SlowStore,
-        Stall, StallAndCrash, Transfer,
+        Stall, StallAndCrash, Transfer, Unmount, UnmountAboveCopy,
     };
     let mut rng = stream(options.seed, Stream::WitnessFaults);
     let (timeout, mut at_ms) = (options.tick_ms * options.election_ticks, 0);
@@ -80,14 +84,24 @@ pub(crate) fn draw_witness_faults(options: &Options) -> Vec<Timed> {
         Stall,
         StallAndCrash,
         Transfer,
+        Unmount,
     ];
+    let rare = [LoseObject, Remove, RestoreObject, UnmountAboveCopy];
     let count = rng.usize(4..16);
     let draw = |_| {
         at_ms += rng.u64(..3 * timeout);
-        let kinds =
-            if rng.u8(..16) == 0 { &[LoseObject, Remove, RestoreObject] } else { &common[..] };
+        let kinds = if rng.u8(..12) == 0 { &rare[..] } else { &common[..] };
         let (server, fault) = (rng.u64(1..=2), kinds[rng.usize(..kinds.len())]);
         Timed { at_ms, fault: Fault::Witness { server, fault, for_ms: rng.u64(1..5 * timeout) } }
     };
-    (0..count).map(draw).collect()
+    let mut faults: Vec<Timed> = (0..count).map(draw).collect();
+    if rng.u8(..8) == 0 {
+        // The share is mounted only after the leader has created the object.
+        let (server, for_ms) = (rng.u64(1..=2), rng.u64(..8 * timeout));
+        faults.insert(
+            0,
+            Timed { at_ms: 0, fault: Fault::Witness { server, fault: Unmount, for_ms } },
+        );
+    }
+    faults
 }

@@ -29,6 +29,8 @@ pub(super) struct Objects {
     /// The servers that cannot reach the store, and those that reach it slowly.
     pub(super) cut: BTreeSet<u64>,
     pub(super) slow: BTreeSet<u64>,
+    /// The servers without the share. The names of their objects end with `@` and their number.
+    pub(super) unmounted: BTreeSet<u64>,
     /// Set when a replacement that closes the record is late. The run then cuts the link.
     pub(super) has_late_close: bool,
     pub(super) operations: u64,
@@ -68,6 +70,7 @@ impl Objects {
             ignores_conditions,
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
+            unmounted: BTreeSet::new(),
             has_late_close: false,
             operations: 0,
             rng,
@@ -81,6 +84,18 @@ impl Objects {
 
     pub(super) fn record(&mut self) -> Option<Record> {
         Record::decode(self.newest()?.last()?.as_ref()?)
+    }
+
+    /// Puts the first record of the newest witness below the mount point of a server.
+    pub(super) fn copy_first_record(&mut self, server: u64) {
+        let Some(name) = self.newest.map(|at| &self.created[at]) else { return };
+        let first = self.contents[name][..1].to_vec();
+        self.contents.entry(format!("{name}@{server}")).or_insert(first);
+    }
+
+    /// Returns the object that a server finds under a name.
+    fn locate(&self, name: &str, server: u64) -> String {
+        if self.unmounted.contains(&server) { format!("{name}@{server}") } else { name.to_owned() }
     }
 
     fn read(&mut self, name: &str, is_old: bool) -> Option<(Bytes, String)> {
@@ -104,10 +119,15 @@ impl Objects {
         let (existed, has_returned) = (!all.is_empty(), all.contains(&Some(new.clone())));
         all.push(Some(new.clone()));
         let Some(new) = Record::decode(new) else { return Ok(true) };
+        let is_same_witness = |other: &String| other.split('@').next() == name.split('@').next();
         match old.and_then(|(content, _)| Record::decode(&content)) {
             _ if self.ignores_conditions => return Err("a store without conditions is used"),
             None if existed => return Err("a lost object was created again"),
+            None if self.created.iter().any(is_same_witness) => {
+                return Err("an object was created in two places");
+            }
             None => self.created.push(name.to_owned()),
+            Some(_) if name.contains('@') => return Err("a copy below a mount point is used"),
             Some(_) if has_returned => return Err("a content has returned"),
             Some(old) if old.term > new.term => return Err("a later term was replaced"),
             Some(_) => self.newest = self.newest.max(self.created.iter().position(|n| n == name)),
@@ -149,6 +169,12 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    fn locate(&self, name: &str) -> io::Result<String> {
+        let world = self.world.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+        let name = world.objects().locate(name, self.server);
+        Ok(name)
+    }
+
     /// Executes an operation in the process of the store, so that it survives the server. `work`
     /// learns whether it should mislead.
     async fn send<T: Send + 'static>(
@@ -191,13 +217,13 @@ impl Connection {
 #[async_trait]
 impl Witness for Connection {
     async fn read(&self, name: &str) -> io::Result<Option<(Bytes, String)>> {
-        let name = name.to_owned();
+        let name = self.locate(name)?;
         self.send(false, move |world, is_old| world.objects().read(&name, is_old)).await
     }
 
     async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
         let (name, tag, record) =
-            (name.to_owned(), tag.map(str::to_owned), Record::decode(&content));
+            (self.locate(name)?, tag.map(str::to_owned), Record::decode(&content));
         let work = move |world: &World, is_misleading: bool| {
             let result = world.objects().replace(&name, tag.as_deref(), &content);
             world.checker.note(|| format!("{} becomes {record:?}: {result:?}", &name[33..]));
