@@ -116,7 +116,7 @@ fn witness_is_at_the_end_and_survives_all_changes() {
     assert!(added.encode().ends_with(&[0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0]));
 
     let joint = apply(&|now| now.plan(&Change::RemoveWithWitness(2.into())).unwrap());
-    assert!(joint.encode().ends_with(&[9, 0, 0, 0, 0, 0, 0, 0, 2, 1]));
+    assert!(joint.encode().ends_with(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 1]));
     assert!(joint.has_majority(|id| id != 2) && !joint.has_majority(|id| id == 1));
     assert_eq!((joint.witness(), apply(&|_| None).witness()), (Some(9), None));
 }

@@ -283,7 +283,9 @@ fn rejections_shrink_the_window_and_acknowledgements_restore_it() {
     cluster.campaign(1, true);
     let first = cluster.node(1).last();
     cluster.isolated.insert(2);
-    (0..200).for_each(|_| drop(cluster.propose(1, "x")));
+    for _ in 0..200 {
+        cluster.propose(1, "x");
+    }
     // Returns the number of appends that a response causes.
     let mut respond = |offset, reject| {
         let (term, index) = (first.term, first.index + offset);
