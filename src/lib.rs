@@ -96,6 +96,7 @@ pub use self::membership::{
 };
 pub use self::results::database::DatabaseMismatch;
 pub use self::results::event::{Event, EventKind, JoinRejection, StepDownReason};
+pub use self::results::may_stop::MayStopError;
 pub use self::results::operations::{
     Applied, BootstrapError, Freshness, JoinError, Outcome, ProposeError, ReadError, SnapshotError,
     StartError, TransferError,

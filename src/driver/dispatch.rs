@@ -71,6 +71,9 @@ impl Driver {
             }
             Call::Shutdown => leadership.request_shutdown(turn),
             Call::Snapshot(responder) => snapshots.request(turn, responder),
+            Call::TestPeer(since, responder) => {
+                self.witness.peer_test.request(turn, since, responder);
+            }
             Call::Transfer { to, responder, deadline } => {
                 let next = leadership.request_transfer(turn, to, responder, deadline);
                 self.pass(next);

@@ -62,6 +62,9 @@ pub(crate) enum Call {
     Read(Responder<ReadResult>),
     Shutdown,
     Snapshot(Responder<SnapshotResult>),
+    /// Requests a test of the store of the witness on the other server. The first call of a series
+    /// returns the number that the later ones contain.
+    TestPeer(Option<u64>, Responder<(u64, PeerTestState)>),
     Transfer {
         to: NodeId,
         responder: Responder<TransferResult>,
@@ -70,6 +73,15 @@ pub(crate) enum Call {
     },
     /// Only wakes a sleeping node.
     Wake,
+}
+
+/// What the other server of a pair has responded to requests for a test of the store.
+#[derive(Debug)]
+pub(crate) enum PeerTestState {
+    Done(Result<(), String>),
+    /// It has confirmed no request.
+    Ignored,
+    Running,
 }
 
 /// The state for a backup.
@@ -127,6 +139,8 @@ impl Call {
             // Its caller waits until the stores are released.
             Self::Shutdown | Self::Wake => {}
             Self::Snapshot(responder) => responder.fail(reason),
+            // Its caller notices that the responder is dropped.
+            Self::TestPeer(..) => {}
             Self::Transfer { responder, .. } => responder.fail(reason),
         }
     }
@@ -361,6 +375,8 @@ pub(super) enum RequestKind {
         round: u64,
         address: String,
     },
+    /// Requests the commit index that a restarted server must apply before it is ready.
+    FirstCommit,
     Join,
     Progress(Responder<ProgressResult>),
     Propose {

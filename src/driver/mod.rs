@@ -72,7 +72,7 @@ pub(crate) use self::mailbox::Rejected;
 use self::members::Members;
 #[cfg(feature = "backup")]
 pub(crate) use self::messages::Export;
-pub(crate) use self::messages::{Call, ChangeRequest, ProposeCaller, Responder};
+pub(crate) use self::messages::{Call, ChangeRequest, PeerTestState, ProposeCaller, Responder};
 use self::messages::{Inbound, JobDone};
 use self::peers::duplicates::RequestDeduplicator;
 use self::reads::Reads;

@@ -158,7 +158,7 @@ impl SharedNode {
         Err(ProposeError::Encoding { reason })
     }
 
-    pub(super) fn with_config<T>(&self, get: impl FnOnce(&Config) -> T) -> T {
+    pub(crate) fn with_config<T>(&self, get: impl FnOnce(&Config) -> T) -> T {
         get(&lock(&self.config).0)
     }
 

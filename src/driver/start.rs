@@ -87,7 +87,7 @@ pub(crate) async fn start(
     let local = Local { cluster: identity.cluster, group: parts.group, node: identity.node };
     let mut status = first_status(&core, &local, parts.runtime.now());
     // The state machine may still have to apply the membership again, but that is no joining.
-    status.has_joined |= membership.member(identity.node).is_some();
+    status.note_start(membership.member(identity.node).is_some());
     let (snapshots, runtime) = (Arc::clone(&parts.snapshots), Arc::clone(&parts.runtime));
     let decoder = parts.state_machine.decoder();
     let budget = match &host {
@@ -247,6 +247,7 @@ fn first_status(core: &Core, local: &Local, now: Instant) -> Status {
         counters: Counters::default(),
         stop_reason: None,
         has_joined: false,
+        is_catching_up: false,
         lag: core.lag(),
         positions: core.positions(),
     };

@@ -13,6 +13,7 @@ use crate::membership::MembershipError;
 use crate::recovery::{RecoveryError, SkipError};
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::results::group::GroupError;
+use crate::results::may_stop::MayStopError;
 use crate::results::operations::{
     BootstrapError, JoinError, ProposeError, ReadError, SnapshotError, StartError, TransferError,
 };
@@ -63,6 +64,7 @@ pub enum Error {
     Transfer(#[from] TransferError),
     Wait(#[from] WaitError),
     Other(Arc<dyn std::error::Error + Send + Sync>),
+    MayStop(#[from] MayStopError),
 }
 
 impl From<BindError> for Error {

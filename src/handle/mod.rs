@@ -11,6 +11,7 @@ mod client_session;
 mod commands;
 mod leadership;
 mod lifecycle;
+mod may_stop;
 mod membership;
 mod reads;
 mod sessions;

@@ -28,7 +28,10 @@ impl SharedHost {
                 HostState::Deleted | HostState::Deleting | HostState::Opening => {}
                 HostState::Failed(_) => failed += 1,
                 HostState::Running(running) => running.raft.with_status(|status| {
-                    let is_open = matches!(status.health(), Health::Joining(_) | Health::Ready);
+                    let is_open = matches!(
+                        status.health(),
+                        Health::CatchingUp | Health::Joining(_) | Health::Ready
+                    );
                     asleep += u32::from(status.is_asleep);
                     led += u32::from(status.leader == Some(status.id));
                     unavailable += u32::from(!status.is_asleep && !is_open);

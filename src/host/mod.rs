@@ -22,6 +22,7 @@ mod gauges;
 mod kind;
 mod link;
 mod lost_disks;
+mod may_stop;
 mod operations;
 mod placement;
 mod reconcile;

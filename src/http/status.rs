@@ -11,6 +11,7 @@ use crate::handle::any_error::Error;
 use crate::membership::MembershipError;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::results::group::GroupError;
+use crate::results::may_stop::MayStopError;
 use crate::results::operations::{
     BootstrapError, JoinError, ProposeError, ReadError, SnapshotError, TransferError,
 };
@@ -34,6 +35,7 @@ impl Error {
             #[cfg(all(feature = "storage-file", feature = "typed"))]
             Self::Group(error) => error.http_status(),
             Self::Join(error) => error.http_status(),
+            Self::MayStop(error) => error.http_status(),
             Self::Membership(error) => error.http_status(),
             Self::Propose(error) => error.http_status(),
             Self::Read(error) => error.http_status(),
@@ -141,6 +143,15 @@ impl MembershipError {
             | Self::WitnessNeedsPair
             | Self::WouldLoseQuorum { .. } => StatusCode::CONFLICT,
         }
+    }
+}
+
+impl MayStopError {
+    /// Returns the [HTTP status](Error::http_status) for this error: 409 if it is
+    /// [permanent](Self::is_permanent), and otherwise 503.
+    #[must_use]
+    pub fn http_status(&self) -> StatusCode {
+        if self.is_permanent() { StatusCode::CONFLICT } else { NO_EFFECT }
     }
 }
 

@@ -1,6 +1,8 @@
 //! The calls of the operator API and their results, independent of HTTP. `nomad/request.rs` has the
 //! path of each call.
 
+use std::time::Duration;
+
 use http::StatusCode;
 use serde::Serialize;
 use serde_json::Value;
@@ -35,6 +37,10 @@ pub(crate) enum Operation {
     Console,
     /// Lists the groups.
     Groups,
+    /// Checks whether this server may be stopped.
+    MayStop {
+        wait: Duration,
+    },
     Metrics,
     /// Has no effect.
     Ping,
@@ -67,6 +73,8 @@ impl Operation {
             Self::AgentHealth { .. } | Self::Console | Self::Ping => None,
             Self::Metrics | Self::Prometheus | Self::StatusLeader | Self::StatusPeers => None,
             Self::AgentMembers | Self::ClusterStatus | Self::Groups => Some(Permission::NodeRead),
+            // It wakes all groups, writes to the store of the witness, and may take minutes.
+            Self::MayStop { .. } => Some(Permission::NodeRead),
             Self::AgentSelf => Some(Permission::AgentRead),
             Self::AutopilotHealth | Self::AutopilotSettings => Some(Permission::OperatorRead),
             Self::SetAutopilot { .. } => Some(Permission::OperatorWrite),
@@ -77,7 +85,14 @@ impl Operation {
 
     /// Returns whether a server that was removed from the cluster rejects the operation.
     pub(super) fn needs_membership(&self) -> bool {
-        !matches!(self, Self::ClusterStatus | Self::Console | Self::Metrics | Self::Prometheus)
+        !matches!(
+            self,
+            Self::ClusterStatus
+                | Self::Console
+                | Self::MayStop { .. }
+                | Self::Metrics
+                | Self::Prometheus
+        )
     }
 
     /// Returns whether requests for other regions are rejected.
@@ -89,7 +104,12 @@ impl Operation {
     pub(super) fn uses_group(&self) -> bool {
         !matches!(
             self,
-            Self::ChangeGroups | Self::Console | Self::Groups | Self::Ping | Self::Prometheus
+            Self::ChangeGroups
+                | Self::Console
+                | Self::Groups
+                | Self::MayStop { .. }
+                | Self::Ping
+                | Self::Prometheus
         )
     }
 

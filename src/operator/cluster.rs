@@ -16,6 +16,7 @@ use crate::http::Body;
 use crate::membership::{
     Change, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role, WitnessStatus,
 };
+use crate::results::event::Event;
 use crate::results::status::{Health, Progress, Status};
 
 #[derive(Deserialize)]
@@ -170,33 +171,7 @@ impl OperatorApi {
         let commit = self.raft.status().commit;
         let contacts = self.contacts(deadline).await;
         let status = self.status();
-        let peers = self.raft.transport_stats().peers;
-        let round_trip = |id: NodeId| {
-            let peer = peers.iter().find(|peer| peer.id == Some(id))?;
-            peer.round_trip.filter(|_| contacts.responds(id) != Some(false)).map(milliseconds)
-        };
-        let missing = |matched: u64| {
-            let [from, to] = [matched, commit].map(|position| status.positions.entry(position).0);
-            to.saturating_sub(from)
-        };
-        let servers = status.membership.members().map(|member| {
-            let mut server = server(member, &status.membership);
-            let known = contacts.progress.iter().flatten().find(|one| one.id == member.id);
-            let own = (member.id == status.id).then_some(status.last.index);
-            server["Leader"] = (status.leader == Some(member.id)).into();
-            let matched = known.map(|one| one.matched).or(own);
-            server["MatchedIndex"] = matched.into();
-            server["MissingEntries"] = matched.map(missing).into();
-            server["Responds"] = contacts.responds(member.id).into();
-            server["SilentMs"] = known.map(|one| milliseconds(one.silent_for)).into();
-            server["RoundTripMs"] = round_trip(member.id).into();
-            server["Snapshot"] = known.filter(|one| one.snapshot).map_or(
-                Value::Null,
-                |one| json!({ "SentBytes": one.sent_bytes, "TotalBytes": one.snapshot_bytes }),
-            );
-            server
-        });
-        let servers: Vec<Value> = servers.collect();
+        let servers = self.server_states(&status, &contacts, commit);
         let (health, counters) = (status.health(), status.counters);
         let mut reply = json!({
             "ActiveVersion": status.membership.version().application,
@@ -207,6 +182,7 @@ impl OperatorApi {
             "Commits": counters.commits,
             "EntriesApplied": counters.entries_applied,
             "Events": self.events(),
+            "HasWitness": status.membership.has_witness(),
             "Health": health.to_string(),
             "ID": status.id.to_string(),
             "Index": status.membership.index(),
@@ -232,6 +208,45 @@ impl OperatorApi {
         ApiReply::Json(reply)
     }
 
+    /// Returns each member with its state, and the entries up to `commit` that it lacks.
+    fn server_states(&self, status: &Status, contacts: &PeerContacts, commit: u64) -> Vec<Value> {
+        let peers = self.raft.transport_stats().peers;
+        let round_trip = |id: NodeId| {
+            let peer = peers.iter().find(|peer| peer.id == Some(id))?;
+            peer.round_trip.filter(|_| contacts.responds(id) != Some(false)).map(milliseconds)
+        };
+        // The commit index of a follower ends with its own log, so it would never seem to be
+        // behind. While it catches up, the log of the leader is the measure.
+        let of_leader =
+            contacts.progress.iter().flatten().find(|one| Some(one.id) == status.leader);
+        let is_behind = status.health() != Health::Ready;
+        let newest = of_leader.filter(|_| is_behind).map_or(commit, |one| one.matched.max(commit));
+        let missing = |matched: u64| {
+            let [from, to] = [matched, newest].map(|position| status.positions.entry(position).0);
+            to.saturating_sub(from)
+        };
+        let servers = status.membership.members().map(|member| {
+            let mut server = server(member, &status.membership);
+            let known = contacts.progress.iter().flatten().find(|one| one.id == member.id);
+            let own = (member.id == status.id).then_some(status.last.index);
+            server["Leader"] = (status.leader == Some(member.id)).into();
+            let matched = known.map(|one| one.matched).or(own);
+            server["MatchedIndex"] = matched.into();
+            // Without the leader, this server does not know what the cluster has committed.
+            let is_known = known.is_some() || status.leader == Some(member.id);
+            server["MissingEntries"] = matched.filter(|_| is_known).map(missing).into();
+            server["Responds"] = contacts.responds(member.id).into();
+            server["SilentMs"] = known.map(|one| milliseconds(one.silent_for)).into();
+            server["RoundTripMs"] = round_trip(member.id).into();
+            server["Snapshot"] = known.filter(|one| one.snapshot).map_or(
+                Value::Null,
+                |one| json!({ "SentBytes": one.sent_bytes, "TotalBytes": one.snapshot_bytes }),
+            );
+            server
+        });
+        servers.collect()
+    }
+
     /// Returns the latest events of this server, newest first.
     fn events(&self) -> Vec<Value> {
         // In a group, the address of a member is the id of its server.
@@ -244,7 +259,7 @@ impl OperatorApi {
         let mut all: Vec<Value> = std::iter::from_fn(|| events.try_next())
             .map(|event| {
                 let at = humantime::format_rfc3339_seconds(event.at).to_string();
-                let text = with_names(event.to_string());
+                let text = with_names(event_text(&event));
                 json!({ "Number": event.number, "Text": text, "Time": at })
             })
             .collect();
@@ -316,6 +331,14 @@ pub(super) fn server(member: &Member, membership: &Membership) -> Value {
         "TargetRole": target.member(member.id).map_or("none", role),
         "Version": member.version.application,
     })
+}
+
+/// Returns the text of an event, with the name of the other server in place of its id.
+fn event_text(event: &Event) -> String {
+    match event.kind.other_server().filter(|_| !event.details.is_empty()) {
+        Some(id) => event.kind.to_string().replace(&id.to_string(), &event.details),
+        None => event.to_string(),
+    }
 }
 
 fn milliseconds(time: Duration) -> f64 {

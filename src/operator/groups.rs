@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::num::ParseIntError;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use http::StatusCode;
 use serde::Deserialize;
@@ -20,6 +22,7 @@ use crate::handle::Raft;
 use crate::host::{GroupError, GroupStatus, Host, ReplicaState};
 use crate::http::Body;
 use crate::membership::{Member, Membership};
+use crate::results::may_stop::MayStopError;
 use crate::results::operations::ProposeError;
 use crate::results::status::Health;
 
@@ -70,27 +73,48 @@ impl OperatorApi {
     #[must_use]
     pub fn for_host(host: Host, authorizer: Arc<dyn Authorizer>, config: ApiConfig) -> Self {
         let raft = host.raft().clone();
-        Self { groups: Some(Groups(host)), ..Self::new(raft, authorizer, config) }
+        Self {
+            groups: Some(Groups { host, was_ready: AtomicBool::new(false) }),
+            ..Self::new(raft, authorizer, config)
+        }
     }
 }
 
 /// The groups of a host.
-pub(super) struct Groups(Host);
+pub(super) struct Groups {
+    host: Host,
+    /// Whether a probe has found that the groups have caught up.
+    was_ready: AtomicBool,
+}
 
 impl Groups {
     /// Returns the node of a group on this server.
     pub(super) fn node(&self, group: GroupId) -> Result<Raft, ApiError> {
-        self.0.group(group).map_err(|error| rejected(&error))
+        self.host.group(group).map_err(|error| rejected(&error))
     }
 
-    /// Returns whether this server has opened its replicas since its start.
-    pub(super) fn have_opened(&self) -> bool {
-        self.0.has_opened()
+    /// Returns why this server is not ready after its start. Once it was, the result stays `None`:
+    /// a replica that is opened again later must not take the whole server out of service.
+    pub(super) fn unready_reason(&self) -> Option<String> {
+        if self.was_ready.load(Ordering::Relaxed) {
+            return None;
+        }
+        if !self.host.has_opened() {
+            return Some("opening the groups of this server".to_owned());
+        }
+        let is_behind = |group: &GroupId| self.host.group(*group).is_ok_and(|one| is_behind(&one));
+        let behind = self.host.groups().into_iter().map(|group| group.id).find(is_behind);
+        self.was_ready.fetch_or(behind.is_none(), Ordering::Relaxed);
+        behind.map(|group| format!("group {group} is {}", Health::CatchingUp))
+    }
+
+    pub(super) async fn may_stop(&self, wait: Duration) -> Result<(), MayStopError> {
+        self.host.may_stop(wait).await
     }
 
     /// Returns all groups, those with problems first, and the servers.
     pub(super) fn list(&self, membership: &Membership, contacts: &PeerContacts) -> ApiReply {
-        let groups = self.0.groups();
+        let groups = self.host.groups();
         let mut states = BTreeMap::new();
         let mut listed = Vec::with_capacity(groups.len());
         for group in &groups {
@@ -122,7 +146,7 @@ impl Groups {
             let majority = group.servers.len() / 2 + 1;
             if group.is_settled { working.saturating_sub(majority) } else { 0 }
         };
-        self.0.groups().into_iter().map(tolerated).min().unwrap_or(usize::MAX)
+        self.host.groups().into_iter().map(tolerated).min().unwrap_or(usize::MAX)
     }
 
     /// Creates, moves or removes a group.
@@ -144,7 +168,7 @@ impl Groups {
     }
 
     async fn apply(&self, change: &Change, servers: &[NodeId]) -> Result<(), GroupError> {
-        let host = &self.0;
+        let host = &self.host;
         match change {
             Change::Create { id, kind, .. } if servers.is_empty() => host.create(id.0, kind).await,
             Change::Create { id, kind, .. } => host.create_on(id.0, kind, servers).await,
@@ -155,7 +179,7 @@ impl Groups {
 
     /// Returns whether the host works on a change that it has not completed yet.
     fn is_known(&self, change: &Change, servers: &[NodeId]) -> bool {
-        let groups = self.0.groups();
+        let groups = self.host.groups();
         let find = |id: &Id| groups.iter().find(|group| group.id == id.0);
         match change {
             Change::Create { id, kind, .. } => find(id).is_some_and(|group| group.kind == *kind),
@@ -172,6 +196,16 @@ impl Change {
             Self::Remove(_) => &[],
         }
     }
+}
+
+/// Returns whether a restarted replica is catching up, or may still hear of its leader. A group
+/// that has lost its quorum must not keep the server from serving the other groups.
+fn is_behind(replica: &Raft) -> bool {
+    let (now, limit) = (replica.runtime().now(), CONTACT_TIMEOUTS * replica.election_timeout());
+    replica.with_status(|status| match status.health() {
+        Health::NoLeader { since } => status.is_catching_up && now < since + limit,
+        health => health == Health::CatchingUp,
+    })
 }
 
 fn find(membership: &Membership, text: &str) -> Result<NodeId, ApiError> {
@@ -209,7 +243,7 @@ fn state(
         }
         ReplicaState::Failed(reason) => ("failed", Some(reason.clone())),
         ReplicaState::Opening => ("opening", None),
-        ReplicaState::Running(Health::Joining(_)) => ("joining", None),
+        ReplicaState::Running(Health::CatchingUp | Health::Joining(_)) => ("joining", None),
         ReplicaState::Running(Health::Ready) => ("ready", None),
         ReplicaState::Running(health) => ("unavailable", Some(health.to_string())),
         ReplicaState::Sleeping => ("asleep", None),
@@ -242,6 +276,9 @@ fn describe_server(server: &Member) -> String {
         name => format!("{name} ({})", details.join(" ")),
     }
 }
+
+/// The election timeouts for which `/ready` waits for the leader of a group after a start.
+const CONTACT_TIMEOUTS: u32 = 5;
 
 #[cfg(test)]
 mod tests {

@@ -21,6 +21,7 @@ mod cluster;
 mod console;
 #[cfg_attr(not(all(feature = "storage-file", feature = "typed")), path = "no_groups.rs")]
 mod groups;
+mod may_stop;
 mod nomad;
 mod probes;
 mod selection;
@@ -154,6 +155,7 @@ impl OperatorApi {
                 let (groups, contacts) = (self.groups()?, self.contacts(deadline).await);
                 Ok(groups.list(&self.raft.status().membership, &contacts))
             }
+            Operation::MayStop { wait } => Ok(self.may_stop(*wait).await),
             Operation::Metrics => Ok(self.metrics()),
             Operation::Ping => Ok(ApiReply::Empty),
             Operation::Prometheus => self.prometheus(),
@@ -278,6 +280,7 @@ impl OperatorApi {
             Ok(_) => Ok(ApiReply::Empty),
             Err(MembershipError::NotFound { .. }) => Err(not_found()),
             Err(MembershipError::LastVoter) => Err(ApiError::last_voter(&self.raft.status())),
+            Err(MembershipError::WitnessNeedsPair) => Err(ApiError::voter_of_pair(member.id)),
             Err(error) => Err(ApiError::membership(&error)),
         }
     }

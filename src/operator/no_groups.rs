@@ -1,5 +1,7 @@
 //! Replaces `groups.rs` if a feature is disabled that a host needs.
 
+use std::time::Duration;
+
 use super::OperatorApi;
 use super::call::ApiReply;
 use super::cluster::PeerContacts;
@@ -8,6 +10,7 @@ use crate::common::id::{GroupId, NodeId};
 use crate::handle::Raft;
 use crate::http::Body;
 use crate::membership::Membership;
+use crate::results::may_stop::MayStopError;
 
 /// The groups of a host, which does not exist.
 pub(super) enum Groups {}
@@ -17,7 +20,11 @@ impl Groups {
         match *self {}
     }
 
-    pub(super) fn have_opened(&self) -> bool {
+    pub(super) fn unready_reason(&self) -> Option<String> {
+        match *self {}
+    }
+
+    pub(super) async fn may_stop(&self, _: Duration) -> Result<(), MayStopError> {
         match *self {}
     }
 

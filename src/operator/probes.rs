@@ -5,6 +5,7 @@ use http::{Method, StatusCode};
 
 use super::OperatorApi;
 use super::call::ApiReply;
+use super::groups::Groups;
 use super::nomad::ApiError;
 use crate::results::status::Health;
 
@@ -13,8 +14,9 @@ impl OperatorApi {
     ///
     /// - `/live` returns 503 if the process needs a restart, because the node has stopped or its
     ///   state machine hangs.
-    /// - `/ready` returns 200 only if the server can serve requests. A host must also have opened
-    ///   its replicas after the start. A single group that fails does not affect either path.
+    /// - `/ready` returns 200 only if the server can serve requests, and has caught up after a
+    ///   restart. The replicas of a host must also have opened and caught up after the start. A
+    ///   single group that fails does not affect either path.
     /// - `/metrics` returns the text of [`with_prometheus`](Self::with_prometheus).
     ///
     /// [`handles_path`](Self::handles_path) omits them, because a program may have its own routes
@@ -47,10 +49,10 @@ impl OperatorApi {
 
     fn ready(&self) -> Result<ApiReply, ApiError> {
         match self.raft.with_status(|status| status.health()) {
-            Health::Ready if self.groups.as_ref().is_none_or(|groups| groups.have_opened()) => {
-                Ok(ApiReply::Text("ready\n"))
-            }
-            Health::Ready => Err(unavailable("opening the groups of this server")),
+            Health::Ready => match self.groups.as_ref().and_then(Groups::unready_reason) {
+                Some(reason) => Err(unavailable(reason)),
+                None => Ok(ApiReply::Text("ready\n")),
+            },
             health => Err(unavailable(health)),
         }
     }

@@ -4,6 +4,7 @@ pub(crate) mod database;
 pub(crate) mod event;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) mod group;
+pub(crate) mod may_stop;
 pub(crate) mod operations;
 pub(crate) mod status;
 #[cfg(feature = "typed")]

@@ -10,6 +10,7 @@ use crate::error::StopReason;
 #[cfg(feature = "storage-file")]
 use crate::handle::builder::Builder;
 use crate::handle::{Leadership, Raft};
+use crate::results::may_stop::MayStopError;
 use crate::results::operations::{Applied, Freshness, ProposeError, ReadError};
 use crate::results::status::{Status, WaitError};
 #[cfg(feature = "storage-file")]
@@ -182,6 +183,16 @@ impl<S: State> Node<S> {
     /// See [`Raft::ready`].
     pub async fn ready(&self, timeout: Duration) -> Result<(), WaitError> {
         self.raft.ready(timeout).await
+    }
+
+    /// Checks whether this server may be stopped now without quorum loss. Repeats the check for up
+    /// to `wait` until it succeeds.
+    ///
+    /// # Errors
+    ///
+    /// See [`Raft::may_stop`].
+    pub async fn may_stop(&self, wait: Duration) -> Result<(), MayStopError> {
+        self.raft.may_stop(wait).await
     }
 
     /// Returns the current status of this server, with its [health](Status::health).

@@ -26,7 +26,8 @@ pub use self::shared_folder::SharedFolder;
 /// A node starts one operation at a time, and drops it after an election timeout. For short pauses
 /// after a failure, an operation should take less than a fifth of this time. The methods must not
 /// block the thread. Names consist of at most 64 ASCII letters, digits and hyphens, and contents
-/// have about 100 bytes.
+/// have about 100 bytes. [`Raft::may_stop`](crate::Raft::may_stop) tests the store beside the
+/// operations of the node.
 #[async_trait]
 pub trait Witness: Send + Sync + 'static {
     /// Returns the content of an object and its tag, or `None` if the object does not exist.

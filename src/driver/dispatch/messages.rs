@@ -9,6 +9,7 @@ use crate::driver::members::places::PlaceMessage;
 use crate::driver::messages::RequestKind;
 use crate::driver::peers::probes::{APPLIED, MEMBER_SHUTDOWN, REQUEST_APPLIED, SHUTDOWN};
 use crate::driver::sleep::message::SleepMessage;
+use crate::driver::witness::peer_test::TestMessage;
 use crate::driver::witness::sharing::WitnessMessage;
 use crate::membership::read_id;
 use crate::transport::{Message, MessageBody, RaftKind, Response};
@@ -71,6 +72,8 @@ impl Driver {
             self.members.places.handle_message(&mut self.turn, from, message);
         } else if let Some(message) = WitnessMessage::decode(content.clone()) {
             self.witness.handle_message(&mut self.turn, from, message);
+        } else if let Some(message) = TestMessage::decode(content.clone()) {
+            self.witness.peer_test.handle_message(&mut self.turn, from, message);
         } else if let Some(message) = SleepMessage::decode(content) {
             self.handle_sleep_message(from, message);
         }
@@ -94,6 +97,7 @@ impl Driver {
                 let write = forming.handle_introduction(turn, round, &address, result);
                 return write_first(write, log, machine);
             }
+            RequestKind::FirstCommit => return turn.reporter.catch_up.handle_response(&result),
             RequestKind::Join => {
                 return write_first(forming.handle_join_response(turn, result), log, machine);
             }

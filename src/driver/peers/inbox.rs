@@ -192,6 +192,7 @@ mod tests {
             is_asleep: false,
             stop_reason: None,
             has_joined: true,
+            is_catching_up: false,
             lag: 0,
             positions: Positions::default(),
         };

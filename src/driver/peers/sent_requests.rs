@@ -72,7 +72,7 @@ impl RequestKind {
         match self {
             Self::Change(responder) => responder.respond_locally(change_result(result)),
             // Their features repeat them.
-            Self::Discover { .. } | Self::Join | Self::ReadIndex(_) => {}
+            Self::Discover { .. } | Self::FirstCommit | Self::Join | Self::ReadIndex(_) => {}
             Self::Progress(responder) => responder.respond_locally(progress_result(result)),
             Self::Propose { bundle, .. } => bundle.fail(&ProposeError::Unknown),
             Self::Transfer(responder) => responder.respond_locally(transfer_result(result)),

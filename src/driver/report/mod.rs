@@ -3,8 +3,9 @@
 //! `status_cell.rs`, which handles read without the event loop. `timings.rs` measures durations for
 //! `metrics.rs`, which `no_metrics.rs` replaces if the feature `metrics` is disabled.
 //! `peer_gauges.rs` has the metrics about other members, and `lost_disks.rs` lists those without
-//! data.
+//! data. `catch_up.rs` finds out when a restarted server is ready.
 
+mod catch_up;
 mod lost_disks;
 #[cfg_attr(not(feature = "metrics"), path = "no_metrics.rs")]
 pub(super) mod metrics;
@@ -28,6 +29,7 @@ impl Turn {
         let malformed = std::mem::take(&mut self.core.output().malformed);
         let changed = publish_status(&self.core, leader, malformed, self.now, &self.shared);
         self.reporter.report_leader(leader, &self.core, &self.shared);
+        self.track_catch_up();
         for id in changed.unwrap_or_default() {
             if self.core.membership().member(id).is_none() {
                 self.network.transport().disconnect(self.env.group, id);

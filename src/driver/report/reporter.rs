@@ -24,7 +24,18 @@ pub(crate) struct Reporter {
     transferred_to: Option<(NodeId, u64)>,
     /// Whether this leader steps down because its disk does not respond.
     is_disk_stalled: bool,
+    pub(crate) catch_up: CatchUp,
     pub(super) lost_disks: Vec<(Source, LostDisk)>,
+}
+
+/// The progress of a restarted server; see `catch_up.rs`.
+#[derive(Debug, Default)]
+pub(crate) struct CatchUp {
+    pub(super) is_done: bool,
+    /// The commit index of the leader.
+    pub(super) target: Option<u64>,
+    /// The term of the last request, and the tick at which the next one is due in this term.
+    pub(super) asked: Option<(u64, u64)>,
 }
 
 /// The feature that reports some of the lost disks.
@@ -187,5 +198,11 @@ fn differences(old: &Membership, new: &Membership) -> String {
         Some(before) => (before != member).then_some(("updated", member)),
     });
     let all = removed.chain(others).map(|(verb, member)| format!("{verb} {}", member.label()));
-    all.collect::<Vec<_>>().join(", ")
+    let witness = match (old.voting_witness(), new.voting_witness()) {
+        (old, new) if old == new => None,
+        (None, _) => Some("added the witness"),
+        (_, None) => Some("removed the witness"),
+        _ => Some("replaced the witness"),
+    };
+    all.chain(witness.map(str::to_owned)).collect::<Vec<_>>().join(", ")
 }

@@ -9,6 +9,7 @@ mod exchange;
 mod health;
 pub(super) mod numbers;
 pub(super) mod object;
+pub(super) mod peer_test;
 pub(super) mod sharing;
 mod status;
 
@@ -22,6 +23,7 @@ use self::exchange::{Retirement, Successor, cancel_without_store};
 use self::health::Health;
 use self::numbers::RecordNumbers;
 use self::object::{Problem, Store};
+use self::peer_test::PeerTest;
 use self::sharing::{Sharing, WitnessMessage};
 use super::messages::Next;
 use super::turn::Turn;
@@ -46,6 +48,7 @@ pub(super) struct Witnessing {
     successor: Option<Successor>,
     retirement: Option<Retirement>,
     sharing: Sharing,
+    pub(super) peer_test: PeerTest,
 }
 
 type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>);
@@ -91,6 +94,7 @@ impl Witnessing {
 
     /// Returns whether an operation has ended.
     pub(super) fn poll(&mut self, turn: &mut Turn, cx: &mut Context<'_>) -> bool {
+        self.peer_test.poll(turn, cx);
         let Some((purpose, operation)) = &mut self.operation else { return false };
         let (purpose, Poll::Ready(result)) = (*purpose, operation.poll_unpin(cx)) else {
             return false;

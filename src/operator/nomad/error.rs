@@ -80,6 +80,15 @@ impl ApiError {
         Self::internal(format!("need at least one voter in configuration: {{[{learners}]}}"))
     }
 
+    /// Nomad has no witness, so none of its clients expects another status.
+    pub(crate) fn voter_of_pair(id: NodeId) -> Self {
+        let text = format!(
+            "a witness needs exactly two servers with data; remove this server together with the \
+             witness: `kontiki operator raft remove-witness --with-peer {id}`"
+        );
+        Self::new(StatusCode::CONFLICT, text)
+    }
+
     pub(crate) fn not_ready() -> Self {
         Self::internal("Not ready to serve consistent reads")
     }

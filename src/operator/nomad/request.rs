@@ -1,5 +1,7 @@
 //! Turns HTTP requests into calls. The order of the checks is the same as in Nomad.
 
+use std::time::Duration;
+
 use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode};
 
@@ -47,6 +49,8 @@ pub(crate) fn parse(head: &Parts) -> Result<ApiCall, ApiError> {
     let operation = operation(&whole_path(unescaped_path(path)), &head.method, &query)?;
     let stale = match operation {
         Operation::AgentSelf | Operation::Metrics | Operation::Ping | Operation::Prometheus => true,
+        // It reports a missing leader itself.
+        Operation::MayStop { .. } => true,
         Operation::ChangeGroups | Operation::ChangeMembers | Operation::RemovePeer(_) => false,
         Operation::RestoreBackup | Operation::SetAutopilot { .. } | Operation::Transfer(_) => false,
         Operation::AgentMembers
@@ -92,6 +96,7 @@ fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Ope
         (CONSOLE, "GET") => Operation::Console,
         (GROUPS, "GET") => Operation::Groups,
         (GROUPS, "POST" | "PUT") => Operation::ChangeGroups,
+        (MAY_STOP, "GET") => Operation::MayStop { wait: query.wait()? },
         (MEMBERSHIP, "POST" | "PUT") => Operation::ChangeMembers,
         (METRICS, "GET") if query.first("format") == Some("prometheus") => Operation::Prometheus,
         (METRICS, "GET") => Operation::Metrics,
@@ -180,6 +185,14 @@ impl QueryParameters {
         Ok(stale)
     }
 
+    /// Returns how long a request may wait, at most [`MAX_WAIT`].
+    fn wait(&self) -> Result<Duration, ApiError> {
+        let text = self.first("wait").filter(|text| !text.is_empty()).unwrap_or("0");
+        let nanos = parse_duration(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
+        let nanos = nanos.ok_or_else(|| ApiError::bad_request("Invalid wait time"))?;
+        Ok(Duration::from_nanos(nanos).min(MAX_WAIT))
+    }
+
     fn group(&self) -> Result<Option<GroupId>, ApiError> {
         let number = self.first("group").filter(|number| !number.is_empty()).map(str::parse);
         let text = "Expect a number for `group` query string parameter";
@@ -187,12 +200,15 @@ impl QueryParameters {
     }
 }
 
+/// The limit of blocking queries in Nomad.
+const MAX_WAIT: Duration = Duration::from_secs(600);
 const ROOT: &str = "/v1/operator/raft/";
-const ENDPOINTS: [&str; 16] = [
+const ENDPOINTS: [&str; 17] = [
     AUTOPILOT,
     AUTOPILOT_HEALTH,
     CONSOLE,
     GROUPS,
+    MAY_STOP,
     MEMBERSHIP,
     METRICS,
     SNAPSHOT,
@@ -210,6 +226,7 @@ const AUTOPILOT: &str = "/v1/operator/autopilot/configuration";
 const AUTOPILOT_HEALTH: &str = "/v1/operator/autopilot/health";
 const CONSOLE: &str = "/ui/raft";
 const GROUPS: &str = "/v1/kontiki/groups";
+const MAY_STOP: &str = "/v1/kontiki/may-stop";
 const MEMBERSHIP: &str = "/v1/kontiki/membership";
 const METRICS: &str = "/v1/metrics";
 const STATUS: &str = "/v1/kontiki/status";

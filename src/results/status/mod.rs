@@ -97,6 +97,9 @@ pub struct Status {
     /// Whether this server has received the state of the cluster. Later changes of the membership
     /// do not matter: the state machine of a member may lag behind.
     pub(crate) has_joined: bool,
+    /// Whether this server has restarted, and has not yet applied what the leader had committed at
+    /// their first contact.
+    pub(crate) is_catching_up: bool,
     /// At most this many commands are committed, but not applied.
     pub(crate) lag: u64,
     /// Converts between the positions in this status and the entries of the log.
@@ -137,7 +140,17 @@ impl Status {
         if let Some(since) = self.disk_stalled_since {
             return Health::DiskStalled { since };
         }
-        self.no_leader_since.map_or(Health::Ready, |since| Health::NoLeader { since })
+        match self.no_leader_since {
+            Some(since) => Health::NoLeader { since },
+            None if self.is_catching_up => Health::CatchingUp,
+            None => Health::Ready,
+        }
+    }
+
+    /// Records whether the stored data shows that this server was a member before its start.
+    pub(crate) fn note_start(&mut self, was_member: bool) {
+        self.has_joined |= was_member;
+        self.is_catching_up = self.has_joined;
     }
 
     /// Updates whether this server has received the state of the cluster.
@@ -170,7 +183,7 @@ pub enum Health {
         /// The time at which the node lost contact to the last leader.
         since: Instant,
     },
-    /// The server is a member and knows the leader.
+    /// The server is a member, knows the leader, and has caught up since its start.
     Ready,
     /// The cluster has removed this server.
     Removed(Removed),
@@ -182,11 +195,15 @@ pub enum Health {
     },
     /// The node has stopped.
     Stopped(StopReason),
+    /// The server has restarted and knows the leader, but has not yet applied the commit index that
+    /// the leader had at their first contact. A server that falls behind later stays `Ready`.
+    CatchingUp,
 }
 
 impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::CatchingUp => f.write_str("catching up with the leader after a restart"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
             Self::Joining(None) => f.write_str(
                 "not part of a cluster yet; list the other servers in Builder::cluster, \

@@ -1,0 +1,53 @@
+//! Finds out when a restarted server has applied what the leader had committed at their first
+//! contact. Until then, it is not ready.
+//!
+//! Otherwise, a load balancer sends it requests that must wait, and a rollout stops the next server
+//! while this one lacks entries. Only the status depends on this, and only once after each start,
+//! so a server that serves never becomes unready because of it.
+//!
+//! The own commit index says nothing, because heartbeats limit it to the entries that this server
+//! has. The index comes from a ReadIndex request instead. It is not requested again afterwards: a
+//! server that always lags a little would never reach a target that moves.
+
+use super::reporter::CatchUp;
+use crate::driver::messages::RequestKind;
+use crate::driver::turn::Turn;
+use crate::transport::{Rejection, Reply, RequestBody};
+
+impl CatchUp {
+    pub(crate) fn handle_response(&mut self, result: &Result<Reply, Rejection>) {
+        if let Ok(Reply::ReadAt { index }) = result {
+            self.target.get_or_insert(*index);
+        }
+    }
+}
+
+impl Turn {
+    /// Requests the commit index of the leader if it is unknown, and publishes when it is applied.
+    pub(super) fn track_catch_up(&mut self) {
+        let state = &mut self.reporter.catch_up;
+        state.is_done = state.is_done || !self.shared.status.get(|status| status.is_catching_up);
+        if state.is_done {
+            return;
+        }
+        match state.target.or_else(|| self.core.can_serve().then(|| self.core.commit())) {
+            Some(target) if self.core.applied().index >= target => {
+                self.shared.announce(|status| status.is_catching_up = false);
+            }
+            Some(target) => state.target = Some(target),
+            None => self.request_commit_index(),
+        }
+    }
+
+    /// Sends a request to each new leader, and repeats it after each election timeout.
+    fn request_commit_index(&mut self) {
+        let (term, now) = (self.core.term(), self.core.ticks());
+        let is_due = self.reporter.catch_up.asked.is_none_or(|(old, at)| old != term || now >= at);
+        if is_due && self.core.leader() != 0 && !self.core.is_leader() {
+            self.reporter.catch_up.asked = Some((term, now + self.env.ticks.election as u64));
+            // On a slow link, the response arrives after all entries that were sent before it.
+            let deadline = self.now + self.env.config.request_timeout;
+            self.send_to_leader(RequestBody::ReadIndex, RequestKind::FirstCommit, deadline);
+        }
+    }
+}

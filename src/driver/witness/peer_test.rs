@@ -1,0 +1,159 @@
+//! Tests the store of the witness on request, before one server of a pair is stopped.
+//!
+//! The server that is to stop sends a probe again and again, each with a higher number. The other
+//! server confirms each one, starts a test unless one is running, and sends the result. A release
+//! without this module ignores the probes.
+//!
+//! A test only reads the record, and writes to the test object, so it cannot affect a vote or a
+//! commit. It runs beside the operations of the deputy, so that it delays no failover.
+
+use std::pin::pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{Either, select};
+
+use super::object::Store;
+use crate::common::codec::{Encoder, Field, decode, encode, variants};
+use crate::common::id::NodeId;
+use crate::core::witness::ObjectId;
+use crate::driver::messages::{PeerTestState, Responder};
+use crate::driver::turn::Turn;
+use crate::error::DecodeError;
+use crate::membership::Role;
+use crate::runtime::BoxFuture;
+
+/// The content of a probe. `process` is the incarnation of the server that requests the test.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum TestMessage {
+    Request { process: u64, number: u64 },
+    Received { process: u64, number: u64 },
+    Tested { process: u64, number: u64, has_passed: bool, problem: String },
+}
+
+variants! { TestMessage, "message about a test of the witness" {
+    [11, process, number] => Self::Request { process, number },
+    [12, process, number] => Self::Received { process, number },
+    [13, process, number, has_passed, problem] => Self::Tested {
+        process, number, has_passed, problem
+    },
+}}
+
+impl TestMessage {
+    pub(crate) fn decode(content: Bytes) -> Option<Self> {
+        decode(content).ok()
+    }
+
+    /// Sends the message to the other voter.
+    fn send(&self, turn: &mut Turn) {
+        turn.send_probes(&encode(self), |member| member.role == Role::Voter);
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct PeerTest {
+    /// The number of the last request of this server.
+    sent: u64,
+    /// The highest number that the other server has confirmed.
+    received: u64,
+    /// Its newest result, with the number of the request.
+    result: Option<(u64, Result<(), String>)>,
+    /// The test that this server runs for the other one. There is at most one.
+    running: Option<BoxFuture<'static, TestMessage>>,
+}
+
+impl PeerTest {
+    /// Responds with the state of the requests from the number `since` on, and with this number.
+    /// `None` begins a new series. Sends another request unless there is a result.
+    pub(crate) fn request(
+        &mut self,
+        turn: &mut Turn,
+        since: Option<u64>,
+        responder: Responder<(u64, PeerTestState)>,
+    ) {
+        let since = since.unwrap_or(self.sent + 1);
+        // The result for an earlier request may be from before the store has failed.
+        let state = match self.result.as_ref().filter(|(number, _)| *number >= since) {
+            Some((_, result)) => PeerTestState::Done(result.clone()),
+            None => {
+                self.sent += 1;
+                TestMessage::Request { process: turn.env.incarnation, number: self.sent }
+                    .send(turn);
+                if self.received >= since { PeerTestState::Running } else { PeerTestState::Ignored }
+            }
+        };
+        responder.respond_locally((since, state));
+    }
+
+    pub(crate) fn handle_message(&mut self, turn: &mut Turn, from: NodeId, message: TestMessage) {
+        let own = turn.env.incarnation;
+        match message {
+            _ if !turn.core.membership().is_voter(from) => {}
+            TestMessage::Request { process, number } => {
+                TestMessage::Received { process, number }.send(turn);
+                self.running.get_or_insert_with(|| start(turn, process, number));
+            }
+            TestMessage::Received { process, number } if process == own => {
+                self.received = self.received.max(number);
+            }
+            TestMessage::Tested { process, number, has_passed, problem } if process == own => {
+                let result = if has_passed { Ok(()) } else { Err(problem) };
+                self.result = self.result.take().max(Some((number, result)));
+            }
+            // A late response to an earlier process, whose numbers also began at 1.
+            TestMessage::Received { .. } | TestMessage::Tested { .. } => {}
+        }
+    }
+
+    /// Continues the running test, and sends its result. Call this in each turn.
+    pub(super) fn poll(&mut self, turn: &mut Turn, cx: &mut Context<'_>) {
+        if let Some(Poll::Ready(result)) = self.running.as_mut().map(|test| test.poll_unpin(cx)) {
+            self.running = None;
+            result.send(turn);
+        }
+    }
+}
+
+impl Store {
+    /// Checks that the record is closed in `term`, and that the store accepts writes.
+    ///
+    /// An open record elects only its own server. A record of another term may be a copy, or be
+    /// opened by a late write. A store that only permits reads lets no server open the record.
+    pub(crate) async fn verify(&self, id: ObjectId, term: u64) -> Result<(), String> {
+        let verify = async {
+            // First, so that nothing is written below a mount point.
+            let (record, ..) = self.read(id).await.map_err(|error| error.reason().to_owned())?;
+            if record.is_open || record.term != term {
+                return Err(
+                    "its record does not confirm that both servers have all commands".into()
+                );
+            }
+            self.test(id.cluster).await.map_err(|error| error.reason().to_owned())
+        };
+        let limit = VERIFY_TIMEOUTS * self.timeout;
+        match select(pin!(verify), self.runtime.timer(self.runtime.now() + limit)).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => Err(format!("a test of its store takes more than {limit:?}")),
+        }
+    }
+}
+
+fn start(turn: &Turn, process: u64, number: u64) -> BoxFuture<'static, TestMessage> {
+    let opened = turn.core.membership().witness().and_then(|witness| super::open(turn, witness));
+    let term = turn.core.term();
+    Box::pin(async move {
+        let result = match opened {
+            Some((store, id)) => store.verify(id, term).await,
+            None => Err("it has no setting for the witness".to_owned()),
+        };
+        let has_passed = result.is_ok();
+        let problem = result.err().unwrap_or_default().chars().take(MAX_PROBLEM_CHARS).collect();
+        TestMessage::Tested { process, number, has_passed, problem }
+    })
+}
+
+const MAX_PROBLEM_CHARS: usize = 500;
+/// The election timeouts after which a test counts as failed. It has five operations, and a
+/// failover works as long as each one takes less than an election timeout.
+const VERIFY_TIMEOUTS: u32 = 5;

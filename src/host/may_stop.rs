@@ -1,0 +1,98 @@
+//! Checks whether the catalog and all groups keep their quorums without this server.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::{GroupStatus, Host, ReplicaState};
+use crate::common::id::{GroupId, NodeId};
+use crate::handle::Raft;
+use crate::results::may_stop::MayStopError;
+use crate::runtime::LONGEST;
+
+impl Host {
+    /// Checks whether this server may be stopped now without quorum loss, in the cluster of the
+    /// servers and in each group that has a replica here. Repeats the check for up to `wait` until
+    /// it succeeds. [`Raft::may_stop`] describes the conditions.
+    ///
+    /// The check wakes these groups, because a sleeping leader knows nothing new about its members.
+    /// An attempt checks 256 groups at a time, so it takes longer with thousands of groups.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MayStopError::Group`] for the first group that needs this server, and the other
+    /// variants for the cluster of the servers. A group with fewer than three replicas is a
+    /// [permanent](MayStopError::is_permanent) error: [place](Self::place) it on other servers.
+    pub async fn may_stop(&self, wait: Duration) -> Result<(), MayStopError> {
+        let deadline = self.raft().runtime().now() + wait.min(LONGEST);
+        let mut suspect = None;
+        loop {
+            let Err(error) = self.check_stop(suspect).await else { return Ok(()) };
+            if error.is_permanent() || !self.raft().pause_before_check(deadline).await {
+                return Err(error);
+            }
+            suspect = Some(match error {
+                MayStopError::Group { group, .. } => group,
+                _ => GroupId::default(),
+            });
+        }
+    }
+
+    /// Makes one attempt. `suspect` has failed the last one, and is checked first, so that the
+    /// other groups can sleep meanwhile. They are all checked again, because their results are old.
+    async fn check_stop(&self, suspect: Option<GroupId>) -> Result<(), MayStopError> {
+        let groups = self.groups();
+        let running: Vec<(&GroupStatus, Raft)> =
+            groups.iter().filter_map(|one| Some((one, self.group(one.id).ok()?))).collect();
+        // A permanent reason must not hide behind one for which the caller would wait.
+        let local = running.iter().map(|(one, raft)| self.in_group(one, raft.check_redundancy()));
+        let errors = [self.raft().check_redundancy()].into_iter().chain(local);
+        if let Some(error) = errors.filter_map(Result::err).min_by_key(|one| !one.is_permanent()) {
+            return Err(error);
+        }
+        // It may be about to give its group a quorum. A replica that has failed gives it nothing.
+        if let Some(one) = groups.iter().find(|one| one.replica == ReplicaState::Opening) {
+            return self.in_group(one, Err(MayStopError::Opening));
+        }
+        let check = |at: usize| {
+            let (group, raft) = &running[at];
+            async move { self.in_group(group, raft.check_stop().await) }
+        };
+        if let Some(at) = running.iter().position(|(one, _)| Some(one.id) == suspect) {
+            check(at).await?;
+        } else if suspect.is_some() {
+            self.raft().check_stop().await?;
+        }
+        stream::iter(0..running.len()).map(Ok).try_for_each_concurrent(MAX_CHECKS, check).await?;
+        // Last, so that it notices a server that has failed while the groups were checked.
+        self.raft().check_stop().await
+    }
+
+    /// Adds the group to its error, and replaces the ids of servers by their names.
+    fn in_group(
+        &self,
+        group: &GroupStatus,
+        result: Result<(), MayStopError>,
+    ) -> Result<(), MayStopError> {
+        let Err(mut error) = result else { return Ok(()) };
+        let will_tolerate = group.servers.len() >= 3 || !group.servers.contains(&self.raft().id());
+        match &mut error {
+            MayStopError::Behind { servers } | MayStopError::Silent { servers } => {
+                for server in servers {
+                    if let Ok(id) = server.parse::<NodeId>() {
+                        *server = self.shared().server(id).label().to_owned();
+                    }
+                }
+            }
+            // The catalog has a new placement, which the leader of the group has not begun yet.
+            MayStopError::NoRedundancy { .. } if will_tolerate => {
+                error = MayStopError::ChangeInProgress;
+            }
+            _ => {}
+        }
+        Err(MayStopError::Group { group: group.id, source: Box::new(error) })
+    }
+}
+
+/// The maximum number of groups that are checked at the same time.
+const MAX_CHECKS: usize = 256;

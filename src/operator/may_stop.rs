@@ -1,0 +1,48 @@
+//! The route that says whether this server may be stopped.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use serde_json::json;
+
+use super::OperatorApi;
+use super::call::ApiReply;
+use crate::common::error_chain::Chain;
+use crate::results::may_stop::MayStopError;
+
+impl OperatorApi {
+    pub(super) async fn may_stop(&self, wait: Duration) -> ApiReply {
+        let result = match &self.groups {
+            Some(groups) => groups.may_stop(wait).await,
+            None => self.raft.may_stop(wait).await,
+        };
+        let error = result.as_ref().err();
+        let (group, cause) = match error {
+            Some(MayStopError::Group { group, source }) => (Some(group), Some(&**source)),
+            _ => (None, error),
+        };
+        let text = error.map(|error| Chain(error).to_string());
+        let body = json!({
+            "Group": group.map(ToString::to_string),
+            "MayStop": result.is_ok(),
+            "Reason": cause.map(reason),
+            "Text": text.as_deref().unwrap_or("the cluster keeps its quorum without this server"),
+        });
+        ApiReply::ordered(error.map_or(StatusCode::OK, MayStopError::http_status), &body)
+    }
+}
+
+fn reason(error: &MayStopError) -> &'static str {
+    match error {
+        MayStopError::Behind { .. } => "behind",
+        MayStopError::ChangeInProgress => "change-in-progress",
+        MayStopError::Group { source, .. } => reason(source),
+        MayStopError::NoLeader => "no-leader",
+        MayStopError::NoRedundancy { .. } => "no-redundancy",
+        MayStopError::Opening => "opening",
+        MayStopError::Silent { .. } => "silent",
+        MayStopError::VacantPlace { .. } => "vacant-place",
+        MayStopError::WitnessNotReady(_) => "witness-not-ready",
+        MayStopError::WitnessUnusable { .. } => "witness-unusable",
+    }
+}
