@@ -34,6 +34,7 @@ mod leadership;
 mod lifecycle;
 mod lost_disks;
 mod machines;
+mod may_stop;
 mod membership;
 mod metrics;
 mod mixed_runtimes;

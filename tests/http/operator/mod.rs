@@ -22,6 +22,7 @@ mod groups;
 mod metrics;
 mod presentation;
 mod probes;
+mod stops;
 mod wire;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
