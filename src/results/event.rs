@@ -313,11 +313,10 @@ impl fmt::Display for EventKind {
                 "{member} and {other} have exchanged their addresses or data directories; \
                  the membership is being corrected"
             ),
-            Self::MembershipChanged { index, voters, learners, version } => write!(
-                f,
-                "the membership has changed: {voters} voters, {learners} learners, \
-                 version {version}, index {index}"
-            ),
+            Self::MembershipChanged { index, voters, learners, version } => {
+                let members = [counted(*voters, "voter"), counted(*learners, "learner")].join(", ");
+                write!(f, "the membership has changed: {members}, version {version}, index {index}")
+            }
             Self::OldDataDeleted => f.write_str("deleted the old data, because this server votes"),
             Self::OutdatedEntry { reason } => {
                 write!(f, "the membership has outdated data about this server: {}", Chain(reason))
@@ -353,6 +352,10 @@ impl fmt::Display for EventKind {
             Self::Witness(status) => write!(f, "{status}"),
         }
     }
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> fmt::Result {
