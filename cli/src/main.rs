@@ -9,6 +9,7 @@ mod data;
 mod dev_certs;
 mod go_flags;
 mod groups;
+mod may_stop;
 mod new_file;
 mod nomad;
 mod operator;
@@ -45,6 +46,7 @@ enum Command {
     Data(data::Command),
     DevCerts(dev_certs::Options),
     Groups(groups::Options),
+    MayStop(may_stop::Options),
     #[command(subcommand)]
     Operator(operator::Command),
     #[command(subcommand)]
@@ -73,6 +75,7 @@ fn main() -> ExitCode {
         Command::Data(command) => smol::block_on(data::run(&command)),
         Command::DevCerts(options) => dev_certs::run(&options),
         Command::Groups(options) => smol::block_on(groups::run(&options)),
+        Command::MayStop(options) => smol::block_on(may_stop::run(&options)),
         Command::Operator(command) => smol::block_on(operator::run(&command)),
         Command::Server(command) => smol::block_on(server::run(&command)),
         Command::Status(options) => smol::block_on(status::run(&options)),

@@ -67,14 +67,19 @@ impl Connection {
         }
         // The status is known even if the connection fails now.
         let text = response.into_body().collect(MAX_BYTES).await.unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
+        Err(self.unexpected(status, &text))
+    }
+
+    /// Returns the error for a response that the command cannot use.
+    pub(crate) fn unexpected(&self, status: StatusCode, body: &[u8]) -> Box<dyn Error> {
+        let text = String::from_utf8_lossy(body);
         let text = if text.is_empty() { String::new() } else { format!(" ({})", text.trim()) };
         let hint = match status {
             StatusCode::FORBIDDEN if self.token().is_none() => ": set NOMAD_TOKEN or -token",
             StatusCode::FORBIDDEN => ": the token in NOMAD_TOKEN or -token does not permit this",
             _ => "",
         };
-        Err(format!("Unexpected response code: {}{text}{hint}", status.as_u16()).into())
+        format!("Unexpected response code: {}{text}{hint}", status.as_u16()).into()
     }
 
     /// Sends a request, and returns any response.
@@ -125,7 +130,8 @@ impl Connection {
     }
 
     fn token(&self) -> Option<&str> {
-        self.endpoint.token.as_deref().filter(|token| !token.is_empty())
+        // A variable from a Kubernetes secret keeps the line break of its file.
+        self.endpoint.token.as_deref().map(str::trim).filter(|token| !token.is_empty())
     }
 
     /// Requests an object.

@@ -23,6 +23,7 @@ use crate::new_file::NewFile;
 use crate::nomad::{Connection, Format, escaped, failed, print_table};
 use crate::output;
 use crate::progress::{self, Counted};
+use crate::status::find_id;
 
 /// Manage a running cluster through the operator API.
 #[derive(Subcommand)]
@@ -70,11 +71,12 @@ pub(crate) enum Raft {
     },
     /// Remove the witness. Without an option, both servers are needed afterwards.
     RemoveWitness {
-        /// Remove the voter with this id in the same step, for example a lost one.
-        #[arg(long, value_name = "ID")]
+        /// Remove the voter with this name, address or id in the same step, for example a lost one.
+        /// The witness returns by itself when the cluster has two voters again.
+        #[arg(long, value_name = "SERVER")]
         with_peer: Option<String>,
-        /// Make the learner with this id the third voter in the same step.
-        #[arg(long, value_name = "ID", conflicts_with = "with_peer")]
+        /// Make the learner with this name, address or id the third voter in the same step.
+        #[arg(long, value_name = "SERVER", conflicts_with = "with_peer")]
         promote: Option<String>,
         #[command(flatten)]
         connection: Connection,
@@ -167,12 +169,16 @@ async fn raft(command: &Raft) -> Result<(), Box<dyn Error>> {
         }
         Raft::RemoveWitness { with_peer, promote, connection } => {
             let change = match (with_peer, promote) {
-                (Some(id), _) => json!({ "RemoveWithWitness": id }),
-                (_, Some(id)) => json!({ "ReplaceWitness": id }),
+                (Some(old), _) => json!({ "RemoveWithWitness": find_id(connection, old).await? }),
+                (_, Some(new)) => json!({ "ReplaceWitness": find_id(connection, new).await? }),
                 _ => json!("RemoveWitness"),
             };
             change_members(change, connection).await?;
             println!("The cluster has no witness");
+            if with_peer.is_some() {
+                println!("The witness returns by itself when the cluster has two voters again");
+                println!("If `kontiki status` does not show it then, run `add-witness`");
+            }
             Ok(())
         }
         Raft::ListPeers { stale, format, connection } => {

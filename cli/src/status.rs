@@ -5,7 +5,7 @@ use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
 
 use clap::Args;
-use kontiki::Chain;
+use kontiki::{Chain, NodeId};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -55,6 +55,8 @@ struct Status {
 #[serde(rename_all = "PascalCase")]
 struct Server {
     address: String,
+    #[serde(default, rename = "ID")]
+    id: String,
     leader: bool,
     matched_index: Option<u64>,
     /// Missing in the responses of older releases.
@@ -69,6 +71,21 @@ struct Server {
 #[serde(rename_all = "PascalCase")]
 struct Note {
     text: String,
+}
+
+/// Returns the id of the member with this name, address or id.
+pub(crate) async fn find_id(connection: &Connection, text: &str) -> Result<String, Box<dyn Error>> {
+    // The id of a removed server is valid too: an operator repeats a removal after an error.
+    if text.parse::<NodeId>().is_ok() {
+        return Ok(text.to_owned());
+    }
+    let Status { servers, .. } = connection.get(PATH).await?;
+    let is_selected = |one: &&Server| one.title() == text || one.address == text;
+    let found = servers.iter().find(is_selected).map(|server| server.id.clone());
+    found.ok_or_else(|| {
+        let all = servers.iter().map(Server::title).collect::<Vec<_>>().join(", ");
+        format!("no member has the name, address or id {text:?}; the members are {all}").into()
+    })
 }
 
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
@@ -94,7 +111,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 }
 
 async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
-    let response: Value = options.connection.get("/v1/kontiki/status").await?;
+    let response: Value = options.connection.get(PATH).await?;
     if options.format.json {
         println!("{response:#}");
     }
@@ -124,8 +141,8 @@ fn print_text(status: &Status) {
     let tolerated = status.tolerated_failures;
     let tolerated = tolerated.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     println!("Servers that may still fail: {tolerated}\n");
-    let mut rows = vec![["Name", "Address", "Role", "State", "Log"].map(str::to_owned)];
-    rows.extend(status.servers.iter().map(|server| server.row(status.commit_index)));
+    let mut rows = vec![["Name", "Address", "Role", "State", "Log", "ID"].map(str::to_owned)];
+    rows.extend(status.servers.iter().map(|server| server.row(status)));
     print_table(&rows);
 }
 
@@ -153,30 +170,52 @@ impl Server {
         if self.name.is_empty() { &self.address } else { &self.name }
     }
 
-    fn row(&self, commit: u64) -> [String; 5] {
+    fn row(&self, status: &Status) -> [String; 6] {
         let state = match self.responds {
             Some(true) => "responds",
             Some(false) => "does not respond",
             None => "unknown",
         };
         // In older releases, each entry has its own index.
-        let missing = || self.matched_index.map(|matched| commit.saturating_sub(matched));
+        let missing =
+            || self.matched_index.map(|matched| status.commit_index.saturating_sub(matched));
         let log = match self.missing_entries.or_else(missing) {
             _ if self.leader => "up to date".to_owned(),
+            // No leader responds, so the server does not know what the cluster has committed.
+            _ if status.tolerated_failures.is_none() => "unknown".to_owned(),
             None => "unknown".to_owned(),
             Some(0) => "up to date".to_owned(),
             Some(missing) => format!("{missing} entries behind"),
         };
         let role = if self.leader { "leader" } else { &self.role };
-        [self.title(), &self.address, role, state, &log].map(str::to_owned)
+        [self.title(), &self.address, role, state, &log, &self.id].map(str::to_owned)
     }
 }
+
+const PATH: &str = "/v1/kontiki/status";
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+
+    /// Earlier releases compare their own log with their own commit index.
+    #[test]
+    fn log_is_unknown_without_a_leader() {
+        let status = json!({
+            "CommitIndex": 7, "Health": "", "LeaderAddress": "", "Term": 1, "Ready": false,
+            "Servers": [{
+                "Address": "a", "ID": "id", "Leader": false, "MatchedIndex": 7,
+                "MissingEntries": 0, "Name": "n1", "Responds": true, "Role": "voter",
+            }],
+        });
+        let status = Status::deserialize(&status).unwrap();
+        assert_eq!(
+            status.servers[0].row(&status),
+            ["n1", "a", "voter", "responds", "unknown", "id"]
+        );
+    }
 
     #[test]
     fn missing_leader_or_majority_is_a_failure() {

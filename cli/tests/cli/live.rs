@@ -83,13 +83,14 @@ fn commands_of_nomad_work() {
         let first = "Leader: one (term 2)\nServers that may still fail: 0\n\nName";
         assert!(text.starts_with(first), "{text}");
         let row: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
-        assert_eq!(row, ["one", peer, "leader", "responds", "up", "to", "date"]);
+        assert_eq!(row, ["one", peer, "leader", "responds", "up", "to", "date", &id]);
         let (_, text) = run(address, "status -token secret -json").await;
         let status: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(status["Ready"], true);
 
         check_autopilot(address, &id).await;
         check_json(address).await;
+        check_stop_and_names(address).await;
         let (code, text) = run(address, "completions bash").await;
         assert!(code == 0 && text.contains("transfer-leadership"), "{text}");
 
@@ -101,6 +102,20 @@ fn commands_of_nomad_work() {
         server.shutdown().await;
         node.shutdown().await.unwrap();
     });
+}
+
+async fn check_stop_and_names(address: &str) {
+    // The token has the line break of a file, and the wait would outlast the test.
+    let (code, text) = run(address, "may-stop -token=secret\n --wait=1000h").await;
+    assert!(code == 1 && text.contains("do not stop this server: there is never a"), "{text}");
+    let (code, text) = run(address, "may-stop").await;
+    assert!(code == 1 && text.contains("set NOMAD_TOKEN"), "{text}");
+
+    let remove = "operator raft remove-witness -token=secret";
+    let (_, text) = run(address, &format!("{remove} --promote=two")).await;
+    assert!(text.ends_with("or id \"two\"; the members are one\n"), "{text}");
+    let (_, text) = run(address, &format!("{remove} --with-peer=one")).await;
+    assert!(text.contains("409"), "the cluster rejects the change, not the name: {text}");
 }
 
 async fn check_json(address: &str) {

@@ -1,0 +1,82 @@
+//! `kontiki may-stop`
+
+use std::error::Error;
+use std::time::Duration;
+
+use clap::Args;
+use http::{Method, StatusCode};
+use kontiki::http::Body;
+use kontiki::runtime::{Runtime as _, Smol};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::nomad::{Connection, Endpoint, Format};
+
+/// Check whether the server at the address may be stopped now without quorum loss.
+///
+/// Exits with 0 if it may, and otherwise with 1 and the reason. The check reserves nothing, so
+/// check and stop one server at a time. Use the address of the server, not of a load balancer.
+#[derive(Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    endpoint: Endpoint,
+    #[command(flatten)]
+    format: Format,
+    /// Repeat the check for this time, for example 90s or 5m. If the cluster can never tolerate the
+    /// stop, the command still ends at once.
+    #[arg(long, value_name = "DURATION", default_value = "0s")]
+    #[arg(value_parser = humantime::parse_duration)]
+    wait: Duration,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Verdict {
+    may_stop: bool,
+    text: String,
+}
+
+pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
+    let (connection, clock) = (options.endpoint.connection(), Smol::new());
+    let began = clock.now();
+    let remaining = || options.wait.saturating_sub(clock.now() - began);
+    let response = loop {
+        let (status, response) = request(&connection, remaining().min(MAX_WAIT)).await?;
+        if status != StatusCode::SERVICE_UNAVAILABLE || remaining().is_zero() {
+            break response;
+        }
+    };
+    if options.format.json {
+        println!("{response:#}");
+    }
+    let Verdict { may_stop, text } = Verdict::deserialize(&response)?;
+    if !may_stop {
+        return Err(format!("do not stop this server: {text}").into());
+    }
+    if !options.format.json {
+        println!("This server may be stopped: {text}");
+    }
+    Ok(())
+}
+
+async fn request(
+    connection: &Connection,
+    wait: Duration,
+) -> Result<(StatusCode, Value), Box<dyn Error>> {
+    let path = format!("/v1/kontiki/may-stop?wait={}ms", wait.as_millis());
+    let response = connection.open(Method::GET, &path, Body::empty()).await?;
+    let status = response.status();
+    if status == StatusCode::NOT_FOUND {
+        let text = "the release of this server has no such check; use `kontiki status` instead";
+        return Err(text.into());
+    }
+    let body = response.into_body().collect(MAX_BYTES).await?;
+    match serde_json::from_slice::<Value>(&body) {
+        Ok(verdict) if verdict["MayStop"].is_boolean() => Ok((status, verdict)),
+        _ => Err(connection.unexpected(status, &body)),
+    }
+}
+
+const MAX_BYTES: usize = 1 << 20;
+/// The longest wait of one request. The client and proxies close a connection that stays silent.
+const MAX_WAIT: Duration = Duration::from_secs(10);
