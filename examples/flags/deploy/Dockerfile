@@ -6,10 +6,10 @@ FROM rust:1-trixie AS build
 # also needs kontiki-protoc: see docs/guide/installation.md.
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked --package flags
+RUN cargo build --release --locked --package flags --package kontiki-cli
 
 FROM debian:trixie-slim
-COPY --from=build /src/target/release/flags /usr/local/bin/flags
+COPY --from=build /src/target/release/flags /src/target/release/kontiki /usr/local/bin/
 # A new volume gets the owner of this directory.
 RUN install -d -o 10001 -g 10001 /data
 VOLUME /data

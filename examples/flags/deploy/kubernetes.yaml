@@ -25,7 +25,7 @@ spec:
   template:
     metadata: {labels: {app: flags}}
     spec:
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 120
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
       topologySpreadConstraints: # On different machines, if there are enough.
       - maxSkew: 1
@@ -43,12 +43,16 @@ spec:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: FLAGS_OPERATOR_TOKEN, valueFrom: {secretKeyRef: {name: flags, key: operator-token}}}
         - {name: FLAGS_JOIN_SECRET, valueFrom: {secretKeyRef: {name: flags, key: join-secret}}}
+        # For the tool `kontiki` in the container.
+        - {name: NOMAD_ADDR, value: "http://127.0.0.1:8080"}
+        - {name: NOMAD_TOKEN, valueFrom: {secretKeyRef: {name: flags, key: operator-token}}}
         ports: [{name: http, containerPort: 8080}, {name: peers, containerPort: 4647}]
         startupProbe: {httpGet: {path: /live, port: http}, failureThreshold: 60}
         livenessProbe: {httpGet: {path: /live, port: http}}
         readinessProbe: {httpGet: {path: /ready, port: http}, periodSeconds: 2}
-        # New requests arrive until all proxies know that the pod is stopping.
-        lifecycle: {preStop: {sleep: {seconds: 5}}}
+        # New requests arrive until all proxies know that the pod is stopping. Then the pod waits
+        # until the others have a quorum without it.
+        lifecycle: {preStop: {exec: {command: [sh, -c, "sleep 5; kontiki may-stop --wait=60s"]}}}
         securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true}
         volumeMounts: [{name: data, mountPath: /data}]
   volumeClaimTemplates:

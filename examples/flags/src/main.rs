@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use axum::Router;
 use kontiki::{BoxError, Error, JoinPolicy, Node, Status, recovery, runtime::Tokio, tls::Tls};
+use kontiki::{http::HttpWitness, witness::SharedFolder};
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::{net::TcpListener, sync::oneshot, time};
@@ -95,6 +96,17 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
     if let Some(secret) = &settings.join_secret {
         let policy = JoinPolicy::new().with_secret(secret);
         builder = builder.configure(|config| config.join_policy = policy);
+    }
+    match &settings.witness {
+        Some(url) if url.contains("://") => {
+            let mut store = HttpWitness::new(Tokio::current(), url)?;
+            if let Some(token) = &settings.witness_token {
+                store = store.with_token(token);
+            }
+            builder = builder.witness(store);
+        }
+        Some(directory) => builder = builder.witness(SharedFolder::new(directory)),
+        None => {}
     }
     Ok(builder.start().await?)
 }

@@ -20,6 +20,8 @@ pub(crate) struct Settings {
     pub(crate) tls: Option<PathBuf>,
     pub(crate) operator_token: Option<String>,
     pub(crate) join_secret: Option<String>,
+    pub(crate) witness: Option<String>,
+    pub(crate) witness_token: Option<String>,
     pub(crate) drain: Duration,
     pub(crate) log: LevelFilter,
 }
@@ -48,25 +50,28 @@ impl Settings {
         let listen = pick(options.listen, "FLAGS_LISTEN", file.listen)?;
         let drain = pick(options.drain_seconds, "FLAGS_DRAIN_SECONDS", file.drain_seconds)?;
         let log = pick(options.log, "FLAGS_LOG", file.log)?;
+        let data = pick(options.data, "FLAGS_DATA", file.data)?;
+        let (option, in_file) = (options.operator_token_file, file.operator_token_file);
+        let operator_token = token(option, "FLAGS_OPERATOR_TOKEN", in_file)?;
+        let (option, in_file) = (options.witness_token_file, file.witness_token_file);
+        let witness_token = token(option, "FLAGS_WITNESS_TOKEN", in_file)?;
         Ok(Self {
-            data: pick(options.data, "FLAGS_DATA", file.data)?.ok_or(SettingsError::NoData)?,
+            data: not_empty("data", data)?.ok_or(SettingsError::NoData)?,
             require_mount: require_mount.unwrap_or(false),
             http: http.unwrap_or_else(|| "127.0.0.1:8080".to_owned()),
             listen: listen.unwrap_or_else(|| "127.0.0.1:4647".to_owned()),
             advertise: pick(options.advertise, "FLAGS_ADVERTISE", file.advertise)?,
             cluster,
             single_server,
-            tls: pick(options.tls, "FLAGS_TLS", file.tls)?,
-            operator_token: secret(
-                options.operator_token_file,
-                "FLAGS_OPERATOR_TOKEN",
-                file.operator_token_file,
-            )?,
+            tls: not_empty("tls", pick(options.tls, "FLAGS_TLS", file.tls)?)?,
+            operator_token,
             join_secret: secret(
                 options.join_secret_file,
                 "FLAGS_JOIN_SECRET",
                 file.join_secret_file,
             )?,
+            witness: not_empty("witness", pick(options.witness, "FLAGS_WITNESS", file.witness)?)?,
+            witness_token,
             drain: Duration::from_secs(drain.unwrap_or(10)),
             log: log.map_or(Ok(LevelFilter::INFO), |level| parse("log", &level))?,
         })
@@ -77,6 +82,8 @@ impl Settings {
 pub(crate) enum SettingsError {
     #[error("set either --cluster, with the addresses of all servers, or --single-server")]
     Cluster,
+    #[error("the setting `{name}` is empty: give it a value, or remove it")]
+    EmptyPath { name: &'static str },
     #[error("{} is empty", path.display())]
     EmptySecret { path: PathBuf },
     #[error("{name} is invalid: {reason}")]
@@ -95,7 +102,7 @@ pub(crate) enum SettingsError {
 /// is FLAGS_DRAIN_SECONDS and drain_seconds. Options override variables, which override the file.
 ///
 /// Secrets are not options, because other users can see the arguments of a process. Name their
-/// files, or set FLAGS_OPERATOR_TOKEN and FLAGS_JOIN_SECRET.
+/// files, or set FLAGS_OPERATOR_TOKEN, FLAGS_JOIN_SECRET and FLAGS_WITNESS_TOKEN.
 #[derive(Default, Deserialize, Parser)]
 #[serde(deny_unknown_fields)]
 struct Options {
@@ -133,6 +140,12 @@ struct Options {
     /// The file with the secret that servers need to join, of at least 16 bytes
     #[arg(long, value_name = "FILE")]
     join_secret_file: Option<PathBuf>,
+    /// The witness of a cluster of two servers: a shared directory, or an http:// URL
+    #[arg(long, value_name = "DIRECTORY_OR_URL")]
+    witness: Option<String>,
+    /// The file with the token for the URL of the witness
+    #[arg(long, value_name = "FILE")]
+    witness_token_file: Option<PathBuf>,
     /// How long open requests may delay a shutdown [default: 10]
     #[arg(long, value_name = "SECONDS")]
     drain_seconds: Option<u64>,
@@ -147,6 +160,33 @@ where
     T: FromStr<Err: Display>,
 {
     Ok(if option.is_some() { option } else { variable(name)?.or(file) })
+}
+
+/// Rejects an empty path, which a template without a value produces. It would name the working
+/// directory.
+fn not_empty<T>(name: &'static str, path: Option<T>) -> Result<Option<T>, SettingsError>
+where
+    T: AsRef<Path>,
+{
+    let is_empty = path.as_ref().is_some_and(|path| path.as_ref().to_string_lossy().trim() == "");
+    if is_empty { Err(SettingsError::EmptyPath { name }) } else { Ok(path) }
+}
+
+/// Returns a [`secret`] that is sent in an HTTP header. No request would match one with a second
+/// line or a comment.
+fn token(
+    option: Option<PathBuf>,
+    name: &str,
+    file: Option<PathBuf>,
+) -> Result<Option<String>, SettingsError> {
+    match secret(option, name, file)? {
+        Some(token) if token.contains('\n') || token.contains(" #") => {
+            let name = name.trim_start_matches("FLAGS_").replace('_', " ").to_lowercase();
+            let reason = "it must be one line without a comment".to_owned();
+            Err(SettingsError::Invalid { name: format!("the {name}"), reason })
+        }
+        token => Ok(token),
+    }
 }
 
 /// Returns the secret in the variable `name`, or in the file that a setting names.

@@ -73,6 +73,7 @@ async fn check_operator_api(servers: &[Server]) {
     let metrics = request("/metrics").succeed().await;
     assert!(metrics.contains("\nraft_isReady{"), "{metrics}");
     assert!(request("/ui/raft").succeed().await.contains("<html"));
+    request("/v1/kontiki/may-stop?wait=10s").token(TOKEN).succeed().await;
     let members = request("/v1/operator/raft/configuration");
     assert_eq!(members.repeat().await.0, 403);
     let members = members.token(TOKEN).succeed().await;

@@ -27,10 +27,13 @@ fn build_stage_creates_the_entry_point() {
     assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
     let package = String::from_utf8(tree.stdout).unwrap();
     assert!(package.starts_with(concat!(env!("CARGO_PKG_NAME"), " v")), "{package}");
+    assert!(package.contains("\nkontiki-cli v"), "{package}");
 
     let binary = Path::new(env!("CARGO_BIN_EXE_flags")).file_name().unwrap().display();
     let (base, name) = step(&image.build, "FROM").split_once(" AS ").unwrap();
-    let copy = format!("--from={name} {directory}/target/release/{binary} {}", image.entry_point);
+    let built = format!("{directory}/target/release");
+    let copy = format!("--from={name} {built}/{binary} {built}/kontiki /usr/local/bin/");
+    assert_eq!(image.entry_point, format!("/usr/local/bin/{binary}"));
     assert_eq!(step(&image.last, "COPY"), copy);
     // The program needs the C library with which it was built.
     let release = base.rsplit_once('-').unwrap().1;
@@ -155,7 +158,7 @@ fn copy_context(directory: &Path, to: &Path, files: &mut Vec<PathBuf>) {
 
 /// Checks that the context has the code of the program, and the files that this code includes.
 fn check_included_files(context: &Path, files: &[PathBuf]) {
-    for directory in ["examples/flags/src", "protoc", "src", "transports/tcp/src"] {
+    for directory in ["cli/src", "examples/flags/src", "protoc", "src", "transports/tcp/src"] {
         check_is_complete(context, Path::new(directory));
     }
     let is_code = |path: &&PathBuf| path.extension().is_some_and(|ending| ending == "rs");

@@ -45,9 +45,20 @@ fn selectors_match_the_pods() {
 }
 
 #[test]
-fn pod_waits_for_the_shutdown() {
-    let delay = number(&container()["lifecycle"]["preStop"]["sleep"]["seconds"]);
+fn pod_waits_for_the_quorum_and_the_shutdown() {
+    let container = container();
+    let hook = list(&container["lifecycle"]["preStop"]["exec"]["command"]).iter().map(text);
+    let ["sh", "-c", script] = hook.collect::<Vec<_>>()[..] else { panic!("no shell") };
+    let script = script.strip_prefix("sleep ").unwrap().strip_suffix('s').unwrap();
+    let (sleep, wait) = script.split_once("; kontiki may-stop --wait=").unwrap();
+    let last_attempt = 20 * kontiki::Config::default().election_timeout.as_secs();
+    let delay = sleep.parse::<u64>().unwrap() + wait.parse::<u64>().unwrap() + last_attempt;
     assert!(number(&pod()["terminationGracePeriodSeconds"]) > delay + cluster::shutdown_seconds());
+
+    let variables: Vec<_> = list(&container["env"]).iter().map(|one| variable(one, "")).collect();
+    let address = format!("http://127.0.0.1:{}", container_port(&Yaml::String("http".into())));
+    assert!(variables.contains(&("NOMAD_ADDR".to_owned(), address)));
+    assert!(variables.contains(&("NOMAD_TOKEN".to_owned(), TOKEN.to_owned())));
 }
 
 #[test]

@@ -77,7 +77,9 @@ impl Machine {
             None => self.value(argument),
         };
         let variables = environment.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
-        let variables = variables.filter(|(name, _)| *name != "FLAGS_REQUIRE_MOUNT");
+        // Only the tool reads `NOMAD_ADDR`.
+        let variables =
+            variables.filter(|(name, _)| !["FLAGS_REQUIRE_MOUNT", "NOMAD_ADDR"].contains(name));
         Launch {
             arguments: arguments.iter().map(|one| argument(one.as_ref())).collect(),
             environment: variables.map(|(name, value)| (name.into(), self.value(value))).collect(),

@@ -16,6 +16,7 @@ mod process;
 mod settings;
 mod shutdown;
 mod systemd;
+mod witness;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -107,6 +107,10 @@ fn bad_options_and_variables_are_explained() {
         ("--config=/missing.toml", none, "missing.toml: No such file"),
         ("--join-secret-file=/missing", none, "missing: No such file"),
         ("--join-secret-file=/empty", none, "empty is empty"),
+        ("--operator-token-file=/two", none, "the operator token is invalid: it must be one line"),
+        ("--operator-token-file=/comment", none, "without a comment"),
+        ("--witness-token-file=/two", none, "the witness token is invalid"),
+        ("--witness=", none, "the setting `witness` is empty"),
         ("--tls=/missing", none, "missing/"),
         ("--http=no-port", none, "cannot serve HTTP on no-port"),
     ] {
@@ -123,6 +127,8 @@ fn bad_files_are_explained() {
         (format!("{FILE}drain_seconds = 'ten'"), ["drain_seconds", "invalid type"]),
         (format!("{FILE}tls = "), ["flags.toml is invalid", "line 5"]),
         (FILE.replace("data = ", "# "), ["no data directory is set", "FLAGS_DATA"]),
+        (FILE.replace("/file", ""), ["the setting `data` is empty", "give it a value"]),
+        (format!("{FILE}tls = ' '"), ["the setting `tls` is empty", "or remove it"]),
     ] {
         let log = failure(&file, "--log=info", CONFIG);
         assert!(messages.iter().all(|message| log.contains(message)), "{file}: {log}");
@@ -134,6 +140,8 @@ fn failure(file: &str, option: &str, variable: (&str, &str)) -> String {
     let (machine, mut log) = (Machine::single(), String::new());
     machine.write_settings("/flags.toml", file);
     machine.write("/empty", "\n");
+    machine.write("/two", "# The operators\nsecret\n");
+    machine.write("/comment", "secret # of the operators\n");
     with_timeout(async {
         let mut process = machine.launch(&[option], &[CONFIG, variable]).start();
         assert!(matches!(process.exit_code().await, Some(1 | 2)), "{option}");
