@@ -185,6 +185,7 @@ impl Server {
             _ if status.tolerated_failures.is_none() => "unknown".to_owned(),
             None => "unknown".to_owned(),
             Some(0) => "up to date".to_owned(),
+            Some(1) => "1 entry behind".to_owned(),
             Some(missing) => format!("{missing} entries behind"),
         };
         let role = if self.leader { "leader" } else { &self.role };
