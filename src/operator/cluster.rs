@@ -369,12 +369,12 @@ fn witness(status: &Status) -> Option<Value> {
         WitnessStatus::Lost { .. } => "lost",
         WitnessStatus::NotAdded => "not-added",
         WitnessStatus::NotConfigured => "not-configured",
+        WitnessStatus::NotReady => "not-ready",
         WitnessStatus::NotShared { .. } => "not-shared",
         WitnessStatus::Ready => "ready",
         WitnessStatus::Removed => "removed",
         WitnessStatus::Unreachable { .. } => "unreachable",
         WitnessStatus::Waits { .. } => "waits",
-        _ => "not-ready",
     };
     // `humantime` panics at earlier times.
     let since = status.alone_since.map(|time| time.max(std::time::UNIX_EPOCH));
