@@ -16,11 +16,14 @@ use futures::channel::oneshot;
 
 use super::{MAX_OBJECT_BYTES, Witness, check_name};
 
-/// A [`Witness`] in a folder that a third machine shares over NFS or SMB.
+/// A [`Witness`] in a directory that a third machine shares over NFS or SMB.
 ///
-/// The folder must exist and support hard links. NFS needs an export with `sync`, and the mount
-/// options `lookupcache=none,actimeo=0`. **A synchronized folder, such as one of Syncthing or
-/// OneDrive, lets both servers lead.**
+/// The directory must exist and support hard links, which exFAT and Azure Files over SMB do not.
+/// **A synchronized directory, such as one of Syncthing or OneDrive, causes split brain.**
+///
+/// NFS needs an export with `sync`, and the mount options `lookupcache=none,actimeo=0`. SMB needs a
+/// server that obeys flush requests (Samba: `strict sync = yes`), and `actimeo=0` on Linux. SMB
+/// mounts of macOS reject the fsync that Rust uses. No test has run on a real NFS or SMB mount.
 ///
 /// Each operation has its own thread. While 16 of them hang, further ones fail. The folder keeps
 /// the last 1,000 contents of each object.
@@ -43,7 +46,8 @@ impl SharedFolder {
         work: impl FnOnce(&Object) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         check_name(name)?;
-        let object = Object { folder: self.path.clone(), name: name.to_owned() };
+        let object =
+            Object { folder: self.path.clone(), name: name.to_owned(), calls: Arc::new(Os) };
         let (thread, (sender, result)) = (Arc::clone(&self.threads), oneshot::channel());
         let run = move || {
             let done = work(&object);
@@ -78,6 +82,7 @@ impl Witness for SharedFolder {
 struct Object {
     folder: PathBuf,
     name: String,
+    calls: Arc<dyn SystemCalls>,
 }
 
 impl Object {
@@ -91,8 +96,9 @@ impl Object {
             };
             let mut content = Vec::new();
             file.take(MAX_OBJECT_BYTES as u64).read_to_end(&mut content)?;
-            // The writer may have failed before its own sync.
-            self.sync(number)?;
+            // The writer may have failed before its own fsync. A server that then reads its own
+            // record commits alone, and a power failure of the file server must not undo that.
+            self.sync_for_reader(number)?;
             return Ok(Some((content.into(), number.to_string())));
         }
         Err(io::Error::new(ErrorKind::NotFound, "the newest file cannot be opened"))
@@ -114,17 +120,18 @@ impl Object {
         let random = RandomState::new().hash_one(std::process::id());
         let draft = self.folder.join(format!("{DRAFT}{random:016x}"));
         let mut file = File::create_new(&draft)?;
-        let written = file.write_all(content).and_then(|()| file.sync_all());
+        let written = file.write_all(content).and_then(|()| self.calls.fsync(&file, &draft));
         let created = file.metadata().and_then(|metadata| metadata.modified());
         drop(file);
-        let linked = written.and_then(|()| fs::hard_link(&draft, self.file(number)));
+        let linked = written.and_then(|()| self.link(&draft, number));
         // A later replacement removes it.
         let _ = fs::remove_file(&draft);
         match linked {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
             linked => linked?,
         }
-        self.sync(number)?;
+        self.sync_directory()?;
+        self.sync_file(number)?;
         // A client that was suspended can create a number that was deleted long ago.
         let numbers = self.numbers()?;
         if numbers.iter().max() != Some(&number) {
@@ -138,12 +145,43 @@ impl Object {
         Ok(true)
     }
 
-    /// Makes the name of a file durable. Windows cannot sync a folder.
-    fn sync(&self, number: u64) -> io::Result<()> {
-        match cfg!(unix) {
-            true => File::open(&self.folder)?.sync_all(),
-            false => File::options().write(true).open(self.file(number))?.sync_all(),
+    fn link(&self, draft: &Path, number: u64) -> io::Result<()> {
+        self.calls.hard_link(draft, &self.file(number)).map_err(|error| {
+            // Without hard links, Linux reports `EPERM` or `EOPNOTSUPP`, which name no cause.
+            let advice = match error.kind() {
+                ErrorKind::PermissionDenied | ErrorKind::Unsupported => {
+                    "; use a file system that supports hard links"
+                }
+                _ => "",
+            };
+            io::Error::new(error.kind(), format!("cannot create a hard link: {error}{advice}"))
+        })
+    }
+
+    fn sync_for_reader(&self, number: u64) -> io::Result<()> {
+        use ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+        self.sync_directory()?;
+        match self.sync_file(number) {
+            // The servers may run as different users. A client that cannot write the file has not
+            // created it, and a record of the other server never lets a server commit: it first
+            // writes its own, which is durable and has a higher number.
+            Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => Ok(()),
+            synced => synced,
         }
+    }
+
+    /// Makes new names durable on local disks. Windows cannot fsync a directory.
+    fn sync_directory(&self) -> io::Result<()> {
+        if cfg!(unix) { self.calls.fsync(&File::open(&self.folder)?, &self.folder) } else { Ok(()) }
+    }
+
+    /// Makes the name of a file durable on SMB and Windows. The SMB client of Linux ignores the
+    /// fsync of a directory, and of a file that is not open for writing. Without this call, the
+    /// file server could lose its power and forget that a server commits alone, and the other
+    /// server would get the vote without those commands.
+    fn sync_file(&self, number: u64) -> io::Result<()> {
+        let path = self.file(number);
+        self.calls.fsync(&self.calls.open_for_writing(&path)?, &path)
     }
 
     fn numbers(&self) -> io::Result<Vec<u64>> {
@@ -161,6 +199,25 @@ impl Object {
         self.folder.join(format!("{}-{number}", self.name))
     }
 }
+
+/// The calls whose effect differs between file systems. Tests imitate a file server with them.
+trait SystemCalls: Send + Sync {
+    fn fsync(&self, file: &File, _path: &Path) -> io::Result<()> {
+        file.sync_all()
+    }
+
+    fn hard_link(&self, file: &Path, link: &Path) -> io::Result<()> {
+        fs::hard_link(file, link)
+    }
+
+    fn open_for_writing(&self, path: &Path) -> io::Result<File> {
+        File::options().write(true).open(path)
+    }
+}
+
+struct Os;
+
+impl SystemCalls for Os {}
 
 /// `now` is the time of the file server.
 fn remove_old_drafts(folder: &Path, now: std::time::SystemTime) -> io::Result<()> {
@@ -184,10 +241,109 @@ const MAX_THREADS: usize = 16;
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use super::*;
 
     fn object(folder: &Path) -> Object {
-        Object { folder: folder.to_owned(), name: "a".to_owned() }
+        object_on(folder, Arc::new(Os))
+    }
+
+    fn object_on(folder: &Path, calls: Arc<dyn SystemCalls>) -> Object {
+        Object { folder: folder.to_owned(), name: "a".to_owned(), calls }
+    }
+
+    /// Knows which names would survive a power failure.
+    #[derive(Default)]
+    struct FileServer {
+        /// With SMB, only the fsync of a writable file makes its name durable. Otherwise, only the
+        /// fsync of the directory does.
+        is_smb: bool,
+        durable: Mutex<Vec<PathBuf>>,
+    }
+
+    impl FileServer {
+        fn all() -> impl Iterator<Item = Arc<Self>> {
+            let kinds = [true, false].into_iter().filter(|is_smb| *is_smb || cfg!(unix));
+            kinds.map(|is_smb| Arc::new(Self { is_smb, ..Self::default() }))
+        }
+
+        fn lose_power(&self, folder: &Path) {
+            let lost = paths(folder).filter(|path| !self.durable.lock().unwrap().contains(path));
+            lost.for_each(|path| fs::remove_file(path).unwrap());
+        }
+    }
+
+    impl SystemCalls for FileServer {
+        fn fsync(&self, mut file: &File, path: &Path) -> io::Result<()> {
+            let mut durable = self.durable.lock().unwrap();
+            match (self.is_smb, path.is_dir()) {
+                (false, true) => durable.extend(paths(path)),
+                (true, false) if file.write(&[]).is_ok() => durable.push(path.to_owned()),
+                _ => {}
+            }
+            Ok(())
+        }
+    }
+
+    fn paths(folder: &Path) -> impl Iterator<Item = PathBuf> {
+        fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
+    }
+
+    #[test]
+    fn acknowledged_replacement_survives_a_power_failure() {
+        for server in FileServer::all() {
+            let folder = tempfile::tempdir().unwrap();
+            let object = object_on(folder.path(), server.clone());
+            assert!(object.replace(None, b"closed").unwrap());
+            assert!(object.replace(Some("1"), b"open").unwrap());
+            server.lose_power(folder.path());
+            assert_eq!(object.read().unwrap(), Some((Bytes::from("open"), "2".to_owned())));
+        }
+    }
+
+    #[test]
+    fn record_that_its_writer_has_not_synced_is_durable_after_a_read() {
+        for server in FileServer::all() {
+            let folder = tempfile::tempdir().unwrap();
+            let object = object_on(folder.path(), server.clone());
+            assert!(object.replace(None, b"closed").unwrap());
+            fs::write(object.file(2), "open").unwrap();
+            let read = object.read().unwrap();
+            assert_eq!(read, Some((Bytes::from("open"), "2".to_owned())));
+            server.lose_power(folder.path());
+            assert_eq!(object.read().unwrap(), read);
+        }
+    }
+
+    #[test]
+    fn file_that_cannot_be_opened_for_writing_is_read_but_never_acknowledged() {
+        struct Fails(ErrorKind);
+        impl SystemCalls for Fails {
+            fn open_for_writing(&self, _: &Path) -> io::Result<File> {
+                Err(self.0.into())
+            }
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let with = |kind| object_on(folder.path(), Arc::new(Fails(kind)));
+        assert!(with(ErrorKind::PermissionDenied).replace(None, b"first").is_err());
+        assert!(with(ErrorKind::PermissionDenied).read().unwrap().is_some());
+        assert!(with(ErrorKind::ReadOnlyFilesystem).read().unwrap().is_some());
+        assert!(with(ErrorKind::TimedOut).read().is_err());
+    }
+
+    #[test]
+    fn error_names_hard_links_if_the_file_system_has_none() {
+        struct ExFat;
+        impl SystemCalls for ExFat {
+            fn hard_link(&self, _: &Path, _: &Path) -> io::Result<()> {
+                Err(ErrorKind::PermissionDenied.into())
+            }
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let error = object_on(folder.path(), Arc::new(ExFat)).replace(None, b"first").unwrap_err();
+        assert!(error.to_string().ends_with("supports hard links"), "{error}");
+        assert_eq!(paths(folder.path()).count(), 0);
     }
 
     #[test]
