@@ -86,7 +86,13 @@ impl HttpWitness {
     }
 
     fn unexpected(&self, status: StatusCode) -> io::Error {
-        io::Error::other(format!("{} has responded with {status}", self.address))
+        let advice = match (status, &self.token) {
+            (StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED, Some(_)) => "; check the token",
+            (StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED, None) => "; no token is set",
+            (StatusCode::SERVICE_UNAVAILABLE, _) => "; see its log for the cause",
+            _ => "",
+        };
+        io::Error::other(format!("{} has responded with {status}{advice}", self.address))
     }
 }
 

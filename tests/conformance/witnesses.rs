@@ -63,6 +63,19 @@ mod over_http {
     kontiki_conformance::witness_tests!(fixture());
 
     #[test]
+    fn no_response_may_be_cached() {
+        let store = MemoryWitness::new();
+        assert!(smol::block_on(store.replace("a", None, Bytes::new())).unwrap());
+        let handler = WitnessHandler::new(store);
+        for (path, status) in [("/a", 200), ("/b", 404), ("/", 400)] {
+            let request = Request::get(path).body(Body::empty()).unwrap();
+            let response = smol::block_on(handler.handle(request));
+            assert_eq!(response.status(), status);
+            assert_eq!(response.headers()["cache-control"], "no-store");
+        }
+    }
+
+    #[test]
     fn bad_requests_change_nothing() {
         let store = MemoryWitness::new();
         let handler = WitnessHandler::new(store.clone()).with_token("t");
