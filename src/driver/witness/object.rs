@@ -43,7 +43,8 @@ impl Store {
             let tag = self.limited(self.witness.read(&name)).await?.map(|(_, tag)| tag);
             let replace = |tag| self.limited(self.witness.replace(&name, tag, content()));
             if replace(tag.as_deref()).await? && tag.is_some() {
-                let is_ignored = replace(tag.as_deref()).await? || replace(None).await?;
+                let probe = |tag| self.paced(move || replace(tag));
+                let is_ignored = probe(tag.as_deref()).await? || probe(None).await?;
                 return if is_ignored { Err(Problem::IgnoresConditions) } else { Ok(()) };
             }
         }
@@ -128,6 +129,24 @@ impl Store {
         }
     }
 
+    /// Retries a replacement of the test that follows another one directly. Some stores, such as
+    /// Cloudflare R2, permit one write per second for a name, so the whole test would fail each
+    /// time. The replacement has a wrong condition, so a retry changes nothing in a correct store.
+    async fn paced<F>(&self, replace: impl Fn() -> F) -> Result<bool, Problem>
+    where
+        F: Future<Output = Result<bool, Problem>>,
+    {
+        for _ in 0..MAX_RETRIES {
+            if let Ok(is_replaced) = replace().await {
+                return Ok(is_replaced);
+            }
+            // The other server may test at the same time.
+            let pause = Duration::from_millis(1_000 + self.runtime.random() % 1_000);
+            self.runtime.timer(self.runtime.now() + pause).await;
+        }
+        replace().await
+    }
+
     async fn limited<T>(&self, operation: BoxFuture<'_, io::Result<T>>) -> Result<T, Problem> {
         let timeout = self.runtime.timer(self.runtime.now() + self.timeout);
         let reason = match select(Box::pin(caught(operation)), timeout).await {
@@ -159,3 +178,4 @@ impl Problem {
 /// The beginning of the content that replaces an old copy of a record.
 const INVALID: &[u8] = b"KTKSTALE";
 const MAX_ATTEMPTS: usize = 10;
+const MAX_RETRIES: usize = 2;

@@ -19,6 +19,7 @@ use crate::machines::{LIMIT, Machines, SECOND, leader, run, run_with_seed, start
 mod copies;
 mod failures;
 mod members;
+mod rate_limit;
 mod recovery;
 
 const CHECK: Duration = Duration::from_secs(600);
