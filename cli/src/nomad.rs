@@ -177,7 +177,7 @@ impl Server {
 
 /// Returns the file with the certificate authorities that the system trusts. `SSL_CERT_FILE`
 /// selects another one, as for Go programs.
-fn system_authorities() -> Option<PathBuf> {
+pub(crate) fn system_authorities() -> Option<PathBuf> {
     let selected = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty());
     let known = AUTHORITIES.iter().map(Path::new).find(|file| file.exists());
     selected.map(PathBuf::from).or_else(|| known.map(Path::to_owned))

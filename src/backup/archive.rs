@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::ArchiveError;
 use super::format::Description;
-use crate::common::id::LogId;
+use crate::common::id::{LogId, NodeId};
 use crate::common::version::Version;
 use crate::membership::Membership;
 use crate::runtime::{ByteReader, yield_now};
@@ -134,6 +134,11 @@ impl ArchiveReader {
     /// Returns the last log entry that the backup includes.
     pub(crate) fn log_id(&self) -> LogId {
         self.description.log_id()
+    }
+
+    /// Returns the members that the cluster had when the backup was taken.
+    pub(crate) fn servers(&self) -> Vec<NodeId> {
+        self.description.servers()
     }
 
     pub(crate) fn version(&self) -> Result<Version, ArchiveError> {

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::id::LogId;
+use crate::common::id::{LogId, NodeId};
 use crate::common::version::Version;
 use crate::membership::{Membership, Role};
 
@@ -75,6 +75,10 @@ impl Description {
 
     pub(super) fn log_id(&self) -> LogId {
         LogId { term: self.term, index: self.index }
+    }
+
+    pub(super) fn servers(&self) -> Vec<NodeId> {
+        self.configuration.servers.iter().filter_map(|server| server.id.parse().ok()).collect()
     }
 
     /// Returns the active versions, or `None` if this is no backup of a kontiki cluster.

@@ -61,6 +61,13 @@ pub enum RestoreError {
     /// The data cannot be written. Only for new clusters.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    /// The witness of the old cluster cannot be [retired](crate::recovery::OldWitness), so nothing
+    /// was restored. Only for new clusters.
+    #[error("cannot retire the witness of the old cluster: {reason}")]
+    Witness {
+        /// The reason.
+        reason: String,
+    },
 }
 
 /// The error of reading a backup.

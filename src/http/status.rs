@@ -236,7 +236,7 @@ impl RestoreError {
             Self::Interrupted => NO_EFFECT,
             Self::NotEmpty => StatusCode::CONFLICT,
             Self::Propose(error) => error.http_status(),
-            Self::Storage(_) => FAILED,
+            Self::Storage(_) | Self::Witness { .. } => FAILED,
         }
     }
 }

@@ -20,6 +20,8 @@ mod inbox;
 mod join_again;
 mod log;
 #[cfg(feature = "backup")]
+mod old_witness;
+#[cfg(feature = "backup")]
 mod restore;
 mod skip;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
@@ -40,11 +42,14 @@ pub(crate) use self::join_again::former_cluster;
 pub use self::join_again::{join_again, join_again_on};
 use self::log::{LogEnd, StoppedLog};
 #[cfg(feature = "backup")]
+pub use self::old_witness::OldWitness;
+#[cfg(feature = "backup")]
 pub use self::restore::restore;
 #[cfg(all(feature = "backup", feature = "storage-file"))]
 pub use self::restore::restore_directory;
 use self::skip::Skipped;
 pub use self::skip::{SkipError, SkippedCommand, SkippedKind};
+pub use self::witness::RecoveryLoss;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::position::{EntryIndex, Positions};
 use crate::core::membership_at;

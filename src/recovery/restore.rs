@@ -20,45 +20,19 @@ use crate::storage::{
 ///
 /// The stores must be empty. Start the server on them afterwards.
 ///
+/// If the new cluster replaces one with a witness, use [`OldWitness`](super::OldWitness) instead.
+/// Otherwise, one old server that starts again accepts writes, too (split brain).
+///
 /// # Errors
 ///
 /// See [`RestoreError`]. The server then has no data, and the call can be repeated.
 pub async fn restore(
     backup: ByteReader,
     runtime: &dyn Runtime,
-    mut log: Box<dyn LogStore>,
+    log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
 ) -> Result<(), RestoreError> {
-    if log.recover().await?.identity.is_some() || !snapshots.list().await?.is_empty() {
-        return Err(RestoreError::NotEmpty);
-    }
-    let mut backup = ArchiveReader::new(backup).await?;
-    let (version, log_id) = (backup.version()?, backup.log_id());
-    let node = NodeId::from_random(runtime.random() | 1 << 63, runtime.random());
-    // The server sets its address and its name when it starts.
-    let membership = Membership::first([Member::voter(node, "restored")]);
-    let system = Membership { index: log_id.index, version, ..membership }.encode();
-    let meta = SnapshotMeta { log_id, system: system.clone(), size_bytes: 0 };
-    let mut snapshot = snapshots.create(meta).await?;
-    while let Some(bytes) = backup.next().await? {
-        let written = snapshot.write_all(&bytes).await;
-        written.map_err(StorageError::io("writing a snapshot"))?;
-    }
-    let meta = snapshot.commit().await?;
-    let cluster = ClusterId::from_random(runtime.random(), runtime.random());
-    let written = log.write(WriteBatch {
-        identity: Some(Identity { cluster, node, group: GroupId::default() }),
-        reset_to: Some(Base { log_id, system }),
-        hard_state: Some(HardState::new(log_id.term, None, log_id.index)),
-        sync: true,
-        ..WriteBatch::default()
-    });
-    if let Err(error) = written.await {
-        // Otherwise, the next attempt would find a snapshot.
-        snapshots.remove(&meta).await?;
-        return Err(error.into());
-    }
-    Ok(())
+    restore_after(|_| std::future::ready(Ok(())), backup, runtime, log, snapshots).await
 }
 
 /// Like [`restore`], with the [data directory](crate::Builder::data_dir) of the new server.
@@ -74,10 +48,60 @@ pub async fn restore_directory(
     runtime: &dyn Runtime,
     data_dir: impl AsRef<std::path::Path>,
 ) -> Result<(), RestoreError> {
-    let data_dir = data_dir.as_ref();
+    let (log, snapshots) = open_stores(data_dir.as_ref()).await?;
+    restore(backup, runtime, log, snapshots).await
+}
+
+#[cfg(feature = "storage-file")]
+pub(super) async fn open_stores(
+    data_dir: &std::path::Path,
+) -> Result<(Box<dyn LogStore>, Arc<dyn SnapshotStore>), RestoreError> {
     if has_groups(data_dir)? {
         return Err(RestoreError::NotEmpty);
     }
     let (log, snapshots) = crate::storage::open_for_tool(data_dir).await?;
-    restore(backup, runtime, Box::new(log), Arc::new(snapshots)).await
+    Ok((Box::new(log), Arc::new(snapshots)))
+}
+
+/// Restores a backup if `retire` succeeds, which receives the servers that the backup names.
+pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>>(
+    retire: impl FnOnce(Vec<NodeId>) -> F,
+    backup: ByteReader,
+    runtime: &dyn Runtime,
+    mut log: Box<dyn LogStore>,
+    snapshots: Arc<dyn SnapshotStore>,
+) -> Result<T, RestoreError> {
+    if log.recover().await?.identity.is_some() || !snapshots.list().await?.is_empty() {
+        return Err(RestoreError::NotEmpty);
+    }
+    let mut backup = ArchiveReader::new(backup).await?;
+    let (version, log_id) = (backup.version()?, backup.log_id());
+    let node = NodeId::from_random(runtime.random() | 1 << 63, runtime.random());
+    // The server sets its address and its name when it starts.
+    let membership = Membership::first([Member::voter(node, "restored")]);
+    let system = Membership { index: log_id.index, version, ..membership }.encode();
+    let meta = SnapshotMeta { log_id, system: system.clone(), size_bytes: 0 };
+    let mut snapshot = snapshots.create(meta).await?;
+    while let Some(bytes) = backup.next().await? {
+        let written = snapshot.write_all(&bytes).await;
+        written.map_err(StorageError::io("writing a snapshot"))?;
+    }
+    // Earlier, a corrupt backup would end the old cluster without creating a new one. Later, a
+    // failure would leave a new cluster that can start while the old witness still votes.
+    let retired = retire(backup.servers()).await?;
+    let meta = snapshot.commit().await?;
+    let cluster = ClusterId::from_random(runtime.random(), runtime.random());
+    let written = log.write(WriteBatch {
+        identity: Some(Identity { cluster, node, group: GroupId::default() }),
+        reset_to: Some(Base { log_id, system }),
+        hard_state: Some(HardState::new(log_id.term, None, log_id.index)),
+        sync: true,
+        ..WriteBatch::default()
+    });
+    if let Err(error) = written.await {
+        // Otherwise, the next attempt would find a snapshot.
+        snapshots.remove(&meta).await?;
+        return Err(error.into());
+    }
+    Ok(retired)
 }

@@ -170,7 +170,7 @@ impl Problem {
         }
     }
 
-    pub(super) fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         !matches!(self, Self::Unreachable(_))
     }
 }

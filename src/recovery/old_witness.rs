@@ -1,0 +1,160 @@
+//! Retires the witness of the old cluster when a backup is restored to a new one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::restore::restore_after;
+use super::witness::{open_store, write_final_record};
+use crate::backup::RestoreError;
+use crate::common::id::{ClusterId, NodeId};
+use crate::core::witness::{ObjectId, Record};
+use crate::driver::WitnessStore;
+use crate::runtime::{ByteReader, Runtime};
+use crate::storage::{LogStore, SnapshotStore};
+use crate::witness::Witness;
+
+/// The witness of a cluster that a restored backup replaces.
+///
+/// One old server and the witness are a quorum. If such a server starts after a plain
+/// [`restore`](super::restore()), it accepts writes beside the new cluster (split brain). The
+/// methods of this type also write a final record, which stops that server with
+/// [`StopReason::Recovered`](crate::StopReason::Recovered). **Do not use them if the old cluster
+/// must continue**, for example to restore a copy for tests.
+///
+/// A backup does not name the object of the witness, because the cluster may have exchanged the
+/// witness since. Set the [name of the object](Self::with_object), the
+/// [names in the store](Self::with_listing), or both.
+#[derive(Debug)]
+pub struct OldWitness {
+    runtime: Arc<dyn Runtime>,
+    store: Arc<dyn Witness>,
+    object: Option<String>,
+    listing: BTreeSet<String>,
+}
+
+impl OldWitness {
+    /// Uses the store in which the old cluster kept its witness.
+    pub fn new(runtime: Arc<dyn Runtime>, store: Arc<dyn Witness>) -> Self {
+        Self { runtime, store, object: None, listing: BTreeSet::new() }
+    }
+
+    /// Sets the name of the object, which must exist.
+    /// [`witness_object`](super::StoppedServer::witness_object) returns it for the data of a server
+    /// that was a voter until the old cluster stopped.
+    #[must_use]
+    pub fn with_object(self, name: impl Into<String>) -> Self {
+        Self { object: Some(name.into()), ..self }
+    }
+
+    /// Sets the names of all objects in the store, so that each witness that the old cluster ever
+    /// had there is retired. Names that are not those of a witness are ignored.
+    ///
+    /// Without [`with_object`](Self::with_object), the old cluster is the one whose record names a
+    /// server of the backup. This requires that kontiki has chosen the ids of the servers.
+    #[must_use]
+    pub fn with_listing(self, names: impl IntoIterator<Item = String>) -> Self {
+        Self { listing: names.into_iter().collect(), ..self }
+    }
+
+    /// Like [`restore`](super::restore()), but retires the witness after it has checked the backup.
+    /// Returns the names of the objects that now have a final record.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RestoreError::Witness`] if the object is not found or cannot be replaced. After
+    /// any error, the server has no data, and the call can be repeated.
+    pub async fn restore(
+        &self,
+        backup: ByteReader,
+        log: Box<dyn LogStore>,
+        snapshots: Arc<dyn SnapshotStore>,
+    ) -> Result<Vec<String>, RestoreError> {
+        let retire = |servers| async {
+            self.retire(servers).await.map_err(|reason| RestoreError::Witness { reason })
+        };
+        restore_after(retire, backup, &*self.runtime, log, snapshots).await
+    }
+
+    /// Like [`restore`](Self::restore), with the [data directory](crate::Builder::data_dir) of the
+    /// new server.
+    ///
+    /// # Errors
+    ///
+    /// See [`restore`](Self::restore).
+    #[cfg(feature = "storage-file")]
+    pub async fn restore_directory(
+        &self,
+        backup: ByteReader,
+        data_dir: impl AsRef<std::path::Path>,
+    ) -> Result<Vec<String>, RestoreError> {
+        let (log, snapshots) = super::restore::open_stores(data_dir.as_ref()).await?;
+        self.restore(backup, log, snapshots).await
+    }
+
+    /// Writes the final records. `servers` are those of the backup.
+    async fn retire(&self, servers: Vec<NodeId>) -> Result<Vec<String>, String> {
+        let store = open_store(self.runtime.clone(), self.store.clone());
+        let (mut objects, clusters) = match &self.object {
+            Some(name) => {
+                let id = parse(name).ok_or_else(|| format!("{name:?} is no name of a witness"))?;
+                // Fails in a wrong store before anything is written there.
+                store.read(id).await.map_err(|problem| format!("{name}: {}", problem.reason()))?;
+                (vec![id], vec![id.cluster])
+            }
+            None => (Vec::new(), self.clusters_of(&store, &servers).await?),
+        };
+        // The server that was off may use a newer or an older witness than the one that was found.
+        for id in self.listed().filter(|id| clusters.contains(&id.cluster)) {
+            if !objects.contains(&id) && read_listed(&store, id).await?.is_some() {
+                objects.push(id);
+            }
+        }
+        for id in &objects {
+            let written = write_final_record(&store, *id, |_, _| ()).await;
+            written.map_err(|reason| format!("{}: {reason}", id.name()))?;
+        }
+        Ok(objects.into_iter().map(ObjectId::name).collect())
+    }
+
+    /// Returns the clusters whose witness follows one of these servers. There is at least one.
+    async fn clusters_of(
+        &self,
+        store: &WitnessStore,
+        servers: &[NodeId],
+    ) -> Result<Vec<ClusterId>, String> {
+        // Only random ids, which have the highest bit, identify a server. Two clusters with the
+        // configured ids 1 and 2 may share a store, and a final record would stop the wrong one.
+        let ids: Vec<u64> =
+            servers.iter().map(|id| id.raft_id()).filter(|id| id >> 63 == 1).collect();
+        let mut clusters = Vec::new();
+        for id in self.listed() {
+            let record = read_listed(store, id).await?;
+            clusters.extend(record.filter(|one| ids.contains(&one.server)).map(|_| id.cluster));
+        }
+        match clusters.is_empty() {
+            true => Err("the name of its object is unknown, and must be given".to_owned()),
+            false => Ok(clusters),
+        }
+    }
+
+    fn listed(&self) -> impl Iterator<Item = ObjectId> {
+        self.listing.iter().filter_map(|name| parse(name))
+    }
+}
+
+/// Returns `None` for an object that is missing or corrupt, and therefore grants no vote.
+async fn read_listed(store: &WitnessStore, id: ObjectId) -> Result<Option<Record>, String> {
+    match store.read(id).await {
+        Ok((record, ..)) => Ok(Some(record)),
+        Err(problem) if problem.is_lost() => Ok(None),
+        Err(problem) => Err(format!("{}: {}", id.name(), problem.reason())),
+    }
+}
+
+/// The inverse of [`ObjectId::name`].
+fn parse(name: &str) -> Option<ObjectId> {
+    let (cluster, witness) = name.split_once('-')?;
+    let cluster = ClusterId::from_bytes(u128::from_str_radix(cluster, 16).ok()?.to_be_bytes());
+    let id = ObjectId { cluster, witness: u64::from_str_radix(witness, 16).ok()? };
+    (id.name() == name).then_some(id)
+}
