@@ -18,10 +18,12 @@ use kontiki::{ClusterId, LogId, Member, NodeId, Role};
 use kontiki_transport_tcp::Tcp;
 use serde::Deserialize;
 
+use self::restore::Restore;
 use crate::skip::{self, Selection};
 use crate::witness::Retirement;
 
 mod host;
+mod restore;
 
 /// Inspect and recover the data directory of a stopped server.
 #[derive(Subcommand)]
@@ -36,17 +38,7 @@ pub(crate) enum Command {
         group: Option<u64>,
     },
     Recover(Recover),
-    /// Create the data of a new server from a backup.
-    ///
-    /// The server is the only voter of a new cluster. Start it with this data directory. Other
-    /// servers can then join.
-    Restore {
-        /// The backup.
-        file: PathBuf,
-        /// The data directory. It must not contain data of a server, except data that `reset` has
-        /// moved aside.
-        directory: PathBuf,
-    },
+    Restore(Restore),
     /// Move the data aside, so that the server can join a cluster as a new one.
     Reset {
         /// The data directory.
@@ -117,24 +109,8 @@ pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
             Data::Host(host) => host::recover(options, host).await,
             Data::Server(server) => recover(options, *server).await,
         },
-        Command::Restore { file, directory } => {
-            let name = file.display();
-            let opened = smol::fs::File::open(file).await;
-            let backup = opened.map_err(|error| format!("{name}: {error}"))?;
-            recovery::restore_directory(Box::pin(backup), &Smol::new(), directory).await?;
-            println!("restored {name} to {}", directory.display());
-            Ok(())
-        }
-        Command::Reset { directory } => {
-            let old = recovery::move_aside(directory).await?;
-            if directory.join("keep").exists() {
-                // It protects the old data, not that of the new member.
-                fs::rename(directory.join("keep"), old.join("keep"))?;
-            }
-            println!("moved the data to {}", old.display());
-            println!("The server joins as a new one at its next start.");
-            Ok(())
-        }
+        Command::Restore(options) => restore::run(options).await,
+        Command::Reset { directory } => restore::reset(directory).await,
     }
 }
 
@@ -173,8 +149,8 @@ async fn inspect(
         let role = if member.role == Role::Voter { "voter" } else { "learner" };
         println!("{role:11} {}", describe(member));
     }
-    if membership.has_witness() {
-        println!("witness     votes");
+    if let Some(object) = server.witness_object() {
+        println!("witness     votes, with the object {object}");
     }
     let mut damage = None;
     for snapshot in server.snapshots().await? {

@@ -3,23 +3,27 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use async_signal::{Signal, Signals};
 use clap::Args;
 use futures::StreamExt as _;
-use kontiki::http::{HttpWitness, Server, ServerConfig, WitnessHandler};
-use kontiki::recovery::StoppedServer;
+use kontiki::http::{Client, HttpWitness, Server, ServerConfig, WitnessHandler};
+use kontiki::recovery::{OldWitness, RecoveryLoss, StoppedServer};
 use kontiki::runtime::Smol;
+use kontiki::tls::https_client;
 use kontiki::witness::{SharedFolder, Witness};
+
+use crate::nomad::system_authorities;
 
 /// Serve the witness of clusters with two servers, until Ctrl-C.
 ///
-/// Run it on a third machine. It stores a few small files, and is not used while both servers work.
-/// The connections are not encrypted.
+/// Run it on a third machine. It stores a few small files. The connections are not encrypted.
+/// Errors and rejected tokens are logged to the standard error.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The directory for the objects. It must exist. Exclude it from backups.
+    /// The directory for the objects. It must exist and support hard links. Exclude it from
+    /// backups.
     directory: PathBuf,
     /// The address on which to listen.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:4650")]
@@ -29,15 +33,27 @@ pub(crate) struct Options {
     token_file: Option<PathBuf>,
 }
 
-/// The witness of a cluster that is being recovered.
+/// The store of the witness of a cluster that is being replaced.
 #[derive(Args)]
-pub(crate) struct Retirement {
-    /// The store of the witness, if the cluster has one. It must stop to vote for the other server.
+pub(crate) struct Store {
+    /// The store of the witness of the old cluster. The command writes a final record there, which
+    /// stops each server that still has its old data.
     #[arg(long, value_name = "FOLDER_OR_URL")]
     witness: Option<String>,
     /// A file with the token for the URL of the witness.
     #[arg(long, value_name = "FILE", requires = "witness")]
     witness_token_file: Option<PathBuf>,
+    /// A file with the certificate authority of the witness, for HTTPS. By default, the authorities
+    /// of the system are trusted.
+    #[arg(long, value_name = "FILE", requires = "witness")]
+    witness_ca_cert: Option<PathBuf>,
+}
+
+/// The witness of a cluster that is being recovered.
+#[derive(Args)]
+pub(crate) struct Retirement {
+    #[command(flatten)]
+    store: Store,
     /// Recover although the witness cannot be reached. If the other server ever starts with its old
     /// data, there may be two clusters.
     #[arg(long, conflicts_with = "witness")]
@@ -46,8 +62,16 @@ pub(crate) struct Retirement {
 
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let store = SharedFolder::new(&options.directory);
-    // A missing directory may be a disk that is not mounted.
-    store.read("start").await?;
+    // A missing directory may be a disk that is not mounted. Only a write finds one that is
+    // read-only, or has no hard links.
+    let tag = store.read("start").await?.map(|(_, tag)| tag);
+    store.replace("start", tag.as_deref(), "a test of the directory\n".into()).await?;
+    // A closed output must not end the witness.
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .log_internal_errors(false)
+        .init();
     let mut handler = WitnessHandler::new(store);
     match &options.token_file {
         Some(file) => handler = handler.with_token(&read_token(file)?),
@@ -64,8 +88,8 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 }
 
 impl Retirement {
-    /// Takes the witness away from the other server. Unless `changes` is set, only checks the
-    /// options.
+    /// Prints what the recovery loses. If `changes` is set, also takes the witness away from the
+    /// other server.
     pub(crate) async fn run(
         &self,
         server: &mut StoppedServer,
@@ -74,34 +98,78 @@ impl Retirement {
         if !server.needs_witness() {
             return Ok(());
         }
-        let mut alone_since = None;
-        match self.store()? {
-            Some(store) if changes => {
-                alone_since = server.retire_witness(Arc::new(Smol::new()), store).await?;
+        let runtime = Arc::new(Smol::new());
+        let loss = match self.store.open()? {
+            Some(store) => {
+                let loss = server.check_witness(runtime.clone(), store.clone()).await?;
+                let since = match changes {
+                    true => server.retire_witness(runtime, store).await?,
+                    false => None,
+                };
+                since.map_or(loss, |since| RecoveryLoss::Alone { since })
             }
-            Some(_) => {}
-            None if self.skip_witness => server.skip_witness(),
+            None if self.skip_witness => {
+                server.skip_witness();
+                RecoveryLoss::Unknown
+            }
             None => return Err("the cluster has a witness; set --witness or --skip-witness".into()),
-        }
+        };
         println!("Never start the other server again with its old data.");
         println!("If it still runs, stop it now.");
-        if let Some(time) = alone_since.filter(|time| *time >= UNIX_EPOCH) {
-            let time = humantime::format_rfc3339_seconds(time);
-            println!("It worked alone since {time}; its commands are lost.");
-        }
+        print_loss(loss, if changes { "are" } else { "would be" });
         Ok(())
     }
+}
 
-    fn store(&self) -> Result<Option<Arc<dyn Witness>>, Box<dyn Error>> {
-        let Some(place) = &self.witness else { return Ok(None) };
-        if !place.contains("://") {
-            return Ok(Some(Arc::new(SharedFolder::new(place))));
+impl Store {
+    /// Returns the witness that a restore must retire, if the option is set.
+    pub(crate) fn old_witness(&self) -> Result<Option<OldWitness>, Box<dyn Error>> {
+        let Some(store) = self.open()? else { return Ok(None) };
+        let mut names = Vec::new();
+        if let Some(folder) = self.witness.as_ref().filter(|place| !place.contains("://")) {
+            for entry in std::fs::read_dir(folder).map_err(|error| format!("{folder}: {error}"))? {
+                // The files of an object have the names `NAME-NUMBER`.
+                let file = entry?.file_name().to_string_lossy().into_owned();
+                names.extend(file.rsplit_once('-').map(|(name, _)| name.to_owned()));
+            }
         }
-        let store = HttpWitness::new(Smol::new(), place)?;
+        Ok(Some(OldWitness::new(Arc::new(Smol::new()), store).with_listing(names)))
+    }
+
+    fn open(&self) -> Result<Option<Arc<dyn Witness>>, Box<dyn Error>> {
+        let Some(place) = &self.witness else { return Ok(None) };
+        let store = match place.split_once("://") {
+            None => return Ok(Some(Arc::new(SharedFolder::new(place)))),
+            Some(("http", _)) => HttpWitness::new(Smol::new(), place)?,
+            Some(("https", _)) => {
+                let ca = self.witness_ca_cert.clone().or_else(system_authorities);
+                let ca = ca.ok_or("no trusted authorities were found: set --witness-ca-cert")?;
+                let runtime = Arc::new(Smol::new());
+                let net = https_client(runtime.clone(), &ca)?;
+                HttpWitness::https(Client::new(runtime, net), place)?
+            }
+            Some(_) => return Err(OTHER_STORE.into()),
+        };
         Ok(Some(Arc::new(match &self.witness_token_file {
             Some(file) => store.with_token(read_token(file)?),
             None => store,
         })))
+    }
+}
+
+fn print_loss(loss: RecoveryLoss, are: &str) {
+    match loss {
+        RecoveryLoss::Alone { since } => {
+            let time = humantime::format_rfc3339_seconds(since.min(UNIX_EPOCH + LAST_PRINTABLE));
+            println!("It worked alone since {time} or earlier; its commands {are} lost.");
+        }
+        RecoveryLoss::Behind => {
+            println!("This server lacks commands that were committed; they {are} lost.");
+        }
+        RecoveryLoss::Nothing => {
+            println!("The witness knows of no command that this server lacks.")
+        }
+        _ => println!("It is unknown whether it worked alone. If so, its commands {are} lost."),
     }
 }
 
@@ -115,4 +183,9 @@ fn read_token(file: &Path) -> Result<String, String> {
     }
 }
 
+const OTHER_STORE: &str = "\
+    --witness must be a directory, or an http:// or https:// URL; for another \
+    store, serve it with `WitnessHandler`, or use the module `recovery` of the library";
+/// The end of the year 9999, after which a time cannot be formatted.
+const LAST_PRINTABLE: Duration = Duration::from_secs(253_402_300_799);
 const TERMINATE: Option<Signal> = if cfg!(unix) { Some(Signal::Term) } else { None };

@@ -1,0 +1,106 @@
+//! `kontiki data reset` and `kontiki data restore`
+
+use std::error::Error;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use kontiki::backup::RestoreError;
+use kontiki::recovery::{self, StoppedServer};
+use kontiki::runtime::Smol;
+
+use crate::witness::Store;
+
+/// Create the data of a new server from a backup.
+///
+/// The server is the only voter of a new cluster. Start it with this data directory. Other servers
+/// can then join.
+///
+/// If the new cluster replaces one with a witness, set --witness. Omit it if the old cluster must
+/// continue.
+#[derive(Args)]
+pub(crate) struct Restore {
+    /// The backup.
+    file: PathBuf,
+    /// The data directory. It must not contain data of a server, except data that `reset` has moved
+    /// aside.
+    directory: PathBuf,
+    #[command(flatten)]
+    store: Store,
+    /// The object of the witness, as `inspect` prints it for an old server. By default, it is that
+    /// of the data that `reset` has moved aside last. Without such data, a directory is searched
+    /// for the witness of the servers in the backup.
+    #[arg(long, value_name = "NAME", requires = "witness")]
+    witness_object: Option<String>,
+}
+
+pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
+    let (name, directory) = (options.file.display(), &options.directory);
+    let opened = smol::fs::File::open(&options.file).await;
+    let backup = Box::pin(opened.map_err(|error| format!("{name}: {error}"))?);
+    let old = old_server(directory).await.map(|server| server.witness_object());
+    let Some(mut witness) = options.store.old_witness()? else {
+        recovery::restore_directory(backup, &Smol::new(), directory).await?;
+        println!("restored {name} to {}", directory.display());
+        // The old data of this server may be lost, and a backup does not tell.
+        if old.is_none_or(|object| object.is_some()) {
+            eprintln!("{UNRETIRED}");
+        }
+        return Ok(());
+    };
+    let object = options.witness_object.clone().or_else(|| old.flatten());
+    let advice = if object.is_some() { CHECK_STORE } else { NAME_OBJECT };
+    if let Some(object) = object {
+        witness = witness.with_object(object);
+    }
+    let retired = match witness.restore_directory(backup, directory).await {
+        Err(error @ RestoreError::Witness { .. }) => {
+            return Err(format!("{error}; {advice}").into());
+        }
+        restored => restored?,
+    };
+    println!("restored {name} to {}", directory.display());
+    retired.iter().for_each(|object| println!("retired the witness {object}"));
+    println!("If a server of the old cluster still runs, stop it now.");
+    Ok(())
+}
+
+pub(super) async fn reset(directory: &Path) -> Result<(), Box<dyn Error>> {
+    let old = recovery::move_aside(directory).await?;
+    if directory.join("keep").exists() {
+        // It protects the old data, not that of the new member.
+        fs::rename(directory.join("keep"), old.join("keep"))?;
+    }
+    println!("moved the data to {}", old.display());
+    println!("The server joins as a new one at its next start.");
+    // Corrupt data is a common reason for a reset, so it is no error.
+    if recovery::open(&old).await.is_ok_and(|server| server.needs_witness()) {
+        eprintln!("{STILL_VOTES}");
+    }
+    Ok(())
+}
+
+/// Opens the data that `reset` has moved aside last, if it is readable. Older data may belong to an
+/// earlier cluster, whose witness is the wrong one.
+async fn old_server(directory: &Path) -> Option<StoppedServer> {
+    let entries = fs::read_dir(directory).ok()?.flatten();
+    let old = entries.filter_map(|entry| {
+        let number: u64 = entry.file_name().to_str()?.strip_prefix("old-")?.parse().ok()?;
+        // `reset` reuses the numbers of deleted directories, so a higher one may be older.
+        Some((entry.metadata().ok()?.modified().ok()?, number, entry.path()))
+    });
+    recovery::open(old.max()?.2).await.ok()
+}
+
+const CHECK_STORE: &str = "check --witness, or select another object with --witness-object";
+const NAME_OBJECT: &str = "check --witness, or set --witness-object to the name that `kontiki data \
+    inspect` prints for an old server; the files of the witness have this name and a number";
+const STILL_VOTES: &str = "\
+warning: this data belongs to a cluster with a witness. A reset does not change the witness. To
+replace that cluster from a backup, pass --witness to `kontiki data restore`. Otherwise, the other
+server and the witness can continue beside the new cluster (split brain).";
+const UNRETIRED: &str = "\
+warning: no witness was retired. If the old cluster has a witness, one old server that starts with
+its data accepts writes beside the new cluster (split brain). Unless the old cluster must continue,
+run `kontiki data reset` on all of its servers before you start this one. If one cannot be reached,
+delete `log` and `snapshots` in this data directory, and restore again with --witness.";
