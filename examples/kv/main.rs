@@ -1,16 +1,17 @@
 //! A replicated key-value server with one process per node.
 //!
 //! ```text
-//! cargo run --example kv -- --name n1 --data target/n1 --bootstrap \
+//! ALL=127.0.0.1:4647,127.0.0.1:4657
+//! cargo run --example kv -- --name n1 --data target/n1 --cluster $ALL \
 //!     --peer 127.0.0.1:4647 --http 127.0.0.1:4646
-//! cargo run --example kv -- --name n2 --data target/n2 --join 127.0.0.1:4647 \
+//! cargo run --example kv -- --name n2 --data target/n2 --cluster $ALL \
 //!     --peer 127.0.0.1:4657 --http 127.0.0.1:4656
 //! curl -X PUT --data hello 127.0.0.1:4656/kv/greeting
 //! ```
 //!
 //! The server prints one line when it is ready, and one line for each change of the leader or the
-//! membership. It also names the servers that fail or return. On Ctrl-C or SIGTERM, it transfers
-//! its leadership and exits.
+//! membership. It also names the servers that fail or return, and prints the status of a witness.
+//! On Ctrl-C or SIGTERM, it transfers its leadership and exits.
 //!
 //! `/kv/{key}` supports GET (with `consistency`), PUT (with `cas` or `cas_index`) and DELETE.
 //! `/kv?prefix=` lists keys. The operator API is on the same port. Keys and values are bytes: use
@@ -38,7 +39,7 @@ mod signals;
 mod store;
 
 use std::mem::discriminant;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +70,7 @@ use self::store::Store;
 
 /// A replicated key-value server.
 #[derive(Parser)]
-#[command(group(ArgGroup::new("first").args(["bootstrap", "join"])))]
+#[command(group(ArgGroup::new("first").args(["bootstrap", "cluster", "join"])))]
 struct Options {
     /// The name of this server.
     #[arg(long)]
@@ -90,7 +91,12 @@ struct Options {
     /// The address on which the server listens for HTTP.
     #[arg(long)]
     http: String,
-    /// Form a new cluster with this server as the only member.
+    /// The peer addresses of all servers, including this one. Pass the same list at each start. The
+    /// servers form a cluster once, and one that has lost its disk joins it again.
+    #[arg(long, value_delimiter = ',')]
+    cluster: Vec<String>,
+    /// Form a new cluster with this server as the only member. After the loss of its disk, this
+    /// forms a second cluster, so prefer `--cluster`.
     #[arg(long)]
     bootstrap: bool,
     /// Join the cluster that these peers belong to.
@@ -99,6 +105,9 @@ struct Options {
     /// With two servers, the folder or the URL of their witness.
     #[arg(long)]
     witness: Option<String>,
+    /// A file with the token for the URL of the witness.
+    #[arg(long, requires = "witness")]
+    witness_token_file: Option<PathBuf>,
     /// A file with the secret that servers need to join. It is the same on all servers.
     #[arg(long)]
     join_secret_file: Option<PathBuf>,
@@ -216,7 +225,10 @@ async fn serve<R: Runtime + Net + Clone>(
     let operator = Arc::new(operator.with_prometheus(move || metrics.render()));
     front.serve(Service { node, operator });
     let work = async {
-        form_or_join(runtime, &raft, options).await?;
+        // With a list, the node forms or joins the cluster by itself.
+        if options.cluster.is_empty() {
+            form_or_join(runtime, &raft, options).await?;
+        }
         let (name, id, http) = (&options.name, raft.id(), server.local_address());
         say(format_args!("{name} is {id}; HTTP on {http}, peers on {}", raft.address()));
         runtime.spawn(Box::pin(report_failures(raft.events())));
@@ -264,6 +276,7 @@ where
         .data_dir(&options.data)
         .transport(transport)
         .name(&options.name)
+        .cluster(&options.cluster)
         .exactly_once()
         .store_config(FileStoreConfig { segment_bytes: scale.segment_bytes })
         .configure(|config| {
@@ -279,7 +292,16 @@ where
         });
     let node = if options.require_mount { node.require_mount() } else { node };
     let node = match &options.witness {
-        Some(url) if url.contains("://") => node.witness(HttpWitness::new(runtime.clone(), url)?),
+        Some(url) if url.contains("://") => {
+            let witness = HttpWitness::new(runtime.clone(), url)?;
+            node.witness(match &options.witness_token_file {
+                Some(path) => witness.with_token(witness_token(path)?),
+                None => witness,
+            })
+        }
+        Some(_) if options.witness_token_file.is_some() => {
+            return Err("--witness-token-file needs a URL in --witness".into());
+        }
         Some(folder) => node.witness(SharedFolder::new(folder)),
         None => node,
     };
@@ -290,6 +312,15 @@ fn secret(options: &Options) -> Result<Option<String>, Failure> {
     let Some(path) = &options.join_secret_file else { return Ok(None) };
     let secret = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
     Ok(Some(secret))
+}
+
+fn witness_token(path: &Path) -> Result<String, Failure> {
+    let token = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let rule = "the token must be one word of ASCII characters";
+        return Err(format!("{}: {rule}", path.display()).into());
+    }
+    Ok(token)
 }
 
 fn authorizer(options: &Options) -> Result<Arc<dyn Authorizer>, Failure> {
@@ -331,7 +362,10 @@ async fn form_or_join(
     }
     if options.join.is_empty() {
         let data = options.data.display();
-        return Err(format!("{data} is empty: pass --bootstrap or --join").into());
+        return Err(format!(
+            "{data} is empty: pass --bootstrap or --join, or a list with --cluster"
+        )
+        .into());
     }
     join(runtime, raft, options).await
 }
@@ -424,9 +458,10 @@ async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
         let leader = status.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
         let voters = status.membership.voters().count();
         let members = status.membership.members().count();
-        let line = match status.removed {
-            Some(removed) => removed.to_string(),
-            None => {
+        let line = match (status.removed, &status.join_error) {
+            (Some(removed), _) => removed.to_string(),
+            (None, Some(error)) if members == 0 => format!("not in a cluster: {}", Chain(error)),
+            (None, _) => {
                 let term = status.term;
                 format!("term {term}, leader: {leader}, members: {members}, voters: {voters}")
             }
@@ -439,12 +474,12 @@ async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
     }
 }
 
-/// Prints which servers fail or return, until the node stops.
+/// Prints which servers fail or return, and the status of the witness, until the node stops.
 async fn report_failures(mut events: Events) {
     use EventKind::{LostDisk, MajorityLost, MemberResponds, MemberSilent, OldDataDeleted};
     while let Some(event) = events.next().await {
         if matches!(event.kind, MajorityLost { .. } | MemberResponds { .. } | MemberSilent { .. })
-            || matches!(event.kind, LostDisk(_) | OldDataDeleted)
+            || matches!(event.kind, LostDisk(_) | OldDataDeleted | EventKind::Witness { .. })
         {
             say(event);
         }

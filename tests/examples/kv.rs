@@ -6,6 +6,9 @@ use futures_rustls::pki_types::pem::PemObject as _;
 use futures_rustls::pki_types::{CertificateDer, ServerName};
 use futures_rustls::rustls::crypto::ring;
 use futures_rustls::rustls::{ClientConfig, RootCertStore};
+use kontiki::http::{ServerConfig, WitnessHandler};
+use kontiki::runtime::Smol;
+use kontiki::witness::MemoryWitness;
 use smol::net::TcpStream;
 
 use crate::certificates::Authority;
@@ -84,6 +87,53 @@ fn restart_keeps_data_with_or_without_bootstrap() {
             assert_eq!(request(&again.http, "GET", "/kv/a", b"").await.2, b"kept");
             again.program.kill().await;
         }
+    });
+}
+
+#[test]
+fn first_server_of_a_list_forms_no_second_cluster_after_the_loss_of_its_disk() {
+    with_timeout(async {
+        let data = tempfile::tempdir().unwrap();
+        let peers = [(); 3].map(|()| ports::reserve_address().unwrap());
+        let (list, at) = (peers.join(","), |n: usize| data.path().join(n.to_string()));
+        let member = async |n: usize| {
+            let more = ["--peer", &peers[n], "--cluster", &list];
+            start(&format!("n{n}"), &at(n), &more).await
+        };
+        let (first, mut second, _third) = (member(0).await, member(1).await, member(2).await);
+        second.program.line("members: 3, voters: 3").await;
+        repeat(&first.http, "PUT", "/kv/a", b"kept").await;
+        first.program.kill().await;
+        std::fs::remove_dir_all(at(0)).unwrap();
+        let mut first = member(0).await;
+        first.program.line("has no data").await;
+        let path = format!("/v1/operator/raft/peer?address={}", peers[0]);
+        // A repeated removal could hit the new server, so this first waits for a leader.
+        while request(&second.http, "GET", "/kv/a", b"").await.0 != 200 {}
+        request(&second.http, "DELETE", &path, b"").await;
+        first.program.line("members: 3, voters: 3").await;
+        assert_eq!(repeat(&first.http, "GET", "/kv/a", b"").await, b"kept");
+    });
+}
+
+#[test]
+fn pair_sends_the_token_of_its_witness_and_prints_its_status() {
+    with_timeout(async {
+        let (data, runtime) = (tempfile::tempdir().unwrap(), Arc::new(Smol::new()));
+        let at = |name: &str| data.path().join(name);
+        let handler = Arc::new(WitnessHandler::new(MemoryWitness::new()).with_token("secret"));
+        let config = ServerConfig::default();
+        let store =
+            kontiki::http::Server::bind(runtime.clone(), runtime, "127.0.0.1:0", handler, config);
+        let (store, token) = (store.await.unwrap(), at("token"));
+        std::fs::write(&token, "secret\n").unwrap();
+        let url = format!("http://{}", store.local_address());
+        let witness = ["--witness", &url, "--witness-token-file", text(&token)];
+        let mut n1 = start("n1", &at("n1"), &[&witness[..], &["--bootstrap"]].concat()).await;
+        let n2 = start("n2", &at("n2"), &[&witness[..], &["--join", &n1.peer]].concat()).await;
+        n1.program.line("the witness is ready").await;
+        n2.program.kill().await;
+        n1.program.line("alone").await;
     });
 }
 
