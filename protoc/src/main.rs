@@ -42,6 +42,8 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Request, Box<dyn E
             Long("descriptor_set_out") | Short('o') => {
                 compilation.output = Some(parser.value()?.into());
             }
+            // Many build scripts pass this for `protoc` before 3.15. Optional fields always work.
+            Long("experimental_allow_proto3_optional") => {}
             Long("include_imports") => compilation.include_imports = true,
             Long("include_source_info") => compilation.include_source_info = true,
             Long("proto_path") | Short('I') => compilation.includes.push(parser.value()?.into()),

@@ -41,6 +41,16 @@ fn imports_are_included_on_request() {
 }
 
 #[test]
+fn option_for_optional_fields_is_accepted() {
+    let directory = tempfile::tempdir().unwrap();
+    let proto = "syntax = \"proto3\"; message A { optional int32 a = 1; }";
+    fs::write(directory.path().join("a.proto"), proto).unwrap();
+    let arguments = ["--experimental_allow_proto3_optional", "-o", "out", "a.proto"];
+    run(directory.path(), &arguments).unwrap();
+    assert!(directory.path().join("out").exists());
+}
+
+#[test]
 fn bad_input_is_reported_and_writes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("bad.proto"), "syntax = \"proto3\";\nmessage {").unwrap();
