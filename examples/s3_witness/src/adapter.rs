@@ -1,4 +1,5 @@
-//! A witness in any store of the crate `object_store` that has conditional writes.
+//! A witness in any store of the crate `object_store` that has conditional writes. It is tested
+//! with the store in memory only.
 
 use std::io;
 use std::sync::Arc;
@@ -18,20 +19,30 @@ impl Witness for ObjectWitness {
             Err(Error::NotFound { .. }) => return Ok(None),
             found => found?,
         };
-        let tag = object.meta.e_tag.clone().ok_or_else(|| io::Error::other("there is no ETag"))?;
+        let tag = to_tag(object.meta.e_tag.as_deref(), object.meta.version.as_deref())?;
         Ok(Some((object.bytes().await?, tag)))
     }
 
     async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
-        // Google Cloud Storage needs the `version` instead.
-        let update = |tag: &str| UpdateVersion { e_tag: Some(tag.to_owned()), version: None };
-        let mode = tag.map(update).map_or(PutMode::Create, PutMode::Update);
+        let mode = tag.map(from_tag).map_or(PutMode::Create, PutMode::Update);
         match self.0.put_opts(&Path::from(name), content.into(), mode.into()).await {
             Ok(_) => Ok(true),
             Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Joins both conditions, because S3 and Azure compare the ETag, and Google Cloud Storage the
+/// version. Each is the value of an HTTP header, so it contains no line break.
+fn to_tag(e_tag: Option<&str>, version: Option<&str>) -> io::Result<String> {
+    let e_tag = e_tag.ok_or_else(|| io::Error::other("there is no ETag"))?;
+    Ok(version.map_or_else(|| e_tag.to_owned(), |version| format!("{e_tag}\n{version}")))
+}
+
+fn from_tag(tag: &str) -> UpdateVersion {
+    let mut parts = tag.split('\n').map(str::to_owned);
+    UpdateVersion { e_tag: parts.next(), version: parts.next() }
 }
 
 #[cfg(test)]
@@ -52,4 +63,13 @@ mod tests {
     }
 
     kontiki_conformance::witness_tests!(Bucket(Arc::default()));
+
+    #[test]
+    fn update_has_the_etag_and_the_version_of_the_read() {
+        for version in [None, Some("1700000000000000")] {
+            let update = from_tag(&to_tag(Some("\"a b\""), version).unwrap());
+            assert_eq!(update.e_tag.as_deref(), Some("\"a b\""));
+            assert_eq!(update.version.as_deref(), version);
+        }
+    }
 }

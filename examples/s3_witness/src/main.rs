@@ -6,7 +6,11 @@
 //! cargo run --manifest-path examples/s3_witness/Cargo.toml -- data-b 127.0.0.1:4702 127.0.0.1:4701
 //! ```
 //!
-//! For a compatible store, also set `AWS_ENDPOINT`.
+//! The servers need the permissions `s3:GetObject`, `s3:PutObject` and `s3:ListBucket`. Without the
+//! last one, S3 responds with 403 for a missing object, and the witness is never added.
+//!
+//! For a compatible store, also set `AWS_ENDPOINT`, and `AWS_ALLOW_HTTP=true` if it begins with
+//! `http://`.
 
 mod adapter;
 
