@@ -1,0 +1,44 @@
+//! Serves the application, the operator API and the requests of other servers on the same port.
+
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use http::{Request, Response, StatusCode};
+use kontiki::http::{Body, Handler};
+
+use crate::service::Service;
+
+/// The handler of the HTTP server. The server starts before the node, because a transport over HTTP
+/// needs its address.
+#[derive(Default)]
+pub(crate) struct Front {
+    peers: OnceLock<Arc<dyn Handler>>,
+    service: OnceLock<Service>,
+}
+
+impl Front {
+    /// Serves the requests of other servers at `/raft` from now on.
+    pub(crate) fn serve_peers(&self, peers: Arc<dyn Handler>) {
+        let _ = self.peers.set(peers);
+    }
+
+    /// Serves all other requests from now on.
+    pub(crate) fn serve(&self, service: Service) {
+        let _ = self.service.set(service);
+    }
+}
+
+#[async_trait]
+impl Handler for Front {
+    async fn handle(&self, request: Request<Body>) -> Response<Body> {
+        if let (Some(peers), "/raft") = (self.peers.get(), request.uri().path()) {
+            return peers.handle(request).await;
+        }
+        if let Some(service) = self.service.get() {
+            return service.handle(request).await;
+        }
+        let mut response = Response::new(Body::from("the server is starting"));
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        response
+    }
+}

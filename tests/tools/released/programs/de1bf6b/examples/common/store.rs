@@ -1,0 +1,141 @@
+//! The replicated map that `kv` and `three_nodes` serve.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kontiki::LogId;
+use kontiki::typed::State;
+use serde::{Deserialize, Serialize};
+
+/// A map from bytes to bytes. Commands and snapshots contain them as base-16 text, because JSON
+/// cannot represent bytes compactly.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Store {
+    entries: BTreeMap<Hex, Stored>,
+    /// The log index of the last command, even if it changed nothing.
+    #[serde(default)]
+    applied: u64,
+    /// No key was deleted after this log index. `None` until this server has applied a command. It
+    /// is not part of the replicated state, and only blocking queries use it.
+    #[serde(skip)]
+    deleted: Option<u64>,
+    /// Another value after a backup or a snapshot has replaced the store. Used like `deleted`.
+    #[serde(skip)]
+    pub(crate) identity: Arc<()>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Stored {
+    pub(crate) value: Hex,
+    /// The log index of the command that wrote the value.
+    pub(crate) index: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Delete { key: Hex },
+    Put { key: Hex, value: Hex, only_if: Option<Condition> },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Condition {
+    /// The key was last written at this index. 0 means that the key does not exist.
+    Index(u64),
+    Value(Hex),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum StoreResponse {
+    Done {
+        index: u64,
+    },
+    /// The comparison failed. `index` is the log index at which the key was last written, or 0.
+    /// `at` is the log index of this command.
+    Conflict {
+        index: u64,
+        at: u64,
+    },
+}
+
+impl Store {
+    pub(crate) fn value(&self, key: &[u8]) -> Option<&Stored> {
+        self.entries.get(&Hex(key.to_vec()))
+    }
+
+    /// Returns the log index of the last change of a key. A missing key has the index of the last
+    /// deletion of any key, or a higher one if this server does not remember it. It is never 0.
+    pub(crate) fn index(&self, key: &[u8]) -> u64 {
+        let missing = || self.deleted.unwrap_or(self.applied).max(1);
+        self.value(key).map_or_else(missing, |stored| stored.index)
+    }
+
+    /// Returns the log index of the last applied command.
+    pub(crate) fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    pub(crate) fn keys<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        let from = self.entries.range(Hex(prefix.to_vec())..);
+        from.map(|(key, _)| &key.0[..]).take_while(move |key| key.starts_with(prefix))
+    }
+}
+
+impl State for Store {
+    type Command = Command;
+    type Response = StoreResponse;
+
+    fn apply(&mut self, at: LogId, command: Command) -> StoreResponse {
+        // Every key that is missing now may have been deleted by an earlier command.
+        self.deleted.get_or_insert(self.applied);
+        self.applied = at.index;
+        match command {
+            Command::Delete { key } => {
+                if self.entries.remove(&key).is_some() {
+                    self.deleted = Some(at.index);
+                }
+            }
+            Command::Put { key, value, only_if } => {
+                let now = self.entries.get(&key);
+                let index = now.map_or(0, |stored| stored.index);
+                let holds = match only_if {
+                    None => true,
+                    Some(Condition::Index(wanted)) => wanted == index,
+                    Some(Condition::Value(wanted)) => now.is_some_and(|s| s.value == wanted),
+                };
+                if !holds {
+                    return StoreResponse::Conflict { index, at: at.index };
+                }
+                self.entries.insert(key, Stored { value, index: at.index });
+            }
+        }
+        StoreResponse::Done { index: at.index }
+    }
+}
+
+/// Bytes that are serialized as base-16 text.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Hex(pub(crate) Vec<u8>);
+
+impl Serialize for Hex {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut text = String::with_capacity(2 * self.0.len());
+        for byte in &self.0 {
+            text.extend(
+                [byte >> 4, byte & 15]
+                    .map(|digit| char::from_digit(digit.into(), 16).unwrap_or('0')),
+            );
+        }
+        to.serialize_str(&text)
+    }
+}
+
+impl<'de> Deserialize<'de> for Hex {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(from)?;
+        let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
+        let digits = digits.filter(|digits| digits.len() % 2 == 0);
+        let digits = digits.ok_or_else(|| serde::de::Error::custom("invalid base-16 text"))?;
+        let byte = |pair: &[u32]| u8::try_from(pair[0] * 16 + pair[1]).unwrap_or(0);
+        Ok(Self(digits.chunks(2).map(byte).collect()))
+    }
+}

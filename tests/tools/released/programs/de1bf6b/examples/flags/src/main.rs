@@ -1,0 +1,133 @@
+//! A service for feature flags on tokio and axum that is ready to deploy.
+//!
+//! ```text
+//! cargo run --package flags -- --single-server --data target/flags
+//! curl -X PUT -H 'Content-Type: application/json' -d true 127.0.0.1:8080/flags/dark-mode
+//! curl 127.0.0.1:8080/flags/dark-mode
+//! ```
+//!
+//! The directory `deploy` has the files for Docker, systemd and Kubernetes, and
+//! `docs/guide/production.md` explains them.
+
+mod routes;
+mod settings;
+mod signals;
+mod state;
+
+use std::io::{IsTerminal as _, stderr};
+use std::time::Duration;
+
+use axum::Router;
+use kontiki::{BoxError, Error, JoinPolicy, Node, Status, recovery, runtime::Tokio, tls::Tls};
+use kontiki_transport_tcp::Tcp;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use tokio::{net::TcpListener, sync::oneshot, time};
+
+use self::settings::Settings;
+use self::signals::Signals;
+use self::state::Flags;
+
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    let settings = Settings::load().map_err(BoxError::from)?;
+    let log = tracing_subscriber::fmt().with_max_level(settings.log);
+    log.with_writer(stderr).with_ansi(stderr().is_terminal()).init();
+    let mut signals = Signals::new()?;
+    // A node publishes its metrics only if the exporter exists when it starts.
+    let metrics = collect_metrics()?;
+    while run(&settings, &mut signals, metrics.clone()).await? {
+        // Keeps the old data until this server votes again.
+        recovery::join_again(&settings.data).await?;
+    }
+    Ok(())
+}
+
+/// Runs the node until it fails or a signal arrives. Returns `true` if it has found instead that
+/// the leader has removed it, for example because its disk was mounted too late.
+async fn run(
+    settings: &Settings,
+    signals: &mut Signals,
+    metrics: PrometheusHandle,
+) -> Result<bool, Error> {
+    // Loading a large state takes time, and a signal must not wait for it.
+    let node = tokio::select! {
+        node = start_node(settings) => node?,
+        () = signals.next() => return Ok(false),
+    };
+    let app = routes::router(&node, settings.operator_token.as_deref(), metrics);
+    let is_replaced = |status: &Status| status.removed.is_some_and(|removed| removed.by_autopilot);
+    let mut joins_again = false;
+    let stop = async {
+        tokio::select! {
+            () = signals.next() => {}
+            _ = node.stopped() => {}
+            Ok(_) = node.raft().wait_until(Duration::MAX, is_replaced) => joins_again = true,
+        }
+    };
+    let served = serve(app, settings, stop).await;
+    // Transfers the leadership. If the node has failed, returns the reason, so that the exit status
+    // is not 0.
+    node.shutdown().await?;
+    served.map(|()| joins_again)
+}
+
+/// Loads the state, and returns when the node responds to other servers. It does not wait for a
+/// leader, because `/live` must respond before the cluster has formed.
+async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
+    let mut transport = Tcp::listen(&settings.listen);
+    if let Some(address) = &settings.advertise {
+        transport = transport.advertise(address);
+    }
+    if let Some(directory) = &settings.tls {
+        transport = transport.tls(Tls::new("flags", directory));
+    }
+    let mut builder = Node::builder(Tokio::current(), Flags::default())
+        .data_dir(&settings.data)
+        .transport(transport)
+        .cluster(&settings.cluster)
+        .exactly_once();
+    if settings.require_mount {
+        builder = builder.require_mount();
+    }
+    if settings.single_server {
+        builder = builder.single_server();
+    }
+    if let Some(secret) = &settings.join_secret {
+        let policy = JoinPolicy::new().with_secret(secret);
+        builder = builder.configure(|config| config.join_policy = policy);
+    }
+    Ok(builder.start().await?)
+}
+
+/// Serves HTTP until `stop` returns, and then waits a limited time for the open requests.
+async fn serve(app: Router, settings: &Settings, stop: impl Future) -> Result<(), Error> {
+    let listener = TcpListener::bind(&settings.http).await;
+    let listener = listener.map_err(|e| format!("cannot serve HTTP on {}: {e}", settings.http))?;
+    tracing::info!(address = %listener.local_addr()?, "serving HTTP");
+    let (close, closed) = oneshot::channel::<()>();
+    let server = axum::serve(listener, app).with_graceful_shutdown(async {
+        let _ = closed.await;
+    });
+    let server = tokio::spawn(server.into_future());
+
+    stop.await;
+    tracing::info!("shutting down");
+    drop(close);
+    if time::timeout(settings.drain, server).await.is_err() {
+        tracing::warn!("requests are still open after {:?}, and are dropped", settings.drain);
+    }
+    Ok(())
+}
+
+fn collect_metrics() -> Result<PrometheusHandle, BoxError> {
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    let exporter = metrics.clone();
+    // Without this task, the exporter keeps every duration until `/metrics` is requested.
+    tokio::spawn(async move {
+        loop {
+            time::sleep(Duration::from_secs(10)).await;
+            exporter.run_upkeep();
+        }
+    });
+    Ok(metrics)
+}

@@ -1,0 +1,186 @@
+//! Combines the options, the environment and the file of settings.
+
+use std::env::{self, VarError};
+use std::path::{Path, PathBuf};
+use std::{fmt::Display, io, str::FromStr, time::Duration};
+
+use clap::Parser;
+use serde::Deserialize;
+use tracing::level_filters::LevelFilter;
+
+/// The settings of this server. It does not implement `Debug`, because it contains secrets.
+pub(crate) struct Settings {
+    pub(crate) data: PathBuf,
+    pub(crate) require_mount: bool,
+    pub(crate) http: String,
+    pub(crate) listen: String,
+    pub(crate) advertise: Option<String>,
+    pub(crate) cluster: Vec<String>,
+    pub(crate) single_server: bool,
+    pub(crate) tls: Option<PathBuf>,
+    pub(crate) operator_token: Option<String>,
+    pub(crate) join_secret: Option<String>,
+    pub(crate) drain: Duration,
+    pub(crate) log: LevelFilter,
+}
+
+impl Settings {
+    /// Takes each setting from the first place that has it: option, environment, file, default.
+    pub(crate) fn load() -> Result<Self, SettingsError> {
+        let options = Options::parse();
+        let file = match pick(options.config, "FLAGS_CONFIG", None)? {
+            Some(path) => toml::from_str(&read(&path)?)
+                .map_err(|source| SettingsError::Syntax { path, source: Box::new(source) })?,
+            None => Options::default(),
+        };
+        let listed = variable::<String>("FLAGS_CLUSTER")?.map(|list| vec![list]);
+        let cluster = options.cluster.or(listed).or(file.cluster).unwrap_or_default();
+        let cluster = cluster.iter().flat_map(|list| list.split(',')).map(str::trim);
+        let cluster: Vec<_> = cluster.filter(|one| !one.is_empty()).map(str::to_owned).collect();
+        // A missing list does not imply a single server: each server would form its own cluster.
+        let single_server = pick(options.single_server, "FLAGS_SINGLE_SERVER", file.single_server)?;
+        let single_server = single_server.unwrap_or(false);
+        if cluster.is_empty() != single_server {
+            return Err(SettingsError::Cluster);
+        }
+        let require_mount = pick(options.require_mount, "FLAGS_REQUIRE_MOUNT", file.require_mount)?;
+        let http = pick(options.http, "FLAGS_HTTP", file.http)?;
+        let listen = pick(options.listen, "FLAGS_LISTEN", file.listen)?;
+        let drain = pick(options.drain_seconds, "FLAGS_DRAIN_SECONDS", file.drain_seconds)?;
+        let log = pick(options.log, "FLAGS_LOG", file.log)?;
+        Ok(Self {
+            data: pick(options.data, "FLAGS_DATA", file.data)?.ok_or(SettingsError::NoData)?,
+            require_mount: require_mount.unwrap_or(false),
+            http: http.unwrap_or_else(|| "127.0.0.1:8080".to_owned()),
+            listen: listen.unwrap_or_else(|| "127.0.0.1:4647".to_owned()),
+            advertise: pick(options.advertise, "FLAGS_ADVERTISE", file.advertise)?,
+            cluster,
+            single_server,
+            tls: pick(options.tls, "FLAGS_TLS", file.tls)?,
+            operator_token: secret(
+                options.operator_token_file,
+                "FLAGS_OPERATOR_TOKEN",
+                file.operator_token_file,
+            )?,
+            join_secret: secret(
+                options.join_secret_file,
+                "FLAGS_JOIN_SECRET",
+                file.join_secret_file,
+            )?,
+            drain: Duration::from_secs(drain.unwrap_or(10)),
+            log: log.map_or(Ok(LevelFilter::INFO), |level| parse("log", &level))?,
+        })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SettingsError {
+    #[error("set either --cluster, with the addresses of all servers, or --single-server")]
+    Cluster,
+    #[error("{} is empty", path.display())]
+    EmptySecret { path: PathBuf },
+    #[error("{name} is invalid: {reason}")]
+    Invalid { name: String, reason: String },
+    #[error("no data directory is set: use --data, FLAGS_DATA, or `data` in the file of settings")]
+    NoData,
+    #[error("cannot read {}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("{} is invalid", path.display())]
+    Syntax { path: PathBuf, source: Box<toml::de::Error> },
+}
+
+/// A replicated service for feature flags.
+///
+/// Each option is also an environment variable and a key in the file of settings: --drain-seconds
+/// is FLAGS_DRAIN_SECONDS and drain_seconds. Options override variables, which override the file.
+///
+/// Secrets are not options, because other users can see the arguments of a process. Name their
+/// files, or set FLAGS_OPERATOR_TOKEN and FLAGS_JOIN_SECRET.
+#[derive(Default, Deserialize, Parser)]
+#[serde(deny_unknown_fields)]
+struct Options {
+    /// The file of settings, in TOML
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    config: Option<PathBuf>,
+    /// The directory for the log and the snapshots
+    #[arg(long, value_name = "DIRECTORY")]
+    data: Option<PathBuf>,
+    /// Do not start unless a disk is mounted at the data directory
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    require_mount: Option<bool>,
+    /// The address for clients, probes and operators [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDRESS")]
+    http: Option<String>,
+    /// The address on which to listen for other servers [default: 127.0.0.1:4647]
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<String>,
+    /// The address at which other servers reach this one [default: that of --listen]
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<String>,
+    /// The advertised addresses of all servers, separated by commas
+    #[arg(long, value_name = "ADDRESSES")]
+    cluster: Option<Vec<String>>,
+    /// Form a cluster of this server alone, for development
+    #[arg(long, num_args = 0, default_missing_value = "true")]
+    single_server: Option<bool>,
+    /// Encrypt the connections between servers with ca.crt, tls.crt and tls.key in this directory
+    #[arg(long, value_name = "DIRECTORY")]
+    tls: Option<PathBuf>,
+    /// The file with the token for the operator API and the console
+    #[arg(long, value_name = "FILE")]
+    operator_token_file: Option<PathBuf>,
+    /// The file with the secret that servers need to join, of at least 16 bytes
+    #[arg(long, value_name = "FILE")]
+    join_secret_file: Option<PathBuf>,
+    /// How long open requests may delay a shutdown [default: 10]
+    #[arg(long, value_name = "SECONDS")]
+    drain_seconds: Option<u64>,
+    /// off, error, warn, info, debug or trace [default: info]
+    #[arg(long, value_name = "LEVEL")]
+    log: Option<String>,
+}
+
+/// Returns the option, or else the variable `name`, or else the value in the file.
+fn pick<T>(option: Option<T>, name: &str, file: Option<T>) -> Result<Option<T>, SettingsError>
+where
+    T: FromStr<Err: Display>,
+{
+    Ok(if option.is_some() { option } else { variable(name)?.or(file) })
+}
+
+/// Returns the secret in the variable `name`, or in the file that a setting names.
+fn secret(
+    option: Option<PathBuf>,
+    name: &str,
+    file: Option<PathBuf>,
+) -> Result<Option<String>, SettingsError> {
+    if let (None, Some(secret)) = (&option, variable(name)?) {
+        return Ok(Some(secret));
+    }
+    let Some(path) = pick(option, &format!("{name}_FILE"), file)? else { return Ok(None) };
+    let secret = read(&path)?;
+    if secret.is_empty() { Err(SettingsError::EmptySecret { path }) } else { Ok(Some(secret)) }
+}
+
+/// Returns an environment variable. An empty one counts as missing, because templates such as those
+/// of Docker Compose and Helm produce it for a value that is not set.
+fn variable<T: FromStr<Err: Display>>(name: &str) -> Result<Option<T>, SettingsError> {
+    match env::var(name) {
+        Ok(text) if !text.trim().is_empty() => parse(name, text.trim()).map(Some),
+        Ok(_) | Err(VarError::NotPresent) => Ok(None),
+        Err(VarError::NotUnicode(_)) => {
+            Err(SettingsError::Invalid { name: name.to_owned(), reason: "not UTF-8".to_owned() })
+        }
+    }
+}
+
+fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> Result<T, SettingsError> {
+    let reason = |error| format!("{text:?}: {error}");
+    text.parse().map_err(|e| SettingsError::Invalid { name: name.to_owned(), reason: reason(e) })
+}
+
+/// Reads a file without its byte-order mark and its last line break.
+fn read(path: &Path) -> Result<String, SettingsError> {
+    kontiki::read_text(path).map_err(|source| SettingsError::Read { path: path.into(), source })
+}

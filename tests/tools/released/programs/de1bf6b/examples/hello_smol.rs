@@ -1,0 +1,44 @@
+//! `hello.rs` on smol.
+
+#[path = "common/signals.rs"]
+mod signals;
+
+use std::{collections::BTreeMap, env, time::Duration};
+
+use kontiki::{LogId, Node, runtime::Smol};
+use kontiki_transport_tcp::Tcp;
+
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Flags(BTreeMap<String, bool>);
+
+impl kontiki::State for Flags {
+    type Command = (String, bool);
+    type Response = Option<bool>;
+
+    fn apply(&mut self, _at: LogId, (name, value): (String, bool)) -> Option<bool> {
+        self.0.insert(name, value)
+    }
+}
+
+fn main() -> Result<(), kontiki::Error> {
+    smol::block_on(run())
+}
+
+async fn run() -> Result<(), kontiki::Error> {
+    let servers: Vec<String> = env::args().skip(1).collect();
+    let node = Node::builder(Smol::new(), Flags::default())
+        .data_dir(format!("target/hello/{}", servers[0].replace(':', "-")))
+        .transport(Tcp::listen(&servers[0]))
+        .cluster(&servers)
+        .exactly_once()
+        .start()
+        .await?;
+    let work = async {
+        node.ready(Duration::from_secs(60)).await?; // waits for the other servers
+        node.propose(&("dark-mode".to_owned(), true)).await?;
+        println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
+        Err::<(), kontiki::Error>(node.stopped().await.into()) // runs until it fails
+    };
+    signals::Shutdown::new()?.unless_requested(work).await.transpose()?; // Ctrl-C or SIGTERM
+    Ok(node.shutdown().await?) // transfers leadership first
+}

@@ -1,0 +1,460 @@
+//! A replicated key-value server with one process per node.
+//!
+//! ```text
+//! cargo run --example kv -- --name n1 --data target/n1 --bootstrap \
+//!     --peer 127.0.0.1:4647 --http 127.0.0.1:4646
+//! cargo run --example kv -- --name n2 --data target/n2 --join 127.0.0.1:4647 \
+//!     --peer 127.0.0.1:4657 --http 127.0.0.1:4656
+//! curl -X PUT --data hello 127.0.0.1:4656/kv/greeting
+//! ```
+//!
+//! The server prints one line when it is ready, and one line for each change of the leader or the
+//! membership. It also names the servers that fail or return. On Ctrl-C or SIGTERM, it transfers
+//! its leadership and exits.
+//!
+//! `/kv/{key}` supports GET (with `consistency`), PUT (with `cas` or `cas_index`) and DELETE.
+//! `/kv?prefix=` lists keys. The operator API is on the same port. Keys and values are bytes: use
+//! percent escapes for special characters in a key. Keys that are not UTF-8 are listed with percent
+//! escapes.
+//!
+//! GET also waits for changes, as the blocking queries of Consul and Nomad do. Pass the header
+//! `x-kv-index` of the last response as `index`, even if it is lower than before. The response
+//! follows when the key has a higher index, when a backup is restored, or after `wait`:
+//!
+//! ```text
+//! curl -i '127.0.0.1:4646/kv/greeting?index=7&wait=30s'
+//! ```
+
+#[path = "../common/front.rs"]
+mod front;
+mod options;
+#[path = "../common/output.rs"]
+mod output;
+#[path = "../common/service.rs"]
+mod service;
+#[path = "../common/signals.rs"]
+mod signals;
+#[path = "../common/store.rs"]
+mod store;
+
+use std::mem::discriminant;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args, Parser, ValueEnum};
+use futures::future::select;
+use kontiki::http::{HttpWitness, Server, ServerConfig};
+use kontiki::operator::{AllowAll, ApiConfig, Authorizer, OperatorApi, TokenList};
+use kontiki::runtime::{AsyncStd, Net, Runtime, Smol, Tokio};
+use kontiki::storage::FileStoreConfig;
+use kontiki::tls::Tls;
+use kontiki::transport::Bind;
+use kontiki::witness::SharedFolder;
+use kontiki::{
+    Chain, Config, EventKind, Events, JoinError, JoinPolicy, LostDiskStep, Member, Node, Raft,
+    recovery,
+};
+use kontiki_transport_http::Http;
+use kontiki_transport_quic::Quic;
+use kontiki_transport_tcp::Tcp;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+
+use self::front::Front;
+use self::output::{Failure, say};
+use self::service::{MAX_COMMAND_BYTES, Service};
+use self::signals::Shutdown;
+use self::store::Store;
+
+/// A replicated key-value server.
+#[derive(Parser)]
+#[command(group(ArgGroup::new("first").args(["bootstrap", "join"])))]
+struct Options {
+    /// The name of this server.
+    #[arg(long)]
+    name: String,
+    /// The directory for the log and the snapshots.
+    #[arg(long)]
+    data: PathBuf,
+    /// Do not start unless a disk is mounted at this directory.
+    #[arg(long)]
+    require_mount: bool,
+    /// The address on which the server listens for its peers. They connect to the same address.
+    /// With `--transport http`, the address at which they reach the HTTP port.
+    #[arg(long)]
+    peer: String,
+    /// The transport between servers. `quic` requires `--tls`, and `http` a `--join-secret-file`.
+    #[arg(long, value_enum, default_value_t = TransportKind::Tcp)]
+    transport: TransportKind,
+    /// The address on which the server listens for HTTP.
+    #[arg(long)]
+    http: String,
+    /// Form a new cluster with this server as the only member.
+    #[arg(long)]
+    bootstrap: bool,
+    /// Join the cluster that these peers belong to.
+    #[arg(long, value_delimiter = ',')]
+    join: Vec<String>,
+    /// With two servers, the folder or the URL of their witness.
+    #[arg(long)]
+    witness: Option<String>,
+    /// A file with the secret that servers need to join. It is the same on all servers.
+    #[arg(long)]
+    join_secret_file: Option<PathBuf>,
+    /// Encrypt the connections between servers with the certificates in this directory.
+    #[arg(long)]
+    tls: Option<PathBuf>,
+    /// The name of the cluster in the certificates.
+    #[arg(long, default_value = "kv", requires = "tls")]
+    tls_cluster: String,
+    /// Serve HTTPS with the same certificates.
+    #[arg(long, requires = "tls")]
+    https: bool,
+    /// The async runtime to use.
+    #[arg(long, value_enum, default_value_t = RuntimeKind::Smol)]
+    runtime: RuntimeKind,
+    /// The region that the operator API reports and accepts.
+    #[arg(long, default_value = "global")]
+    region: String,
+    /// Enable ACLs, with the management tokens in this file, one per line.
+    #[arg(long)]
+    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    scale: Scale,
+}
+
+/// Sizes and times. Tests set small values, so that rare events happen often.
+#[derive(Args)]
+#[command(next_help_heading = "For tests")]
+struct Scale {
+    /// The size of a log segment.
+    #[arg(long, default_value_t = 16 << 20)]
+    segment_bytes: u64,
+    /// The number of entries after which a snapshot is taken.
+    #[arg(long, default_value_t = Config::default().snapshot_after_entries)]
+    snapshot_after: u64,
+    /// The number of entries before a snapshot that are kept in the log.
+    #[arg(long, default_value_t = Config::default().trailing_entries)]
+    trailing: u64,
+    /// The minimum time between two snapshots.
+    #[arg(long, default_value_t = 5_000)]
+    min_snapshot_interval_ms: u64,
+    /// The time without a leader after which a server starts an election.
+    #[arg(long, default_value_t = 1_000)]
+    election_timeout_ms: u64,
+    /// The time after which a server without data takes the place of a voter, or 0 for never.
+    #[arg(long, default_value_t = 120_000)]
+    replace_lost_after_ms: u64,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum RuntimeKind {
+    AsyncStd,
+    Smol,
+    Tokio,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum TransportKind {
+    Http,
+    Quic,
+    Tcp,
+}
+
+fn main() -> ExitCode {
+    let options = match options::parse::<Options>("kv") {
+        Ok(options) => options,
+        Err(code) => return code,
+    };
+    let ended = match options.runtime {
+        RuntimeKind::Smol => smol::block_on(run(Smol::new(), options)),
+        RuntimeKind::AsyncStd => async_std::task::block_on(run(AsyncStd::new(), options)),
+        RuntimeKind::Tokio => match tokio::runtime::Runtime::new() {
+            Ok(tokio) => tokio.block_on(run(Tokio::new(tokio.handle().clone()), options)),
+            Err(error) => Err(error.into()),
+        },
+    };
+    ended.map_or_else(|failure| output::fail("kv", &*failure), |()| ExitCode::SUCCESS)
+}
+
+/// Runs the server until it fails or a signal arrives. If the leader has removed it, it joins again
+/// as a new server.
+async fn run<R: Runtime + Net + Clone>(runtime: R, options: Options) -> Result<(), Failure> {
+    let mut shutdown = Shutdown::new()?;
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    while serve(&runtime, &options, metrics.clone(), &mut shutdown).await? {
+        recovery::join_again(&options.data).await?;
+    }
+    Ok(())
+}
+
+/// Serves requests until a signal arrives, or until the leader removes this server. Returns `true`
+/// in the second case.
+async fn serve<R: Runtime + Net + Clone>(
+    runtime: &R,
+    options: &Options,
+    metrics: PrometheusHandle,
+    shutdown: &mut Shutdown,
+) -> Result<bool, Failure> {
+    let authorizer = authorizer(options)?;
+    let tls = options.tls.as_ref().map(|directory| Tls::new(&options.tls_cluster, directory));
+    let (shared, front) = (Arc::new(runtime.clone()), Arc::<Front>::default());
+    let net: Arc<dyn Net> = match tls.clone().filter(|_| options.https) {
+        Some(tls) => tls.wrap_for_clients(shared.clone())?,
+        None => shared.clone(),
+    };
+    let bound = Server::bind(shared, net, &options.http, front.clone(), ServerConfig::default());
+    let server = bound.await.map_err(|e| format!("cannot listen on {}: {e}", options.http))?;
+    let starting = node(runtime, options, transport(options, tls, &front)?);
+    let Some(node) = shutdown.unless_requested(starting).await.transpose()? else {
+        return Ok(false);
+    };
+    let raft = node.raft().clone();
+    let api = ApiConfig { region: options.region.clone(), ..ApiConfig::default() };
+    let operator = OperatorApi::new(raft.clone(), authorizer, api);
+    let operator = Arc::new(operator.with_prometheus(move || metrics.render()));
+    front.serve(Service { node, operator });
+    let work = async {
+        form_or_join(runtime, &raft, options).await?;
+        let (name, id, http) = (&options.name, raft.id(), server.local_address());
+        say(format_args!("{name} is {id}; HTTP on {http}, peers on {}", raft.address()));
+        runtime.spawn(Box::pin(report_failures(raft.events())));
+        report(&raft, options).await
+    };
+    let ended = shutdown.unless_requested(work).await.transpose();
+    // The HTTP transport needs the server until the node has transferred its leadership. Requests
+    // that wait for a change end with the node.
+    let stopped = raft.shutdown().await;
+    select(Box::pin(server.shutdown()), runtime.timer(runtime.now() + DRAIN_TIMEOUT)).await;
+    let was_removed = ended?.is_some();
+    stopped?;
+    Ok(was_removed)
+}
+
+fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<dyn Bind>, Failure> {
+    Ok(match (options.transport, tls) {
+        (TransportKind::Http, _) => {
+            let secret = secret(options)?.ok_or("--transport http needs a --join-secret-file")?;
+            let http = Http::new(secret).advertise(&options.peer);
+            front.serve_peers(http.handler());
+            let authorities = options.tls.as_ref().filter(|_| options.https);
+            match authorities {
+                Some(directory) => Box::new(http.https(directory.join("ca.crt"))),
+                None => Box::new(http),
+            }
+        }
+        (TransportKind::Quic, Some(tls)) => Box::new(Quic::listen(&options.peer, tls)),
+        (TransportKind::Quic, None) => return Err("--transport quic needs --tls".into()),
+        (TransportKind::Tcp, Some(tls)) => Box::new(Tcp::listen(&options.peer).tls(tls)),
+        (TransportKind::Tcp, None) => Box::new(Tcp::listen(&options.peer)),
+    })
+}
+
+async fn node<R>(
+    runtime: &R,
+    options: &Options,
+    transport: Box<dyn Bind>,
+) -> Result<Node<Store>, Failure>
+where
+    R: Runtime + Net + Clone,
+{
+    let (scale, secret) = (&options.scale, secret(options)?);
+    let node = Node::builder(runtime.clone(), Store::default())
+        .data_dir(&options.data)
+        .transport(transport)
+        .name(&options.name)
+        .exactly_once()
+        .store_config(FileStoreConfig { segment_bytes: scale.segment_bytes })
+        .configure(|config| {
+            if let Some(secret) = secret {
+                config.join_policy = JoinPolicy::new().with_secret(secret);
+            }
+            config.max_command_bytes = MAX_COMMAND_BYTES;
+            config.snapshot_after_entries = scale.snapshot_after;
+            config.trailing_entries = scale.trailing;
+            config.min_snapshot_interval = Duration::from_millis(scale.min_snapshot_interval_ms);
+            config.election_timeout = Duration::from_millis(scale.election_timeout_ms);
+            config.replace_lost_after = Duration::from_millis(scale.replace_lost_after_ms);
+        });
+    let node = if options.require_mount { node.require_mount() } else { node };
+    let node = match &options.witness {
+        Some(url) if url.contains("://") => node.witness(HttpWitness::new(runtime.clone(), url)?),
+        Some(folder) => node.witness(SharedFolder::new(folder)),
+        None => node,
+    };
+    Ok(node.start().await?)
+}
+
+fn secret(options: &Options) -> Result<Option<String>, Failure> {
+    let Some(path) = &options.join_secret_file else { return Ok(None) };
+    let secret = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    Ok(Some(secret))
+}
+
+fn authorizer(options: &Options) -> Result<Arc<dyn Authorizer>, Failure> {
+    let Some(path) = &options.token_file else {
+        say("ACLs are disabled: every client can manage the cluster (see --token-file)");
+        return Ok(Arc::new(AllowAll::new()));
+    };
+    let tokens = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    if tokens.is_empty() {
+        // Without a token, the cluster could not be managed. This is probably a mistake.
+        return Err(format!("{} contains no token", path.display()).into());
+    }
+    Ok(Arc::new(TokenList::new(tokens.lines())))
+}
+
+/// Forms or joins a cluster if the data directory is empty. Otherwise, checks that the options
+/// match the stored state.
+async fn form_or_join(
+    runtime: &dyn Runtime,
+    raft: &Raft,
+    options: &Options,
+) -> Result<(), Failure> {
+    let me = Member::voter(raft.id(), raft.address()).with_name(&options.name);
+    if !raft.status().cluster.is_nil() {
+        return check_options(raft, options, me).map_err(Into::into);
+    }
+    if raft.status().lost_disks.iter().any(|lost| lost.step == LostDiskStep::KeepsOldData) {
+        // The node looks for its old members itself. They may all have other addresses now.
+        while raft.wait_until(SEARCH_TIME, |status| !status.cluster.is_nil()).await.is_err() {
+            if let Err(JoinError::Stopped(reason)) = raft.join(&options.join).await {
+                return Err(reason.into());
+            }
+        }
+        return Ok(());
+    }
+    if options.bootstrap {
+        raft.bootstrap(vec![me], "").await?;
+        return Ok(std::fs::write(options.data.join(FOUNDER), raft.id().to_string())?);
+    }
+    if options.join.is_empty() {
+        let data = options.data.display();
+        return Err(format!("{data} is empty: pass --bootstrap or --join").into());
+    }
+    join(runtime, raft, options).await
+}
+
+/// Joins a cluster. Repeats the request if this server has lost its disk, until it gets its place.
+async fn join(runtime: &dyn Runtime, raft: &Raft, options: &Options) -> Result<(), Failure> {
+    use LostDiskStep::{HasWitness, SwitchedOff, Unsuitable};
+    let mut shown = None;
+    loop {
+        let error = match raft.join(&options.join).await {
+            Ok(()) => return Ok(()),
+            Err(JoinError::CatchingUp) => {
+                say(format_args!("{} is still catching up", options.name));
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        match raft.status().lost_disks.first() {
+            _ if matches!(error, JoinError::Stopped(_)) => return Err(error.into()),
+            Some(lost) if !matches!(lost.step, HasWitness | SwitchedOff | Unsuitable) => {
+                if shown.replace(discriminant(&lost.step)) != shown {
+                    say(lost);
+                }
+            }
+            // Other servers may fail, or change the members, during the waiting time.
+            None if shown.is_some() => {}
+            _ => return Err(error.into()),
+        }
+        runtime.timer(runtime.now() + Duration::from_secs(1)).await;
+    }
+}
+
+/// Checks that the options match the state in the data directory.
+fn check_options(raft: &Raft, options: &Options, me: Member) -> Result<(), String> {
+    let (status, data) = (raft.status(), options.data.display());
+    let cluster = status.cluster;
+    let other = |peer: &String| status.membership.member_at(peer).is_some_and(|m| m.id != me.id);
+    // A server that was killed while it joined does not know the members of its cluster yet.
+    let joining = status.membership.members().next().is_none();
+    if !options.join.is_empty() && !joining && !options.join.iter().any(other) {
+        return Err(format!("{data} belongs to cluster {cluster}, but no --join address does"));
+    }
+    if options.bootstrap && !has_formed_cluster(raft, options, me) {
+        let text = "which this server did not form: omit --bootstrap";
+        return Err(format!("{data} belongs to cluster {cluster}, {text}"));
+    }
+    Ok(())
+}
+
+/// Returns whether this server has formed its cluster, maybe with another address or name.
+fn has_formed_cluster(raft: &Raft, options: &Options, me: Member) -> bool {
+    let (id, membership) = (me.id, raft.status().membership);
+    let file = options.data.join(FOUNDER);
+    if std::fs::read_to_string(&file).is_ok_and(|founder| founder == id.to_string()) {
+        return true;
+    }
+    // The membership has the old address and name until the server finds the leader.
+    let old = membership.member(id).map(|old| Member::voter(id, &old.address).with_name(&old.name));
+    let is_founder = old.is_some() && membership.members().count() == 1
+        || [Some(me), old].into_iter().flatten().any(|one| raft.matches_bootstrap(vec![one], ""));
+    if is_founder {
+        // If this fails, the next start with the same address and name writes the file.
+        let _ = std::fs::write(file, id.to_string());
+    }
+    is_founder
+}
+
+/// Prints the leader and the number of members whenever they change. Returns when the leader has
+/// removed this server. Returns an error when the node has stopped, and with `--join` also if the
+/// server detects after its start that an operator has removed it.
+async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
+    let mut watch = raft.watch();
+    let mut last = String::new();
+    let mut served = false;
+    loop {
+        let status = raft.status();
+        if let Some(reason) = status.stop_reason {
+            return Err(format!("the node has stopped: {}", Chain(&reason)).into());
+        }
+        served |= status.leader.is_some();
+        match status.removed {
+            // With `--bootstrap`, a restart without data would form a second cluster.
+            Some(removed) if removed.by_autopilot && !options.bootstrap => {
+                say(removed);
+                return Ok(());
+            }
+            Some(removed) if !options.join.is_empty() && !served => return Err(removed.into()),
+            _ => {}
+        }
+        let leader = status.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
+        let voters = status.membership.voters().count();
+        let members = status.membership.members().count();
+        let line = match status.removed {
+            Some(removed) => removed.to_string(),
+            None => {
+                let term = status.term;
+                format!("term {term}, leader: {leader}, members: {members}, voters: {voters}")
+            }
+        };
+        if line != last {
+            say(&line);
+            last = line;
+        }
+        watch.changed().await;
+    }
+}
+
+/// Prints which servers fail or return, until the node stops.
+async fn report_failures(mut events: Events) {
+    use EventKind::{LostDisk, MajorityLost, MemberResponds, MemberSilent, OldDataDeleted};
+    while let Some(event) = events.next().await {
+        if matches!(event.kind, MajorityLost { .. } | MemberResponds { .. } | MemberSilent { .. })
+            || matches!(event.kind, LostDisk(_) | OldDataDeleted)
+        {
+            say(event);
+        }
+    }
+}
+
+/// The time after which a server with old data also tries the addresses of `--join`.
+const SEARCH_TIME: Duration = Duration::from_secs(30);
+/// The time for which open requests may delay the end of the server.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The file in the data directory with the id of the server, if it has formed the cluster. Later
+/// starts cannot tell it from the membership, because the address and the name may change.
+const FOUNDER: &str = "founder";
