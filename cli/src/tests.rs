@@ -8,6 +8,7 @@ fn released_commands_are_accepted() {
     let releases = [
         include_str!("../../tests/tools/released/commands.txt"),
         include_str!("../../tests/tools/released/276ef79/commands.txt"),
+        include_str!("../../tests/tools/released/de1bf6b/commands.txt"),
     ];
     for line in releases.into_iter().flat_map(str::lines) {
         let arguments = line.split(' ').map(Into::into);

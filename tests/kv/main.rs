@@ -13,6 +13,7 @@ mod blocking;
 mod outcomes;
 mod released;
 mod released_groups;
+mod released_witness;
 mod table;
 
 use std::sync::Arc;

@@ -17,10 +17,10 @@ use kontiki_transport_memory::Network;
 
 use crate::store::{Command, Hex, Store};
 
-const COMMITS: [&str; 3] = ["276ef79", "96d5771", "a75416e"];
+const COMMITS: [&str; 4] = ["de1bf6b", "276ef79", "96d5771", "a75416e"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn folder(commit: &str) -> PathBuf {
+pub(crate) fn folder(commit: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/released/data").join(commit)
 }
 
@@ -88,7 +88,7 @@ fn key(n: u64) -> String {
 }
 
 /// Checks that the store contains the keys from `first` to `last` with their values, and no others.
-fn check(store: &Store, first: u64, last: u64) {
+pub(crate) fn check(store: &Store, first: u64, last: u64) {
     for n in first..=last {
         let stored = store.value(key(n).as_bytes()).map(|stored| &stored.value.0[..]);
         assert_eq!(stored, Some(format!("value {n}").as_bytes()), "{}", key(n));
@@ -96,7 +96,7 @@ fn check(store: &Store, first: u64, last: u64) {
     assert_eq!(store.keys(b"").count() as u64, last - first + 1);
 }
 
-async fn put(node: &Node<Store>, n: u64) -> Result<(), kontiki::ProposeError> {
+pub(crate) async fn put(node: &Node<Store>, n: u64) -> Result<(), kontiki::ProposeError> {
     let (key, value) = (Hex(key(n).into()), Hex(format!("value {n}").into()));
     node.propose(&Command::Put { key, value, only_if: None }).await.map(drop)
 }
@@ -141,7 +141,7 @@ fn data_of_earlier_commits_is_complete() {
 /// ones.
 #[test]
 fn data_of_earlier_commits_survives_crashes() {
-    for (seed, commit) in (0..6).zip(COMMITS.into_iter().cycle()) {
+    for (seed, commit) in (0..8).zip(COMMITS.into_iter().cycle()) {
         let (sim, mut rng) = (Sim::new(seed), fastrand::Rng::with_seed(seed));
         let processes = [1, 2, 3].map(|n| (n, sim.process(n)));
         sim.run_until(TIMEOUT, async move {
@@ -173,7 +173,11 @@ fn data_of_earlier_commits_survives_crashes() {
             put(&nodes[0], next).await.unwrap();
             for node in &nodes {
                 node.read(|store| check(store, 6, next)).await.unwrap();
-                let old = if commit == "276ef79" { 139_268 } else { 42 };
+                let old = match commit {
+                    "de1bf6b" => 200_708,
+                    "276ef79" => 139_268,
+                    _ => 42,
+                };
                 assert!(node.raft().status().snapshot.index > old, "the old snapshot is replaced");
             }
         });
@@ -183,6 +187,8 @@ fn data_of_earlier_commits_survives_crashes() {
 
 #[test]
 fn backups_of_earlier_commits_are_complete() {
+    check_backup("de1bf6b", 1);
+    check_backup("de1bf6b-witness", 1);
     check_backup("276ef79", 1);
     check_backup("96d5771", 6);
 }

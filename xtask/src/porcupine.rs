@@ -38,7 +38,11 @@ pub(crate) fn check(count: &str) -> Result<(), String> {
 pub(crate) fn witness(options: &[&str]) -> Result<(), String> {
     let (checker, histories) = (build()?, target()?.join("witness-histories.json"));
     let mut chaos = cargo_command("run --quiet --package chaos -- witness --old");
-    run(chaos.arg(released::newest_server()?).arg("--histories").arg(&histories).args(options))?;
+    run(chaos
+        .arg(released::server_without_witness()?)
+        .arg("--histories")
+        .arg(&histories)
+        .args(options))?;
     run(Command::new(checker).stdin(File::open(histories).map_err(|error| error.to_string())?))
 }
 

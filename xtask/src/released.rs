@@ -22,6 +22,9 @@ pub(crate) fn semver() -> Result<(), String> {
     let libraries = libraries.iter().filter(|dependency| dependency["path"].is_string());
     for (library, release) in libraries.flat_map(|one| RELEASES.map(|release| (one, release))) {
         let name = library["name"].as_str().unwrap_or_default();
+        if name == "kontiki-sqlite" && RELEASES[..FIRST_WITH_WITNESS].contains(&release) {
+            continue;
+        }
         // Additions and deprecated names are allowed in a minor release.
         let mut check =
             cargo_command("semver-checks --release-type minor --only-explicit-features");
@@ -35,18 +38,23 @@ pub(crate) fn semver() -> Result<(), String> {
     if failed.is_empty() { Ok(()) } else { Err(format!("{} broke users", failed.join(", "))) }
 }
 
-/// Upgrades servers of each release one after another under load.
+/// Upgrades servers of each release one after another under load. If the release has witnesses,
+/// also upgrades a pair with one.
 pub(crate) fn upgrade() -> Result<(), String> {
     RELEASES.into_iter().try_for_each(|release| {
         let servers = build(release, "--example kv")?.join("debug/examples/kv");
         let same = SAME_VERSION.contains(&release).then_some("--same-version");
-        run(cargo_command("run --quiet --package chaos -- upgrade").arg(servers).args(same))
+        run(cargo_command("run --quiet --package chaos -- upgrade").arg(&servers).args(same))?;
+        if RELEASES[FIRST_WITH_WITNESS..].contains(&release) {
+            run(cargo_command("run --quiet --package chaos -- upgrade-pair").arg(servers))?;
+        }
+        Ok(())
     })
 }
 
-/// Builds the example `kv` of the newest release, and returns its path.
-pub(crate) fn newest_server() -> Result<PathBuf, String> {
-    Ok(build(RELEASES[RELEASES.len() - 1], "--example kv")?.join("debug/examples/kv"))
+/// Builds the example `kv` of the newest release that knows no witness, and returns its path.
+pub(crate) fn server_without_witness() -> Result<PathBuf, String> {
+    Ok(build(RELEASES[FIRST_WITH_WITNESS - 1], "--example kv")?.join("debug/examples/kv"))
 }
 
 /// Builds the benchmark of the first release, and prints its path. The current benchmark uses this
@@ -73,6 +81,8 @@ fn build(release: &str, part: &str) -> Result<PathBuf, String> {
 }
 
 /// The commits whose programs and data count as released, the oldest first.
-const RELEASES: [&str; 2] = ["96d5771", "276ef79"];
+const RELEASES: [&str; 3] = ["96d5771", "276ef79", "de1bf6b"];
+/// The first release with a witness and with `kontiki-sqlite`, as an index of [`RELEASES`].
+const FIRST_WITH_WITNESS: usize = 2;
 /// The releases with the current version of kontiki's data, which still start after an upgrade.
-const SAME_VERSION: [&str; 0] = [];
+const SAME_VERSION: [&str; 1] = ["de1bf6b"];

@@ -11,10 +11,11 @@ use kontiki::typed::State;
 use kontiki::{GroupId, LogId};
 use kontiki_transport_tcp::Tcp;
 
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/tools/released/data");
+pub(crate) const RELEASED: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/tools/released/data");
 
 /// Copies the data of server 1 of a commit.
-fn copy(commit: &str, to: &Path) {
+pub(crate) fn copy(commit: &str, to: &Path) {
     for store in ["log", "snapshots"] {
         fs::create_dir_all(to.join(store)).unwrap();
         for entry in fs::read_dir(format!("{RELEASED}/{commit}/1/{store}")).unwrap() {
@@ -42,13 +43,13 @@ fn execute(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8(text).unwrap())
 }
 
-fn run(arguments: &[&str]) -> String {
+pub(crate) fn run(arguments: &[&str]) -> String {
     let (has_succeeded, text) = execute(arguments);
     assert!(has_succeeded, "{arguments:?}: {text}");
     text
 }
 
-fn fail(arguments: &[&str]) -> String {
+pub(crate) fn fail(arguments: &[&str]) -> String {
     let (has_succeeded, text) = execute(arguments);
     assert!(!has_succeeded, "{arguments:?}: {text}");
     text
@@ -56,7 +57,9 @@ fn fail(arguments: &[&str]) -> String {
 
 #[test]
 fn data_of_earlier_commits_is_inspected_and_recovered() {
-    for (commit, snapshot) in [("276ef79", "2:139268"), ("96d5771", "2:42"), ("a75416e", "2:5")] {
+    for (commit, snapshot) in
+        [("de1bf6b", "2:143364"), ("276ef79", "2:139268"), ("96d5771", "2:42"), ("a75416e", "2:5")]
+    {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
         copy(commit, directory.path());
@@ -74,7 +77,7 @@ fn data_of_earlier_commits_is_inspected_and_recovered() {
 
 #[test]
 fn backups_of_earlier_commits_are_restored() {
-    for commit in ["276ef79", "96d5771"] {
+    for commit in ["de1bf6b", "276ef79", "96d5771"] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
         run(&["restore", &format!("{RELEASED}/{commit}/backup.tgz"), path]);

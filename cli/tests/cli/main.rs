@@ -18,3 +18,4 @@ mod output;
 mod ports;
 #[cfg(unix)]
 mod skip;
+mod witness;

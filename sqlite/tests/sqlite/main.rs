@@ -14,6 +14,7 @@ mod conformance;
 mod copies;
 #[cfg(target_os = "linux")]
 mod power;
+mod released;
 
 /// Opens a database whose commands are SQL. The response is the first value of the last statement.
 fn open(directory: &Path) -> Database {

@@ -129,7 +129,7 @@ fn released(name: &str) -> PathBuf {
 
 #[test]
 fn data_of_released_nodes_is_rehearsed() {
-    for commit in ["a75416e", "96d5771", "276ef79"] {
+    for commit in ["a75416e", "96d5771", "276ef79", "de1bf6b"] {
         let (server, data) = (Server::new(), released(commit).join("2"));
         let before = contents(&data);
         let open = || typed::machine(store::Store::default()).0;

@@ -54,6 +54,7 @@ fn main() -> ExitCode {
         ["replace", ref options @ ..] => replace::run(options),
         ["upgrade", old] => upgrade::run(old, false),
         ["upgrade", old, "--same-version"] => upgrade::run(old, true),
+        ["upgrade-pair", old] => upgrade::run_pair(old),
         #[cfg(target_os = "linux")]
         ["witness", ref options @ ..] => chaos::witness::run(options),
         _ => Err("unknown command; use `cargo xtask`".to_owned()),

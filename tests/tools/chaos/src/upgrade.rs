@@ -2,29 +2,24 @@
 //! and checks that no acknowledged write is lost. Afterwards, the earlier release must not start,
 //! unless it has the same version of the data.
 
+use std::path::Path;
 use std::time::Duration;
+
+use serde_json::Value;
 
 use crate::crash::check;
 use crate::kv::Client;
 use crate::load::Load;
 use crate::server::{self, JoinMode, PROGRAM, Server};
 use crate::stores;
-use crate::wall::pause;
+use crate::wall::{self, pause};
 
 /// `old` is the path of the earlier release of `kv`.
 pub(crate) fn run(old: &str, has_same_version: bool) -> Result<(), String> {
     println!("== upgrade: from {old}");
     server::build()?;
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let mut cluster: Vec<Server> = Vec::new();
-    for number in 0..3 {
-        let mut server = Server::new(number, directory.path())?;
-        old.clone_into(&mut server.program);
-        let first = cluster.first().map(|first| JoinMode::Join(&first.peer));
-        server.start(Some(first.unwrap_or(JoinMode::Bootstrap)))?;
-        server.wait_until_up()?;
-        cluster.push(server);
-    }
+    let mut cluster = start(old, 3, directory.path(), &[])?;
     let load = Load::start(&cluster);
     let installed = upgrade(&mut cluster, old, &load);
     let (acknowledged, _) = load.stop()?;
@@ -37,6 +32,77 @@ pub(crate) fn run(old: &str, has_same_version: bool) -> Result<(), String> {
         server.kill();
     }
     stores::compare(&cluster)
+}
+
+/// Upgrades two servers with a witness. In each combination of releases, each server must continue
+/// while the other one is off. The earlier release must have the same version of the data.
+pub(crate) fn run_pair(old: &str) -> Result<(), String> {
+    println!("== upgrade: a pair with a witness from {old}");
+    server::build()?;
+    let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let witness = directory.path().join("witness");
+    std::fs::create_dir(&witness).map_err(|error| error.to_string())?;
+    let options = ["--witness".to_owned(), witness.display().to_string()];
+    let mut pair = start(old, 2, directory.path(), &options)?;
+    wait_for_witness(&pair)?;
+    let load = Load::start(&pair);
+    // The first server is rolled back twice: beside an old server, and beside a new one.
+    let steps = [(0, PROGRAM), (0, old), (0, PROGRAM), (1, PROGRAM), (0, old), (0, PROGRAM)];
+    let installed = steps.into_iter().try_for_each(|(number, program)| {
+        pair[number].kill();
+        // Each client may still receive the response to one earlier write.
+        let before = load.writes();
+        until("the other server continues alone", || load.writes() > before + 20)?;
+        install(&mut pair[number], program, &load)?;
+        wait_for_witness(&pair)
+    });
+    let (acknowledged, _) = load.stop()?;
+    installed?;
+    check(&mut pair, &acknowledged)?;
+    for server in &mut pair {
+        server.kill();
+    }
+    stores::compare(&pair)
+}
+
+fn start(
+    program: &str,
+    size: usize,
+    directory: &Path,
+    options: &[String],
+) -> Result<Vec<Server>, String> {
+    let mut cluster: Vec<Server> = Vec::new();
+    for number in 0..size {
+        let mut server = Server::new(number, directory)?;
+        program.clone_into(&mut server.program);
+        server.options = options.to_vec();
+        let first = cluster.first().map(|first| JoinMode::Join(&first.peer));
+        server.start(Some(first.unwrap_or(JoinMode::Bootstrap)))?;
+        server.wait_until_up()?;
+        cluster.push(server);
+    }
+    Ok(cluster)
+}
+
+/// Waits until either server of the pair may be stopped.
+fn wait_for_witness(pair: &[Server]) -> Result<(), String> {
+    let kv = Client::new(Duration::from_secs(3));
+    let is_ready = |server: &Server| {
+        let body = kv.get_path(&server.http, "/v1/kontiki/status").unwrap_or_default().1;
+        serde_json::from_str::<Value>(&body).is_ok_and(|all| all["Witness"]["State"] == "ready")
+    };
+    until("the witness is ready", || pair.iter().all(is_ready))
+}
+
+fn until(what: &str, condition: impl Fn() -> bool) -> Result<(), String> {
+    let began = wall::now();
+    while !condition() {
+        if wall::now() - began > MAX_WAIT {
+            return Err(format!("{what}: not after {MAX_WAIT:?}"));
+        }
+        pause(50);
+    }
+    Ok(())
 }
 
 /// Upgrades all servers. The first one returns to the old release twice: before the others are
@@ -90,3 +156,5 @@ fn install(server: &mut Server, program: &str, load: &Load) -> Result<(), String
     println!("   {} runs {program}, {written} writes acknowledged", server.name);
     if written == 0 { Err("no write was acknowledged".to_owned()) } else { Ok(()) }
 }
+
+const MAX_WAIT: Duration = Duration::from_secs(120);
