@@ -1,6 +1,6 @@
 //! Servers that crash and restart in the simulated runtime, at many points or with many seeds.
 //!
-//! These tests are not part of `tests/api`, because the nightly run builds them with optimizations.
+//! These tests are not part of `tests/api`, because the long test suite builds them optimized.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! The long versions of the tests: hours of simulated time, hundreds of crashes and power cuts of
+//! The long test suite: hours of simulated time, hundreds of crashes and simulated power cuts of
 //! real servers, and millions of fuzz inputs.
 
 use std::path::Path;

@@ -70,7 +70,7 @@ pub(crate) fn nightly() -> Result<(), String> {
     done.into_iter().collect()
 }
 
-/// Returns the first seed of a nightly run, which is different each day.
+/// Returns the first seed of the long test suite, which is different each day.
 #[expect(clippy::disallowed_methods, reason = "the day is printed, so the run can be repeated")]
 pub(crate) fn first_seed_of_today() -> String {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

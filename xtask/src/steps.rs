@@ -37,7 +37,7 @@ pub(crate) fn run_step(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs the steps of CI. Those that take long and rarely fail are part of the nightly run.
+/// Runs the steps of CI. Those that take long and rarely fail are in the long test suite.
 pub(crate) fn check() -> Result<(), String> {
     ["fmt", "patches", "tree"].into_iter().try_for_each(run_step)?;
     std::thread::scope(|scope| {
