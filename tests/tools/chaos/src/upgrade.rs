@@ -86,12 +86,18 @@ fn start(
 
 /// Waits until either server of the pair may be stopped.
 fn wait_for_witness(pair: &[Server]) -> Result<(), String> {
-    let kv = Client::new(Duration::from_secs(3));
+    let kv = Client::new(Duration::from_secs(20));
     let is_ready = |server: &Server| {
         let body = kv.get_path(&server.http, "/v1/kontiki/status").unwrap_or_default().1;
         serde_json::from_str::<Value>(&body).is_ok_and(|all| all["Witness"]["State"] == "ready")
     };
-    until("the witness is ready", || pair.iter().all(is_ready))
+    until("the witness is ready", || pair.iter().all(is_ready))?;
+    // The other server may still run the earlier release.
+    let may_stop = |server: &Server| {
+        let status = || kv.get_path(&server.http, "/v1/kontiki/may-stop").unwrap_or_default().0;
+        server.program != PROGRAM || status() == 200
+    };
+    until("the upgraded servers may be stopped", || pair.iter().all(may_stop))
 }
 
 fn until(what: &str, condition: impl Fn() -> bool) -> Result<(), String> {
