@@ -27,7 +27,8 @@ pub(crate) trait Groups: Send + Sync {
     /// Returns whether all groups are settled on members of the cluster.
     fn are_settled(&self) -> bool;
 
-    /// Returns whether each settled group has a majority without this server.
+    /// Returns whether each group with a replica on this server is settled, and has a quorum
+    /// without it.
     fn can_lose(&self, server: NodeId) -> bool;
 
     /// Returns whether all groups are settled with as many replicas as they can have.

@@ -17,14 +17,20 @@ impl Groups for SharedHost {
 
     /// The id of a removed server never returns, even if its disk does. A group that needs its
     /// replica there would have no majority again.
+    ///
+    /// The catalog knows the voters only of a settled group. One that grows from two replicas to
+    /// three still needs both old ones, and a leaving replica votes until the move has ended. Any
+    /// replica of an unsettled group therefore keeps its server. This only prevents removals, so it
+    /// loses nothing. A group with a quorum of its planned replicas elsewhere still settles.
     fn can_lose(&self, server: NodeId) -> bool {
         let members = self.member_ids();
         let failed = self.failed_servers(&members);
         let works = |one: &NodeId| *one != server && members.contains(one) && !failed.contains(one);
         self.all_groups(|group| {
             let servers = group.replicas.iter().map(|replica| replica.server);
-            let is_affected = group.is_settled && servers.clone().any(|one| one == server);
-            !is_affected || servers.filter(works).count() > group.replicas.len() / 2
+            let is_affected = group.members().any(|replica| replica.server == server);
+            let has_quorum = servers.filter(works).count() > group.replicas.len() / 2;
+            !is_affected || group.is_settled && has_quorum
         })
     }
 

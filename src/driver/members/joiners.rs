@@ -100,15 +100,21 @@ impl Members {
         match (locate(turn, id), role) {
             (Location::Moved | Location::Unknown, _) => Entry::FreeSoon(Next::Nothing),
             (Location::Known, _) if !turn.core.can_serve() => Entry::Unchanged,
-            (Location::Known, Role::Learner) => self.remove_learner(turn, id),
+            (Location::Known, Role::Learner) => self.remove_learner(turn, id, joiner.id),
             (Location::Known, Role::Voter) => self.claim_place(turn, joiner),
         }
     }
 
     /// Removes a learner at once, because no quorum of this cluster depends on it.
-    fn remove_learner(&mut self, turn: &mut Turn, id: NodeId) -> Entry {
+    fn remove_learner(&mut self, turn: &mut Turn, id: NodeId, joiner: NodeId) -> Entry {
         if !turn.env.site.groups_permit(|groups| groups.can_lose(id)) {
+            self.places.wait_for_groups(turn, id, joiner);
             return Entry::Claimed(id, LostDiskStep::GroupsNeedIt);
+        }
+        // An entry of the catalog that is not applied yet may place a replica on the learner.
+        let is_applied = turn.core.applied().index == turn.core.last().index;
+        if !turn.env.site.groups_permit(|_| is_applied) {
+            return Entry::FreeSoon(Next::Nothing);
         }
         let membership = turn.core.membership();
         let cancels = membership.is_staging(id) && !membership.leaving.is_empty();

@@ -20,11 +20,11 @@ use crate::error::DecodeError;
 use crate::membership::{LostDisk, LostDiskStep, Member};
 use crate::transport::MessageBody;
 
-/// All times are ticks, which stop while this machine is suspended. All keys are voters, which
+/// All times are ticks, which stop while this machine is suspended. All keys are members, which
 /// limits their number.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
-    /// On the leader: the claims of this term, by the id of the old voter.
+    /// On the leader: the claims of this term, by the id of the old member.
     claims: BTreeMap<NodeId, Claim>,
     /// On other servers: the steps that they have learned, and when.
     reported: BTreeMap<NodeId, (LostDiskStep, u64)>,
@@ -90,6 +90,16 @@ impl Places {
         step
     }
 
+    /// Records that the server at the address of the learner `old` waits for the groups of a host.
+    /// The leaders of the groups must learn this. Otherwise, a group that moves to this server
+    /// would wait for it forever, and the server for the group.
+    pub(super) fn wait_for_groups(&mut self, turn: &Turn, old: NodeId, joiner: NodeId) {
+        let claim = Claim::new(joiner, turn.core.term(), turn.core.ticks());
+        // Without the time of the last probe, each request would cause another one.
+        let last_probe = self.claims.get(&old).and_then(|earlier| earlier.last_probe);
+        self.claims.insert(old, Claim { step: LostDiskStep::GroupsNeedIt, last_probe, ..claim });
+    }
+
     /// Handles a request to join while there is no leader, which may be the result of the loss.
     pub(crate) fn note_without_leader(&mut self, turn: &Turn, joiner: &Member) {
         let membership = turn.core.membership();
@@ -104,7 +114,7 @@ impl Places {
     pub(crate) fn handle_message(&mut self, turn: &mut Turn, from: NodeId, message: PlaceMessage) {
         let membership = turn.core.membership();
         match message {
-            PlaceMessage::Request { old, asked_at, step } if membership.is_voter(old) => {
+            PlaceMessage::Request { old, asked_at, step } if membership.member(old).is_some() => {
                 self.reported.insert(old, (step, turn.core.ticks()));
                 let silent_for = time(turn.env.config.tick, silent_ticks(turn, old));
                 let response = encode(&PlaceMessage::Response { old, asked_at, silent_for });
@@ -129,7 +139,7 @@ impl Places {
         self.claims.retain(|old, claim| claim.is_current(turn, *old));
         self.reported.retain(|old, (_, at)| {
             let is_recent = now - *at <= RECENT_TIMEOUTS * interval;
-            is_recent && !turn.core.is_leader() && turn.core.membership().is_voter(*old)
+            is_recent && !turn.core.is_leader() && turn.core.membership().member(*old).is_some()
         });
         for (&old, claim) in &mut self.claims {
             if claim.last_probe.is_none_or(|at| now - at >= interval) {
@@ -167,7 +177,7 @@ impl Claim {
         let has_returned = core.is_reachable(old.raft_id())
             && paused > RECENT_TIMEOUTS * turn.env.ticks.election as u64;
         is_same_leader
-            && core.membership().is_voter(old)
+            && core.membership().member(old).is_some()
             && !has_returned
             && time(config.tick, paused) <= max_pause
     }

@@ -72,3 +72,49 @@ fn move_to_a_lost_server_is_given_up() {
         assert_eq!(node.propose(&"y".to_owned()).await.unwrap(), 2);
     });
 }
+
+/// Server 2 votes in the group until the move has ended, and its disk is mounted ten seconds late.
+#[test]
+fn learner_that_an_unsettled_group_needs_stays() {
+    for target in [&[0, 1, 3][..], &[0, 3]] {
+        run(|machines| async move {
+            let hosts = machines.four_hosts(2).await;
+            let ids: Vec<_> = hosts.iter().map(|host| host.raft().id()).collect();
+            hosts[0].raft().change_membership(Change::Demote(ids[1])).await.unwrap();
+            machines.sim.pause(4);
+            machines.pause(5 * SECOND).await;
+            let target: Vec<_> = target.iter().map(|at| ids[*at]).collect();
+            hosts[0].place(GROUP, &target).await.unwrap_err();
+            machines.sim.exit(2);
+            machines.sim.move_directory(2, "data", "disk");
+            let empty = machines.one_host(2).await;
+            machines.pause(10 * SECOND).await;
+            assert_eq!(steps(empty.raft()), [LostDiskStep::GroupsNeedIt]);
+
+            machines.sim.exit(2);
+            machines.sim.move_directory(2, "disk", "data");
+            let _old = machines.one_host(2).await;
+            machines.sim.resume(4);
+            machines.pause(LIMIT).await;
+            assert!(hosts[0].groups()[0].is_settled && steps(hosts[0].raft()).is_empty());
+            let node = hosts[0].node::<Journal>(GROUP).unwrap();
+            assert_eq!(node.propose(&"y".to_owned()).await.unwrap(), 2);
+        });
+    }
+}
+
+#[test]
+fn move_to_a_lost_learner_is_given_up() {
+    run(|machines| async move {
+        let hosts = machines.four_hosts(3).await;
+        let servers = [0, 1, 3].map(|at| hosts[at].raft().id());
+        hosts[0].raft().change_membership(Change::Demote(servers[2])).await.unwrap();
+        machines.erase(4);
+        hosts[0].place(GROUP, &servers).await.unwrap_err();
+        let new = machines.one_host(4).await;
+        new.ready(LIMIT).await.unwrap();
+        machines.pause(LIMIT).await;
+        let group = &new.groups()[0];
+        assert!(group.is_settled && group.servers.len() == 3, "{group:?}");
+    });
+}
