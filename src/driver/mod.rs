@@ -26,6 +26,7 @@ mod commands;
 mod directory;
 mod dispatch;
 mod env;
+mod foreign_database;
 mod forming;
 mod host_share;
 mod internal_entry;

@@ -9,6 +9,7 @@ use futures::lock::Mutex;
 use tracing::Instrument as _;
 
 use super::env::Env;
+use super::foreign_database::{find_removal, spawn_removed};
 use super::machine::applier::{Applier, Database, Notices};
 use super::machine::queue::ApplyQueue;
 use super::machine::state_test::StateTests;
@@ -33,6 +34,7 @@ use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, Ticks};
 use crate::core::{Core, HeadStart, Start, check_split_brain, committed_membership};
+use crate::error::Removed;
 use crate::format_0;
 use crate::membership::Membership;
 use crate::results::operations::StartError;
@@ -63,13 +65,13 @@ pub(crate) async fn start(
     let identity = identify(&mut parts, &recovered).await?;
     site.check_old_data(identity.cluster)?;
     recovered.identity = Some(identity);
-    if recovered.dropped_bytes > 0 {
-        let bytes = recovered.dropped_bytes;
-        tracing::info!(node = %identity.node, bytes, "an incomplete last write was dropped");
-    }
+    log_dropped_write(identity.node, recovered.dropped_bytes);
     let usable = usable_snapshots(&*parts.snapshots, &recovered, identity.node).await?;
     let membership = supported_membership(&parts.config, &recovered, usable.first())?;
     parts.state_machine.attach(Arc::clone(&parts.runtime));
+    if let Some(removed) = find_removal(&mut parts, &recovered, &membership).await? {
+        return start_removed(parts, recovered, usable.into_iter().next(), removed);
+    }
     let (snapshot, restored) =
         restore(&mut parts, usable, &recovered, membership.positions()).await?;
     let seed = parts.config.seed.unwrap_or_else(|| parts.runtime.random());
@@ -114,6 +116,36 @@ pub(crate) async fn start(
     spawn(parts, Extras { host, site, log_directory, ticks, seed }, core, restored, &shared)
         .await?;
     Ok(shared)
+}
+
+/// Starts a node without an event loop, because its database belongs to the server that has
+/// replaced it.
+fn start_removed(
+    parts: Parts,
+    recovered: Recovered,
+    snapshot: Option<SnapshotMeta>,
+    removed: Removed,
+) -> Result<Arc<SharedNode>, StartError> {
+    let Parts { config, runtime, log, snapshots, .. } = parts;
+    let Identity { cluster, node, group } = recovered.identity.expect("the server was a member");
+    let applied = snapshot.as_ref().map_or_else(LogId::default, |meta| meta.log_id);
+    let ticks = config.ticks()?;
+    let start = Start { id: node, config: &config, ticks, seed: 0, recovered, snapshot, applied };
+    // The core only provides the status.
+    let core = Core::start(start).map_err(StartError::Inconsistent)?;
+    let local = Local { cluster, group, node };
+    let status = first_status(&core, &local, runtime.now());
+    let budget = Budget::new(config.max_pending_bytes);
+    let shared = SharedNode::new(&config, local, status, snapshots, runtime.clone(), None, budget);
+    let shared = Arc::new(shared);
+    spawn_removed(&shared, &runtime, log, removed);
+    Ok(shared)
+}
+
+fn log_dropped_write(node: NodeId, bytes: u64) {
+    if bytes > 0 {
+        tracing::info!(%node, bytes, "an incomplete last write was dropped");
+    }
 }
 
 /// What a node needs in addition to its [`Parts`].

@@ -19,7 +19,11 @@ pub enum DatabaseMismatch {
         last: LogId,
     },
     /// The database was written by another server.
-    #[error("the database belongs to server {owner}, not {id}; give each server its own")]
+    #[error(
+        "the database belongs to server {owner}, not {id}; give each server its own; if the data \
+         directory was mounted late, start this server again while the others run, or run \
+         `kontiki data reset`"
+    )]
     OtherOwner {
         /// The server that has written the database.
         owner: NodeId,

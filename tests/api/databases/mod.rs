@@ -24,6 +24,7 @@ use crate::harness::address;
 use crate::machines::{LIMIT, Machines, SECOND, run};
 
 mod disk;
+mod late_mounts;
 
 type Image = BTreeMap<(&'static str, String), Vec<u8>>;
 

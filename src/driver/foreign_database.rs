@@ -1,0 +1,266 @@
+//! Lets a server learn of its removal although its database belongs to another server.
+//!
+//! The disk with the log is mounted late, and the database is on another disk. In the meantime,
+//! the server has started with an empty directory and a new id, has taken its own place, and has
+//! replaced the database. The old log and this database do not fit, so each later start would
+//! fail, and the application would never learn that it must call `join_again`.
+//!
+//! The start therefore first asks the other servers. If they have removed this id, the node only
+//! reports that. It has no event loop, no state machine and no transport, so it cannot vote, serve
+//! a request or change the database. Otherwise, the start continues as usual, and rejects a
+//! database that two servers share.
+
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use futures::future::{Either, select};
+
+use super::jobs::{Guarded, StoreUser, call_application};
+use super::mailbox::Mailbox;
+use super::messages::Call;
+use super::shared::SharedNode;
+use crate::Parts;
+use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
+use crate::config::Config;
+use crate::error::{Removed, StopReason};
+use crate::membership::{Introduction, Membership};
+use crate::results::event::EventKind;
+use crate::results::operations::{BootstrapError, JoinError, SnapshotError, StartError};
+use crate::runtime::{ByteReader, Runtime};
+use crate::storage::{Identity, LogStore, Recovered, StorageError};
+use crate::transport::{
+    Admission, Inbox, Local, Message, MessageBody, Peer, Reply, Request, RequestBody, RequestId,
+    Response, StreamRejected, Transport,
+};
+
+/// Returns the removal of this server, if its database does not belong to its log and the cluster
+/// has removed it. `membership` is the last committed one in the log.
+pub(super) async fn find_removal(
+    parts: &mut Parts,
+    recovered: &Recovered,
+    membership: &Membership,
+) -> Result<Option<Removed>, StartError> {
+    // A server without a state of the cluster neither uses nor claims its database.
+    let has_state = recovered.base.log_id.index > 0;
+    // With a fixed id, as in the groups of a host, no second id has used the database.
+    let may_be_replaced = has_state && parts.config.id.is_none();
+    let Some(identity) = recovered.identity.filter(|_| may_be_replaced) else { return Ok(None) };
+    let machine = &mut parts.state_machine;
+    let applied = call_application(machine.applied()).await.map_err(StartError::state_machine)?;
+    if applied == LogId::default() {
+        return Ok(None);
+    }
+    // A state machine need not store an owner. The state of the new id is then ahead of this log.
+    let entry = membership.positions().entry_id(applied);
+    if entry.index <= recovered.base.log_id.index || recovered.contains(entry) {
+        let owner = call_application(machine.claim(identity.node)).await;
+        if owner.map_err(StartError::state_machine)? == identity.node {
+            return Ok(None);
+        }
+    }
+    if let Some(removed) = membership.removal(identity.node) {
+        return Ok(Some(removed));
+    }
+    Ok(ask_cluster(&parts.config, &*parts.runtime, &*parts.transport, identity, membership).await)
+}
+
+/// Runs a node that only reports its removal, until it is shut down.
+pub(super) fn spawn_removed(
+    shared: &Arc<SharedNode>,
+    runtime: &Arc<dyn Runtime>,
+    log: Box<dyn LogStore>,
+    removed: Removed,
+) {
+    // No read may find the database fresh enough.
+    shared.update(|status| (status.applied, status.removed) = (0, Some(removed)));
+    tracing::warn!(parent: &shared.span, "{NOT_USED}");
+    shared.record(EventKind::Removed(removed));
+    let task = Box::pin(reject_calls(Arc::clone(shared), Arc::clone(runtime), log, removed));
+    let guard = (CloseCalls(Arc::clone(shared)), StoreUser::new(shared));
+    let task = Guarded { task, guard };
+    runtime.spawn(Box::pin(async move { drop(task.run().await) }));
+}
+
+/// Asks the listed servers and the old members whether they have removed this server.
+async fn ask_cluster(
+    config: &Config,
+    runtime: &dyn Runtime,
+    transport: &dyn Transport,
+    own: Identity,
+    membership: &Membership,
+) -> Option<Removed> {
+    let others = membership.all_members().filter(|member| member.id != own.node);
+    let others = others.map(|member| &member.address).chain(&config.cluster);
+    let addresses = Vec::from_iter(BTreeSet::from_iter(others.filter(|it| **it != config.address)));
+    if addresses.is_empty() {
+        return None;
+    }
+    // Like an uninitialized server, this one receives only responses.
+    let local = Local { cluster: ClusterId::NIL, group: own.group, node: own.node };
+    let inbox = Arc::new(Responses { local, received: Mailbox::new(config.max_inbound_messages) });
+    transport.attach(Arc::clone(&inbox) as _);
+    let mut pending = BTreeSet::from_iter(0..addresses.len() as u64);
+    let (incarnation, mut removal) = (runtime.random(), None);
+    'rounds: for _ in 0..MAX_ROUNDS {
+        for (number, address) in (0..).zip(&addresses).filter(|(at, _)| pending.contains(at)) {
+            let id = RequestId { origin: own.node, incarnation, number };
+            let peer = Peer { id: None, address: (*address).clone() };
+            // The next round repeats a request that was not sent.
+            let _ = transport.send(&peer, discovery_request(config, own.group, id));
+        }
+        let end = runtime.now() + config.election_timeout;
+        while let Some(responses) = next_items(&inbox.received, runtime, end).await {
+            for response in responses.into_iter().filter(|one| one.id.incarnation == incarnation) {
+                pending.remove(&response.id.number);
+                removal = removal.or_else(|| reported_removal(response, own, membership));
+            }
+            if removal.is_some() || pending.is_empty() {
+                break 'rounds;
+            }
+        }
+    }
+    let timeout = runtime.timer(runtime.now() + config.request_timeout);
+    select(transport.detach(own.group), timeout).await;
+    removal
+}
+
+/// Returns the request that every release answers with the entry or the removal of its sender.
+fn discovery_request(config: &Config, group: GroupId, id: RequestId) -> Message {
+    let sender = config.member(id.origin);
+    let proof = config.join_policy.prove(group, id, &sender);
+    let timeout_ms = u32::try_from(config.election_timeout.as_millis()).unwrap_or(u32::MAX);
+    let body = RequestBody::Discover { sender, proof };
+    Message {
+        cluster: ClusterId::NIL,
+        group,
+        from: id.origin,
+        from_address: config.address.as_str().into(),
+        to: None,
+        body: MessageBody::Request(Request { id, hops: 0, term: 0, timeout_ms, body }),
+    }
+}
+
+fn reported_removal(response: Response, own: Identity, known: &Membership) -> Option<Removed> {
+    let Ok(Reply::Introduced { introduction }) = response.result else { return None };
+    // An unknown host does not know the id of the cluster, and must not make a server leave.
+    let cluster = Introduction::decode(introduction).ok()?.cluster;
+    let removed = cluster.filter(|it| it.id == own.cluster)?.membership.removal(own.node)?;
+    // The other server may be far behind, and this id may have been added again.
+    (removed.index >= known.index()).then_some(removed)
+}
+
+/// Rejects all calls until the shutdown. `log` keeps the data directory locked until then.
+async fn reject_calls(
+    shared: Arc<SharedNode>,
+    runtime: Arc<dyn Runtime>,
+    log: Box<dyn LogStore>,
+    removed: Removed,
+) {
+    let (directory, mut is_shut_down) = (log.directory(), false);
+    let reason = loop {
+        let calls = next_items(&shared.calls, &*runtime, runtime.now() + DIRECTORY_INTERVAL).await;
+        let must_compare = calls.is_none();
+        for call in calls.into_iter().flatten() {
+            is_shut_down |= matches!(call, Call::Shutdown);
+            reject(call, removed);
+        }
+        // If a disk was mounted since the start, the application must not let the server on that
+        // disk join again.
+        if let Some(files) = directory.as_ref().filter(|_| must_compare || is_shut_down) {
+            let timeout = runtime.timer(runtime.now() + DIRECTORY_INTERVAL);
+            if matches!(select(files.is_replaced(), timeout).await, Either::Left((true, _))) {
+                break StorageError::replaced(&**files).into();
+            }
+        }
+        if is_shut_down {
+            break StopReason::Shutdown;
+        }
+    };
+    shared.record(EventKind::Stopped(reason.clone()));
+    shared.set_stop_reason(reason);
+}
+
+fn reject(call: Call, removed: Removed) {
+    match call {
+        Call::Bootstrap { responder, .. } => responder.fail(BootstrapError::AlreadyInitialized),
+        Call::Change(request) => request.responder.fail(removed),
+        Call::Join { responder, .. } => responder.fail(JoinError::AlreadyInitialized),
+        Call::Propose(_, caller) => caller.respond(Err(removed.into())),
+        Call::ProposeMany(unit) => {
+            unit.into_iter().for_each(|(_, caller)| caller.respond(Err(removed.into())));
+        }
+        Call::Read(responder) => responder.fail(removed),
+        Call::Snapshot(responder) => {
+            responder.fail(SnapshotError::State { reason: NOT_USED.to_owned() });
+        }
+        Call::Transfer { responder, .. } => responder.fail(removed),
+        other => other.fail(&StopReason::StateMachine(NOT_USED.into())),
+    }
+}
+
+/// Returns the next items of a mailbox, or `None` at the deadline.
+async fn next_items<T>(
+    mailbox: &Mailbox<T>,
+    runtime: &dyn Runtime,
+    end: Instant,
+) -> Option<Vec<T>> {
+    let mut items = Vec::new();
+    if runtime.now() < end {
+        select(pin!(poll_fn(|cx| mailbox.poll_take(cx, &mut items))), runtime.timer(end)).await;
+    }
+    (!items.is_empty()).then_some(items)
+}
+
+/// Fails the remaining calls when the task ends, also if the runtime drops it.
+struct CloseCalls(Arc<SharedNode>);
+
+impl Drop for CloseCalls {
+    fn drop(&mut self) {
+        self.0.set_stop_reason(StopReason::Shutdown);
+        let reason = self.0.stop_reason().unwrap_or(StopReason::Shutdown);
+        self.0.calls.close().into_iter().for_each(|call| call.fail(&reason));
+    }
+}
+
+/// An inbox that keeps responses, and drops all other messages.
+struct Responses {
+    local: Local,
+    received: Mailbox<Response>,
+}
+
+#[async_trait]
+impl Inbox for Responses {
+    fn local(&self) -> Local {
+        self.local.clone()
+    }
+
+    fn deliver(&self, message: Message) {
+        if let MessageBody::Response(response) = message.body {
+            // If the mailbox is full, the request is repeated.
+            let _ = self.received.push(response);
+        }
+    }
+
+    fn unreachable(&self, _: NodeId) {}
+
+    async fn receive_stream(&self, _: Message, _: ByteReader) -> Result<(), StreamRejected> {
+        Err(StreamRejected::Stopped)
+    }
+
+    fn accepts(&self, _: ClusterId, node: NodeId) -> Admission {
+        if node == self.local.node { Admission::Rejected } else { Admission::Accepted }
+    }
+
+    fn removed(&self, _: NodeId, _: Removed) {}
+}
+
+const NOT_USED: &str = "the cluster has removed this server, and its database belongs to another \
+                        one; the database is not used";
+/// The number of election timeouts for which the start waits for responses. The guide contains it.
+const MAX_ROUNDS: u32 = 5;
+/// The time between two comparisons of the data directory, and the limit for each one.
+const DIRECTORY_INTERVAL: Duration = Duration::from_secs(1);
