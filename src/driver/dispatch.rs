@@ -132,6 +132,12 @@ impl Driver {
                 machine.state_reported(turn, server, at, digest)
             }
             JobDone::StateTested(result) => snapshots.state_tested(turn, result),
+            JobDone::Upload(event) => {
+                if machine.handle_upload(turn, &event) {
+                    snapshots.request_file();
+                }
+                self.send_confirmed();
+            }
         }
     }
 
@@ -223,8 +229,8 @@ impl Driver {
         {
             return machine.queue.start(ApplyTask::Capture(meta));
         }
-        if let Some(responder) = machine.upload_checks.pop() {
-            return machine.queue.start(ApplyTask::CheckUpload(responder));
+        if let Some(task) = machine.take_upload_task() {
+            return machine.queue.start(task);
         }
         let Some(job) = turn.core.take_apply() else { return };
         let keep_responses = turn.requests.has_commands();

@@ -471,8 +471,23 @@ pub(super) enum ApplyTask {
     CheckUpload(Responder<CheckResult>),
     /// Captures the state of a database this number of times, for a transfer or a backup.
     Export(SnapshotMeta, usize),
+    /// Informs the state machine of the membership changes that have waited for a check.
+    ReportChanges,
     Restore(SnapshotMeta),
     Stop,
+}
+
+/// What the state machine's task reports while a backup is uploaded.
+#[derive(Debug)]
+pub(super) enum UploadEvent {
+    /// The state machine does not know the membership change at this position yet, because it
+    /// checks the backup.
+    ChangeDeferred(u64),
+    /// The state machine knows all applied membership changes again.
+    ChangesReported,
+    CheckEnded,
+    /// A database has changed during this upload. The task has captured the state before it.
+    OldStateKept(u64),
 }
 
 /// The result of work outside the event loop.
@@ -520,6 +535,7 @@ pub(super) enum JobDone {
     },
     /// Whether the state can be saved. `None` if the test was cancelled.
     StateTested(Option<Result<(), String>>),
+    Upload(UploadEvent),
 }
 
 /// Entries that the state machine has applied, and their effects.

@@ -1,7 +1,7 @@
 //! State that the event loop shares with its handles, its jobs and the transport.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
@@ -68,6 +68,9 @@ pub(crate) struct SharedNode {
     store_call: Mutex<(bool, Instant)>,
     /// The size of all parts of snapshots that this server has received.
     pub(super) received_bytes: AtomicU64,
+    /// The last position whose effects the state may show, or `u64::MAX` if it shows all applied
+    /// entries. Only the event loop uses it.
+    max_readable: AtomicU64,
     /// The reason why the node accepts no further calls. Set before the node has stopped
     /// completely.
     stop_reason: OnceLock<StopReason>,
@@ -114,6 +117,7 @@ impl SharedNode {
             local: Mutex::new(local),
             snapshots: Mutex::new(Some(snapshots)),
             received_bytes: AtomicU64::new(0),
+            max_readable: AtomicU64::new(u64::MAX),
             stop_reason: OnceLock::new(),
         }
     }
@@ -208,6 +212,16 @@ impl SharedNode {
             change(status);
             true
         });
+    }
+
+    /// Records the first applied position that the state does not show yet, if there is one.
+    pub(super) fn defer_reads_from(&self, position: Option<u64>) {
+        self.max_readable.store(position.map_or(u64::MAX, |at| at - 1), Ordering::Relaxed);
+    }
+
+    /// Returns the position up to which the state shows the `applied` entries.
+    pub(super) fn readable(&self, applied: u64) -> u64 {
+        applied.min(self.max_readable.load(Ordering::Relaxed))
     }
 
     /// Passes a result to the event loop. After the event loop has stopped, no result matters.

@@ -149,6 +149,10 @@ pub trait StateMachine: Send + 'static {
     /// The first call is for the change that activates version 3 of kontiki's data, which follows
     /// soon after a cluster is formed or upgraded. There is no call for changes that are part of a
     /// snapshot, and none after a backup has replaced the state. [`LogTime::now`] is not available.
+    ///
+    /// During a [`check`](Self::check), the call waits until the check has ended. So do
+    /// linearizable reads on this server, for at most three times
+    /// [`Config::request_timeout`](crate::Config::request_timeout).
     async fn membership_changed(
         &mut self,
         at: LogId,

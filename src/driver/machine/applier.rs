@@ -6,8 +6,8 @@ use std::io;
 use std::iter::{self, Peekable};
 use std::ops::Range;
 use std::slice;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -81,11 +81,15 @@ pub(crate) struct Applier {
 }
 
 /// The upload whose parts the state machine's task has seen.
-#[derive(Debug)]
 pub(crate) struct Upload {
     pub(crate) id: u64,
     /// The entry that has started it.
     pub(super) first: EntryIndex,
+    /// The position of that entry.
+    pub(super) begun_at: LogId,
+    /// The state of a database before that entry, if the database has changed since. The mutex
+    /// only makes it `Sync`.
+    pub(super) old_state: Option<Mutex<Box<dyn Snapshot>>>,
     /// The encoded sessions before this entry.
     pub(super) sessions: Bytes,
     /// Whether the state machine has begun to check the state.
@@ -95,8 +99,9 @@ pub(crate) struct Upload {
 }
 
 impl Upload {
-    fn new(id: u64, first: EntryIndex, sessions: Bytes) -> Self {
-        Self { id, first, sessions, is_checked: false, current: Arc::default() }
+    fn new(id: u64, first: EntryIndex, begun_at: LogId, sessions: Bytes) -> Self {
+        let current = Arc::default();
+        Self { id, first, begun_at, old_state: None, sessions, is_checked: false, current }
     }
 }
 
@@ -105,6 +110,8 @@ impl Upload {
 pub(crate) struct Notices {
     /// The changes of which the state machine is not informed yet.
     pub(super) changes: Vec<(LogId, Membership)>,
+    /// Whether the event loop knows of such changes.
+    pub(super) are_deferred: bool,
     pub(super) deadline: Option<LogTime>,
 }
 
@@ -166,6 +173,9 @@ impl Applier {
                         Ok(JobDone::Spawned)
                     }
                     ApplyTask::Export(meta, copies) => self.export(meta, copies).await,
+                    ApplyTask::ReportChanges => {
+                        self.report_or_defer_changes().await.map(|()| JobDone::Spawned)
+                    }
                     ApplyTask::Restore(meta) => self.restore(meta).await,
                     ApplyTask::Stop => return JobDone::Ended,
                 };
@@ -386,7 +396,7 @@ impl Applier {
             Some(InternalEntry::Begin { upload }) => {
                 // The deadline is unavailable during the check.
                 self.time_to_deadline()?;
-                self.upload = Some(Upload::new(upload, index, self.sessions.encode()));
+                self.upload = Some(Upload::new(upload, index, at, self.sessions.encode()));
             }
             Some(InternalEntry::Part { upload, data }) if self.is_uploading(upload) => {
                 if let Some(current) = self.upload.as_mut().filter(|_| !data.is_empty()) {

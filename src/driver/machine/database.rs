@@ -1,7 +1,7 @@
 //! What the task of the state machine does for a state in a database: it lets the database sync
 //! before a mark is written, claims it for this server, and captures it for others.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::applier::{Applier, Database};
 use super::disk_failure::{disk_failed, is_disk_failure};
@@ -9,8 +9,8 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::version::Version;
 use crate::driver::jobs::{call_application, spawn_job};
-use crate::driver::messages::{JobDone, SaveError};
-use crate::driver::snapshots::save::{Mark, export, write_mark};
+use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UploadEvent};
+use crate::driver::snapshots::save::{Mark, export, write_mark, write_snapshot};
 use crate::error::StopReason;
 use crate::membership::Membership;
 use crate::results::database::DatabaseMismatch;
@@ -59,6 +59,9 @@ impl Applier {
         copies: usize,
     ) -> Result<JobDone, StopReason> {
         self.report_changes().await?;
+        if self.write_old_state(&meta) {
+            return Ok(JobDone::Spawned);
+        }
         let states = match self.capture_copies(meta.log_id, copies).await {
             Ok(states) => states,
             Err(reason) => {
@@ -75,6 +78,52 @@ impl Applier {
             export(&*snapshots, &shared, meta, sessions, states).await
         });
         Ok(JobDone::Spawned)
+    }
+
+    /// Captures a database before the call at the position `at`, if that call may be the first one
+    /// that changes it during an upload.
+    ///
+    /// A follower that is behind the log can only start from the state before the upload. If the
+    /// quorum needs this follower, the upload cannot end without it. So if a deadline or a
+    /// membership change destroyed that state, the cluster would wait for a lost server. The state
+    /// is written to an ordinary snapshot instead, which has all commands up to its position.
+    pub(super) async fn capture_before_upload(&mut self, at: LogId) -> Option<Box<dyn Snapshot>> {
+        let begun_at = self.upload.as_ref().map(|it| it.begun_at).filter(|begun| *begun < at)?;
+        let applied = call_application(self.machine.lock().await.applied()).await.ok()?;
+        // A state in memory has a snapshot from before the upload.
+        if applied == LogId::default() || applied > begun_at {
+            return None;
+        }
+        let captured = self.capture_machine().await;
+        captured.inspect_err(|reason| tracing::warn!(reason, "cannot capture the state")).ok()
+    }
+
+    /// Keeps the result of [`capture_before_upload`](Self::capture_before_upload) for a file,
+    /// unless the call has left the database unchanged.
+    pub(super) async fn keep_if_changed(&mut self, before: Option<Box<dyn Snapshot>>) {
+        let (Some(state), Some(upload)) = (before, &mut self.upload) else { return };
+        let applied = call_application(self.machine.lock().await.applied()).await;
+        if !applied.is_ok_and(|applied| applied < upload.begun_at) {
+            upload.old_state = Some(Mutex::new(state));
+            self.shared.job_done(JobDone::Upload(UploadEvent::OldStateKept(upload.id)));
+        }
+    }
+
+    /// Starts to write the state from before the upload, if it was kept. Unlike the captured
+    /// state, the file serves several transfers, and survives a restart.
+    fn write_old_state(&mut self, meta: &SnapshotMeta) -> bool {
+        let Some(upload) = &mut self.upload else { return false };
+        let Some(state) = upload.old_state.take() else { return false };
+        let state = state.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (meta, sessions, kind) = (meta.clone(), upload.sessions.clone(), SnapshotKind::Copy);
+        // No older mark must be written after this file.
+        self.database.unsynced = None;
+        let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
+        spawn_job(&*self.runtime, &self.shared, async move {
+            let written = write_snapshot(&*snapshots, &shared, meta, sessions, state, kind).await;
+            JobDone::SnapshotTaken(written)
+        });
+        true
     }
 
     async fn capture_copies(

@@ -26,7 +26,9 @@ use self::queue::ApplyQueue;
 use self::state_comparison::{ComparisonResult, StateComparison};
 use self::state_replacement::StateReplacement;
 use super::internal_entry::InternalEntry;
-use super::messages::{AppliedEntries, CheckResult, ProposeCaller, Responder, StateDigest};
+use super::messages::{
+    AppliedEntries, ApplyTask, CheckResult, ProposeCaller, Responder, StateDigest, UploadEvent,
+};
 use super::turn::Turn;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
@@ -39,13 +41,15 @@ pub(super) struct Machine {
     pub(super) replacement: StateReplacement,
     /// Callers that wait for a check of the uploaded state.
     pub(super) upload_checks: Vec<Responder<CheckResult>>,
+    /// A check has ended, so the state machine can learn of deferred membership changes.
+    has_check_ended: bool,
     comparison: StateComparison,
 }
 
 impl Machine {
     pub(super) fn new(queue: ApplyQueue) -> Self {
         let (replacement, comparison) = Default::default();
-        Self { queue, replacement, upload_checks: Vec::new(), comparison }
+        Self { queue, replacement, upload_checks: Vec::new(), has_check_ended: false, comparison }
     }
 
     pub(super) fn applied(&mut self, turn: &mut Turn, entries: &AppliedEntries) {
@@ -56,6 +60,25 @@ impl Machine {
         turn.core.count_commands(before, entries.last.index, entries.count);
         turn.core.handle_applied(entries.last);
         turn.shared.count(|counters| counters.entries_applied += entries.count);
+    }
+
+    /// Handles a report of the task. Returns whether it has kept a state for a file.
+    pub(super) fn handle_upload(&mut self, turn: &Turn, event: &UploadEvent) -> bool {
+        match *event {
+            UploadEvent::ChangeDeferred(position) => turn.shared.defer_reads_from(Some(position)),
+            UploadEvent::ChangesReported => turn.shared.defer_reads_from(None),
+            UploadEvent::CheckEnded => self.has_check_ended = true,
+            UploadEvent::OldStateKept(upload) => self.replacement.has_old_state = Some(upload),
+        }
+        matches!(event, UploadEvent::OldStateKept(_))
+    }
+
+    /// Returns the next work for an upload, apart from its entries.
+    pub(super) fn take_upload_task(&mut self) -> Option<ApplyTask> {
+        if std::mem::take(&mut self.has_check_ended) {
+            return Some(ApplyTask::ReportChanges);
+        }
+        self.upload_checks.pop().map(ApplyTask::CheckUpload)
     }
 
     /// Handles entries that were compacted before the state machine could read them. This is an
@@ -70,6 +93,8 @@ impl Machine {
     pub(super) fn restored(&mut self, turn: &mut Turn, log_id: LogId) {
         self.queue.finished();
         self.queue.receive_permit = None;
+        // The snapshot contains the deferred membership changes.
+        turn.shared.defer_reads_from(None);
         turn.core.handle_applied(log_id);
     }
 
@@ -157,7 +182,7 @@ impl Machine {
         if !self.replacement.blocks_snapshots() {
             return Some(turn.core.applied());
         }
-        let first = self.replacement.stalled(turn.now, turn.env.config.request_timeout)?;
+        let first = self.replacement.export_before(turn.now, turn.env.config.request_timeout)?;
         let index = turn.core.positions().of(EntryIndex(first.0 - 1));
         (index >= turn.core.base().index).then(|| LogId { term: turn.core.term_of(index), index })
     }

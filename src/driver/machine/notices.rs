@@ -8,6 +8,7 @@ use super::disk_failure::{disk_failed, is_disk_failure};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::driver::jobs::call_application;
+use crate::driver::messages::{JobDone, UploadEvent};
 use crate::error::{StopReason, panic_text};
 use crate::membership::Membership;
 use crate::state::machine::BoxError;
@@ -16,6 +17,7 @@ impl Applier {
     /// Calls the state machine if its deadline has passed.
     pub(super) async fn expire(&mut self, at: LogId) -> Result<(), StopReason> {
         self.report_changes().await?;
+        let before = self.capture_before_upload(at).await;
         let (mut machine, now) = (self.machine.lock().await, self.sessions.state_time);
         let call = async {
             match machine.next_deadline() {
@@ -24,31 +26,51 @@ impl Applier {
             }
         };
         self.shared.applying.set_time(Some(now));
-        self.call_at(at, "expire", call).await
+        self.call_at(at, "expire", call).await?;
+        drop(machine);
+        self.keep_if_changed(before).await;
+        Ok(())
     }
 
     /// Informs the state machine of a change. A check of a backup may use it for minutes. The
-    /// change then waits in a list, because later entries keep the upload and the reads going.
+    /// change then waits in a list, because later entries keep the upload going.
     pub(super) async fn membership_changed(
         &mut self,
         at: LogId,
         membership: &Membership,
     ) -> Result<(), StopReason> {
         self.notices.changes.push((at, membership.clone()));
-        match self.upload.is_some() && self.machine.try_lock().is_none() {
-            true => Ok(()),
-            false => self.report_changes().await,
+        self.report_or_defer_changes().await
+    }
+
+    /// Passes the pending changes to the state machine, unless it checks a backup. The event loop
+    /// then lets reads wait.
+    pub(super) async fn report_or_defer_changes(&mut self) -> Result<(), StopReason> {
+        if self.upload.is_none() || self.machine.try_lock().is_some() {
+            return self.report_changes().await;
         }
+        if let Some((first, _)) = self.notices.changes.first()
+            && !std::mem::replace(&mut self.notices.are_deferred, true)
+        {
+            self.shared.job_done(JobDone::Upload(UploadEvent::ChangeDeferred(first.index)));
+        }
+        Ok(())
     }
 
     /// Passes the pending changes to the state machine. Call this before each other use of it.
     pub(super) async fn report_changes(&mut self) -> Result<(), StopReason> {
         for (at, membership) in std::mem::take(&mut self.notices.changes) {
+            let before = self.capture_before_upload(at).await;
             let mut machine = self.machine.lock().await;
             // No entry with the time precedes a change, so a lease from here could end early.
             self.shared.applying.set_time(None);
             let call = machine.membership_changed(at, &membership);
             self.call_at(at, "membership_changed", call).await?;
+            drop(machine);
+            self.keep_if_changed(before).await;
+        }
+        if std::mem::take(&mut self.notices.are_deferred) {
+            self.shared.job_done(JobDone::Upload(UploadEvent::ChangesReported));
         }
         Ok(())
     }

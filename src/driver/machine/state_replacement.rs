@@ -24,7 +24,7 @@ use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::internal_entry::InternalEntry;
 use crate::driver::jobs::{call_application, spawn_job};
-use crate::driver::messages::{AppliedEntries, CheckResult, JobDone, Responder};
+use crate::driver::messages::{AppliedEntries, CheckResult, JobDone, Responder, UploadEvent};
 use crate::driver::snapshots::save::read_sessions;
 use crate::error::StopReason;
 use crate::runtime::ByteReader;
@@ -97,7 +97,7 @@ impl Applier {
             accepted.store(if result.is_ok() { id } else { 0 }, Ordering::Relaxed);
             drop(machine);
             responder.respond_locally(result.map_err(|error| Chain(&*error).to_string()));
-            JobDone::Ended
+            JobDone::Upload(UploadEvent::CheckEnded)
         });
     }
 
@@ -165,6 +165,8 @@ pub(crate) struct StateReplacement {
     applied: Option<u64>,
     /// The first entry of that upload, and the time at which entries were last applied.
     progress: Option<(EntryIndex, Instant)>,
+    /// The last upload for which the state machine's task has kept the old state of a database.
+    pub(super) has_old_state: Option<u64>,
     /// The leader rejects commands until then.
     reject_until: Option<Instant>,
     /// The time at which the leader ends the upload, unless another part arrives.
@@ -218,10 +220,11 @@ impl StateReplacement {
         self.progress = upload.map(|(_, first)| (first, now));
     }
 
-    /// Returns the first entry of an upload that can neither continue nor end, because nothing is
-    /// committed.
-    pub(super) fn stalled(&self, now: Instant, timeout: Duration) -> Option<EntryIndex> {
-        self.progress.filter(|(_, at)| now >= *at + timeout).map(|(first, _)| first)
+    /// Returns the first entry of an upload if the state before it is needed: the task has kept it
+    /// for a file, or the upload can neither continue nor end, because nothing is committed.
+    pub(super) fn export_before(&self, now: Instant, timeout: Duration) -> Option<EntryIndex> {
+        let is_kept = self.has_old_state == self.applied;
+        self.progress.filter(|(_, at)| is_kept || now >= *at + timeout).map(|(first, _)| first)
     }
 
     pub(crate) fn handle_leader_change(&mut self) {

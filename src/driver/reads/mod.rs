@@ -153,7 +153,15 @@ impl Reads {
     }
 
     pub(super) fn expire(&mut self, turn: &mut Turn) {
-        for (confirmed, check) in self.rounds.take_if(|check| check.deadline <= turn.now) {
+        let applied = turn.core.applied().index;
+        // Nothing has failed while the state machine checks a backup, so reads wait longer.
+        let awaits_check = turn.shared.readable(applied) < applied && turn.core.leader() != 0;
+        let extension = turn.env.config.request_timeout * EXTRA_TIMEOUTS_FOR_CHECK;
+        let has_expired = |check: &Pending| match awaits_check && is_local_read(&check.completion) {
+            true => check.deadline + extension <= turn.now,
+            false => check.deadline <= turn.now,
+        };
+        for (confirmed, check) in self.rounds.take_if(has_expired) {
             match check.completion {
                 Completion::Read(responder, _) if confirmed => {
                     turn.respond(responder, Err(ReadError::TimedOut))
@@ -213,7 +221,9 @@ impl Reads {
         if self.rounds.len() == 0 {
             return 0;
         }
-        let (applied, mut callers) = (turn.core.applied().index, 0);
+        // Another server may already have shown a membership change that this state machine does
+        // not know yet. A read that ends now would return an older state than that one.
+        let (applied, mut callers) = (turn.shared.readable(turn.core.applied().index), 0);
         // A server that forwarded a read waits until it has applied the index itself.
         let mut confirmed = self.rounds.take_confirmed(|check| !is_local_read(&check.completion));
         confirmed.extend(self.rounds.take_up_to(applied));
@@ -258,3 +268,6 @@ fn max_read_rounds(turn: &Turn) -> usize {
 /// With one round at a time, a read would wait for the end of the round before its own. With 64
 /// clients on tokio, several rounds raise the rate by 15 %.
 const MAX_READ_ROUNDS: usize = 4;
+/// The number of additional request timeouts for which a read waits for the check of a backup. The
+/// documentation of `StateMachine::membership_changed` contains the total.
+const EXTRA_TIMEOUTS_FOR_CHECK: u32 = 2;

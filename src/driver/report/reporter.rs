@@ -159,7 +159,7 @@ pub(crate) fn publish_status(
         status.positions = core.positions();
         (status.base, status.last, status.log_bytes) = (core.base(), core.last(), core.log_bytes());
         status.commit = core.commit();
-        status.applied = core.applied().index;
+        status.applied = shared.readable(core.applied().index);
         status.lag = core.lag();
         if let Some(meta) = core.snapshot() {
             (status.snapshot, status.snapshot_bytes) = (meta.log_id, meta.size_bytes);

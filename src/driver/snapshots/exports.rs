@@ -27,6 +27,13 @@ impl Snapshots {
         self.export_file(turn);
     }
 
+    /// Lets the task of the state machine write the state that it has kept from before an upload.
+    pub(in crate::driver) fn request_file(&mut self) {
+        if !self.exports.requests.iter().any(|one| matches!(one, Request::File)) {
+            self.exports.requests.push_back(Request::File);
+        }
+    }
+
     /// Continues the transfer to `to`, or requests a state for a new one.
     pub(super) fn send_database(&mut self, turn: &mut Turn, to: u64) {
         let Exports { requests, sent } = &mut self.exports;
@@ -53,7 +60,7 @@ impl Snapshots {
         self.export_file(turn);
         let copies = match self.exports.requests.front()? {
             Request::Backup { copies, .. } => *copies,
-            Request::Transfer { .. } => 1,
+            Request::File | Request::Transfer { .. } => 1,
         };
         Some(ApplyTask::Export(self.schedule.start_export(turn, position(turn)?)?, copies))
     }
@@ -76,7 +83,8 @@ impl Snapshots {
                 self.exports.sent.insert(to, sent);
                 self.send_database(turn, to);
             }
-            None => {}
+            // The upload has ended before the file was written.
+            Some(Request::File) | None => {}
         }
     }
 
@@ -92,6 +100,7 @@ impl Snapshots {
                 Request::Backup { responder, .. } => {
                     responder.respond_locally(Ok(Export::Stored(meta.clone())));
                 }
+                Request::File => {}
                 Request::Transfer { to } if has_member(&meta, to) => {
                     let source = Source::Stored(turn.env.snapshots.clone());
                     self.start_transfer(turn, to, meta.clone(), source);

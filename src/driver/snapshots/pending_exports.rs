@@ -10,7 +10,7 @@ use crate::storage::SnapshotMeta;
 
 #[derive(Default)]
 pub(super) struct Exports {
-    /// At most one request for each member, and the backups of pending calls.
+    /// At most one request for each member, one for a file, and the backups of pending calls.
     pub(super) requests: VecDeque<Request>,
     /// The states that are being sent, by their receivers.
     pub(super) sent: BTreeMap<u64, SentState>,
@@ -18,8 +18,15 @@ pub(super) struct Exports {
 
 #[derive(Debug)]
 pub(super) enum Request {
-    Backup { copies: usize, responder: Responder<ExportResult> },
-    Transfer { to: u64 },
+    Backup {
+        copies: usize,
+        responder: Responder<ExportResult>,
+    },
+    /// The state from before an upload must be written, because the database has changed since.
+    File,
+    Transfer {
+        to: u64,
+    },
 }
 
 pub(super) struct SentState {
@@ -43,7 +50,7 @@ impl Exports {
 
     /// Drops all that is meant for other servers.
     pub(super) fn cancel_transfers(&mut self) {
-        self.requests.retain(|request| matches!(request, Request::Backup { .. }));
+        self.requests.retain(|request| !matches!(request, Request::Transfer { .. }));
         self.sent.clear();
     }
 
@@ -58,6 +65,7 @@ impl Exports {
         for request in self.requests.drain(..) {
             match request {
                 Request::Backup { responder, .. } => responder.fail(error.clone()),
+                Request::File => {}
                 Request::Transfer { to } => receivers.push(to),
             }
         }

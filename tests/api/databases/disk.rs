@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kontiki::blocking::{self, BlockingStateMachine, WriteSnapshot};
 use kontiki::storage::{SnapshotMeta, StorageError};
-use kontiki::{BoxError, Bytes, Command, LogId, NodeId, StateMachine};
+use kontiki::{BoxError, Bytes, Command, LogId, LogTime, Membership, NodeId, StateMachine};
 
 #[derive(Clone, Default)]
 pub(super) struct Database(Arc<Mutex<Disk>>);
@@ -19,6 +19,10 @@ pub(super) struct Disk {
     pub(super) is_full: bool,
     pub(super) hides_size: bool,
     pub(super) captures: u64,
+    /// Whether each membership change adds a byte.
+    pub(super) records_changes: bool,
+    /// Adds a byte when it has passed.
+    pub(super) deadline: Option<LogTime>,
 }
 
 impl Database {
@@ -67,6 +71,26 @@ impl BlockingStateMachine for Database {
             disk.applied = command.log_id;
         }
         Ok(vec![Bytes::new(); commands.len()])
+    }
+
+    fn membership_changed(&mut self, at: LogId, _: &Membership) -> Result<(), BoxError> {
+        let mut disk = self.disk();
+        if disk.records_changes {
+            disk.content.push(b'm');
+            disk.applied = at;
+        }
+        Ok(())
+    }
+
+    fn next_deadline(&mut self) -> Result<Option<LogTime>, BoxError> {
+        Ok(self.disk().deadline)
+    }
+
+    fn expire(&mut self, at: LogId, _: LogTime) -> Result<(), BoxError> {
+        let mut disk = self.disk();
+        disk.content.push(b'e');
+        (disk.applied, disk.deadline) = (at, None);
+        Ok(())
     }
 
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError> {

@@ -25,6 +25,7 @@ use crate::machines::{LIMIT, Machines, SECOND, run};
 
 mod disk;
 mod late_mounts;
+mod restores;
 
 type Image = BTreeMap<(&'static str, String), Vec<u8>>;
 
@@ -322,6 +323,8 @@ fn follower_that_the_majority_needs_gets_the_state_during_a_restoration() {
         let _others =
             (machines.joined(2, &databases[1]).await, machines.joined(3, &databases[2]).await);
         leader.wait_until(LIMIT, |status| status.membership.voters().count() == 3).await.unwrap();
+        // Until its next mark, the leader keeps the log for a server that has received the state.
+        write(&leader, 30).await;
         machines.sim.kill(3);
         write(&leader, 100).await;
         leader.backup(&mut backup).await.unwrap();
@@ -333,7 +336,8 @@ fn follower_that_the_majority_needs_gets_the_state_during_a_restoration() {
         let follower = machines.with(3, &databases[2]).start().await.unwrap();
         machines.pause(LIMIT).await;
         write(&follower, 1).await;
-        assert_eq!(databases[2].content().len(), 101_000);
+        assert_eq!(follower.status().counters.snapshots_installed, 1);
+        assert_eq!(databases[2].content().len(), 131_000);
     });
 }
 
