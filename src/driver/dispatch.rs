@@ -184,7 +184,8 @@ impl Driver {
 
     /// Proposes the commands in the queues, or forwards them to the leader.
     pub(super) fn propose_queued(&mut self) {
-        let Self { turn, commands, log, log_time, machine, snapshots, .. } = self;
+        let Self { turn, commands, leadership, log, log_time, machine, snapshots, .. } = self;
+        leadership.begin_transfer(turn, |turn| log_time.flush(turn));
         if !turn.core.can_propose() {
             return commands.forward(turn);
         }

@@ -24,6 +24,8 @@ impl Driver {
         let reason = self.directory.check_shutdown(&self.turn, reason).await;
         let start = self.turn.env.runtime.now();
         if reason == StopReason::Shutdown {
+            // A leader without a successor continues with this entry after its restart.
+            self.log_time.flush(&mut self.turn);
             self.turn.announce_shutdown().await;
         }
         self.turn.shared.record(EventKind::Stopped(reason.clone()));

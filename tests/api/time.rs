@@ -9,13 +9,14 @@ use std::time::Duration;
 use futures::future::{join_all, select};
 use futures::io::Cursor;
 use kontiki::blocking::{self, BlockingStateMachine, WriteSnapshot};
+use kontiki::host::{Host, Kind};
 use kontiki::runtime::sim::SimProcess;
 use kontiki::runtime::{ByteReader, Runtime as _, Tokio};
 use kontiki::storage::SnapshotMeta;
 use kontiki::transport::Bound;
 use kontiki::{
-    BoxResult, Bytes, Chain, Change, Command, LogId, LogTime, Node, Publish, Raft, Snapshot, State,
-    StateMachine, typed,
+    BoxResult, Bytes, Chain, Change, Command, GroupId, LogId, LogTime, Node, Publish, Raft,
+    Snapshot, State, StateMachine, typed,
 };
 use kontiki_transport_memory::Network;
 use serde::{Deserialize, Serialize};
@@ -94,7 +95,7 @@ fn key_expires_at_the_same_position_on_all_servers() {
     });
 }
 
-/// The long key lets the leader append time only every six minutes.
+/// The long key lets the leader append time only rarely.
 #[test]
 fn time_before_a_command_does_not_count_for_its_key() {
     run(|machines| async move {
@@ -149,6 +150,84 @@ fn new_leader_loses_a_tenth_of_the_remaining_time_at_most() {
         expired(other_than(&nodes, old), "key").await;
         let lasted = machines.sim.elapsed() - began;
         assert!((LIMIT..LIMIT + 9 * SECOND).contains(&lasted), "{lasted:?}");
+    });
+}
+
+/// Returns the time of the state, which a command makes exact.
+async fn passed(node: &Node<Keys>) -> Duration {
+    set(node, "other", MONTH).await.saturating_duration_since(LogTime::ZERO)
+}
+
+const MONTH: Duration = Duration::from_secs(30 * 24 * 3_600);
+
+#[test]
+fn long_deadline_approaches_although_each_leader_fails() {
+    for (term, min_counted) in [(15, 10), (50, 40), (400, 340)] {
+        run(|machines| async move {
+            let mut node = machines.single(Keys::default()).await;
+            set(&node, "key", MONTH).await;
+            for _ in 0..3 {
+                machines.pause(term * SECOND).await;
+                machines.sim.kill(1);
+                node = machines.single(Keys::default()).await;
+            }
+            let passed = passed(&node).await;
+            assert!((3 * min_counted * SECOND..3 * term * SECOND).contains(&passed), "{passed:?}");
+        });
+    }
+}
+
+#[test]
+fn transfer_and_shutdown_lose_no_time() {
+    run(|machines| async move {
+        let nodes = machines.three::<Keys>().await;
+        set(&nodes[0], "key", MONTH).await;
+        machines.pause(5 * SECOND).await;
+        let target = other_than(&nodes, leader(&nodes)).raft();
+        target.transfer_leadership(target.id()).await.unwrap();
+        machines.pause(5 * SECOND).await;
+        let other = other_than(&nodes, leader(&nodes));
+        target.clone().shutdown().await.unwrap();
+        let passed = passed(other).await;
+        assert!((9 * SECOND..11 * SECOND).contains(&passed), "{passed:?}");
+    });
+}
+
+#[test]
+fn shutdown_of_a_single_server_loses_no_time() {
+    run(|machines| async move {
+        let node = machines.single(Keys::default()).await;
+        set(&node, "key", MONTH).await;
+        machines.pause(5 * SECOND).await;
+        node.raft().clone().shutdown().await.unwrap();
+        machines.pause(LIMIT).await;
+        let passed = passed(&machines.single(Keys::default()).await).await;
+        assert!((5 * SECOND..6 * SECOND).contains(&passed), "{passed:?}");
+    });
+}
+
+#[test]
+fn sleeping_group_appends_the_time_rarely() {
+    run(|machines| async move {
+        let start = async || {
+            let transport = Bound::new(machines.network.endpoint("a"), "a");
+            let host = Host::builder(machines.sim.process(1)).transport(transport).data_dir("data");
+            let host = host.kind(Kind::new("keys", |_| Keys::default())).single_server();
+            let host = host.start().await.unwrap();
+            host.ready(LIMIT).await.unwrap();
+            host
+        };
+        let host = start().await;
+        host.create(GroupId(1), "keys").await.unwrap();
+        let node = host.node::<Keys>(GroupId(1)).unwrap();
+        set(&node, "key", MONTH).await;
+        machines.pause(7 * LIMIT).await;
+        let last = node.status().last;
+        machines.pause(5 * LIMIT).await;
+        assert!(node.status().is_asleep && node.status().last == last);
+        machines.sim.kill(1);
+        let passed = passed(&start().await.node(GroupId(1)).unwrap()).await;
+        assert!(passed > 6 * LIMIT, "{passed:?}");
     });
 }
 

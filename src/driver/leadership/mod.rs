@@ -36,6 +36,8 @@ struct PendingTransfer {
     trigger: Trigger,
     /// The time until which this server waits for a new leader after it has stepped down.
     deadline: Instant,
+    /// Whether the core knows the transfer. It appends nothing from then on.
+    has_begun: bool,
 }
 
 impl Leadership {
@@ -126,9 +128,20 @@ impl Leadership {
     fn start(&mut self, turn: &mut Turn, target: NodeId, trigger: Trigger, deadline: Instant) {
         // After this leader has stepped down, a new one should be elected soon.
         let deadline = deadline.min(turn.now + 3 * turn.env.config.election_timeout);
-        self.transfer = Some(PendingTransfer { target, trigger, deadline });
-        turn.reporter.transfer_started(target, turn.core.term());
-        turn.core.handle_transfer(target.raft_id());
+        self.transfer = Some(PendingTransfer { target, trigger, deadline, has_begun: false });
+    }
+
+    /// Passes a transfer of this turn to the core. `before` may append the last entries.
+    pub(super) fn begin_transfer(&mut self, turn: &mut Turn, before: impl FnOnce(&mut Turn)) {
+        let Some(transfer) = self.transfer.as_mut().filter(|one| !one.has_begun) else { return };
+        transfer.has_begun = true;
+        // A later message of this turn may have ended the leadership. The engine of a follower
+        // would forward the transfer to the new leader.
+        if turn.core.is_leader() {
+            before(turn);
+            turn.reporter.transfer_started(transfer.target, turn.core.term());
+            turn.core.handle_transfer(transfer.target.raft_id());
+        }
     }
 
     /// Responds to the caller of a transfer that has ended, or continues with the removal of this
@@ -157,7 +170,7 @@ impl Leadership {
 
     /// Returns the purpose and the result of a transfer that has ended.
     fn take_ended(&mut self, now: Instant, core: &Core) -> Option<(Trigger, TransferResult)> {
-        let transfer = self.transfer.as_ref()?;
+        let transfer = self.transfer.as_ref().filter(|one| one.has_begun)?;
         let result = if core.is_leader() {
             match core.transfer_target() {
                 Some(_) => return None,

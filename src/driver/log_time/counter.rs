@@ -9,6 +9,8 @@ pub(super) struct Counter {
     interval: Option<Duration>,
     /// The time up to which this leader has counted.
     counted: Option<Instant>,
+    /// The sum of the steps since this leader has begun to count.
+    appended: Duration,
 }
 
 impl Counter {
@@ -21,7 +23,7 @@ impl Counter {
 
     /// Drops the time since the last entry.
     pub(super) fn stop(&mut self) {
-        self.counted = None;
+        (self.counted, self.appended) = (None, Duration::ZERO);
     }
 
     /// Returns the time since the last entry. Begins to count if there was none.
@@ -38,13 +40,20 @@ impl Counter {
         }
         self.counted = Some(now);
         // The clock may have jumped, for example because the machine was suspended.
-        Some(elapsed.min(2 * interval))
+        let step = elapsed.min(2 * interval);
+        self.appended = self.appended.saturating_add(step);
+        Some(step)
     }
 
     /// Returns the time until [`take_after`](Self::take_after) returns a step.
     pub(super) fn time_to(&self, now: Instant, after: Duration) -> Option<Duration> {
         let elapsed = self.counted.map(|counted| now.saturating_duration_since(counted));
         Some(self.interval?.min(after).saturating_sub(elapsed.unwrap_or_default()))
+    }
+
+    /// Returns the time that this leader has appended since it has begun to count.
+    pub(super) fn appended(&self) -> Duration {
+        self.appended
     }
 
     pub(super) fn is_counting(&self) -> bool {

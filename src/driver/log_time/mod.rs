@@ -17,6 +17,7 @@ use super::internal_entry::InternalEntry;
 use super::messages::AppliedEntries;
 use super::turn::Turn;
 use crate::common::version::Version;
+use crate::storage::EntryKind;
 
 /// Decides when the leader appends time.
 #[derive(Debug, Default)]
@@ -42,7 +43,7 @@ impl LogClock {
         let first_warning = || turn.now + turn.env.config.request_timeout;
         self.warn_at = is_waiting.then(|| self.warn_at.unwrap_or_else(first_warning));
         let min = MIN_INTERVAL.max(turn.env.config.tick);
-        self.state.plan(remaining.map(|remaining| (remaining / STEPS).max(min)));
+        self.state.plan(remaining.map(|remaining| (remaining / STEPS).min(MAX_ASLEEP).max(min)));
         self.remaining = remaining.unwrap_or_default();
         if remaining.is_some() && turn.core.can_serve() {
             self.state.elapsed(turn.now);
@@ -67,7 +68,7 @@ impl LogClock {
         let is_calling = turn.core.applied().index < self.last_call;
         if !is_calling
             && !is_uploading
-            && let Some(step) = self.state.take_after(turn.now, self.remaining)
+            && let Some(step) = self.state.take_after(turn.now, self.max_wait(MAX_AWAKE))
         {
             turn.append_internal(&InternalEntry::AdvanceStateTime { step, may_expire: true });
             self.last_call = turn.core.last().index;
@@ -82,22 +83,49 @@ impl LogClock {
         Some(InternalEntry::AdvanceStateTime { step, may_expire: false }.encode())
     }
 
+    /// Appends the time since the last entry, because this leader is about to transfer its
+    /// leadership or to shut down. The next leader would not know this time.
+    ///
+    /// No deadline becomes early: the entry only precedes commands that arrive after this time.
+    pub(super) fn flush(&mut self, turn: &mut Turn) {
+        if turn.core.can_propose()
+            && let Some(entry) = self.before_commands(turn)
+        {
+            let _ = turn.core.handle_proposal(EntryKind::System, vec![entry]);
+        }
+    }
+
     pub(super) fn handle_leader_change(&mut self) {
         self.sessions.stop();
         self.state.stop();
         self.last_call = 0;
     }
 
-    /// Returns the time until the next entry is due, if there is one.
+    /// Returns the time until the next entry of a sleeping leader is due, if there is one.
     pub(super) fn time_to_entry(&self, now: Instant) -> Option<Duration> {
         let sessions = self.sessions.time_to(now, Duration::MAX);
-        sessions.into_iter().chain(self.state.time_to(now, self.remaining)).min()
+        sessions.into_iter().chain(self.state.time_to(now, self.max_wait(MAX_ASLEEP))).min()
+    }
+
+    /// Returns the longest time between the last entry for the state and the next one.
+    ///
+    /// A leader that fails loses the time since its last entry. If each leader failed before its
+    /// first entry, the clock would stop for good. A new leader therefore appends the time soon,
+    /// and then doubles the pause up to `limit`, so it loses at most half of a longer term.
+    fn max_wait(&self, limit: Duration) -> Duration {
+        self.state.appended().clamp(FIRST_INTERVAL, limit).min(self.remaining)
     }
 }
 
 /// The interval between two entries is this part of the time until the deadline. A new leader does
 /// not know the time since the last one, so the deadline is late by as much.
 const STEPS: u32 = 10;
-/// The minimum of this interval. `docs/guide/time.md` contains both numbers.
+/// The minimum of this interval. `docs/guide/time.md` contains this number and the others here.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum of this interval when a leader begins to count.
+const FIRST_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum of this interval while the leader is awake.
+const MAX_AWAKE: Duration = Duration::from_secs(60);
+/// The maximum of this interval while the group sleeps. Each entry wakes all its replicas.
+const MAX_ASLEEP: Duration = Duration::from_secs(3600);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
