@@ -72,6 +72,13 @@ impl InternalEntry {
         [&Self::Cancel { upload: None }.encode()[..], b"skipped"].concat().into()
     }
 
+    /// Returns the beginning of an uploaded state that has no sessions.
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) fn no_sessions() -> Vec<u8> {
+        let sessions = super::sessions::table::SessionTable::default().encode();
+        [&(sessions.len() as u64).to_le_bytes()[..], &sessions].concat()
+    }
+
     /// Returns `None` for an invalid entry, which has no effect on any server.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         let entry = read(&mut bytes).ok()?;

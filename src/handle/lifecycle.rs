@@ -240,6 +240,16 @@ impl Raft {
         let _ = self.shared().calls.push(Call::Wake);
     }
 
+    /// Proposes an internal entry, and waits until this server has applied it.
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) async fn propose_internal(
+        &self,
+        entry: &driver::InternalEntry,
+    ) -> Result<crate::Applied, crate::ProposeError> {
+        let response = self.send_entry(crate::storage::EntryKind::System, entry.encode(), false)?;
+        response.await.unwrap_or(Err(crate::ProposeError::Unknown))
+    }
+
     /// Returns the reason why the node has stopped. Returns [`StopReason::Shutdown`] if the runtime
     /// has dropped its task.
     pub(super) fn stop_reason(&self) -> StopReason {

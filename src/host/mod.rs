@@ -16,6 +16,7 @@ use std::time::Duration;
 #[cfg(feature = "backup")]
 mod backup;
 mod builder;
+mod cancel_move;
 mod catalog;
 #[cfg(feature = "metrics")]
 mod gauges;

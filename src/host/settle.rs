@@ -13,6 +13,8 @@ use crate::results::status::Status;
 /// The next step of a leader.
 #[derive(Debug, PartialEq)]
 enum NextStep {
+    /// Returns to the replicas that the group is leaving.
+    CancelMove,
     Change(Vec<Member>),
     /// Keeps only these replicas in the catalog.
     GiveUp(Vec<PlannedReplica>),
@@ -32,8 +34,10 @@ impl SharedHost {
         raft: &Raft,
     ) {
         let (is_removed, lost) = (self.is_removed(), self.lost_servers());
+        let is_stranded = !is_removed && self.is_stranded(group, raft.id());
         let must_settle = raft.with_status(|status| {
-            status.can_serve && next_step(status, group, is_removed, &lost).is_some()
+            status.can_serve
+                && (is_stranded || next_step(status, group, is_removed, &lost).is_some())
         });
         if must_settle && !self.is_stopping() && lock(&self.settling).insert(raft.id()) {
             let task = Arc::clone(self).settle(number, raft.clone());
@@ -48,10 +52,14 @@ impl SharedHost {
             let status = raft.status();
             let Some(group) = self.find(number).filter(|_| status.can_serve) else { break };
             let (is_removed, lost) = (self.is_removed(), self.lost_servers());
-            let Some(step) = next_step(&status, &group, is_removed, &lost) else { break };
+            let step = match !is_removed && self.is_stranded(&group, raft.id()) {
+                true => Some(NextStep::CancelMove),
+                false => next_step(&status, &group, is_removed, &lost),
+            };
+            let Some(step) = step else { break };
             // After an error, the next attempt begins with the current state.
             let is_done = match step {
-                NextStep::Change(_) | NextStep::GiveUp(_) => {
+                NextStep::CancelMove | NextStep::Change(_) | NextStep::GiveUp(_) => {
                     self.change_members(number, &raft, &status).await
                 }
                 NextStep::Report => {
@@ -81,6 +89,9 @@ impl SharedHost {
             return false;
         }
         let Some(group) = self.find(number) else { return true };
+        if self.is_stranded(&group, raft.id()) {
+            return self.cancel_move(number, &group, &status.membership).await;
+        }
         let members = match next_step(status, &group, false, &self.lost_servers()) {
             Some(NextStep::Change(members)) => members,
             Some(NextStep::GiveUp(replicas)) => {
@@ -106,12 +117,11 @@ impl SharedHost {
         let mut replicas = group.replicas.clone();
         replicas.retain(|replica| members.removal(replica.id).is_none());
         if replicas.is_empty() {
-            // The group was moving to other servers, and cannot return to those that it leaves.
-            let mut servers = self.member_ids();
-            let failed = self.failed_servers(&servers);
-            let is_used = |server: &NodeId| group.members().any(|one| one.server == *server);
-            servers.retain(|server| !is_used(server) && !failed.contains(server));
-            let Some(&server) = servers.first() else { return false };
+            // The group was moving to other servers. Without a free one, it would keep a single
+            // replica, and stay unsettled for good.
+            let Some(server) = self.free_server(group) else {
+                return self.cancel_move(number, group, members).await;
+            };
             replicas.push(PlannedReplica { id: self.new_id(), server });
         }
         self.keep_only(number, group, replicas).await

@@ -63,6 +63,8 @@ pub(super) struct SharedHost {
     pub(super) is_executing: AtomicBool,
     /// Whether this server is reporting deleted replicas to the catalog.
     pub(super) is_reporting: AtomicBool,
+    /// Whether this server is replacing the catalog, to cancel a move.
+    pub(super) is_replacing: AtomicBool,
 }
 
 /// Deletes the data that the state machine of a replica has stored itself.
@@ -145,6 +147,7 @@ impl SharedHost {
             waiting: Waiting::default(),
             is_executing: AtomicBool::new(false),
             is_reporting: AtomicBool::new(false),
+            is_replacing: AtomicBool::new(false),
         }
     }
 

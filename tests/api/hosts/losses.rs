@@ -115,6 +115,62 @@ fn recover_one_group(servers: &'static [usize]) {
     });
 }
 
+/// The group moves from the servers 1, 4 and 5 to the servers 2 and 3, which have received its
+/// state. Server 6 keeps the move from ending. The recovery removes both new replicas from the
+/// group, and each remaining server still has one in the catalog.
+#[test]
+fn group_that_is_recovered_while_it_moves_settles_without_a_free_server() {
+    run(|machines| async move {
+        let mut hosts = machines.start_all(6).await;
+        machines.until(|| hosts[0].raft().status().membership.voters().count() == 6).await;
+        let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
+        for id in &ids[3..] {
+            hosts[0].raft().change_membership(Change::Demote(*id)).await.unwrap();
+        }
+        hosts[0].create_on(GroupId(8), "journal", &ids[..3]).await.unwrap();
+        hosts[0].create_on(GroupId(9), "journal", &[ids[0], ids[3], ids[4]]).await.unwrap();
+        write(&hosts[0], 9, "before").await;
+        machines.sim.kill(6);
+        hosts[0].place(GroupId(9), &[ids[1], ids[2], ids[5]]).await.unwrap_err();
+        [4, 5].into_iter().for_each(|n| machines.sim.kill(n));
+        for id in &ids[3..] {
+            hosts[0].raft().change_membership(Change::Remove(*id)).await.unwrap();
+        }
+        let data = stop(&machines, 1, hosts.remove(0)).await;
+        data.group(GroupId(9)).await.unwrap().recover(ClusterId::from_random(7, 7)).await.unwrap();
+        data.close().await;
+
+        let host = machines.start(1).await;
+        assert_eq!(write(&host, 9, "after").await, 2);
+        machines.until(|| status(&host, 9).is_settled && status(&host, 9).servers.len() == 3).await;
+        assert_eq!(lines(&hosts[0], 9).await, ["before", "after"]);
+        assert_eq!(write(&hosts[1], 8, "other").await, 1);
+        hosts[0].create(GroupId(10), "journal").await.unwrap();
+    });
+}
+
+#[test]
+fn groups_return_if_their_new_server_is_removed_and_none_is_free() {
+    run(|machines| async move {
+        let hosts = machines.start_all(3).await;
+        let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
+        for group in 1..=4 {
+            let servers = if group < 3 { [ids[0], ids[1]] } else { [ids[1], ids[0]] };
+            hosts[0].create_on(GroupId(group), "journal", &servers).await.unwrap();
+            write(&hosts[0], group, "before").await;
+        }
+        machines.kill(3, ids[2], &hosts[..2]).await;
+        for group in 1..=4 {
+            hosts[0].place(GroupId(group), &ids[2..]).await.unwrap_err();
+        }
+        hosts[0].raft().change_membership(Change::Remove(ids[2])).await.unwrap();
+        machines.until(|| (1..=4).all(|group| status(&hosts[0], group).is_settled)).await;
+        for group in 1..=4 {
+            assert_eq!(write(&hosts[1], group, "after").await, 2);
+        }
+    });
+}
+
 /// Copies a directory from the disk of one machine to that of another one.
 async fn copy(machines: &Machines, from: u64, to: u64, directory: &str) {
     let files = |n| machines.sim.process(n).directory(Path::new(directory)).unwrap();
