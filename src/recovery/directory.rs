@@ -5,11 +5,10 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::join_again::lock_stores;
 use super::{RecoveryError, StoppedLog, StoppedServer};
-use crate::runtime::{OsFiles, Owner};
-use crate::storage::{
-    DataDir, LOG, REPLACED, SNAPSHOTS, StorageError, lock_directory, open_for_tool,
-};
+use crate::runtime::{Files, OsFiles};
+use crate::storage::{DataDir, LOG, SNAPSHOTS, StorageError, open_for_tool};
 
 /// Opens the [data directory](crate::Builder::data_dir) of a server that is not running. Repairs an
 /// incomplete last write, as a start of the server would. If an administrator calls this, new files
@@ -60,35 +59,28 @@ pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
 /// that directory. The server can then join any cluster under a new id, or form one. The old data
 /// that [`join_again`](super::join_again()) has kept moves, too.
 ///
+/// After a crash, the next call or the next start of the server completes the move.
+///
 /// # Errors
 ///
 /// Returns [`StorageError::Busy`] if the server is running. See [`RecoveryError`] for the other
 /// errors.
 pub async fn move_aside(data_dir: impl AsRef<Path>) -> Result<PathBuf, RecoveryError> {
-    let data_dir = data_dir.as_ref();
-    let directory = DataDir::new(data_dir, |path| Ok(Arc::new(OsFiles::new(path)?) as _))?;
-    directory.finish_moves().await?;
-    let stores: Vec<&str> =
-        [LOG, SNAPSHOTS].into_iter().filter(|name| data_dir.join(name).is_dir()).collect();
-    let mut existing = stores.clone();
-    existing.extend(directory.has_old_data().await?.then_some(REPLACED));
-    if existing.is_empty() {
+    let open = |path: &Path| Ok(Arc::new(OsFiles::new(path)?.keep_owner()?) as Arc<dyn Files>);
+    archive(&DataDir::new(data_dir.as_ref(), open)?).await
+}
+
+async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
+    let is_interrupted = directory.is_archiving().await?;
+    if !is_interrupted {
+        directory.finish_moves().await?;
+    }
+    let has_stores = directory.has(LOG).await? || directory.has(SNAPSHOTS).await?;
+    if !is_interrupted && !has_stores && !directory.has_old_data().await? {
         return Err(RecoveryError::Uninitialized);
     }
-    for name in stores {
-        let files = OsFiles::new(data_dir.join(name)).and_then(OsFiles::keep_owner);
-        let files = files.map_err(StorageError::io("opening the old data"))?;
-        lock_directory(&files, "locking the old data").await?;
-    }
-    let mut all = (1..).map(|number| data_dir.join(format!("old-{number}")));
-    let old = all.find(|old| !old.exists()).expect("there is always a free number");
-    let move_all = || {
-        fs::create_dir(&old)?;
-        Owner::of(data_dir)?.give(&old)?;
-        existing.iter().try_for_each(|name| fs::rename(data_dir.join(name), old.join(name)))
-    };
-    move_all().map_err(StorageError::io("moving the old data"))?;
-    Ok(old)
+    let _locks = lock_stores(directory).await?;
+    Ok(directory.archive_all().await?)
 }
 
 /// The beginning of each segment of a log that several groups share: the marker and the version.
@@ -97,7 +89,10 @@ const SHARED: &[u8; 12] = b"kontiki\0\x02\0\0\0";
 #[cfg(test)]
 #[cfg(all(unix, feature = "backup"))]
 mod tests {
+    use std::future::poll_fn;
     use std::os::unix::fs::{MetadataExt as _, chown};
+    use std::pin::pin;
+    use std::sync::Mutex;
     use std::time::SystemTime;
 
     use futures::io::Cursor;
@@ -105,6 +100,7 @@ mod tests {
     use super::*;
     use crate::backup::{RestoreError, archive};
     use crate::common::id::{ClusterId, LogId};
+    use crate::common::lock::lock;
     use crate::membership::{Member, Membership};
     use crate::recovery::restore_directory;
     use crate::runtime::sim::Sim;
@@ -155,6 +151,55 @@ mod tests {
             check(9, "move_aside");
         });
     }
+
+    /// A crash has left the snapshots in the intermediate folder, and the log in its place.
+    #[test]
+    fn interrupted_move_is_completed_in_one_folder() {
+        for is_start in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            let data = directory.path();
+            fs::create_dir_all(data.join("old.moving").join(SNAPSHOTS)).unwrap();
+            fs::create_dir(data.join(LOG)).unwrap();
+            futures::executor::block_on(async {
+                match is_start {
+                    true => data_dir(data, |_| {}).finish_moves().await.unwrap(),
+                    false => assert_eq!(move_aside(data).await.unwrap(), data.join("old-1")),
+                }
+            });
+            assert_eq!(fs::read_dir(data).unwrap().count(), 1);
+            assert!([LOG, SNAPSHOTS].iter().all(|name| data.join("old-1").join(name).is_dir()));
+        }
+    }
+
+    fn data_dir(path: &Path, opened: impl Fn(&Arc<dyn Files>) + Send + Sync + 'static) -> DataDir {
+        let open = move |path: &Path| {
+            let files = Arc::new(OsFiles::new(path)?) as Arc<dyn Files>;
+            opened(&files);
+            Ok(files)
+        };
+        DataDir::new(path, open).unwrap()
+    }
+
+    /// A supervisor may start the server at any moment.
+    #[test]
+    fn stores_stay_locked_until_they_have_moved() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        [LOG, SNAPSHOTS].iter().for_each(|name| fs::create_dir(data.join(name)).unwrap());
+        let handles = Arc::new(Mutex::new(Vec::new()));
+        let opened = Arc::clone(&handles);
+        let directory = data_dir(data, move |files| lock(&opened).push(Arc::downgrade(files)));
+        let mut moving = pin!(archive(&directory));
+        let watched = poll_fn(|cx| {
+            if data.join("old.moving").exists() || data.join("old-1").exists() {
+                let open = lock(&handles).iter().filter(|files| files.strong_count() > 0).count();
+                assert_eq!(open, 2, "a lock ends with its handle");
+            }
+            moving.as_mut().poll(cx)
+        });
+        futures::executor::block_on(watched).unwrap();
+    }
+
     /// The tools for a single group must not change the data of many.
     #[test]
     fn data_of_a_host_is_rejected() {

@@ -73,16 +73,9 @@ pub(crate) async fn former_cluster(directory: &DataDir) -> Result<Option<Cluster
     Ok(stored.map(|stored| stored.cluster))
 }
 
-async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
-    if directory.is_kept().await? {
-        return Err(RecoveryError::Kept);
-    }
-    directory.finish_moves().await?;
-    let former = former_cluster(directory).await?;
-    if !directory.has(LOG).await? {
-        return former.map(drop).ok_or(RecoveryError::Uninitialized);
-    }
-    let current = StoredLog::read(directory.files(LOG)?).await?;
+/// Locks the existing stores until the result is dropped. Otherwise, a supervisor could start the
+/// server, and its stores would move while it writes to them.
+pub(super) async fn lock_stores(directory: &DataDir) -> Result<Vec<Arc<dyn Files>>, StorageError> {
     let mut locks = Vec::new();
     for store in [LOG, SNAPSHOTS] {
         if directory.has(store).await? {
@@ -95,6 +88,20 @@ async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
         // A directory with an open file cannot be moved there.
         locks.clear();
     }
+    Ok(locks)
+}
+
+async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
+    if directory.is_kept().await? {
+        return Err(RecoveryError::Kept);
+    }
+    directory.finish_moves().await?;
+    let former = former_cluster(directory).await?;
+    if !directory.has(LOG).await? {
+        return former.map(drop).ok_or(RecoveryError::Uninitialized);
+    }
+    let current = StoredLog::read(directory.files(LOG)?).await?;
+    let _locks = lock_stores(directory).await?;
     let Some(current) = current else {
         // Snapshots without a log may be all that is left.
         return former.map(drop).ok_or(RecoveryError::Uninitialized);

@@ -49,8 +49,6 @@ pub use self::files::{FileId, FileOp, FileSystem, Files, OpenMode};
 pub(crate) use self::net::{Adapted, StreamAdapter};
 pub use self::net::{BoxStream, ByteReader, FailedStream, Listener, Net, Stream, boxed_stream};
 #[cfg(feature = "storage-file")]
-pub(crate) use self::os_directory::Owner;
-#[cfg(feature = "storage-file")]
 pub use self::os_files::OsFiles;
 #[cfg(feature = "storage-file")]
 pub(crate) use self::os_files::is_disk_full;

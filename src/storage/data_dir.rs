@@ -102,11 +102,23 @@ impl DataDir {
 
     /// Gives the folder [`REPLACED`] a name under which only an operator deletes it.
     pub(crate) async fn archive_old_data(&self) -> Result<(), StorageError> {
-        let mut number = 1_u64;
-        while self.has(format!("old-{number}")).await? {
-            number += 1;
+        self.rename(REPLACED, self.archive_name().await?).await
+    }
+
+    /// Moves both stores and the folder [`REPLACED`] to a new folder that only an operator deletes.
+    /// Returns its path.
+    pub(crate) async fn archive_all(&self) -> Result<PathBuf, StorageError> {
+        if self.has_old_data().await? {
+            self.rename(REPLACED, Path::new(ARCHIVING).join(REPLACED)).await?;
         }
-        self.rename(REPLACED, format!("old-{number}")).await
+        let name = self.archive_name().await?;
+        self.move_stores(ARCHIVING, &name).await?;
+        Ok(self.path.join(name))
+    }
+
+    /// Returns whether a crash has interrupted [`archive_all`](Self::archive_all).
+    pub(crate) async fn is_archiving(&self) -> Result<bool, StorageError> {
+        self.has(ARCHIVING).await
     }
 
     /// Completes the operations that a crash has interrupted. Call this before the stores are
@@ -119,7 +131,18 @@ impl DataDir {
         if self.has(DISCARDING).await? {
             self.discard_stores().await?;
         }
+        if self.is_archiving().await? {
+            self.archive_all().await?;
+        }
         Ok(())
+    }
+
+    async fn archive_name(&self) -> Result<String, StorageError> {
+        let mut number = 1_u64;
+        while self.has(format!("old-{number}")).await? {
+            number += 1;
+        }
+        Ok(format!("old-{number}"))
     }
 
     async fn move_stores(&self, through: &str, to: &str) -> Result<(), StorageError> {
@@ -168,4 +191,6 @@ const MOVING: &str = "replaced.moving";
 /// Becomes [`DELETING`] when it has both stores.
 const DISCARDING: &str = "replaced.discarding";
 const DELETING: &str = "replaced.deleting";
+/// Becomes `old-N` when it has all data.
+const ARCHIVING: &str = "old.moving";
 const KEEP: &str = "keep";
