@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, NodeId};
 use crate::membership::Cluster;
+use crate::runtime::BoxFuture;
 use crate::storage::{DataDir, StorageError};
 
 /// The surroundings of a node. One that is started from its [`Parts`](crate::Parts) has none.
@@ -33,6 +34,12 @@ pub(crate) trait Groups: Send + Sync {
 
     /// Returns whether all groups are settled with as many replicas as they can have.
     fn are_complete(&self) -> bool;
+
+    /// Lets the application delete its own data of the replicas in the folder `replaced`.
+    fn delete_old_replicas(
+        self: Arc<Self>,
+        directory: Arc<DataDir>,
+    ) -> BoxFuture<'static, Result<(), StorageError>>;
 }
 
 impl Site {

@@ -109,6 +109,9 @@ impl HostBuilder {
     /// Sets a function that deletes the data that the state machine of a replica has stored itself;
     /// see [`Kind::state_machine`]. The replica has left its group, and its node has stopped. After
     /// a crash, the function is called again.
+    ///
+    /// A host that has [joined again](crate::recovery::join_again()) also calls it for its old
+    /// replicas, before it deletes their logs.
     #[must_use]
     pub fn on_deleted(mut self, delete: impl Fn(NodeId) + Send + Sync + 'static) -> Self {
         self.on_deleted = Arc::new(delete);

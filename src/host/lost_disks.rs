@@ -1,5 +1,7 @@
 //! Tells the node of the catalog whether the groups permit the next step after a lost disk.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::catalog::{GroupPlan, PlannedReplica};
@@ -7,6 +9,10 @@ use super::shared::SharedHost;
 use crate::common::id::NodeId;
 use crate::driver::Groups;
 use crate::membership::LostDiskStep::GroupsNeedIt;
+use crate::runtime::BoxFuture;
+use crate::state::machine::BoxError;
+use crate::storage::shared::SharedLog;
+use crate::storage::{DataDir, LOG, REPLACED, StorageError};
 
 impl Groups for SharedHost {
     fn are_settled(&self) -> bool {
@@ -38,6 +44,28 @@ impl Groups for SharedHost {
         let servers = self.member_ids().len();
         self.are_settled()
             && self.all_groups(|group| group.replicas.len() >= group.size.min(servers))
+    }
+
+    /// The catalog never discards these replicas for the present id of this server. Their ids are
+    /// not used again, and the groups are complete, so nothing needs their data.
+    fn delete_old_replicas(
+        self: Arc<Self>,
+        directory: Arc<DataDir>,
+    ) -> BoxFuture<'static, Result<(), StorageError>> {
+        Box::pin(async move {
+            if !directory.has_old_data().await? {
+                return Ok(());
+            }
+            let files = directory.files(Path::new(REPLACED).join(LOG))?;
+            let (old, current) = (SharedLog::read_keys(files).await?, self.stores.keys());
+            // An operator may have put a copy of the current log there.
+            let unused = old.into_iter().filter(|key| !current.contains(key));
+            for replica in unused.filter_map(|key| key.replica()) {
+                let deleted = self.delete_state(replica).await;
+                deleted.map_err(|reason| StorageError::Other(BoxError::from(reason).into()))?;
+            }
+            Ok(())
+        })
     }
 }
 

@@ -164,6 +164,12 @@ impl SharedHost {
 
     /// Deletes the data of the program and then that of the library.
     async fn erase(&self, replica: NodeId) -> Result<(), String> {
+        self.delete_state(replica).await?;
+        self.stores.remove(replica).await.map_err(|error| Chain(&error).to_string())
+    }
+
+    /// Lets the application delete what the state machine of a replica has stored itself.
+    pub(super) async fn delete_state(&self, replica: NodeId) -> Result<(), String> {
         let (on_deleted, (sender, result)) = (Arc::clone(&self.on_deleted), oneshot::channel());
         let delete = move || {
             let deleted = catch_unwind(AssertUnwindSafe(|| on_deleted(replica)));
@@ -171,8 +177,7 @@ impl SharedHost {
         };
         self.runtime.spawn_blocking(Box::new(delete)).await;
         // The thread may have ended with the runtime.
-        result.await.unwrap_or_else(|_| Err("it was interrupted".to_owned()))?;
-        self.stores.remove(replica).await.map_err(|error| Chain(&error).to_string())
+        result.await.unwrap_or_else(|_| Err("it was interrupted".to_owned()))
     }
 }
 

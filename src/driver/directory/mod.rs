@@ -1,7 +1,7 @@
 //! Watches the data directory. The node stops if another directory has taken the place of its log,
 //! and deletes the old data of a server that has joined again.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
@@ -10,6 +10,7 @@ use futures::future::{Either, select};
 use super::jobs::spawn_job;
 use super::messages::JobDone;
 use super::report::reporter::Source;
+use super::site::Groups;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::error::StopReason;
@@ -53,7 +54,8 @@ impl Directory {
             self.old_data = OldData::Kept(turn.now + INTERVAL);
             if let Some(directory) = turn.env.site.data_dir.clone().filter(|_| is_back(turn)) {
                 self.old_data = OldData::Deleting;
-                let deletion = delete_old_data(directory, self.log.clone());
+                let groups = turn.env.site.groups.as_ref().and_then(|it| it.get().cloned());
+                let deletion = delete_old_data(directory, self.log.clone(), groups);
                 spawn_job(&*turn.env.runtime, &turn.shared, deletion.map(JobDone::OldDataDeleted));
             }
         }
@@ -139,6 +141,7 @@ fn is_back(turn: &Turn) -> bool {
 async fn delete_old_data(
     directory: Arc<DataDir>,
     log: Option<Arc<dyn Files>>,
+    groups: Option<Weak<dyn Groups>>,
 ) -> Result<bool, StorageError> {
     // The path may lead to the old data of another disk now.
     if let Some(log) = log
@@ -148,6 +151,11 @@ async fn delete_old_data(
     }
     if directory.is_kept().await? {
         return Ok(false);
+    }
+    // Only the old log knows the ids of the old replicas, so it is deleted after their databases.
+    if let Some(groups) = groups {
+        let Some(groups) = groups.upgrade() else { return Ok(false) };
+        groups.delete_old_replicas(Arc::clone(&directory)).await?;
     }
     directory.delete_old_data().await.map(|()| true)
 }

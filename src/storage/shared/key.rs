@@ -15,6 +15,11 @@ impl LogKey {
     /// The replica that stores which groups exist.
     pub(crate) const CATALOG: Self = Self([0; 16]);
 
+    /// Returns the id of the replica, or `None` for the catalog.
+    pub(crate) fn replica(self) -> Option<NodeId> {
+        NodeId::from_bytes(self.0).ok()
+    }
+
     /// Parses the form in which keys are printed.
     #[cfg(test)]
     pub(super) fn parse(text: &str) -> Option<Self> {

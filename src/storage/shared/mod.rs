@@ -96,6 +96,13 @@ impl SharedLog {
         logs.open(key).recover().await
     }
 
+    /// Locks a directory that has segments, and returns its [`keys`](Self::keys).
+    pub(crate) async fn read_keys(files: Arc<dyn Files>) -> Result<Vec<LogKey>, StorageError> {
+        lock_directory(&*files, "opening the log's directory").await?;
+        let (_segments, logs, _) = recovery::open(files, FileStoreConfig::default(), 1).await?;
+        Ok(logs.keys())
+    }
+
     /// Returns the keys of all logs that contain something.
     pub(crate) fn keys(&self) -> Vec<LogKey> {
         lock(&self.state).as_ref().map_or_else(Vec::new, |open| open.logs.keys())

@@ -1,9 +1,11 @@
 //! Servers with many groups that lose their disks.
 
+use std::sync::{Arc, Mutex};
+
 use futures::future::join_all;
-use kontiki::host::Kind;
+use kontiki::host::{HostBuilder, Kind};
 use kontiki::transport::Bound;
-use kontiki::{Change, GroupId, Host, LostDiskStep};
+use kontiki::{Change, GroupId, Host, LostDiskStep, recovery};
 
 use super::{WAIT, steps, votes};
 use crate::harness::{Journal, address};
@@ -13,10 +15,14 @@ const GROUP: GroupId = GroupId(1);
 
 impl Machines {
     async fn one_host(&self, n: u64) -> Host {
+        self.listed_host(n).start().await.unwrap()
+    }
+
+    fn listed_host(&self, n: u64) -> HostBuilder {
         let transport = Bound::new(self.network.endpoint(address(n)), address(n));
         let host = Host::builder(self.sim.process(n)).data_dir("data").transport(transport);
         let host = host.kind(Kind::new("journal", |_| Journal::default()));
-        host.cluster((1..=4).map(address)).start().await.unwrap()
+        host.cluster((1..=4).map(address))
     }
 
     /// Starts four hosts, with a group on the first `replicas` of them.
@@ -116,5 +122,25 @@ fn move_to_a_lost_learner_is_given_up() {
         machines.pause(LIMIT).await;
         let group = &new.groups()[0];
         assert!(group.is_settled && group.servers.len() == 3, "{group:?}");
+    });
+}
+
+#[test]
+fn host_that_joins_again_deletes_the_states_of_its_old_replicas() {
+    run(|machines| async move {
+        let hosts = machines.four_hosts(3).await;
+        let replica = hosts[2].group(GROUP).unwrap().id();
+        machines.sim.kill(3);
+        machines.pause(5 * SECOND).await;
+        hosts[0].raft().change_membership(Change::Remove(hosts[2].raft().id())).await.unwrap();
+        recovery::join_again_on(machines.sim.process(3), "data").await.unwrap();
+        let deleted = Arc::new(Mutex::new(Vec::new()));
+        let list = Arc::clone(&deleted);
+        let builder = machines.listed_host(3).on_deleted(move |id| list.lock().unwrap().push(id));
+        let host = builder.start().await.unwrap();
+        assert_eq!(steps(host.raft()), [LostDiskStep::KeepsOldData]);
+        assert_eq!(*deleted.lock().unwrap(), []);
+        host.raft().wait_until(LIMIT, |status| status.lost_disks.is_empty()).await.unwrap();
+        assert_eq!(*deleted.lock().unwrap(), [replica]);
     });
 }
