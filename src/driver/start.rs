@@ -37,6 +37,7 @@ use crate::core::{Core, HeadStart, Start, check_split_brain, committed_membershi
 use crate::error::Removed;
 use crate::format_0;
 use crate::membership::Membership;
+use crate::results::database::RESET;
 use crate::results::operations::StartError;
 use crate::results::status::{Counters, RaftRole, Status};
 use crate::runtime::Files;
@@ -233,9 +234,8 @@ async fn identify(parts: &mut Parts, recovered: &Recovered) -> Result<Identity, 
     // Snapshots of another cluster must not become the state of this one. They may also be all that
     // is left of the data, so they are not deleted.
     if !parts.snapshots.list().await?.is_empty() {
-        let reason = "there are snapshots, but the log is missing: restore it, or start with an \
-                      empty data directory";
-        return Err(StartError::Inconsistent(reason.to_owned()));
+        let reason = format!("there are snapshots, but the log is missing; {RESET}");
+        return Err(StartError::Inconsistent(reason));
     }
     let random = || {
         let high = parts.runtime.random() | 1 << 63;

@@ -84,7 +84,9 @@ impl Raft {
         let (config, runtime) = (parts.config.clone(), Arc::clone(&parts.runtime));
         let transport = Arc::downgrade(&parts.transport);
         let handle = Handle {
-            shared: driver::start::start(parts, host, site).await?,
+            shared: driver::start::start(parts, host, site)
+                .await
+                .map_err(StartError::with_advice)?,
             request_timeout: config.request_timeout,
             tick: config.tick,
             session_limits: config.sessions,

@@ -82,7 +82,7 @@ impl StoreOptions {
                 let end = runtime.now() + STOP_TIMEOUT;
                 while let Err(source) = self.open_files(runtime, &path).await {
                     if !matches!(source, StorageError::Busy { .. }) || runtime.now() >= end {
-                        return Err(StartError::DataDir { path, source });
+                        return Err(StartError::DataDir { path, source }.with_advice());
                     }
                     runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
                 }

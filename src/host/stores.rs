@@ -42,7 +42,9 @@ impl Stores {
             match Self::open_files(runtime, path, config).await {
                 Ok(stores) => return Ok(stores),
                 Err(StorageError::Busy { .. }) if runtime.now() < end => {}
-                Err(source) => return Err(StartError::DataDir { path: path.into(), source }),
+                Err(source) => {
+                    return Err(StartError::DataDir { path: path.into(), source }.with_advice());
+                }
             }
             runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
         }

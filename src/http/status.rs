@@ -194,7 +194,7 @@ impl JoinError {
             // The node sends several requests, of which an earlier one may have been accepted.
             Self::CatchingUp | Self::Formation(_) | Self::NoLeader(_) => UNKNOWN,
             Self::NoResponse { .. } | Self::Stopped(_) | Self::Unreachable { .. } => UNKNOWN,
-            Self::AlreadyInitialized => StatusCode::CONFLICT,
+            Self::AlreadyInitialized | Self::LostDisk(_) => StatusCode::CONFLICT,
             Self::NotApproved | Self::WrongSecret => StatusCode::FORBIDDEN,
             Self::Rejected { source, .. } => source.http_status(),
             Self::Snapshot { .. } => FAILED,

@@ -12,8 +12,9 @@ use crate::error::{NoLeader, Removed, StopReason};
 pub enum MembershipError {
     /// The address belongs to another member.
     #[error(
-        "address {address:?} belongs to member {id}; start each server with its own address, \
-         or remove that member if it has lost its data"
+        "address {address:?} belongs to member {id}; start each server with its own address; \
+         if that member has lost its disk, `kontiki status` says whether it returns by itself; \
+         in a pair with a witness, run `kontiki operator raft remove-witness --with-peer {id}`"
     )]
     AddressTaken {
         /// The address.

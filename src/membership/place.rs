@@ -20,6 +20,8 @@ pub struct LostDisk {
     pub server: String,
     /// What the server waits for.
     pub step: LostDiskStep,
+    /// The id of the member at its address, for the command in a message.
+    pub(crate) old_id: Option<NodeId>,
 }
 
 /// What a server that has lost its disk waits for. Except in [`Vacant`](Self::Vacant) and
@@ -70,7 +72,8 @@ impl fmt::Display for LostDisk {
                 return write!(
                     f,
                     "{server} has no data, and takes the place of the voter at its address in \
-                     {minutes}{seconds} s; to prevent this, mount its disk or stop it"
+                     {minutes}{seconds} s; no action is needed, unless its disk is only not \
+                     mounted: then mount it, or stop the server"
                 );
             }
             LostDiskStep::Vacant => {
@@ -89,10 +92,17 @@ impl fmt::Display for LostDisk {
                  mount its disk, or start the failed servers"
             }
             LostDiskStep::HasWitness => {
-                "the cluster has a witness; \
-                 mount its disk, or remove the old member together with the witness"
+                let id = self.old_id.map_or_else(|| "ID".to_owned(), |id| id.to_string());
+                &format!(
+                    "the cluster has a witness; mount its disk, or run \
+                     `kontiki operator raft remove-witness --with-peer {id}`"
+                )
             }
-            LostDiskStep::NoMajority => "there is no majority without it; start the other voters",
+            LostDiskStep::NoMajority => {
+                "there is no majority without it; mount the missing disks and start all voters, \
+                 or, if too many disks are lost, stop the server with the newest data and run \
+                 `kontiki data recover` there"
+            }
             LostDiskStep::OldServerResponds => {
                 "a voter may have heard of the old server; check that only one has this address"
             }

@@ -1,6 +1,8 @@
-//! Why a node does not continue with the state that its state machine has stored.
+//! Why a node does not continue with the state that it has stored, and what an operator can do.
 
+use super::operations::StartError;
 use crate::common::id::{LogId, NodeId};
+use crate::storage::StorageError;
 
 /// The state in a database does not belong to the log of this server. The node has changed neither
 /// of them. See [`StateMachine::sync`](crate::StateMachine::sync).
@@ -42,3 +44,24 @@ pub enum DatabaseMismatch {
         needed: LogId,
     },
 }
+
+impl StartError {
+    /// Adds to the report of corrupt data what an operator must do. The stores cannot say this,
+    /// because a running node replaces a corrupt snapshot by itself.
+    pub(crate) fn with_advice(mut self) -> Self {
+        if let Self::DataDir { source, .. } | Self::Storage(source) = &mut self
+            && let StorageError::Corrupt { reason, .. } = source
+            // The data of a later release is intact.
+            && !reason.starts_with("unknown format version")
+        {
+            *reason = format!("{reason}; {RESET}");
+        }
+        self
+    }
+}
+
+/// The advice for a server whose data is corrupt or incomplete. It must not return with an old copy
+/// of its files, because it would have forgotten votes and acknowledged entries.
+pub(crate) const RESET: &str = "if the other servers have a quorum, run `kontiki data reset` on \
+                                this one, and start it again; otherwise, recover the cluster \
+                                from another server, or restore a backup";

@@ -217,6 +217,10 @@ pub enum JoinError {
         "the cluster rejected the join secret: set the secret of the cluster in the join policy"
     )]
     WrongSecret,
+    /// This server has lost its disk, and waits for the place of the member at its address. Only
+    /// [`Status::health`](crate::Status::health) returns this variant.
+    #[error("{0}")]
+    LostDisk(crate::LostDisk),
 }
 
 /// A command that is committed and applied on this server, with its response of type `R`.

@@ -42,7 +42,7 @@ impl Directory {
         if turn.env.site.former.is_some() {
             old_data = OldData::Kept(turn.now);
             let server = turn.env.member().label().to_owned();
-            let kept = LostDisk { server, step: LostDiskStep::KeepsOldData };
+            let kept = LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None };
             turn.report_lost_disks(Source::Directory, vec![kept]);
         }
         Self { log, comparison: None, next_comparison: turn.now + INTERVAL, old_data }

@@ -40,7 +40,7 @@ use super::peers::replies::{change_error, lost_disk_step};
 use super::report::reporter::Source;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId};
+use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
 use crate::membership::{
@@ -336,15 +336,22 @@ impl Forming {
             }
         };
         // The caller finds the step in the status.
-        self.report_claim(turn, step);
+        let old_id = match error {
+            JoinError::Rejected { source: MembershipError::AddressTaken { id, .. }, .. } => {
+                Some(id)
+            }
+            _ => None,
+        };
+        self.report_claim(turn, step.map(|step| (step, old_id)));
         self.fail_joining(turn, error);
         None
     }
 
     /// Publishes what this server waits for before it gets the place of a voter.
-    fn report_claim(&mut self, turn: &mut Turn, step: Option<LostDiskStep>) {
-        self.claimed_at = step.map(|_| turn.now);
-        let lost = step.map(|step| LostDisk { server: turn.env.member().label().to_owned(), step });
+    fn report_claim(&mut self, turn: &mut Turn, claim: Option<(LostDiskStep, Option<NodeId>)>) {
+        self.claimed_at = claim.map(|_| turn.now);
+        let server = turn.env.member().label().to_owned();
+        let lost = claim.map(|(step, old_id)| LostDisk { server, step, old_id });
         turn.report_lost_disks(Source::Forming, lost.into_iter().collect());
     }
 

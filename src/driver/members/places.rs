@@ -152,9 +152,12 @@ impl Places {
         let membership = turn.core.membership();
         let claimed = self.claims.iter().map(|(old, claim)| (old, claim.step));
         let steps = claimed.chain(self.reported.iter().map(|(old, (step, _))| (old, *step)));
-        let named = steps.filter_map(|(old, step)| Some((membership.member(*old)?.label(), step)));
-        let all = named.chain(membership.vacant_place().map(|name| (name, LostDiskStep::Vacant)));
-        let all = all.map(|(server, step)| LostDisk { server: server.to_owned(), step }).collect();
+        let lost = |name: &str, step, old_id| LostDisk { server: name.to_owned(), step, old_id };
+        let named = steps.filter_map(|(old, step)| {
+            Some(lost(membership.member(*old)?.label(), step, Some(*old)))
+        });
+        let vacant = membership.vacant_place().map(|name| lost(name, LostDiskStep::Vacant, None));
+        let all = named.chain(vacant).collect();
         turn.report_lost_disks(Source::Members, all);
     }
 }

@@ -18,7 +18,7 @@ use crate::driver::jobs::call_application;
 use crate::driver::messages::SnapshotKind;
 use crate::driver::sessions::table::SessionTable;
 use crate::membership::Membership;
-use crate::results::database::DatabaseMismatch;
+use crate::results::database::{DatabaseMismatch, RESET};
 use crate::results::operations::StartError;
 use crate::runtime::ByteReader;
 use crate::state::machine::BoxError;
@@ -71,7 +71,8 @@ pub(crate) async fn usable_snapshots(
     all.retain(|meta| recovered.contains(entry_of(meta).0));
     all.sort_by_key(|meta| std::cmp::Reverse(meta.log_id));
     if all.is_empty() && base.index > 0 {
-        let reason = format!("the log begins at {base}, but there is no snapshot from there on");
+        let reason =
+            format!("the log begins at {base}, but there is no snapshot from there on; {RESET}");
         return Err(StartError::Inconsistent(reason));
     }
     Ok(all)
@@ -107,11 +108,12 @@ pub(crate) async fn restore(
             Err(error) if failure.get().is_some() && rest.peek().is_some() => {
                 let (at, error) = (meta.log_id, Chain(&error));
                 tracing::warn!(%at, %error, "a snapshot cannot be read; trying the one before");
-                if failure.get() == Some(&true) {
+                if failure.get().is_some_and(Option::is_some) {
                     damaged.push(meta);
                 }
             }
-            Err(error) => return Err(error),
+            // The state machine is not at fault if it cannot decode a corrupt file.
+            Err(error) => return Err(failure.get().cloned().flatten().map_or(error, Into::into)),
         }
     }
     let applied = start.applied;
@@ -150,10 +152,11 @@ impl Start<'_> {
     ) -> Result<Restored, StartError> {
         let opened = self.parts.snapshots.open(meta, 0).await;
         let reader = opened.inspect_err(|error| {
-            let _ = failure.set(matches!(error, StorageError::Corrupt { .. }));
+            let _ =
+                failure.set(matches!(error, StorageError::Corrupt { .. }).then(|| error.clone()));
         })?;
-        let failure = Arc::clone(failure);
-        let mut reader: ByteReader = Box::pin(WatchedReader { reader, failure });
+        let (failure, at) = (Arc::clone(failure), meta.log_id);
+        let mut reader: ByteReader = Box::pin(WatchedReader { reader, failure, at });
         let head = read_head(&mut reader).await;
         let (sessions, needs) = head.map_err(StorageError::io("reading a snapshot"))?;
         let applied = self.applied;
@@ -230,14 +233,16 @@ fn restored(
     Restored { sessions, replayed, kind: SnapshotKind::State, orphan: None }
 }
 
-/// Set if a snapshot could not be read, which the error of the state machine does not show. `true`
-/// if the data is damaged. Other failures may be temporary.
-type ReadFailure = Arc<OnceLock<bool>>;
+/// Set if a snapshot could not be read, which the error of the state machine does not show. It
+/// contains the error if the data is corrupt. Other failures may be temporary.
+type ReadFailure = Arc<OnceLock<Option<StorageError>>>;
 
 /// Records a failure to read a snapshot.
 struct WatchedReader {
     reader: ByteReader,
     failure: ReadFailure,
+    /// The position of the snapshot.
+    at: LogId,
 }
 
 impl AsyncRead for WatchedReader {
@@ -248,8 +253,16 @@ impl AsyncRead for WatchedReader {
     ) -> Poll<io::Result<usize>> {
         let read = self.reader.as_mut().poll_read(cx, into);
         if let Poll::Ready(Err(error)) = &read {
-            let _ = self.failure.set(error.kind() == io::ErrorKind::InvalidData);
+            let _ = self.failure.set(corruption(error, self.at));
         }
         read
     }
+}
+
+/// Returns the error for the start if the snapshot at `at` is corrupt.
+fn corruption(error: &io::Error, at: LogId) -> Option<StorageError> {
+    let of_store = error.get_ref().and_then(|inner| inner.downcast_ref::<StorageError>()).cloned();
+    let (location, reason) = (format!("the snapshot of {at}"), Chain(error).to_string());
+    let corrupt = of_store.unwrap_or(StorageError::Corrupt { location, offset: 0, reason });
+    (error.kind() == io::ErrorKind::InvalidData).then_some(corrupt)
 }

@@ -135,7 +135,10 @@ impl Status {
         if self.member().is_none() || !self.has_joined {
             let is_accepted = !self.cluster.is_nil();
             let catching_up = || is_accepted.then_some(JoinError::CatchingUp);
-            return Health::Joining(self.join_error.clone().or_else(catching_up));
+            // The rejection in `join_error` does not say whether a person must act.
+            let claim = self.lost_disks.iter().find(|lost| !is_accepted && lost.old_id.is_some());
+            let claim = claim.cloned().map(JoinError::LostDisk);
+            return Health::Joining(claim.or_else(|| self.join_error.clone()).or_else(catching_up));
         }
         if let Some(since) = self.disk_stalled_since {
             return Health::DiskStalled { since };

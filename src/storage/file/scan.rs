@@ -111,11 +111,8 @@ impl SegmentScan {
             at += len;
         }
         if let Some((_, sequence)) = record::find(bytes, number, at, expected, 0) {
-            let reason = format!(
-                "record {expected} is damaged, but the later record {sequence} is valid; \
-                 restore this server's files, or remove it from the cluster and let it join \
-                 again as a new server"
-            );
+            let reason =
+                format!("record {expected} is damaged, but the later record {sequence} is valid");
             return Err(corrupt(number, at as u64, &reason));
         }
         let dropped_bytes = match record::unverified_head(bytes, at) {

@@ -302,8 +302,9 @@ async fn read_chunk(file: &OpenFile, log_id: LogId, chunk: u64, len: u64) -> io:
     let expected_len = CHUNK_HEAD + usize::try_from(len).expect("at most a chunk");
     let mut bytes = file.files.read(file.id, at, expected_len).await?;
     if bytes.len() != expected_len || bytes.get_u32_le() != checksum(log_id, chunk, &bytes) {
-        let reason = format!("a snapshot is damaged at byte {at}");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        let reason = "a chunk is incomplete, or has a wrong checksum".to_owned();
+        let corrupt = StorageError::Corrupt { location: name(log_id), offset: at, reason };
+        return Err(io::Error::new(io::ErrorKind::InvalidData, corrupt));
     }
     Ok(bytes)
 }

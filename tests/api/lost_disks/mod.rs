@@ -15,6 +15,7 @@ use crate::machines::{LIMIT, Machines, SECOND, run, start};
 
 mod directories;
 mod hosts;
+mod messages;
 mod old_data;
 
 const WAIT: Duration = Duration::from_secs(120);
