@@ -91,8 +91,9 @@ impl<H> Builder<H> {
     /// Otherwise, a server whose disk is not mounted looks like one that has lost its data. If this
     /// happens to all servers, they form a new, empty cluster.
     ///
-    /// A directory below the mount point and a bind mount of the same device do not count. On
-    /// Windows, the start always fails.
+    /// A directory below the mount point and a bind mount of the same device do not count. A btrfs
+    /// subvolume counts although nothing is mounted there, and so does every volume of a container.
+    /// On Windows, the start always fails.
     #[must_use]
     pub fn require_mount(mut self) -> Self {
         self.stores.requires_mount = true;
@@ -277,6 +278,9 @@ impl<H> Builder<H> {
     ///
     /// If the data directory is in use, the call waits for up to two seconds, because a node that
     /// was dropped needs a moment to stop. [`Raft::shutdown`] returns when the directory is free.
+    ///
+    /// If the database of the state machine belongs to another server, the call first asks the
+    /// cluster whether it has [removed this server](crate::guide::lost_disks#with-a-database).
     ///
     /// # Errors
     ///
