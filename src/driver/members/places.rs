@@ -105,7 +105,11 @@ impl Places {
         let membership = turn.core.membership();
         let Some(old) = membership.place_for(joiner) else { return };
         let silent = turn.network.silence.silent();
-        let responds = |raft_id| !silent.iter().any(|id| id.raft_id() == raft_id);
+        // A witness whose record is open for the lost server does not help.
+        let responds = |raft_id| {
+            Some(raft_id) != turn.network.silence.useless_witness
+                && !silent.iter().any(|id| id.raft_id() == raft_id)
+        };
         if silent.contains(&old.id) && !membership.has_majority(responds) {
             self.reported.insert(old.id, (LostDiskStep::NoMajority, turn.core.ticks()));
         }

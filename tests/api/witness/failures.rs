@@ -31,7 +31,7 @@ fn leader_may_fail_during_a_replacement() {
             let (store, [(a, first), (_, second)]) = machines.pair().await;
             let (third, new) = third(&machines, &store).await;
             machines.network.set_faults(delay(5));
-            store.latency.lock().unwrap().replace((machines.sim.process(0), SECOND / 10));
+            store.latency.get_or_init(|| (machines.sim.process(0), SECOND / 10));
             let change = Change::Replace { old: second.raft().id(), new };
             let call = async move { drop(first.raft().change_membership(change).await) };
             machines.sim.process(0).spawn(Box::pin(call));

@@ -218,3 +218,19 @@ fn third_server_stays_a_learner_while_a_lost_witness_is_exchanged() {
         assert!(events(&first).iter().any(is_lost));
     });
 }
+
+#[test]
+fn waiting_server_reports_that_the_other_one_has_lost_its_disk() {
+    run(|machines| async move {
+        let (store, [(a, first), (b, _)]) = machines.pair().await;
+        machines.sim.kill(b);
+        write(&first).await;
+        machines.sim.kill(a);
+        machines.sim.remove_directory(a, "data");
+        let nodes = join_all([b, a].map(|n| machines.with_witness(n, &store))).await;
+        let status = nodes[0].raft().wait_until(LIMIT, |one| !one.lost_disks.is_empty()).await;
+        let text = status.unwrap().lost_disks[0].to_string();
+        assert!(text.starts_with(&format!("{} has no data", address(a))), "{text}");
+        assert!(text.contains("kontiki data recover"), "{text}");
+    });
+}

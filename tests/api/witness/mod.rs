@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -32,7 +32,7 @@ struct Store {
     is_off: Arc<AtomicBool>,
     is_read_only: Arc<AtomicBool>,
     /// The time that each operation takes, and its clock.
-    latency: Arc<Mutex<Option<(Arc<SimProcess>, Duration)>>>,
+    latency: Arc<OnceLock<(Arc<SimProcess>, Duration)>>,
     /// The names of the witnesses' objects that were written through this handle.
     names: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -45,9 +45,8 @@ impl Store {
     }
 
     async fn wait(&self) {
-        let latency = self.latency.lock().unwrap().clone();
-        if let Some((clock, time)) = latency {
-            clock.timer(clock.now() + time).await;
+        if let Some((clock, time)) = self.latency.get() {
+            clock.timer(clock.now() + *time).await;
         }
     }
 
