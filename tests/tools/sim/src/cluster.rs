@@ -349,12 +349,12 @@ impl Cluster {
                 return self.checker.violated(Invariant::NoPanic, what);
             }
         }
-        // A failing disk may prevent a start, but must not damage the data.
+        // A failing disk may prevent a start, but only an injected fault may damage the data.
         let corrupt = matches!(
             error,
             StartError::Storage(StorageError::Corrupt { .. })
                 | StartError::DataDir { source: StorageError::Corrupt { .. }, .. }
-        );
+        ) && !self.disk_failures(n).has_damaged_snapshot();
         // The disk may have become full before the server was replaced.
         let is_full = matches!(
             error,

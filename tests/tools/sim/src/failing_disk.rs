@@ -32,6 +32,10 @@ impl DiskFailures {
         *damaged == Some(snapshot)
     }
 
+    pub(crate) fn has_damaged_snapshot(&self) -> bool {
+        self.damaged.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     /// Records a new snapshot, which replaces one at the same position.
     pub(crate) fn written(&self, snapshot: LogId) {
         let mut damaged = self.damaged.lock().unwrap_or_else(PoisonError::into_inner);
