@@ -129,13 +129,15 @@ fn released(name: &str) -> PathBuf {
 
 #[test]
 fn data_of_released_nodes_is_rehearsed() {
-    for commit in ["a75416e", "96d5771", "276ef79", "de1bf6b"] {
-        let (server, data) = (Server::new(), released(commit).join("2"));
+    // All servers of de1bf6b have a snapshot that contains most of the commands.
+    let earlier = ["a75416e", "96d5771", "276ef79"].map(|commit| (commit, "2", 40..=45));
+    for (commit, folder, commands) in earlier.into_iter().chain([("de1bf6b", "1", 10..=20)]) {
+        let (server, data) = (Server::new(), released(commit).join(folder));
         let before = contents(&data);
         let open = || typed::machine(store::Store::default()).0;
         let rehearsal = Rehearsal::state_machine(Smol::new(), open, &data);
         let recorded = block_on(rehearsal.record(server.recording())).unwrap();
-        assert!((40..=45).contains(&recorded.commands), "{commit}: {recorded}");
+        assert!(commands.contains(&recorded.commands), "{commit}: {recorded}");
         assert_eq!(server.compare(&rehearsal).unwrap(), recorded);
         assert!(contents(&data) == before, "{commit}");
         let error = server.compare(&rehearsal.groups("shard")).unwrap_err();
