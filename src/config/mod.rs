@@ -119,7 +119,9 @@ pub struct Config {
     /// [`with_election_timeout`](Self::with_election_timeout) also adjusts the two intervals above.
     pub election_timeout: Duration,
     /// The maximum duration of a request, such as a command or a linearizable read. Default: 10 s.
-    /// Maximum: one day.
+    /// Maximum: one day. A read that waits for a
+    /// [membership change](crate::StateMachine::membership_changed) during a restore may take three
+    /// times as long.
     pub request_timeout: Duration,
     /// Whether the leader confirms linearizable reads without messages while its lease is valid.
     /// Default: `false`.
