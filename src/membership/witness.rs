@@ -100,7 +100,8 @@ impl fmt::Display for WitnessStatus {
                 f.write_str("the cluster has a witness; call `.witness(…)` on this server")
             }
             Self::NotReady => f.write_str(
-                "the witness is not ready until both servers have all commands and can use its store",
+                "the witness is not ready until both servers have all commands \
+                 and can use its store",
             ),
             Self::NotShared { server } => write!(
                 f,

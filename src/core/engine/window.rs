@@ -38,7 +38,7 @@ impl Engine {
         raft.adjust_max_inflight_msgs(response.from, new);
     }
 
-    /// Gives all followers the full window if this server no longer leads, and forgets removed ones.
+    /// Restores all windows if this server no longer leads, and forgets removed followers.
     pub(super) fn reset_windows(&mut self) {
         let (is_leader, raft) = (self.is_leader(), &mut self.raw.raft);
         self.windows.retain(|&peer, _| {

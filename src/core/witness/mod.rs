@@ -43,8 +43,8 @@
 //!   later time. Before, a voter may still need the witness, and would stop.
 //! - D17: a server that no longer votes closes a record that is open for it. Otherwise, the
 //!   remaining pair tolerates no failure.
-//! - D18: the witness stays silent if the other server rejects the candidate, and in the first round
-//!   of pre-votes after a start. Otherwise, it elects a disk that has lost its last writes.
+//! - D18: the witness stays silent if the other server rejects the candidate, and in the first
+//!   round of pre-votes after a start. Otherwise, it elects a disk that has lost its last writes.
 
 mod deputy;
 mod partner;

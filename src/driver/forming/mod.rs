@@ -26,11 +26,13 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+mod discovery;
 pub(super) mod first_members;
 mod fixed_id;
 mod only_voter;
 pub(super) mod state;
 
+use self::discovery::request_introduction;
 use self::first_members::{check_first_members, cluster_of};
 use self::state::{CatchingUp, Forming, Founding, Joining, Phase, no_response};
 use super::messages::{
@@ -544,13 +546,6 @@ impl Forming {
         };
         Some(Cluster { id, membership: turn.shared.status().membership })
     }
-}
-
-fn request_introduction(turn: &mut Turn, round: u64, address: String, deadline: Instant) {
-    let peer = Peer { id: None, address: address.clone() };
-    let body = RequestBody::Discover { sender: turn.env.member(), proof: None };
-    // A server that cannot be reached now receives another request later.
-    let _ = turn.send_request(&peer, body, RequestKind::Discover { round, address }, deadline);
 }
 
 /// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use super::request_introduction;
+use super::discovery::request_introduction;
 use crate::core::Core;
 use crate::driver::env::Env;
 use crate::driver::turn::Turn;

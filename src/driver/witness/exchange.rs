@@ -6,16 +6,23 @@
 use futures::FutureExt as _;
 
 use super::object::Problem;
-use super::{Pending, Purpose, Witnessing, open, watch_ticks};
+use super::operation::{Attempts, Pending, Purpose, open, watch_ticks};
+use super::sharing::Sharing;
 use crate::core::witness::{Operation, Outcome};
 use crate::driver::messages::{ChangeRequest, Next, Responder};
 use crate::driver::turn::Turn;
 use crate::membership::{Change, ChangeOptions, Member};
 
+#[derive(Default)]
+pub(super) struct Exchange {
+    successor: Option<Successor>,
+    retirement: Option<Retirement>,
+}
+
 /// A new witness that this leader prepares.
 #[derive(Clone, Copy)]
-pub(super) struct Successor {
-    pub(super) id: u64,
+struct Successor {
+    id: u64,
     attempt: u64,
     term: u64,
     /// The tick at which its object was created, or at which this leader has last found it.
@@ -26,17 +33,23 @@ pub(super) struct Successor {
 
 /// A removed witness, whose object may still grant votes.
 #[derive(Clone, Copy)]
-pub(super) struct Retirement {
+struct Retirement {
     id: u64,
     /// The tick of the next attempt, or `None` after a success.
     due_at: Option<u64>,
 }
 
-impl Witnessing {
+impl Exchange {
     /// Begins or ends the preparation of a new witness. Only a pair that works can change it.
-    pub(super) fn select_successor(&mut self, turn: &Turn) {
-        let (core, members, problem) = (&turn.core, turn.core.membership(), &self.health.problem);
-        let is_lost = members.has_witness() && problem.as_ref().is_some_and(Problem::is_lost);
+    pub(super) fn select_successor(
+        &mut self,
+        turn: &Turn,
+        problem: Option<&Problem>,
+        is_tested: bool,
+        attempts: &mut Attempts,
+    ) {
+        let (core, members) = (&turn.core, turn.core.membership());
+        let is_lost = members.has_witness() && problem.is_some_and(Problem::is_lost);
         // An id that the membership has had is never used again (D14).
         self.successor = self.successor.filter(|new| {
             new.term == core.term()
@@ -46,18 +59,21 @@ impl Witnessing {
         let works = |voter: &Member| core.is_reachable(voter.id.raft_id());
         if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
             self.successor = None;
-        } else if self.successor.is_none() && self.is_tested && (is_lost || members.wants_witness())
-        {
-            let (id, attempt) = (turn.env.runtime.random() | 1 << 63, self.new_attempt(turn));
+        } else if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {
+            let (id, attempt) = (turn.env.runtime.random() | 1 << 63, attempts.draw(turn));
             let term = core.term();
             self.successor = Some(Successor { id, attempt, term, seen_at: None, is_found: false });
         }
     }
 
+    pub(super) fn successor(&self) -> Option<u64> {
+        self.successor.map(|new| new.id)
+    }
+
     /// Creates the object of the successor, or reads it while the other server misses it.
-    pub(super) fn prepare_successor(&self, turn: &Turn) -> Option<Pending> {
+    pub(super) fn prepare_successor(&self, turn: &Turn, failures: u32) -> Option<Pending> {
         // A lost object is read again and again, so its successor takes every other turn.
-        let has_turn = turn.core.membership().witness().is_none() || self.health.failures % 2 == 1;
+        let has_turn = turn.core.membership().witness().is_none() || failures % 2 == 1;
         let new = self.successor.filter(|new| has_turn && !new.is_found)?;
         let (store, id) = open(turn, new.id)?;
         let Some(seen_at) = new.seen_at else {
@@ -85,10 +101,10 @@ impl Witnessing {
 
     /// Makes the next change towards a new witness, once the other server has found its object.
     /// Returns `None` if there is no such object.
-    pub(super) fn add_successor(&mut self, turn: &mut Turn) -> Option<Next> {
+    pub(super) fn add_successor(&mut self, turn: &mut Turn, sharing: &mut Sharing) -> Option<Next> {
         let new = self.successor.as_mut().filter(|new| new.seen_at.is_some())?;
-        self.sharing.report(turn, new.id, new.attempt, false);
-        new.is_found |= self.sharing.is_shared(turn, new.id) == Some(true);
+        sharing.report(turn, new.id, new.attempt, false);
+        new.is_found |= sharing.is_shared(turn, new.id) == Some(true);
         // A leader that works alone commits the removal of a lost witness by itself, but each later
         // commit needs the other server. Waiting only keeps the pair as it is.
         if !new.is_found || !turn.core.partner_keeps_up() {

@@ -9,28 +9,28 @@ mod exchange;
 mod health;
 pub(super) mod numbers;
 pub(super) mod object;
+mod operation;
 pub(super) mod peer_test;
 pub(super) mod sharing;
 mod status;
 
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::select;
 
-use self::exchange::{Retirement, Successor, cancel_without_store};
+use self::exchange::{Exchange, cancel_without_store};
 use self::health::Health;
 use self::numbers::RecordNumbers;
-use self::object::{Problem, Store};
+use self::object::Problem;
+use self::operation::{Attempts, Pending, Purpose, check_ticks, is_voter, open, test, watch_ticks};
 use self::peer_test::PeerTest;
 use self::sharing::{Sharing, WitnessMessage};
 use super::messages::Next;
 use super::turn::Turn;
 use crate::common::id::NodeId;
-use crate::core::witness::{ObjectId, Operation, Outcome, State};
+use crate::core::witness::{Operation, Outcome, State};
 use crate::membership::WitnessStatus;
-use crate::runtime::BoxFuture;
 
 #[derive(Default)]
 pub(super) struct Witnessing {
@@ -39,34 +39,14 @@ pub(super) struct Witnessing {
     is_tested: bool,
     health: Health,
     numbers: RecordNumbers,
-    /// The number of attempts that this process has drawn.
-    attempts: u64,
+    attempts: Attempts,
     /// The witness of the membership at the last tick.
     current: Option<u64>,
     /// The tick at which this server has last used the object of the current witness.
     used_at: u64,
-    successor: Option<Successor>,
-    retirement: Option<Retirement>,
+    exchange: Exchange,
     sharing: Sharing,
     pub(super) peer_test: PeerTest,
-}
-
-type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>);
-
-/// Why an operation runs. The first number is the id of a witness.
-#[derive(Clone, Copy)]
-enum Purpose {
-    Create(u64),
-    /// An operation of the core, with the number of the record that it writes.
-    Deputy(u64, Option<u64>),
-    /// A follower looks for the attempt that the leader has reported.
-    Find(u64, u64),
-    Retire(u64),
-    Test,
-    /// The leader looks for the object that it has created.
-    Verify(u64),
-    /// The regular read.
-    Watch(u64),
 }
 
 impl Witnessing {
@@ -134,8 +114,9 @@ impl Witnessing {
         }
         self.health.tick(turn.core.ticks(), turn.env.ticks.election as u64);
         self.numbers.tick(turn.core.ticks(), watch_ticks(turn));
-        self.note_removal(turn);
-        self.select_successor(turn);
+        self.exchange.note_removal(turn);
+        let problem = self.health.problem.as_ref();
+        self.exchange.select_successor(turn, problem, self.is_tested, &mut self.attempts);
         let was_ready = turn.shared.status.get(|one| one.witness == Some(WitnessStatus::Ready));
         let is_replacing = matches!(self.operation, Some((Purpose::Deputy(..), _)));
         if was_ready && is_replacing && turn.core.is_leader() && self.health.failures == 0 {
@@ -144,7 +125,7 @@ impl Witnessing {
         }
         let is_ready = self.publish(turn) == Some(WitnessStatus::Ready);
         turn.core.set_witness_shared(is_ready);
-        if let Some(next) = self.add_successor(turn) {
+        if let Some(next) = self.exchange.add_successor(turn, &mut self.sharing) {
             return next;
         }
         if let Some(id) = witness.filter(|_| turn.core.is_leader()) {
@@ -168,12 +149,12 @@ impl Witnessing {
         // With a read-only store, each pre-vote would succeed, and each vote would raise the term.
         let must_write = self.health.cannot_write() && !turn.core.is_leader();
         if !self.is_tested || must_write {
-            return if is_needed { test(turn) } else { self.retire(turn) };
+            return if is_needed { test(turn) } else { self.exchange.retire(turn) };
         }
-        (self.prepare_successor(turn))
+        (self.exchange.prepare_successor(turn, self.health.failures))
             .or_else(|| self.serve_core(turn))
             .or_else(|| self.find(turn))
-            .or_else(|| self.retire(turn))
+            .or_else(|| self.exchange.retire(turn))
             .or_else(|| self.watch(turn))
     }
 
@@ -185,7 +166,7 @@ impl Witnessing {
         if turn.core.leader() == 0 && is_voter(turn) && turn.shared.check_member().is_err() {
             return None;
         }
-        let attempt = self.new_attempt(turn);
+        let attempt = self.attempts.draw(turn);
         let work = turn.core.take_witness_operation(attempt, check_ticks(turn))?;
         let number = match &work {
             Operation::Read => None,
@@ -222,7 +203,7 @@ impl Witnessing {
     fn handle_result(&mut self, turn: &mut Turn, why: Purpose, result: Result<Outcome, Problem>) {
         if let Purpose::Retire(id) = why {
             // The store of a removed witness may be gone for good, which is no problem.
-            return self.retired(turn, id, matches!(result, Ok(Outcome::Replaced)));
+            return self.exchange.retired(turn, id, matches!(result, Ok(Outcome::Replaced)));
         }
         self.note_health(turn, why, &result);
         match (why, &result) {
@@ -241,7 +222,7 @@ impl Witnessing {
         let (is_ok, outcome) = (result.is_ok(), result.unwrap_or(Outcome::Unknown));
         match (why, outcome) {
             (Purpose::Create(id) | Purpose::Verify(id), _) => {
-                self.successor_prepared(turn, id, is_ok)
+                self.exchange.successor_prepared(turn, id, is_ok)
             }
             (Purpose::Deputy(id, _), outcome) => turn.core.handle_witness_outcome(id, outcome),
             (Purpose::Find(id, attempt), outcome) => {
@@ -288,51 +269,7 @@ impl Witnessing {
         self.is_tested &= !matches!(result, Err(Problem::IgnoresConditions));
         self.health.note_result(result, now, turn.env.ticks.election as u64);
     }
-
-    /// Returns a number that is not 0, and that no other process draws.
-    fn new_attempt(&mut self, turn: &Turn) -> u64 {
-        self.attempts += 1;
-        turn.env.incarnation.wrapping_add(self.attempts).max(1)
-    }
 }
 
-fn test(turn: &Turn) -> Option<Pending> {
-    let (store, id) = open(turn, 0)?;
-    let test = async move { store.test(id.cluster).await.map(|()| Outcome::Replaced) };
-    Some((Purpose::Test, test.boxed()))
-}
-
-fn open(turn: &Turn, witness: u64) -> Option<(Store, ObjectId)> {
-    let (config, cluster) = (&turn.env.config, turn.shared.local().cluster);
-    let (runtime, timeout) = (turn.env.runtime.clone(), config.election_timeout);
-    let store = Store { witness: config.witness.clone()?, runtime, timeout };
-    (!cluster.is_nil()).then_some((store, ObjectId { cluster, witness }))
-}
-
-/// Returns whether this server votes in either half of its membership.
-fn is_voter(turn: &Turn) -> bool {
-    let members = turn.core.membership();
-    members.is_voter(turn.env.id) || members.outgoing.contains_key(&turn.env.id)
-}
-
-/// Returns the ticks between two regular checks.
-fn check_ticks(turn: &Turn) -> u64 {
-    ticks(turn, turn.env.config.check_witness_every)
-}
-
-/// Returns the ticks between two regular reads.
-fn watch_ticks(turn: &Turn) -> u64 {
-    ticks(turn, WATCH_INTERVAL)
-}
-
-/// Converts an interval, which is at least an election timeout.
-fn ticks(turn: &Turn, interval: Duration) -> u64 {
-    let config = &turn.env.config;
-    let interval = interval.max(config.election_timeout);
-    u64::try_from(interval.as_millis() / config.tick.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// The time after which a voter reads the object again. The guide contains it.
-const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Enough for three attempts, each with a read and a replacement.
 const MAX_RELEASE_OPERATIONS: usize = 6;

@@ -1,9 +1,9 @@
 //! Remembers the highest record number of each witness across restarts (D13).
 //!
 //! A server that starts before its share is mounted may find an old copy of the object below the
-//! mount point. Only this number tells the copy from the original. It is in a file of its own, which
-//! earlier releases ignore. No operation on the witness waits for the file, so a slow or full disk
-//! does not delay a failover. A number that was lost in a crash only weakens the check.
+//! mount point. Only this number tells the copy from the original. It is in a file of its own,
+//! which earlier releases ignore. No operation on the witness waits for the file, so a slow or full
+//! disk does not delay a failover. A number that was lost in a crash only weakens the check.
 
 use std::io;
 use std::sync::Arc;

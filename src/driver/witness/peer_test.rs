@@ -15,6 +15,7 @@ use futures::FutureExt as _;
 use futures::future::{Either, select};
 
 use super::object::Store;
+use super::operation::open;
 use crate::common::codec::{Encoder, Field, decode, encode, variants};
 use crate::common::id::NodeId;
 use crate::core::witness::ObjectId;
@@ -140,7 +141,7 @@ impl Store {
 }
 
 fn start(turn: &Turn, process: u64, number: u64) -> BoxFuture<'static, TestMessage> {
-    let opened = turn.core.membership().witness().and_then(|witness| super::open(turn, witness));
+    let opened = turn.core.membership().witness().and_then(|witness| open(turn, witness));
     let term = turn.core.term();
     Box::pin(async move {
         let result = match opened {

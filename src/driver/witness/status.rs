@@ -2,7 +2,8 @@
 
 use std::mem::discriminant;
 
-use super::{Witnessing, is_voter};
+use super::Witnessing;
+use super::operation::is_voter;
 use crate::core::witness::{Record, State};
 use crate::driver::turn::Turn;
 use crate::membership::WitnessStatus;
@@ -51,7 +52,7 @@ impl Witnessing {
                 false => WitnessStatus::Unreachable { reason },
             });
         }
-        let id = witness.or_else(|| self.successor.map(|new| new.id));
+        let id = witness.or_else(|| self.exchange.successor());
         let is_shared = id.and_then(|id| self.sharing.is_shared(turn, id));
         let (state, is_shared) = (core.witness_state(), is_shared.filter(|_| core.is_leader()));
         Some(match (state, witness, core.witness_refusal()) {

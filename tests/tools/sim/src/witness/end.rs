@@ -60,7 +60,7 @@ impl Run {
         self.expect_commands("the remaining servers do not serve");
     }
 
-    /// Checks that the object is rarely used, and that the regular check moves the end of the record.
+    /// Checks that the object is rarely used, and that the regular check moves the record's end.
     fn check_quiet(&mut self) {
         self.until(CHECK, is_ready);
         let before = self.world.objects().record();

@@ -1,0 +1,19 @@
+//! Asks the server at an address for its id and its cluster.
+
+use std::time::Instant;
+
+use crate::driver::messages::RequestKind;
+use crate::driver::turn::Turn;
+use crate::transport::{Peer, RequestBody};
+
+pub(super) fn request_introduction(
+    turn: &mut Turn,
+    round: u64,
+    address: String,
+    deadline: Instant,
+) {
+    let peer = Peer { id: None, address: address.clone() };
+    let body = RequestBody::Discover { sender: turn.env.member(), proof: None };
+    // A server that cannot be reached now receives another request later.
+    let _ = turn.send_request(&peer, body, RequestKind::Discover { round, address }, deadline);
+}

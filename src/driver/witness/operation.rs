@@ -1,0 +1,81 @@
+//! What all operations on the store of the witness need: their purpose, the store, and intervals.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+
+use super::object::{Problem, Store};
+use crate::core::witness::{ObjectId, Outcome};
+use crate::driver::turn::Turn;
+use crate::runtime::BoxFuture;
+
+/// An operation in progress.
+pub(super) type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>);
+
+/// Why an operation runs. The first number is the id of a witness.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    Create(u64),
+    /// An operation of the core, with the number of the record that it writes.
+    Deputy(u64, Option<u64>),
+    /// A follower looks for the attempt that the leader has reported.
+    Find(u64, u64),
+    Retire(u64),
+    Test,
+    /// The leader looks for the object that it has created.
+    Verify(u64),
+    /// The regular read.
+    Watch(u64),
+}
+
+/// The number of attempts that this process has drawn.
+#[derive(Default)]
+pub(super) struct Attempts(u64);
+
+impl Attempts {
+    /// Returns a number that is not 0, and that no other process draws.
+    pub(super) fn draw(&mut self, turn: &Turn) -> u64 {
+        self.0 += 1;
+        turn.env.incarnation.wrapping_add(self.0).max(1)
+    }
+}
+
+/// Tests whether the store accepts writes and obeys their conditions.
+pub(super) fn test(turn: &Turn) -> Option<Pending> {
+    let (store, id) = open(turn, 0)?;
+    let test = async move { store.test(id.cluster).await.map(|()| Outcome::Replaced) };
+    Some((Purpose::Test, test.boxed()))
+}
+
+pub(super) fn open(turn: &Turn, witness: u64) -> Option<(Store, ObjectId)> {
+    let (config, cluster) = (&turn.env.config, turn.shared.local().cluster);
+    let (runtime, timeout) = (turn.env.runtime.clone(), config.election_timeout);
+    let store = Store { witness: config.witness.clone()?, runtime, timeout };
+    (!cluster.is_nil()).then_some((store, ObjectId { cluster, witness }))
+}
+
+/// Returns whether this server votes in either half of its membership.
+pub(super) fn is_voter(turn: &Turn) -> bool {
+    let members = turn.core.membership();
+    members.is_voter(turn.env.id) || members.outgoing.contains_key(&turn.env.id)
+}
+
+/// Returns the ticks between two regular checks.
+pub(super) fn check_ticks(turn: &Turn) -> u64 {
+    ticks(turn, turn.env.config.check_witness_every)
+}
+
+/// Returns the ticks between two regular reads.
+pub(super) fn watch_ticks(turn: &Turn) -> u64 {
+    ticks(turn, WATCH_INTERVAL)
+}
+
+/// Converts an interval, which is at least an election timeout.
+fn ticks(turn: &Turn, interval: Duration) -> u64 {
+    let config = &turn.env.config;
+    let interval = interval.max(config.election_timeout);
+    u64::try_from(interval.as_millis() / config.tick.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The time after which a voter reads the object again. The guide contains it.
+const WATCH_INTERVAL: Duration = Duration::from_secs(10);
