@@ -116,12 +116,12 @@ fn witness_stays_while_the_disk_of_the_other_server_hangs() {
 }
 
 /// Both servers lose their power, and one disk forgets the last commands. The intact server starts
-/// at the same time, or up to a second later.
+/// at the same time, or almost two election timeouts later.
 #[test]
 fn intact_server_prevents_the_election_of_an_old_disk() {
     for seed in 0..20 {
         run_with_seed(seed, |machines| async move {
-            let (store, [(a, first), (b, _)]) = machines.pair().await;
+            let (store, [(a, first), (b, _second)]) = machines.pair().await;
             machines.pause(SECOND).await;
             machines.take_image(b).await;
             write(&first).await;
