@@ -100,7 +100,7 @@ impl Raft {
     }
 
     /// Calls `read` with the status, without a copy of it.
-    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    #[cfg(any(feature = "operator", all(feature = "storage-file", feature = "typed")))]
     pub(crate) fn with_status<T>(&self, read: impl FnOnce(&Status) -> T) -> T {
         self.shared().status.get(read)
     }
