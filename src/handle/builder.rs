@@ -11,7 +11,7 @@ use crate::config::{Config, ConfigError};
 use crate::handle::{Parts, Raft};
 use crate::membership::{Change, Member, Role};
 use crate::results::operations::{BootstrapError, StartError};
-use crate::runtime::{Net, Runtime};
+use crate::runtime::{BoxFuture, Net, Runtime};
 use crate::state::machine::StateMachine;
 use crate::storage::{FileStoreConfig, LogStore, SnapshotStore};
 use crate::transport::Bind;
@@ -286,7 +286,35 @@ impl<H> Builder<H> {
     ///
     /// See [`StartError`].
     #[doc(alias("NewRaft"))]
-    pub async fn start(mut self) -> Result<H, StartError> {
+    pub async fn start(self) -> Result<H, StartError> {
+        let (builder, into_handle) = self.without_handle();
+        builder.start_boxed().await.map(into_handle)
+    }
+
+    fn without_handle(self) -> (Builder<Raft>, Box<dyn FnOnce(Raft) -> H + Send>) {
+        let builder = Builder {
+            runtime: self.runtime,
+            net: self.net,
+            state_machine: self.state_machine,
+            into_handle: Box::new(|raft| raft),
+            config: self.config,
+            stores: self.stores,
+            transport: self.transport,
+            is_single: self.is_single,
+            state_version: self.state_version,
+            wrap: self.wrap,
+        };
+        (builder, self.into_handle)
+    }
+}
+
+impl Builder<Raft> {
+    /// Is neither generic nor async, so that applications do not compile the start again.
+    fn start_boxed(self) -> BoxFuture<'static, Result<Raft, StartError>> {
+        Box::pin(self.start_raft())
+    }
+
+    async fn start_raft(mut self) -> Result<Raft, StartError> {
         let transport =
             self.transport.ok_or(ConfigError { field: "transport", rule: "must be set" })?;
         if self.is_single {

@@ -15,7 +15,7 @@ use crate::error::StopReason;
 use crate::format_0;
 use crate::membership::{Member, Membership};
 use crate::results::operations::{BootstrapError, JoinError, SnapshotError, StartError};
-use crate::runtime::Runtime;
+use crate::runtime::{BoxFuture, Runtime};
 use crate::state::machine::StateMachine;
 use crate::storage::{LogStore, SnapshotMeta, SnapshotStore};
 use crate::transport::Transport;
@@ -76,7 +76,17 @@ impl Raft {
         Self::start_with(parts, Some(host), site).await
     }
 
-    pub(super) async fn start_with(
+    /// Boxes the start. Each crate that awaits an `async fn` compiles its whole body again, which
+    /// here includes the tasks of the driver, and keeps its future on the stack.
+    pub(super) fn start_with(
+        parts: Parts,
+        host: Option<Arc<HostShare>>,
+        site: Site,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_driver(parts, host, site))
+    }
+
+    async fn start_driver(
         parts: Parts,
         host: Option<Arc<HostShare>>,
         site: Site,

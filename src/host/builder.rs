@@ -18,7 +18,7 @@ use crate::driver::{Groups, HostShare, Site};
 use crate::handle::builder::Builder;
 use crate::handle::stores::{MOUNT_WITHOUT_DIRECTORY, examine};
 use crate::results::operations::StartError;
-use crate::runtime::{Net, Runtime};
+use crate::runtime::{BoxFuture, Net, Runtime};
 use crate::storage::FileStoreConfig;
 use crate::storage::shared::LogKey;
 use crate::transport::{Bind, BindError, Bound};
@@ -182,6 +182,15 @@ impl HostBuilder {
     ///
     /// See [`Builder::start`].
     pub async fn start(self) -> Result<Host, StartError> {
+        self.start_boxed().await
+    }
+
+    /// Is not async, so that applications do not compile the start and the tasks of a host again.
+    fn start_boxed(self) -> BoxFuture<'static, Result<Host, StartError>> {
+        Box::pin(self.start_host())
+    }
+
+    async fn start_host(self) -> Result<Host, StartError> {
         self.catalog.config().check_for_host()?;
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
