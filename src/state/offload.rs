@@ -2,6 +2,7 @@
 //! other tasks of the executor. The work may take minutes, so it does not occupy one of the few
 //! threads that a runtime may have for blocking work.
 
+use std::any::Any;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
@@ -13,7 +14,7 @@ use futures::channel::{mpsc, oneshot};
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use futures::{SinkExt as _, StreamExt as _};
 
-use crate::runtime::{ByteReader, Runtime};
+use crate::runtime::{BoxFuture, ByteReader, Runtime};
 use crate::state::machine::BoxError;
 
 /// Calls `write` on a thread, and copies everything that it writes to `sink`.
@@ -50,15 +51,37 @@ where
 /// Calls `read` on a thread with the content of `from`, and returns its result.
 pub(crate) async fn read<R, T>(
     runtime: Option<&dyn Runtime>,
-    mut from: ByteReader,
+    from: ByteReader,
     read: R,
 ) -> Result<T, BoxError>
 where
     R: FnOnce(&mut dyn Read) -> Result<T, BoxError> + Send + 'static,
     T: Send + 'static,
 {
+    let erased: ErasedRead = Box::new(move |from| Ok(Box::new(read(from)?)));
+    let value = read_boxed(runtime, from, erased).await?;
+    Ok(*value.downcast().expect("the closure above returns this type"))
+}
+
+type ErasedRead = Box<dyn FnOnce(&mut dyn Read) -> Result<ErasedValue, BoxError> + Send>;
+type ErasedValue = Box<dyn Any + Send>;
+
+/// Is neither generic nor async, so that it is not compiled again for each type of state.
+fn read_boxed(
+    runtime: Option<&dyn Runtime>,
+    from: ByteReader,
+    read: ErasedRead,
+) -> BoxFuture<'_, Result<ErasedValue, BoxError>> {
+    Box::pin(read_erased(runtime, from, read))
+}
+
+async fn read_erased(
+    runtime: Option<&dyn Runtime>,
+    mut from: ByteReader,
+    read: ErasedRead,
+) -> Result<ErasedValue, BoxError> {
     let (sender, chunks) = mpsc::channel(MAX_CHUNKS);
-    let run = move |read: R| {
+    let run = move |read: ErasedRead| {
         let reader = ChunkReader { chunks, chunk: io::Cursor::default(), has_ended: false };
         read(&mut BufReader::with_capacity(CHUNK_BYTES, reader))
     };

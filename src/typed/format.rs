@@ -57,7 +57,7 @@ impl Format {
 }
 
 /// Decodes a value in the format that it names. Without a name, it is JSON.
-pub(super) fn decode<T: DeserializeOwned>(mut from: Input<'_>) -> Result<T, BoxError> {
+pub(super) fn decode<S: State, T: DeserializeOwned>(mut from: Input<'_>) -> Result<T, BoxError> {
     let [has_name, message_pack] = MESSAGE_PACK;
     if from.fill_buf()?.first() != Some(&has_name) {
         return json::decode(from);
@@ -67,7 +67,13 @@ pub(super) fn decode<T: DeserializeOwned>(mut from: Input<'_>) -> Result<T, BoxE
         return Err("the value is damaged, or has a format of a later release of kontiki".into());
     }
     from.consume(1);
-    message_pack::decode(from)
+    // Tracking the path to a field doubles the code of a decoder, and that of MessagePack is the
+    // largest. Applications that write JSON read MessagePack only while the format changes.
+    if const { matches!(S::FORMAT, Format::MessagePack) } {
+        message_pack::decode::<T, true>(from)
+    } else {
+        message_pack::decode::<T, false>(from)
+    }
 }
 
 #[cfg(test)]
@@ -89,6 +95,10 @@ mod tests {
         type Command = ();
         type Response = ();
         fn apply(&mut self, _: LogId, (): ()) {}
+    }
+
+    fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
+        Binary::decode(from)
     }
 
     fn encoded(value: &impl Serialize) -> Vec<u8> {
@@ -115,6 +125,17 @@ mod tests {
         assert_eq!(decode_stream::<Command>(bytes).unwrap(), command);
         let json = br#"{"Set":{"key":"k","value":[255,0]}}"#;
         assert_eq!(decode_stream::<Command>(json).unwrap(), command);
+    }
+
+    #[test]
+    fn state_that_writes_json_reads_message_pack() {
+        let command = Command::Set { key: "k".into(), value: "v".into() };
+        let bytes = encoded(&command);
+        assert_eq!(<()>::decode::<Command>(Input::Bytes(&bytes)).unwrap(), command);
+        let mut stream = &bytes[..];
+        let stream = Input::Stream(BufReader::new(&mut stream as &mut dyn Read));
+        assert_eq!(json::with_paths(|| <()>::decode::<Command>(stream)).unwrap(), command);
+        assert!(<()>::decode::<Command>(Input::Bytes(&bytes[..bytes.len() - 1])).is_err());
     }
 
     /// serde decodes tagged enums from a buffer that always expects the readable form of a value.

@@ -17,16 +17,20 @@ pub(super) fn encode(value: &impl Serialize, to: impl Write) -> Result<(), BoxEr
     Ok(value.serialize(&mut Serializer::new(to).with_struct_map().with_human_readable())?)
 }
 
-/// Decodes a value. An error names the path to the field, in the same cases as for JSON.
-pub(super) fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
+/// Decodes a value. With `PATHS`, an error names the path to the field, in the same cases as for
+/// JSON.
+pub(super) fn decode<T: DeserializeOwned, const PATHS: bool>(
+    from: Input<'_>,
+) -> Result<T, BoxError> {
     match from {
         Input::Bytes(bytes) => {
-            let attempt = |paths| read(Deserializer::from_read_ref(bytes), MAX_DEPTH, paths);
-            attempt(false).or_else(|_| attempt(true))
+            let decoder = || Deserializer::from_read_ref(bytes);
+            let attempt = |paths| read::<T, PATHS>(decoder(), MAX_DEPTH, paths);
+            attempt(false).or_else(|error| if PATHS { attempt(true) } else { Err(error) })
         }
         // A state contains values of commands at a deeper level.
         Input::Stream(stream) => {
-            read(Deserializer::new(stream), u16::MAX.into(), json::has_paths())
+            read::<T, PATHS>(Deserializer::new(stream), u16::MAX.into(), json::has_paths())
         }
     }
 }
@@ -40,16 +44,17 @@ pub(super) fn may_be_too_deep(bytes: &[u8]) -> bool {
     bytes.chunks(128).map(count).sum::<usize>() >= MAX_DEPTH
 }
 
-fn read<'a, T: DeserializeOwned>(
+fn read<'a, T: DeserializeOwned, const PATHS: bool>(
     decoder: Deserializer<impl ReadSlice<'a>>,
     max_depth: usize,
     has_paths: bool,
 ) -> Result<T, BoxError> {
     let mut decoder = decoder.with_human_readable();
     decoder.set_max_depth(max_depth);
-    let value = match has_paths {
-        true => serde_path_to_error::deserialize(&mut decoder)?,
-        false => T::deserialize(&mut decoder)?,
+    let value = if PATHS && has_paths {
+        serde_path_to_error::deserialize(&mut decoder)?
+    } else {
+        T::deserialize(&mut decoder)?
     };
     // The decoder reveals the end of its input only as an error.
     match bool::deserialize(&mut decoder) {

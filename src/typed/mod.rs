@@ -153,7 +153,7 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     ///
     /// Returns an error if the bytes do not contain a value, or if reading fails.
     fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
-        format::decode(from)
+        format::decode::<Self, T>(from)
     }
 }
 
