@@ -9,8 +9,7 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use protobuf::Message as _;
-use protobuf::descriptor::FileDescriptorSet;
+use protobuf_codegen_pure::Codegen;
 
 /// Generates Rust code from protobuf files.
 #[derive(Debug, Default)]
@@ -61,12 +60,8 @@ impl Builder {
         }
         let output = Path::new(&env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?).join("protos");
         fs::create_dir_all(&output)?;
-        fs::write(output.join("rustproto.proto"), include_str!("rustproto.proto"))?;
-        let mut compiler = protox::Compiler::new(self.includes.iter().chain([&output]))?;
-        compiler.include_imports(true).include_source_info(true).open_files(&names)?;
-        let compiled = FileDescriptorSet::parse_from_bytes(&compiler.encode_file_descriptor_set())?;
-        let settings = protobuf_codegen::Customize::default();
-        protobuf_codegen::gen_and_write(compiled.get_file(), &names, &output, &settings)?;
+        let inputs = names.iter().map(|name| self.directory.join(name));
+        Codegen::new().includes(&self.includes).inputs(inputs).out_dir(&output).run()?;
         let mut modules = String::new();
         for name in &names {
             let module = name.trim_end_matches(".proto");
