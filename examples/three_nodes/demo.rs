@@ -47,7 +47,11 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<(), Failure> {
         restarted.status().applied
     ));
 
-    raft.transfer_leadership(restarted.id()).await?;
+    // A transfer can fail if the machine is busy, or if an election interrupts it.
+    let mut retries = 0..MAX_RETRIES;
+    while let Err(error) = raft.transfer_leadership(restarted.id()).await {
+        retries.next().ok_or(error)?;
+    }
     let leader = cluster.leader().await?;
     say(format_args!("6. Leadership was transferred back to {}:\n", cluster.name(leader)));
     say(table(&cluster.raft(leader)?.status()));
@@ -59,3 +63,4 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 const WRITES: u64 = 100;
+const MAX_RETRIES: u32 = 10;
