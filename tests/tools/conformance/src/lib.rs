@@ -42,6 +42,9 @@
 //!
 //! The tests have the same names for each fixture, so give each fixture its own module.
 //!
+//! The timeouts of the suites only detect hangs, and take minutes. If the code under test has short
+//! timeouts of its own, run it on a [`TestRuntime`], so that it also passes on a busy machine.
+//!
 //! [snapshots]: kontiki::storage::SnapshotStore
 
 #![allow(
@@ -118,6 +121,7 @@ mod rehearsal;
 pub mod runtime;
 pub mod snapshot_store;
 pub mod state_machine;
+mod test_runtime;
 pub mod transport;
 mod typed_state;
 pub mod witness;
@@ -131,6 +135,7 @@ pub use self::rehearsal::{Place, Rehearsal, RehearsalError, Rehearsed};
 pub use self::runtime::RuntimeFixture;
 pub use self::snapshot_store::{SnapshotStoreFixture, SnapshotsOnDisk};
 pub use self::state_machine::StateMachineFixture;
+pub use self::test_runtime::TestRuntime;
 pub use self::transport::{Server, TransportFixture};
 pub use self::typed_state::typed_state;
 pub use self::witness::WitnessFixture;
@@ -244,7 +249,7 @@ pub fn run_case<F: Fixture + ?Sized>(cases: &[Case<F>], name: &str, fixture: Arc
 ///
 /// # Errors
 ///
-/// Returns a [`Violation`] if the future is pending and is not woken for 150 seconds. This is
+/// Returns a [`Violation`] if the future is pending and is not woken for five minutes. This is
 /// longer than the timeout of any step of a case, so not even the timers of the runtime work.
 pub fn block_on<T>(future: impl Future<Output = T>) -> Result<T, Violation> {
     block_on_with_timeout(BLOCK_ON_TIMEOUT, future)
@@ -331,7 +336,12 @@ impl<T> Required<T> for Option<T> {
 /// Returns test data that is different for each seed.
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut rng = fastrand::Rng::with_seed(seed);
-    std::iter::repeat_with(|| rng.u8(..)).take(len).collect()
+    let mut bytes: Vec<u8> = (0..len.min(PATTERN_PERIOD)).map(|_| rng.u8(..)).collect();
+    // A debug build would need seconds to generate the longest messages byte by byte.
+    while bytes.len() < len {
+        bytes.extend_from_within(..bytes.len().min(len - bytes.len()));
+    }
+    bytes
 }
 
 fn not_applicable(reason: &'static str) -> CaseResult {
@@ -344,10 +354,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 const PASSED: CaseResult = Ok(Outcome::Passed);
-/// Timeout of most cases.
-const CASE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Test data repeats after this many bytes. The number is prime, so that chunks of any other size
+/// differ from each other.
+const PATTERN_PERIOD: usize = 65_537;
+/// Timeout of most cases. It only detects hangs, so even an overloaded machine must not reach it.
+const CASE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout of [`block_on`]. Longer than all others, because their messages are more precise.
-const BLOCK_ON_TIMEOUT: Duration = Duration::from_secs(150);
+const BLOCK_ON_TIMEOUT: Duration = Duration::from_secs(300);
 const _: () = assert!(BLOCK_ON_TIMEOUT.as_secs() > CASE_TIMEOUT.as_secs());
 const _: () = assert!(BLOCK_ON_TIMEOUT.as_secs() > transport::STEP_TIMEOUT.as_secs());
 

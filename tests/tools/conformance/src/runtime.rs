@@ -321,9 +321,18 @@ async fn timer_wakes_its_task(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
 async fn timer_wakes_the_last_poller(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
     let began = runtime.now();
-    let mut timer = runtime.timer(began + Duration::from_millis(50));
+    let mut wait = Duration::from_millis(50);
     // First polled with a waker that does nothing, then by a task.
-    ensure!(timer.as_mut().now_or_never().is_none(), "a timer of 50 ms completed immediately");
+    let timer = loop {
+        let deadline = runtime.now() + wait;
+        let mut timer = runtime.timer(deadline);
+        if timer.as_mut().now_or_never().is_none() {
+            break timer;
+        }
+        // On a busy machine, the deadline may have passed before the first poll.
+        ensure!(runtime.now() >= deadline, "a timer of {wait:?} completed immediately");
+        wait *= 2;
+    };
     let (sender, receiver) = oneshot::channel();
     runtime.spawn(Box::pin(async move {
         timer.await;

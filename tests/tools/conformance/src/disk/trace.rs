@@ -105,10 +105,10 @@ impl Image {
                 }
             }
             Step::Empty { node } => self.node(*node).clear(),
-            Step::SetLen { node, len } => self.node(*node).resize(*len, 0),
+            Step::SetLen { node, len } => set_len(self.node(*node), *len),
             Step::Write { node, at, bytes } => {
                 let (end, file) = (at + bytes.len(), self.node(*node));
-                file.resize(file.len().max(end), 0);
+                set_len(file, file.len().max(end));
                 file[*at..end].copy_from_slice(bytes);
             }
             Step::Sync { .. } | Step::SyncFailed { .. } | Step::SyncNames => {}
@@ -173,7 +173,7 @@ impl Dirty {
 
     fn resize(&self, file: &mut Vec<u8>, len: usize) {
         file.truncate(self.len_min.unwrap_or(usize::MAX));
-        file.resize(len, 0);
+        set_len(file, len);
     }
 }
 
@@ -277,6 +277,12 @@ impl Image {
         self.nodes.retain(|node, _| named.contains(node));
         self
     }
+}
+
+/// Like `Vec::resize`, which writes each byte separately in a debug build.
+fn set_len(file: &mut Vec<u8>, len: usize) {
+    file.truncate(len);
+    file.extend_from_slice(&vec![0; len - file.len()]);
 }
 
 const SECTOR: usize = 512;

@@ -304,10 +304,11 @@ pub(super) async fn unidentified_peer_learns_no_cluster_id(fixture: Fixture) -> 
     let what = "a connection to a peer without a node id";
     let accepted = with_timeout(&*one.runtime, STEP_TIMEOUT, what, listener.accept()).await?;
     let (mut stream, _) = accepted.required("`accept` of the test")?;
-    let mut bytes = Vec::new();
+    let mut bytes = vec![0];
+    let first = with_timeout(&*one.runtime, STEP_TIMEOUT, what, stream.read(&mut bytes)).await;
+    ensure!(matches!(first, Ok(Ok(1))), "no data was sent to a peer without a node id");
     // The test does not respond. Data received until the end or the timeout is sufficient.
     let _ = with_timeout(&*one.runtime, MAX_READ_TIME, what, stream.read_to_end(&mut bytes)).await;
-    ensure!(!bytes.is_empty(), "no data was sent to a peer without a node id");
     let has_cluster_id = bytes.windows(16).any(|found| found == cluster.to_bytes());
     ensure!(!has_cluster_id, "the cluster id was sent to a peer without a node id");
     PASSED

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use kontiki::runtime::{Net, Runtime};
+use futures::future::{Either, select};
+use kontiki::runtime::{Net, Runtime, Timer};
 use kontiki::transport::{Local, Message, Peer, Transport, TransportError};
 use kontiki::{ClusterId, GroupId, NodeId};
 
@@ -24,8 +26,9 @@ use self::recorder::Recorder;
 
 /// Creates the transports under test.
 ///
-/// Each fixture represents one network, without servers at first. Configure short timeouts if the
-/// runtime uses real time, because the tests wait for them.
+/// Each fixture represents one network, without servers at first. The tests wait for the timeouts
+/// of the transport. Short timeouts make them fast, but expire by accident on a busy machine,
+/// unless the transport runs in the simulator or on a [`TestRuntime`](crate::TestRuntime).
 #[async_trait]
 pub trait TransportFixture: Fixture {
     /// Returns a runtime for the tasks and timeouts of the tests.
@@ -251,11 +254,20 @@ impl TestServer {
         payload: impl Into<Bytes>,
     ) -> Result<(), Violation> {
         let payload = payload.into();
-        let arrived = || inbox.with(|got| got.payloads().any(|found| *found == payload));
-        self.repeat(&format!("arrival of a message of {} bytes", payload.len()), || {
-            // A rejected message is sent again.
-            let _ = self.send(to, payload.clone());
-            arrived()
+        let has_arrived = |got: &recorder::Received| got.payloads().any(|found| *found == payload);
+        let what = format!("arrival of a message of {} bytes", payload.len());
+        with_timeout(&*self.runtime, STEP_TIMEOUT, &what, async {
+            // Copies of a long message would only delay the first one.
+            let mut pause = Duration::from_millis(2 + (payload.len() >> 16) as u64);
+            loop {
+                // A rejected message is sent again.
+                let _ = self.send(to, payload.clone());
+                let (mut holds, timer) = (has_arrived, self.sleep(pause));
+                if let Either::Left(_) = select(pin!(inbox.until(&mut holds)), timer).await {
+                    return;
+                }
+                pause = (pause * 5 / 4).min(Duration::from_secs(1));
+            }
         })
         .await
     }
@@ -265,11 +277,15 @@ impl TestServer {
         with_timeout(&*self.runtime, STEP_TIMEOUT, what, async {
             let mut pause = Duration::from_millis(2);
             while !act() {
-                self.runtime.timer(self.runtime.now() + pause).await;
+                self.sleep(pause).await;
                 pause = (pause * 5 / 4).min(Duration::from_millis(10));
             }
         })
         .await
+    }
+
+    fn sleep(&self, time: Duration) -> Pin<Box<dyn Timer>> {
+        self.runtime.timer(self.runtime.now() + time)
     }
 
     /// Waits until the content of an inbox meets a condition.

@@ -15,7 +15,7 @@ use kontiki::transport::{Admission, Inbox, Local, Message, StreamRejected};
 use kontiki::{ClusterId, NodeId, Removed};
 
 use super::pattern;
-use crate::lock;
+use crate::{PATTERN_PERIOD, lock};
 
 /// An inbox that behaves like that of a node.
 pub(super) struct Recorder {
@@ -275,8 +275,7 @@ pub(super) enum End {
 
 impl Source {
     pub(super) fn new(seed: u64, len: usize, end: End) -> Arc<Self> {
-        // The length is odd, so that chunks of any size differ from each other.
-        let block = pattern(seed, 65_537);
+        let block = pattern(seed, len.clamp(1, PATTERN_PERIOD));
         Arc::new(Self { block, len, end, bytes_read: AtomicUsize::new(0) })
     }
 
