@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::future::join_all;
 use futures::io::Cursor;
@@ -110,6 +111,8 @@ fn all_states_see_membership_changes_at_the_same_positions() {
 fn threads_without_async_code_use_a_node() {
     let transport = Bound::new(Network::new(Smol::new()).endpoint("a"), "a");
     let node = Node::builder(Smol::new(), Replicated::new(Db::default())).transport(transport);
+    // The requests run in real time, and must not time out on a busy machine.
+    let node = node.configure(|config| config.request_timeout = Duration::from_secs(300));
     let node = blocking::block_on(node.in_memory().single_server().start()).unwrap();
     assert_eq!(blocking::block_on(node.propose(&"a".to_owned())), Ok(0));
     assert_eq!(blocking::block_on(node.read(|db| db.last())).unwrap(), "a");

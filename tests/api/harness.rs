@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki::runtime::sim::Sim;
-use kontiki::runtime::{AsyncStd, BoxFuture, Net, Runtime, Smol, Tokio};
+use kontiki::runtime::{AsyncStd, BoxFuture, Runtime, Smol, Tokio};
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::typed::{self, Node, Publish, Shared, State};
 use kontiki::{
     Change, Config, GroupId, LogId, Member, NodeId, Parts, Raft, RaftRole, Role, Status,
 };
+use kontiki_conformance::TestRuntime;
 use kontiki_transport_memory::Faults;
 
 use crate::network::TestNetwork;
@@ -61,17 +62,17 @@ pub(crate) struct Cluster {
 type Test = fn(Cluster) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
 pub(crate) fn on_smol(test: Test) {
-    smol::block_on(with_timeout(Arc::new(Smol::new()), test));
+    smol::block_on(in_memory(TestRuntime::fast_forward(Smol::new()), test));
 }
 
 pub(crate) fn on_async_std(test: Test) {
-    async_std::task::block_on(with_timeout(Arc::new(AsyncStd::new()), test));
+    async_std::task::block_on(in_memory(TestRuntime::fast_forward(AsyncStd::new()), test));
 }
 
 pub(crate) fn on_tokio(test: Test) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let adapter = Tokio::new(runtime.handle().clone());
-    runtime.block_on(with_timeout(Arc::new(adapter), test));
+    runtime.block_on(in_memory(TestRuntime::fast_forward(adapter), test));
 }
 
 pub(crate) fn on_sim(test: Test) {
@@ -99,11 +100,11 @@ pub(crate) fn on_tcp(test: Test) {
 }
 
 pub(crate) fn http_on_smol(test: Test) {
-    smol::block_on(over_sockets(Kind::Http, Arc::new(Smol::new()), test));
+    smol::block_on(over_sockets(Kind::Http, TestRuntime::new(Smol::new()), test));
 }
 
 pub(crate) fn http_on_async_std(test: Test) {
-    async_std::task::block_on(over_sockets(Kind::Http, Arc::new(AsyncStd::new()), test));
+    async_std::task::block_on(over_sockets(Kind::Http, TestRuntime::new(AsyncStd::new()), test));
 }
 
 pub(crate) fn http_on_tokio(test: Test) {
@@ -111,7 +112,7 @@ pub(crate) fn http_on_tokio(test: Test) {
 }
 
 pub(crate) fn quic_on_smol(test: Test) {
-    smol::block_on(over_sockets(Kind::Quic, Arc::new(Smol::new()), test));
+    smol::block_on(over_sockets(Kind::Quic, TestRuntime::new(Smol::new()), test));
 }
 
 pub(crate) fn quic_on_tokio(test: Test) {
@@ -121,32 +122,27 @@ pub(crate) fn quic_on_tokio(test: Test) {
 fn over_sockets_on_tokio(kind: Kind, test: Test) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let adapter = Tokio::new(runtime.handle().clone());
-    runtime.block_on(over_sockets(kind, Arc::new(adapter), test));
+    runtime.block_on(over_sockets(kind, TestRuntime::new(adapter), test));
 }
 
-async fn over_sockets<T: Runtime + Net>(kind: Kind, adapter: Arc<T>, test: Test) {
-    let network = TestNetwork::sockets(Sockets::new(kind, adapter.clone()));
-    run(adapter, network, test).await;
-}
-
-async fn with_timeout(runtime: Arc<dyn Runtime>, test: Test) {
-    let network = TestNetwork::memory(Arc::clone(&runtime));
+async fn over_sockets(kind: Kind, runtime: TestRuntime, test: Test) {
+    let network = TestNetwork::sockets(Sockets::new(kind, runtime.clone()));
     run(runtime, network, test).await;
 }
 
-/// Runs a test in real time, and fails it if it does not end within two minutes.
-async fn run(runtime: Arc<dyn Runtime>, network: TestNetwork, test: Test) {
-    let cluster = Cluster::new(Arc::clone(&runtime), network);
-    let mut timeout = runtime.timer(runtime.now() + Duration::from_secs(120));
-    let mut test = test(cluster);
-    std::future::poll_fn(|cx| {
-        if test.as_mut().poll(cx).is_ready() {
-            return std::task::Poll::Ready(());
-        }
-        assert!(timeout.as_mut().poll(cx).is_pending(), "the test timed out");
-        std::task::Poll::Pending
-    })
-    .await;
+async fn in_memory(runtime: TestRuntime, test: Test) {
+    let network = TestNetwork::memory(Arc::new(runtime.clone()));
+    run(runtime, network, test).await;
+}
+
+/// Runs a test on a real executor, and fails it after two minutes on the clock of the runtime.
+async fn run(runtime: TestRuntime, network: TestNetwork, test: Test) {
+    let test = test(Cluster::new(Arc::new(runtime.clone()), network));
+    let timeout = async {
+        runtime.timer(runtime.now() + Duration::from_secs(120)).await;
+        panic!("the test timed out");
+    };
+    runtime.run(smol::future::or(test, timeout)).await;
 }
 
 pub(crate) fn address(n: u64) -> String {

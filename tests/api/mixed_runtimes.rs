@@ -7,6 +7,7 @@ use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::transport::Transport;
 use kontiki::typed::{self, Node, State};
 use kontiki::{Config, GroupId, LogId, Member, Parts, Raft};
+use kontiki_conformance::TestRuntime;
 use kontiki_transport_memory::Network;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -31,7 +32,7 @@ async fn count_to_six(
         let mut config = Config::default();
         (config.id, config.address) = (Some(n.into()), format!("node-{n}"));
         config.snapshot_after_entries = 2;
-        // On a busy machine, the leader can change between two commands.
+        // The leader can change between two commands.
         config.exactly_once = true;
         config.min_snapshot_interval = std::time::Duration::ZERO;
         let (state_machine, count) = typed::machine(Count::default());
@@ -61,11 +62,12 @@ async fn count_to_six(
 #[test]
 fn nodes_on_three_runtimes_form_one_cluster() {
     let owner = tokio::runtime::Runtime::new().unwrap();
+    let runtime = TestRuntime::new(Smol::new());
     let runtimes: [Arc<dyn Runtime>; 3] = [
-        Arc::new(Smol::new()),
-        Arc::new(AsyncStd::new()),
-        Arc::new(Tokio::new(owner.handle().clone())),
+        Arc::new(runtime.clone()),
+        Arc::new(runtime.with_executor(AsyncStd::new())),
+        Arc::new(runtime.with_executor(Tokio::new(owner.handle().clone()))),
     ];
     let network = Network::new(Arc::clone(&runtimes[0]));
-    smol::block_on(count_to_six(runtimes, |address| network.endpoint(address)));
+    smol::block_on(runtime.run(count_to_six(runtimes, |address| network.endpoint(address))));
 }

@@ -53,5 +53,5 @@ pub(crate) async fn settings_may_depend_on_the_status(mut cluster: Cluster) {
         done.send(raft.configure(|settings| settings.priority = priority())).unwrap();
     };
     std::thread::Builder::new().spawn(change).unwrap();
-    assert_eq!(result.recv_timeout(Duration::from_secs(10)), Ok(Ok(())));
+    assert_eq!(result.recv_timeout(Duration::from_secs(300)), Ok(Ok(())));
 }

@@ -11,6 +11,7 @@ use kontiki::http::{Server, ServerConfig};
 use kontiki::runtime::{ByteReader, Net, Runtime};
 use kontiki::tls::Tls;
 use kontiki::transport::{Bind, Bound, Inbox, Message, Peer, Transport, TransportError};
+use kontiki_conformance::TestRuntime;
 use kontiki_transport_http::Http;
 use kontiki_transport_quic::Quic;
 
@@ -31,7 +32,8 @@ pub(crate) struct Sockets {
 }
 
 impl Sockets {
-    pub(crate) fn new<T: Runtime + Net>(kind: Kind, adapter: Arc<T>) -> Self {
+    pub(crate) fn new(kind: Kind, runtime: TestRuntime) -> Self {
+        let adapter = Arc::new(runtime);
         Self { kind, runtime: adapter.clone(), net: adapter, addresses: Arc::default() }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use kontiki::runtime::Smol;
 use kontiki::transport::Bound;
 use kontiki::{LogId, Node, State};
-use kontiki_conformance::{Rehearsal, RehearsalError, Rehearsed};
+use kontiki_conformance::{Rehearsal, RehearsalError, Rehearsed, TestRuntime};
 use kontiki_transport_memory::Network;
 use serde::{Deserialize, Serialize};
 use smol::block_on;
@@ -59,9 +59,9 @@ impl Server {
         snapshots: usize,
         work: impl AsyncFnOnce(&Node<S>) -> T,
     ) -> T {
-        block_on(async {
-            let builder = Node::builder(Smol::new(), S::default()).data_dir(self.data());
-            let transport = Bound::new(Network::new(Smol::new()).endpoint("a"), "a");
+        fast_forward(async |runtime| {
+            let builder = Node::builder(runtime.clone(), S::default()).data_dir(self.data());
+            let transport = Bound::new(Network::new(runtime.clone()).endpoint("a"), "a");
             let builder = builder.transport(transport);
             let builder = builder.configure(|config| config.snapshots_to_keep = snapshots);
             let node = builder.store_config(small_files()).single_server().start().await.unwrap();
@@ -106,6 +106,12 @@ impl Server {
         assert_eq!(self.compare(&self.rehearsal::<Stock>()).unwrap(), recorded);
         recorded.commands
     }
+}
+
+/// Runs nodes in virtual time, with real files.
+fn fast_forward<T>(work: impl AsyncFnOnce(&TestRuntime) -> T) -> T {
+    let runtime = TestRuntime::fast_forward(Smol::new());
+    block_on(runtime.run(work(&runtime)))
 }
 
 async fn propose(node: &Node<Stock>, changes: &[(&str, i64)]) {

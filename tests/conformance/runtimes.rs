@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use kontiki::runtime::sim::Sim;
 use kontiki::runtime::{AsyncStd, BoxFuture, Net, Runtime, Smol, Tokio};
-use kontiki_conformance::{self as conformance, Fixture, NetFixture, RuntimeFixture, Violation};
+use kontiki_conformance::{
+    self as conformance, Fixture, NetFixture, RuntimeFixture, TestRuntime, Violation,
+};
 
 /// A runtime with its sockets, and the function that runs a case.
 struct AdapterFixture<T> {
@@ -158,6 +160,43 @@ mod tokio_from_outside {
 
     kontiki_conformance::runtime_tests!(Outside(new_tokio()));
     kontiki_conformance::net_tests!(Outside(new_tokio()));
+}
+
+/// The wrapper for tests is itself a correct runtime.
+mod test_runtime {
+    use super::*;
+
+    struct Wrapped(TestRuntime);
+
+    impl Fixture for Wrapped {
+        fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
+            conformance::block_on(self.0.run(case))
+        }
+    }
+
+    impl RuntimeFixture for Wrapped {
+        fn runtime(&self) -> Arc<dyn Runtime> {
+            Arc::new(self.0.clone())
+        }
+    }
+
+    impl NetFixture for Wrapped {
+        fn net(&self) -> Arc<dyn Net> {
+            Arc::new(self.0.clone())
+        }
+
+        fn runtime(&self) -> Arc<dyn Runtime> {
+            Arc::new(self.0.clone())
+        }
+    }
+
+    kontiki_conformance::runtime_tests!(Wrapped(TestRuntime::new(AsyncStd::new())));
+    kontiki_conformance::net_tests!(Wrapped(TestRuntime::new(AsyncStd::new())));
+
+    mod fast_forward {
+        use super::*;
+        kontiki_conformance::runtime_tests!(Wrapped(TestRuntime::fast_forward(AsyncStd::new())));
+    }
 }
 
 mod sim {

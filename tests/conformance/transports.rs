@@ -1,13 +1,15 @@
 //! Transports.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use kontiki::runtime::sim::Sim;
 use kontiki::runtime::{AsyncStd, BoxFuture, Net, Runtime, Smol, Tokio};
-use kontiki_conformance::{self as conformance, Fixture, Server, TransportFixture, Violation};
+use kontiki_conformance::{
+    self as conformance, Fixture, Server, TestRuntime, TransportFixture, Violation,
+};
 use kontiki_transport_memory::{Faults, Network};
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
@@ -127,62 +129,84 @@ mod tcp_in_the_simulator {
     }
 }
 
+/// A transport on the executor and the sockets of a real runtime.
+struct Real {
+    runtime: TestRuntime,
+    bind: fn(&Self) -> BoxFuture<'_, Server>,
+    /// Whether the transport uses only the sockets of the runtime.
+    uses_net: bool,
+    http_servers: Mutex<Vec<kontiki::http::Server>>,
+    _owner: Option<::tokio::runtime::Runtime>,
+}
+
+impl Real {
+    /// Returns a fixture for TCP.
+    fn on(adapter: impl Runtime + Net) -> Self {
+        Self {
+            runtime: TestRuntime::new(adapter),
+            bind: |real| Box::pin(bind(Arc::new(real.runtime.clone()), ANY, short_timeouts())),
+            uses_net: true,
+            http_servers: Mutex::default(),
+            _owner: None,
+        }
+    }
+
+    fn on_tokio() -> Self {
+        let owner = ::tokio::runtime::Runtime::new().unwrap();
+        let fixture = Self::on(Tokio::new(owner.handle().clone()));
+        Self { _owner: Some(owner), ..fixture }
+    }
+}
+
+impl Fixture for Real {
+    fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
+        conformance::block_on(self.runtime.run(case))
+    }
+}
+
+#[async_trait]
+impl TransportFixture for Real {
+    fn runtime(&self) -> Arc<dyn Runtime> {
+        Arc::new(self.runtime.clone())
+    }
+
+    async fn server(&self) -> Server {
+        (self.bind)(self).await
+    }
+
+    fn unreachable_address(&self) -> String {
+        // The discard port, which is below the range of ephemeral ports and usually unused.
+        "127.0.0.1:9".to_owned()
+    }
+
+    fn net(&self) -> Option<Arc<dyn Net>> {
+        self.uses_net.then(|| Arc::new(self.runtime.clone()) as _)
+    }
+}
+
 /// Real sockets, which are slower and less deterministic.
 mod tcp_on_real_sockets {
     use super::*;
 
-    struct On<T>(
-        Arc<T>,
-        #[expect(dead_code, reason = "kept alive")] Option<::tokio::runtime::Runtime>,
-    );
-
-    impl<T: Runtime + Net> Fixture for On<T> {}
-
-    #[async_trait]
-    impl<T: Runtime + Net> TransportFixture for On<T> {
-        fn runtime(&self) -> Arc<dyn Runtime> {
-            Arc::<T>::clone(&self.0)
-        }
-
-        async fn server(&self) -> Server {
-            bind(Arc::clone(&self.0), "127.0.0.1:0", short_timeouts()).await
-        }
-
-        fn unreachable_address(&self) -> String {
-            // The discard port, which is below the range of ephemeral ports and usually unused.
-            "127.0.0.1:9".to_owned()
-        }
-
-        fn net(&self) -> Option<Arc<dyn Net>> {
-            Some(Arc::<T>::clone(&self.0))
-        }
-    }
-
     mod smol {
         use super::*;
-        kontiki_conformance::transport_tests!(On(Arc::new(Smol::new()), None));
+        kontiki_conformance::transport_tests!(Real::on(Smol::new()));
     }
 
     mod async_std {
         use super::*;
-        kontiki_conformance::transport_tests!(On(Arc::new(AsyncStd::new()), None));
+        kontiki_conformance::transport_tests!(Real::on(AsyncStd::new()));
     }
 
     mod smol_with_tls {
         use super::*;
         use crate::tls::Secure;
-        kontiki_conformance::transport_tests!(On(Arc::new(Secure::new(Smol::new())), None));
+        kontiki_conformance::transport_tests!(Real::on(Secure::new(Smol::new())));
     }
 
     mod tokio {
         use super::*;
-
-        fn fixture() -> On<Tokio> {
-            let runtime = ::tokio::runtime::Runtime::new().unwrap();
-            On(Arc::new(Tokio::new(runtime.handle().clone())), Some(runtime))
-        }
-
-        kontiki_conformance::transport_tests!(fixture());
+        kontiki_conformance::transport_tests!(Real::on_tokio());
     }
 }
 
@@ -191,20 +215,26 @@ mod custom {
     use super::*;
 
     struct Custom {
+        runtime: TestRuntime,
         network: local_network::LocalNetwork,
         count: AtomicU64,
     }
 
     fn fixture() -> Custom {
-        Custom { network: local_network::LocalNetwork::new(), count: AtomicU64::new(0) }
+        let runtime = TestRuntime::fast_forward(Smol::new());
+        Custom { runtime, network: local_network::LocalNetwork::new(), count: AtomicU64::new(0) }
     }
 
-    impl Fixture for Custom {}
+    impl Fixture for Custom {
+        fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
+            conformance::block_on(self.runtime.run(case))
+        }
+    }
 
     #[async_trait]
     impl TransportFixture for Custom {
         fn runtime(&self) -> Arc<dyn Runtime> {
-            Arc::new(Smol::new())
+            Arc::new(self.runtime.clone())
         }
 
         async fn server(&self) -> Server {
@@ -220,7 +250,7 @@ mod custom {
     kontiki_conformance::transport_tests!(fixture());
 }
 
-/// The cases wait for these timeouts in real time.
+/// The cases wait for these timeouts at the speed of real time.
 fn short_timeouts() -> TcpConfig {
     TcpConfig {
         handshake_timeout: Duration::from_millis(500),
@@ -235,3 +265,5 @@ async fn bind<T: Runtime + Net>(adapter: Arc<T>, address: &str, config: TcpConfi
     let transport = TcpTransport::bind(adapter, net, address, config).await.unwrap();
     Server { address: transport.local_address().to_owned(), transport }
 }
+
+const ANY: &str = "127.0.0.1:0";

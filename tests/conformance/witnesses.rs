@@ -7,13 +7,17 @@ use async_trait::async_trait;
 use http::{Method, Request};
 use kontiki::Bytes;
 use kontiki::http::{Body, Handler as _, HttpWitness, Server, ServerConfig, WitnessHandler};
-use kontiki::runtime::Smol;
+use kontiki::runtime::{BoxFuture, Smol};
 use kontiki::witness::{MemoryWitness, SharedFolder, Witness};
-use kontiki_conformance::{Fixture, WitnessFixture};
+use kontiki_conformance::{Fixture, TestRuntime, Violation, WitnessFixture};
 
-struct Connect(Box<dyn Fn() -> Arc<dyn Witness> + Send + Sync>);
+struct Connect(Box<dyn Fn() -> Arc<dyn Witness> + Send + Sync>, TestRuntime);
 
-impl Fixture for Connect {}
+impl Fixture for Connect {
+    fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
+        kontiki_conformance::block_on(self.1.run(case))
+    }
+}
 
 impl WitnessFixture for Connect {
     fn witness(&self) -> Arc<dyn Witness> {
@@ -22,7 +26,7 @@ impl WitnessFixture for Connect {
 }
 
 fn connect<W: Witness>(client: impl Fn() -> W + Send + Sync + 'static) -> Connect {
-    Connect(Box::new(move || Arc::new(client())))
+    Connect(Box::new(move || Arc::new(client())), TestRuntime::new(Smol::new()))
 }
 
 mod memory {
@@ -47,17 +51,19 @@ mod over_http {
     use super::*;
 
     fn fixture() -> Connect {
-        let (folder, runtime) = (tempfile::tempdir().unwrap(), Arc::new(Smol::new()));
+        let (folder, clock) = (tempfile::tempdir().unwrap(), TestRuntime::new(Smol::new()));
+        let (runtime, client) = (Arc::new(clock.clone()), clock.clone());
         let handler =
             Arc::new(WitnessHandler::new(SharedFolder::new(folder.path())).with_token("t"));
         let config = ServerConfig::default();
         let server = Server::bind(runtime.clone(), runtime, "127.0.0.1:0", handler, config);
         let both = (smol::block_on(server).unwrap(), folder);
-        connect(move || {
+        let Connect(connect, _) = connect(move || {
             let (server, _folder) = &both;
             let url = format!("http://{}", server.local_address());
-            HttpWitness::new(Smol::new(), &url).unwrap().with_token("t")
-        })
+            HttpWitness::new(client.clone(), &url).unwrap().with_token("t")
+        });
+        Connect(connect, clock)
     }
 
     kontiki_conformance::witness_tests!(fixture());

@@ -6,10 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use kontiki::host::{Host, Kind};
-use kontiki::runtime::Smol;
 use kontiki::typed::State;
 use kontiki::{GroupId, LogId};
 use kontiki_transport_tcp::Tcp;
+
+use crate::with_runtime;
 
 pub(crate) const RELEASED: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/tools/released/data");
@@ -105,8 +106,9 @@ fn groups_of_earlier_commit_are_inspected_and_recovered() {
 fn data_of_many_groups_is_inspected_and_recovered() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();
-    smol::block_on(async {
-        let host = Host::builder(Smol::new()).data_dir(path).transport(Tcp::listen("127.0.0.1:0"));
+    with_runtime(async |runtime| {
+        let host =
+            Host::builder(runtime.clone()).data_dir(path).transport(Tcp::listen("127.0.0.1:0"));
         let host =
             host.kind(Kind::new("empty", |_| Nothing)).single_server().start().await.unwrap();
         host.ready(Duration::from_secs(30)).await.unwrap();

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki::runtime::Smol;
@@ -83,6 +84,7 @@ impl State for Journal {
         let is_corrected = std::env::var_os(CORRECTED).is_some();
         assert!(is_corrected || line != POISON, "cannot apply {line} at {at} .");
         if !is_corrected && line == DEADLOCK {
+            HANGS.store(true, Ordering::SeqCst);
             loop {
                 std::thread::park();
             }
@@ -212,6 +214,7 @@ async fn run(address: &str) -> Result<String, kontiki::Error> {
     let cluster = std::env::var(CLUSTER).unwrap();
     let change = |config: &mut Config| {
         config.election_timeout = Duration::from_millis(500);
+        config.request_timeout = TIMEOUT;
         config.apply_stall_timeout = Duration::from_secs(2);
     };
     let node = Node::builder(Smol::new(), Journal::default())
@@ -231,7 +234,8 @@ async fn run(address: &str) -> Result<String, kontiki::Error> {
 async fn watch(node: &Node<Journal>) -> Result<String, kontiki::Error> {
     loop {
         let health = node.raft().status().health();
-        if matches!(health, Health::StateMachineStalled { .. }) {
+        // On a busy machine, any command can exceed the short timeout.
+        if HANGS.load(Ordering::SeqCst) && matches!(health, Health::StateMachineStalled { .. }) {
             return Ok(format!("stopped: {health} ."));
         }
         smol::Timer::after(Duration::from_millis(100)).await;
@@ -241,7 +245,7 @@ async fn watch(node: &Node<Journal>) -> Result<String, kontiki::Error> {
 /// Executes the requests on the standard input.
 async fn answer(node: &Node<Journal>) -> Result<String, kontiki::Error> {
     // If the node stops instead, the caller prints the reason.
-    if node.ready(Duration::from_secs(120)).await.is_err() {
+    if node.ready(TIMEOUT).await.is_err() {
         smol::future::pending::<()>().await;
     }
     say("ready");
@@ -273,6 +277,10 @@ fn say(line: &str) {
     let _ = output.flush();
 }
 
+/// Set when `apply` has reached the line [`DEADLOCK`].
+static HANGS: AtomicBool = AtomicBool::new(false);
+/// Longer than any delay on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(300);
 const PROMPT: &str = "> ";
 const ADDRESS: &str = "FRAGILE_ADDRESS";
 const CLUSTER: &str = "FRAGILE_CLUSTER";

@@ -8,10 +8,12 @@ use futures::future::try_join_all;
 use kontiki::host::{Host, Kind};
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
-use kontiki::runtime::Smol;
 use kontiki::typed::State;
 use kontiki::{GroupId, LogId, Status};
+use kontiki_conformance::TestRuntime;
 use kontiki_transport_tcp::Tcp;
+
+use crate::with_runtime;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Nothing;
@@ -24,8 +26,8 @@ impl State for Nothing {
 }
 
 /// Starts a host, and its operator API.
-async fn start(name: &str, leader: Option<&Host>) -> (Host, Server) {
-    let builder = Host::builder(Smol::new()).in_memory().name(name);
+async fn start(runtime: &TestRuntime, name: &str, leader: Option<&Host>) -> (Host, Server) {
+    let builder = Host::builder(runtime.clone()).in_memory().name(name);
     let builder = builder.transport(Tcp::listen("127.0.0.1:0"));
     let builder = match leader {
         None => builder.single_server(),
@@ -34,7 +36,7 @@ async fn start(name: &str, leader: Option<&Host>) -> (Host, Server) {
     let host = builder.kind(Kind::new("empty", |_| Nothing)).start().await.unwrap();
     host.ready(Duration::from_secs(30)).await.unwrap();
     let api = OperatorApi::for_host(host.clone(), Arc::new(AllowAll::new()), ApiConfig::default());
-    let (runtime, config) = (Arc::new(Smol::new()), ServerConfig::default());
+    let (runtime, config) = (Arc::new(runtime.clone()), ServerConfig::default());
     let server = Server::bind(runtime.clone(), runtime, "127.0.0.1:0", Arc::new(api), config);
     (host, server.await.unwrap())
 }
@@ -49,8 +51,8 @@ async fn run(address: &str, arguments: &str) -> (i32, String) {
 
 #[test]
 fn commands_show_and_change_groups() {
-    smol::block_on(async {
-        let (host, server) = start("one", None).await;
+    with_runtime(async |runtime| {
+        let (host, server) = start(runtime, "one", None).await;
         let address = server.local_address();
 
         assert_eq!(run(address, "groups").await, (0, "0 groups\n".to_owned()));
@@ -89,9 +91,9 @@ fn commands_show_and_change_groups() {
 
 #[test]
 fn group_gets_fewer_replicas_only_with_yes() {
-    smol::block_on(async {
-        let (one, server) = start("one", None).await;
-        let (two, _other) = start("two", Some(&one)).await;
+    with_runtime(async |runtime| {
+        let (one, server) = start(runtime, "one", None).await;
+        let (two, _other) = start(runtime, "two", Some(&one)).await;
         let has_both = |status: &Status| status.membership.members().count() == 2;
         one.raft().wait_until(Duration::from_secs(30), has_both).await.unwrap();
         let servers = [one.raft().id(), two.raft().id()];

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
-use kontiki::runtime::Smol;
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::typed::{self, State};
 use kontiki::{Config, GroupId, LogId, Member, Parts, Raft};
+use kontiki_conformance::TestRuntime;
 use kontiki_transport_memory::Network;
+
+use crate::with_runtime;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/operating.md");
 const IDS: [&str; 3] = [
@@ -30,18 +32,16 @@ impl State for Nothing {
     fn apply(&mut self, _: LogId, (): ()) {}
 }
 
-async fn start(network: &Network, number: usize) -> Raft {
+async fn start(runtime: &TestRuntime, network: &Network, number: usize) -> Raft {
     let mut config = Config::default();
     config.id = Some(IDS[number].parse().unwrap());
     config.name = format!("db-{}", number + 1);
     config.address = format!("db-{}:4647", number + 1);
-    // On a busy machine, another server could otherwise be elected.
-    config.election_timeout = Duration::from_secs(5);
     let parts = Parts {
         transport: network.endpoint(config.address.clone()),
         config,
         group: GroupId::default(),
-        runtime: Arc::new(Smol::new()),
+        runtime: Arc::new(runtime.clone()),
         log: Box::new(MemoryLogStore::new()),
         snapshots: Arc::new(MemorySnapshotStore::new()),
         state_machine: typed::machine(Nothing).0,
@@ -50,15 +50,15 @@ async fn start(network: &Network, number: usize) -> Raft {
 }
 
 /// Starts three servers, of which the first one leads.
-async fn start_cluster() -> Vec<Raft> {
-    let network = Network::new(Smol::new());
-    let first = start(&network, 0).await;
+async fn start_cluster(runtime: &TestRuntime) -> Vec<Raft> {
+    let network = Network::new(runtime.clone());
+    let first = start(runtime, &network, 0).await;
     let member = Member::voter(first.id(), first.address()).with_name("db-1");
     first.bootstrap(vec![member], "guide").await.unwrap();
     first.ready(TIMEOUT).await.unwrap();
     let mut all = vec![first];
     for number in 1..3 {
-        let other = start(&network, number).await;
+        let other = start(runtime, &network, number).await;
         other.join(&["db-1:4647".to_owned()]).await.unwrap();
         all.push(other);
     }
@@ -86,11 +86,11 @@ fn with_real_output(page: &str, run: impl Fn(&str) -> String) -> String {
 /// To update the page, set the environment variable `UPDATE_GUIDE`.
 #[test]
 fn guide_shows_the_output_of_commands() {
-    smol::block_on(async {
-        let rafts = start_cluster().await;
+    with_runtime(async |runtime| {
+        let rafts = start_cluster(runtime).await;
         let api =
             OperatorApi::new(rafts[0].clone(), Arc::new(AllowAll::new()), ApiConfig::default());
-        let (runtime, config) = (Arc::new(Smol::new()), ServerConfig::default());
+        let (runtime, config) = (Arc::new(runtime.clone()), ServerConfig::default());
         let server = Server::bind(runtime.clone(), runtime, "127.0.0.1:0", Arc::new(api), config);
         let server = server.await.unwrap();
         let url = format!("http://{}", server.local_address());

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{ApiConfig, OperatorApi, TokenList};
-use kontiki::runtime::Smol;
 use kontiki::tls::Tls;
 use kontiki::typed::State;
 use kontiki::{LogId, Member, Node};
+use kontiki_conformance::TestRuntime;
 use kontiki_transport_tcp::Tcp;
 
 use crate::certificates::Authority;
+use crate::with_runtime;
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Sum(u64);
@@ -39,8 +40,7 @@ async fn run(address: &str, arguments: &str) -> (i32, String) {
 
 #[test]
 fn commands_of_nomad_work() {
-    smol::block_on(async {
-        let runtime = Smol::new();
+    with_runtime(async |runtime| {
         let node = Node::builder(runtime.clone(), Sum::default())
             .in_memory()
             .transport(Tcp::listen("127.0.0.1:0"))
@@ -54,8 +54,8 @@ fn commands_of_nomad_work() {
         raft.ready(Duration::from_secs(30)).await.unwrap();
         let tokens = Arc::new(TokenList::new(["secret"]));
         let api = Arc::new(OperatorApi::new(raft.clone(), tokens, ApiConfig::default()));
-        check_https(api.clone()).await;
-        let (shared, config) = (Arc::new(runtime), ServerConfig::default());
+        check_https(runtime, api.clone()).await;
+        let (shared, config) = (Arc::new(runtime.clone()), ServerConfig::default());
         let server = Server::bind(shared.clone(), shared, "127.0.0.1:0", api, config);
         let server = server.await.unwrap();
         let address = server.local_address();
@@ -158,12 +158,12 @@ async fn check_backups(address: &str, node: &Node<Sum>) {
 }
 
 /// The tool trusts the authorities of the system if it gets no others.
-async fn check_https(api: Arc<OperatorApi>) {
+async fn check_https(runtime: &TestRuntime, api: Arc<OperatorApi>) {
     let directory = tempfile::tempdir().unwrap();
     let names = vec!["db-1.flags".to_owned(), "localhost".to_owned()];
     let authority = Authority::new("a test").unwrap();
     authority.issue(directory.path(), names, 2099).unwrap();
-    let runtime = Arc::new(Smol::new());
+    let runtime = Arc::new(runtime.clone());
     let net = Tls::new("flags", directory.path()).wrap_for_clients(runtime.clone()).unwrap();
     let server = Server::bind(runtime, net, "127.0.0.1:0", api, ServerConfig::default());
     let server = server.await.unwrap();

@@ -19,3 +19,12 @@ mod ports;
 #[cfg(unix)]
 mod skip;
 mod witness;
+
+use kontiki::runtime::Smol;
+use kontiki_conformance::TestRuntime;
+
+/// Runs a test whose servers are in this process.
+fn with_runtime(test: impl AsyncFnOnce(&TestRuntime)) {
+    let runtime = TestRuntime::new(Smol::new());
+    smol::block_on(runtime.run(test(&runtime)));
+}

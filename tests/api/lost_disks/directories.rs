@@ -4,12 +4,13 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use kontiki::Node;
 use kontiki::recovery::{self, RecoveryError};
 use kontiki::runtime::{FileOp, Files, OpenMode, Runtime, Smol};
 use kontiki::storage::{FileStoreConfig, StorageError};
 use kontiki::transport::Bound;
-use kontiki::{Node, StopReason};
 use kontiki_transport_memory::Network;
 
 use crate::harness::Journal;
@@ -19,6 +20,8 @@ async fn single_server(data: &Path) -> Node<Journal> {
     let transport = Bound::new(Network::new(Smol::new()).endpoint("one"), "one");
     let node = Node::builder(Smol::new(), Journal::default()).transport(transport);
     let node = node.data_dir(data).store_config(FileStoreConfig { segment_bytes: 64 << 10 });
+    // The requests run in real time, and must not time out on a busy machine.
+    let node = node.configure(|config| config.request_timeout = Duration::from_secs(300));
     node.single_server().start().await.unwrap()
 }
 
@@ -92,7 +95,10 @@ fn node_stops_and_leaves_nothing_in_a_deleted_directory() {
         std::fs::rename(&data, root.path().join("gone")).unwrap();
         node.raft().snapshot().await.unwrap_err();
         let reason = node.stopped().await;
-        assert!(matches!(reason, StopReason::Storage(StorageError::Replaced { .. })), "{reason}");
+        assert!(
+            matches!(reason, kontiki::StopReason::Storage(StorageError::Replaced { .. })),
+            "{reason}"
+        );
         assert!(!data.exists());
     });
 }

@@ -10,7 +10,7 @@ use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use kontiki::runtime::sim::Sim;
-use kontiki::runtime::{BoxFuture, Runtime, Smol, Timer};
+use kontiki::runtime::{BoxFuture, Runtime, Timer};
 use kontiki_conformance::{self as conformance, Fixture, RuntimeFixture, Violation};
 
 use super::assert_fails;
@@ -186,16 +186,6 @@ impl Future for LosesWakeups {
     }
 }
 
-struct RealTimeFixture(Defect);
-
-impl Fixture for RealTimeFixture {}
-
-impl RuntimeFixture for RealTimeFixture {
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        DefectiveRuntime::new(self.0, Arc::new(Smol::new()))
-    }
-}
-
 #[test]
 fn each_defect_fails_the_matching_case() {
     for (defect, name, text) in [
@@ -210,13 +200,14 @@ fn each_defect_fails_the_matching_case() {
         let cases = conformance::runtime::CASES;
         assert_fails(
             cases,
-            || Arc::new(RealTimeFixture(defect)) as Arc<dyn RuntimeFixture>,
+            || Arc::new(SimulatedFixture(Sim::new(1), defect)) as Arc<dyn RuntimeFixture>,
             &[(name, text)],
         );
     }
 }
 
-/// Uses virtual time, because these cases wait for their timeout.
+/// Uses virtual time, because some cases wait for their timeout, and a busy machine would hide
+/// that a timer is early.
 struct SimulatedFixture(Sim, Defect);
 
 impl Fixture for SimulatedFixture {

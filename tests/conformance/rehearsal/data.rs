@@ -8,12 +8,12 @@ use futures::io::Cursor;
 use kontiki::runtime::Smol;
 use kontiki::transport::Bound;
 use kontiki::{Change, ClusterId, CommandId, LogId, Node, State, recovery, typed};
-use kontiki_conformance::{Rehearsal, RehearsalError};
+use kontiki_conformance::{Rehearsal, RehearsalError, TestRuntime};
 use kontiki_transport_memory::Network;
 use serde::{Deserialize, Serialize};
 use smol::block_on;
 
-use super::{Server, Stock, TIMEOUT, contents, propose, small_files};
+use super::{Server, Stock, TIMEOUT, contents, fast_forward, propose, small_files};
 
 #[path = "../../../examples/common/store.rs"]
 #[expect(dead_code, reason = "only its commands and snapshots are used")]
@@ -73,9 +73,13 @@ fn oldest_snapshot_and_restored_backup_are_used() {
 }
 
 /// Starts a cluster of two servers, which applies two commands. Returns the leader's place.
-async fn start_pair(servers: &[Server; 2], network: &Network) -> (Vec<Node<Stock>>, usize) {
+async fn start_pair(
+    runtime: &TestRuntime,
+    servers: &[Server; 2],
+    network: &Network,
+) -> (Vec<Node<Stock>>, usize) {
     let start = async |(server, address): (&Server, &str)| {
-        let builder = Node::builder(Smol::new(), Stock::default()).data_dir(server.data());
+        let builder = Node::builder(runtime.clone(), Stock::default()).data_dir(server.data());
         let builder = builder.transport(Bound::new(network.endpoint(address), address));
         builder.store_config(small_files()).cluster(["a", "b"]).start().await.unwrap()
     };
@@ -89,8 +93,8 @@ async fn start_pair(servers: &[Server; 2], network: &Network) -> (Vec<Node<Stock
 #[test]
 fn data_of_a_removed_server_is_rehearsed() {
     let servers = [Server::new(), Server::new()];
-    let removed = block_on(async {
-        let (nodes, leader) = start_pair(&servers, &Network::new(Smol::new())).await;
+    let removed = fast_forward(async |runtime| {
+        let (nodes, leader) = start_pair(runtime, &servers, &Network::new(runtime.clone())).await;
         let follower = nodes[1 - leader].raft();
         nodes[leader].raft().change_membership(Change::Remove(follower.id())).await.unwrap();
         follower.wait_until(TIMEOUT, |status| status.removed.is_some()).await.unwrap();
@@ -103,9 +107,9 @@ fn data_of_a_removed_server_is_rehearsed() {
 #[test]
 fn uncommitted_command_is_not_applied() {
     let servers = [Server::new(), Server::new()];
-    let leader = block_on(async {
-        let network = Network::new(Smol::new());
-        let (mut nodes, at) = start_pair(&servers, &network).await;
+    let leader = fast_forward(async |runtime| {
+        let network = Network::new(runtime.clone());
+        let (mut nodes, at) = start_pair(runtime, &servers, &network).await;
         let leader = nodes.remove(at);
         network.isolate("a");
         let last = leader.raft().status().last;

@@ -1,7 +1,5 @@
 //! Each server has an HTTP server for the requests of the others.
 
-use std::sync::Mutex;
-
 use kontiki::http::{self as server, ServerConfig};
 use kontiki::transport::Bind as _;
 use kontiki_transport_http::Http;
@@ -74,57 +72,28 @@ mod in_the_simulator {
     kontiki_conformance::transport_tests!(fixture());
 }
 
-struct On<T> {
-    adapter: Arc<T>,
-    servers: Mutex<Vec<server::Server>>,
-    _owner: Option<::tokio::runtime::Runtime>,
-}
-
-fn on<T>(adapter: T, owner: Option<::tokio::runtime::Runtime>) -> On<T> {
-    On { adapter: Arc::new(adapter), servers: Mutex::default(), _owner: owner }
-}
-
-impl<T: Runtime + Net> Fixture for On<T> {}
-
-#[async_trait]
-impl<T: Runtime + Net> TransportFixture for On<T> {
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        Arc::<T>::clone(&self.adapter)
+fn with_http(real: Real) -> Real {
+    fn bind(real: &Real) -> BoxFuture<'_, Server> {
+        Box::pin(async {
+            let (http, server) = start(Arc::new(real.runtime.clone()), ANY, short_timeouts()).await;
+            real.http_servers.lock().unwrap().push(http);
+            server
+        })
     }
-
-    async fn server(&self) -> Server {
-        let adapter = Arc::clone(&self.adapter);
-        let (http, server) = start(adapter, "127.0.0.1:0", short_timeouts()).await;
-        self.servers.lock().unwrap().push(http);
-        server
-    }
-
-    fn unreachable_address(&self) -> String {
-        "127.0.0.1:9".to_owned()
-    }
-
-    fn net(&self) -> Option<Arc<dyn Net>> {
-        Some(Arc::<T>::clone(&self.adapter))
-    }
+    Real { bind, ..real }
 }
 
 mod smol {
     use super::*;
-    kontiki_conformance::transport_tests!(on(Smol::new(), None));
+    kontiki_conformance::transport_tests!(with_http(Real::on(Smol::new())));
 }
 
 mod async_std {
     use super::*;
-    kontiki_conformance::transport_tests!(on(AsyncStd::new(), None));
+    kontiki_conformance::transport_tests!(with_http(Real::on(AsyncStd::new())));
 }
 
 mod tokio {
     use super::*;
-
-    fn fixture() -> On<Tokio> {
-        let owner = ::tokio::runtime::Runtime::new().unwrap();
-        on(Tokio::new(owner.handle().clone()), Some(owner))
-    }
-
-    kontiki_conformance::transport_tests!(fixture());
+    kontiki_conformance::transport_tests!(with_http(Real::on_tokio()));
 }

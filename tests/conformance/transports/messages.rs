@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Mutex;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -95,32 +94,21 @@ impl Carrier for Datagrams {
     }
 }
 
-struct OnUdp;
-
-impl Fixture for OnUdp {}
-
-#[async_trait]
-impl TransportFixture for OnUdp {
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        Arc::new(Smol::new())
+fn on_udp() -> Real {
+    fn bind(real: &Real) -> BoxFuture<'_, Server> {
+        Box::pin(async {
+            let socket = ::smol::net::UdpSocket::bind(ANY).await.unwrap();
+            let address = socket.local_addr().unwrap().to_string();
+            let settings = Messages::new(Datagrams(socket), address).window_bytes(32 << 10);
+            let (settings, net) = (settings.config(short_timeouts()), real.runtime.clone());
+            let bound = Box::new(settings).bind(real.runtime(), Arc::new(net)).await.unwrap();
+            Server { transport: bound.transport, address: bound.address }
+        })
     }
-
-    async fn server(&self) -> Server {
-        let socket = ::smol::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let address = socket.local_addr().unwrap().to_string();
-        let settings = Messages::new(Datagrams(socket), address).window_bytes(32 << 10);
-        let settings = settings.config(short_timeouts());
-        let (runtime, net) = (self.runtime(), Arc::new(Smol::new()));
-        let bound = Box::new(settings).bind(runtime, net).await.unwrap();
-        Server { transport: bound.transport, address: bound.address }
-    }
-
-    fn unreachable_address(&self) -> String {
-        "127.0.0.1:9".to_owned()
-    }
+    Real { bind, uses_net: false, ..Real::on(Smol::new()) }
 }
 
 mod in_datagrams {
     use super::*;
-    kontiki_conformance::transport_tests!(OnUdp);
+    kontiki_conformance::transport_tests!(on_udp());
 }

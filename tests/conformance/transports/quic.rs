@@ -5,47 +5,29 @@ use kontiki_transport_quic::Quic;
 
 use super::*;
 
-struct On(Arc<dyn Runtime>, #[expect(dead_code, reason = "kept alive")] Option<Owner>);
-
-type Owner = ::tokio::runtime::Runtime;
-
-impl Fixture for On {}
-
-#[async_trait]
-impl TransportFixture for On {
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        Arc::clone(&self.0)
+fn with_quic(real: Real) -> Real {
+    fn bind(real: &Real) -> BoxFuture<'_, Server> {
+        Box::pin(async {
+            let quic = Quic::listen(ANY, crate::tls::certificate()).config(short_timeouts());
+            let net = Arc::new(real.runtime.clone());
+            let bound = Box::new(quic).bind(real.runtime(), net).await.unwrap();
+            Server { transport: bound.transport, address: bound.address }
+        })
     }
-
-    async fn server(&self) -> Server {
-        let quic = Quic::listen("127.0.0.1:0", crate::tls::certificate());
-        let quic = Box::new(quic.config(short_timeouts()));
-        let bound = quic.bind(self.runtime(), Arc::new(Smol::new())).await.unwrap();
-        Server { transport: bound.transport, address: bound.address }
-    }
-
-    fn unreachable_address(&self) -> String {
-        "127.0.0.1:9".to_owned()
-    }
+    Real { bind, uses_net: false, ..real }
 }
 
 mod smol {
     use super::*;
-    kontiki_conformance::transport_tests!(On(Arc::new(Smol::new()), None));
+    kontiki_conformance::transport_tests!(with_quic(Real::on(Smol::new())));
 }
 
 mod async_std {
     use super::*;
-    kontiki_conformance::transport_tests!(On(Arc::new(AsyncStd::new()), None));
+    kontiki_conformance::transport_tests!(with_quic(Real::on(AsyncStd::new())));
 }
 
 mod tokio {
     use super::*;
-
-    fn fixture() -> On {
-        let owner = Owner::new().unwrap();
-        On(Arc::new(Tokio::new(owner.handle().clone())), Some(owner))
-    }
-
-    kontiki_conformance::transport_tests!(fixture());
+    kontiki_conformance::transport_tests!(with_quic(Real::on_tokio()));
 }

@@ -11,12 +11,18 @@ use futures::future::join;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::runtime::{BoxStream, Connector, Listener, Net, Runtime as _, Smol};
 use kontiki::tls::Tls;
+use kontiki_conformance::TestRuntime;
 use smol::net::UdpSocket;
 
 use crate::net::QuicNet;
 
 #[path = "../../../cli/src/certificates.rs"]
 mod certificates;
+
+fn run(test: impl AsyncFnOnce(&TestRuntime)) {
+    let runtime = TestRuntime::new(Smol::new());
+    smol::block_on(runtime.run(test(&runtime)));
+}
 
 /// Forwards datagrams between one client and a server, which can be replaced.
 async fn forward(clients: UdpSocket, servers: UdpSocket, server: Arc<Mutex<SocketAddr>>) {
@@ -42,12 +48,12 @@ async fn forward(clients: UdpSocket, servers: UdpSocket, server: Arc<Mutex<Socke
 }
 
 /// Returns sockets with a certificate in `directory`.
-fn net(directory: &Path) -> QuicNet {
+fn net(runtime: &TestRuntime, directory: &Path) -> QuicNet {
     if !directory.join("tls.crt").exists() {
         let authority = certificates::Authority::new("a test").unwrap();
         authority.issue(directory, vec!["n1.flags".to_owned()], 2099).unwrap();
     }
-    QuicNet::new(Arc::new(Smol::new()), Tls::new("flags", directory))
+    QuicNet::new(Arc::new(runtime.clone()), Tls::new("flags", directory))
 }
 
 /// Sockets for which each name has these addresses.
@@ -72,19 +78,19 @@ impl Net for Named {
 /// UDP reports no error for such an address, so only the missing handshake shows it.
 #[test]
 fn address_without_response_is_skipped() {
-    smol::block_on(async {
+    run(async |runtime| {
         let directory = tempfile::tempdir().unwrap();
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let mut listener = net(directory.path()).listen("127.0.0.1:0").await.unwrap();
+        let mut listener = net(runtime, directory.path()).listen("127.0.0.1:0").await.unwrap();
         let addresses =
             [silent.local_addr().unwrap().to_string(), listener.local_address().unwrap()];
-        let net = Arc::new(Named(net(directory.path()), addresses.into()));
-        let connector = Connector::new(Arc::new(Smol::new()), net);
+        let net = Arc::new(Named(net(runtime, directory.path()), addresses.into()));
+        let connector = Connector::new(Arc::new(runtime.clone()), net);
         let write = |mut stream: BoxStream| async move {
             stream.write_all(b"x").await?;
             Ok(stream)
         };
-        let (limit, began) = (Duration::from_secs(4), Smol::new().now());
+        let (limit, began) = (Duration::from_secs(4), runtime.now());
         // Both streams use the connection to the address that works.
         for _ in 0..2 {
             let connecting = connector.connect("db-1:1", limit, write);
@@ -92,16 +98,16 @@ fn address_without_response_is_skipped() {
             let (_open, (mut accepted, _)) = (connected.unwrap(), accepted.unwrap());
             accepted.read_exact(&mut [0]).await.unwrap();
         }
-        assert!(Smol::new().now() - began < limit, "the first address has not failed yet");
+        assert!(runtime.now() - began < limit, "the first address has not failed yet");
     });
 }
 
 /// Otherwise, the client would notice it only after the idle timeout.
 #[test]
 fn restarted_server_resets_old_connections() {
-    smol::block_on(async {
+    run(async |runtime| {
         let directory = tempfile::tempdir().unwrap();
-        let net = || net(directory.path());
+        let net = || net(runtime, directory.path());
         // The second one represents the process after the restart.
         let mut servers = Vec::new();
         for _ in 0..2 {
@@ -113,7 +119,7 @@ fn restarted_server_resets_old_connections() {
         let clients = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let proxy = clients.local_addr().unwrap().to_string();
         let responses = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        smol::spawn(forward(clients, responses, Arc::clone(&upstream))).detach();
+        runtime.spawn(Box::pin(forward(clients, responses, Arc::clone(&upstream))));
 
         let client = net();
         let dialing = async {

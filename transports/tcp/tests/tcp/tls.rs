@@ -48,7 +48,9 @@ impl Certificates {
 
 async fn bind(net: Arc<dyn Net>, node: u64) -> (Arc<TcpTransport>, Arc<FakeInbox>) {
     let runtime = Arc::new(Smol::new());
-    let config = TcpConfig { handshake_timeout: Duration::from_secs(5), ..TcpConfig::default() };
+    // These tests run in real time, and none of them waits for a timeout.
+    let long = Duration::from_secs(600);
+    let config = TcpConfig { handshake_timeout: long, stall_timeout: long, ..TcpConfig::default() };
     let transport = TcpTransport::bind(runtime, net, "127.0.0.1:0", config).await.unwrap();
     let inbox = FakeInbox::new(node);
     transport.attach(inbox.clone());
@@ -57,7 +59,7 @@ async fn bind(net: Arc<dyn Net>, node: u64) -> (Arc<TcpTransport>, Arc<FakeInbox
 
 /// Waits until `holds` returns `true`.
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    for _ in 0..1_000 {
+    for _ in 0..12_000 {
         if holds() {
             return;
         }
