@@ -49,5 +49,6 @@ kontiki_conformance::state_machine_tests!(Databases::new());
 #[test]
 fn killed_process_keeps_position_owner_and_state() {
     let open = |directory: &std::path::Path| crate::open(directory).machine();
-    KillTest::new(open, crate::command).kills(40).run().unwrap();
+    let test = KillTest::new(open, crate::command).kills(40);
+    test.compared_commands(crate::COMPARED_COMMANDS).run().unwrap();
 }

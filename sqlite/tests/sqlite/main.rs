@@ -5,7 +5,9 @@
 use std::path::Path;
 
 use kontiki::blocking::block_on;
+use kontiki::runtime::Smol;
 use kontiki::{Bytes, Command, LogId, StateMachine};
+use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::{Database, Error, Transaction};
 
 mod cluster;
@@ -15,6 +17,12 @@ mod copies;
 #[cfg(target_os = "linux")]
 mod power;
 mod released;
+
+/// Runs a test with nodes.
+fn run(test: impl AsyncFnOnce(&TestRuntime)) {
+    let runtime = TestRuntime::new(Smol::new());
+    smol::block_on(runtime.run(test(&runtime)));
+}
 
 /// Opens a database whose commands are SQL. The response is the first value of the last statement.
 fn open(directory: &Path) -> Database {
@@ -60,3 +68,6 @@ fn command(number: u64) -> Bytes {
     let insert = format!("INSERT INTO t VALUES (NULL, {number}, zeroblob(500))");
     format!("{create} | {insert} | SELECT sum(id * n) FROM t").into()
 }
+
+/// Each response of [`command`] sums all rows. This many commands include a rejected one.
+const COMPARED_COMMANDS: u64 = 20;

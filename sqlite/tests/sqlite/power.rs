@@ -1,5 +1,6 @@
 //! Power failures: `power.c` records the syncs of a process, and everything else may be lost.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,16 +10,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use fastrand::Rng;
 use kontiki_conformance::KillTest;
+use tempfile::TempDir;
+
+use crate::COMPARED_COMMANDS;
 
 #[test]
 fn power_failure_keeps_position_owner_and_state() {
     static DURING_RESTORE: AtomicU64 = AtomicU64::new(0);
     let (mut moments, mut losses) = (Rng::with_seed(1), Rng::with_seed(2));
+    let layer = OnceCell::new();
     KillTest::new(|directory| crate::open(directory).machine(), crate::command)
         .kills(300)
+        .compared_commands(COMPARED_COMMANDS)
+        .in_directory(memory_if_available())
         .before_start(move |directory, command| {
             fs::create_dir(synced(directory)).unwrap();
-            command.env("LD_PRELOAD", layer(directory)).env("POWER_SYNCED", synced(directory));
+            command.env("LD_PRELOAD", layer.get_or_init(compile_layer).path().join(LAYER));
+            command.env("POWER_SYNCED", synced(directory));
             command.env("POWER_FAILS_AT", moments.u32(1..50).to_string());
         })
         .after_kill(move |directory| {
@@ -35,17 +43,20 @@ fn synced(directory: &Path) -> PathBuf {
     directory.with_extension("synced")
 }
 
-/// Returns the compiled layer.
-fn layer(directory: &Path) -> PathBuf {
-    let library = directory.with_file_name("power.so");
-    if !library.exists() {
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sqlite/power.c");
-        let mut cc = Command::new("cc");
-        assert!(
-            cc.args(["-shared", "-fPIC", source, "-o"]).arg(&library).status().unwrap().success()
-        );
-    }
-    library
+/// The layer replaces the syncs, so a real disk would only make the test slow.
+fn memory_if_available() -> PathBuf {
+    let is_writable = tempfile::tempdir_in("/dev/shm").is_ok();
+    if is_writable { "/dev/shm".into() } else { std::env::temp_dir() }
+}
+
+/// Returns the directory of the compiled layer. Containers do not execute files in `/dev/shm`.
+fn compile_layer() -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sqlite/power.c");
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", source, "-o"]).arg(directory.path().join(LAYER));
+    assert!(cc.status().unwrap().success());
+    directory
 }
 
 /// Returns each name, and the content of each file, to its last sync. Some keep their changes,
@@ -72,3 +83,5 @@ fn lose_power(directory: &Path, rng: &mut Rng) {
     }
     fs::remove_dir_all(synced).unwrap();
 }
+
+const LAYER: &str = "power.so";

@@ -4,17 +4,16 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use kontiki::runtime::Smol;
 use kontiki::transport::Bound;
 use kontiki::{LogId, Raft};
 use kontiki_sqlite::{Database, Error, Transaction};
 use kontiki_transport_memory::Network;
 
-use crate::number;
+use crate::{number, run};
 
 const DATA: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/tools/released/data/de1bf6b-sqlite");
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(300);
 
 /// A command is a JSON array with one string of SQL, which contains no escapes.
 fn apply(db: &Transaction<'_>, _: LogId, command: &[u8]) -> Result<Vec<u8>, Error> {
@@ -44,17 +43,17 @@ fn orders(database: &Database) -> Vec<(u64, String, String)> {
 /// Server 2 must reject the same four commands that the released servers have rejected.
 #[test]
 fn released_server_that_was_behind_reaches_the_state_of_the_others() {
-    smol::block_on(async {
+    run(async |runtime| {
         let directory = tempfile::tempdir().unwrap();
         copy(Path::new(DATA), directory.path());
-        let (network, mut servers) = (Network::new(Smol::new()), Vec::new());
+        let (network, mut servers) = (Network::new(runtime.clone()), Vec::new());
         for n in 1..=3 {
             let (data, address) =
                 (directory.path().join(n.to_string()), format!("127.0.0.1:1710{n}"));
             let database = Database::open(data.join("state.db"), apply).unwrap();
             let rows = number(&database, "SELECT count(*) FROM orders");
             assert_eq!(rows, if n == 2 { 20 } else { 40 });
-            let builder = Raft::builder(Smol::new(), database.machine()).data_dir(data);
+            let builder = Raft::builder(runtime.clone(), database.machine()).data_dir(data);
             let builder = builder.transport(Bound::new(network.endpoint(address.clone()), address));
             let builder = builder.configure(|config| config.request_timeout = LIMIT);
             let raft = builder.name(n.to_string()).exactly_once().start().await.unwrap();

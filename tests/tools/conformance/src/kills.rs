@@ -37,6 +37,8 @@ pub struct KillTest {
     open: Box<Open>,
     command: Box<dyn Fn(u64) -> Bytes>,
     kills: u64,
+    compared_commands: u64,
+    parent: PathBuf,
     before_start: Box<BeforeStart>,
     after_kill: Box<dyn FnMut(&Path)>,
 }
@@ -66,13 +68,28 @@ impl KillTest {
         let (open, command) = (Box::new(open), Box::new(command));
         let (before_start, after_kill) =
             (Box::new(|_: &Path, _: &mut _| {}), Box::new(|_: &Path| {}));
-        Self { open, command, kills: 100, before_start, after_kill }
+        let (compared_commands, parent) = (u64::MAX, std::env::temp_dir());
+        Self { open, command, kills: 100, compared_commands, parent, before_start, after_kill }
     }
 
     /// Sets the number of kills.
     #[must_use]
     pub fn kills(self, kills: u64) -> Self {
         Self { kills, ..self }
+    }
+
+    /// Limits the number of commands whose responses are compared after each kill. The default is
+    /// all later ones, up to 330. A few suffice if each response depends on the whole state.
+    #[must_use]
+    pub fn compared_commands(self, count: u64) -> Self {
+        Self { compared_commands: count.max(1), ..self }
+    }
+
+    /// Creates the databases in this directory instead of the temporary directory of the system. On
+    /// a file system in memory, the test does not wait for fsync.
+    #[must_use]
+    pub fn in_directory(self, parent: impl Into<PathBuf>) -> Self {
+        Self { parent: parent.into(), ..self }
     }
 
     /// Calls `prepare` with the directory and the command of each process, before it starts.
@@ -99,7 +116,7 @@ impl KillTest {
             }
             process::exit(0);
         }
-        let root = tempfile::tempdir().required("creating a directory")?;
+        let root = tempfile::tempdir_in(&self.parent).required("creating a directory")?;
         let responses = block_on(self.write_snapshots(root.path()))??;
         let mut steps = 0;
         for round in 0..self.kills {
@@ -221,10 +238,11 @@ impl KillTest {
             "`claim` returned {owner} instead of {own}: it must store the first owner, and \
              `restore` must remove that of the snapshot"
         );
-        let found = self.apply(&mut *machine, at + 1..=LAST + SNAPSHOT_EVERY).await?;
-        let wanted = wanted.iter().skip(usize::try_from(at).unwrap_or(usize::MAX));
+        let last = at.saturating_add(self.compared_commands).min(LAST + SNAPSHOT_EVERY);
+        let found = self.apply(&mut *machine, at + 1..=last).await?;
+        let wanted = (1..=last).zip(wanted).filter(|(number, _)| *number > at);
         ensure!(
-            found.iter().eq(wanted),
+            found.iter().eq(wanted.map(|(_, response)| response)),
             "the state is not that of its position {at}: later commands have other responses"
         );
         Ok(())
