@@ -167,6 +167,10 @@ mod on_failing_disk {
     #[test]
     fn damage_is_detected() {
         run_case("flipped_bits_are_detected");
+    }
+
+    #[test]
+    fn truncated_log_returns_only_written_data() {
         run_case("truncated_log_returns_only_written_data");
     }
 }
