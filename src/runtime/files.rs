@@ -29,7 +29,8 @@ pub trait Files: Debug + Send + Sync + 'static {
     /// and locks it again.
     async fn lock(&self) -> io::Result<()>;
 
-    /// Returns the names of all files and their lengths in bytes, sorted by name.
+    /// Returns the names of all files and their lengths in bytes, sorted by name. A length must
+    /// include all completed writes, even if the file is still open.
     async fn list(&self) -> io::Result<Vec<(String, u64)>>;
 
     /// Opens a file. [`OpenMode`] specifies what happens if the file exists or is missing.

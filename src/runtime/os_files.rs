@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{File, OpenOptions};
+use std::fs::{DirEntry, File, OpenOptions};
 use std::io;
 #[cfg(unix)]
 use std::io::{IoSlice, Seek as _, SeekFrom, Write as _};
@@ -33,6 +33,10 @@ pub struct OsFiles {
     changes: mpsc::Sender<Job>,
     reads: mpsc::Sender<Job>,
     table: Arc<Mutex<Table>>,
+    /// Whether [`Files::run_then_write`] waits for its last write. That write keeps its file open,
+    /// and Windows cannot move a directory with an open file, which `join_again` does directly
+    /// after a shutdown.
+    waits_for_last_write: bool,
 }
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -62,6 +66,7 @@ impl OsFiles {
             changes: worker("kontiki-files")?,
             reads: worker("kontiki-reads")?,
             table: Arc::default(),
+            waits_for_last_write: cfg!(windows),
         })
     }
 
@@ -81,7 +86,7 @@ impl OsFiles {
     }
 
     /// Like [`on`](Self::on), but `work` also returns a function. The thread calls it after it has
-    /// sent the result.
+    /// sent the result, unless callers must wait for the last write.
     async fn on_then<T: Send + 'static, F: FnOnce() + 'static>(
         &self,
         worker: &mpsc::Sender<Job>,
@@ -89,14 +94,21 @@ impl OsFiles {
     ) -> io::Result<T> {
         let (sender, response) = oneshot::channel();
         let (directory, table) = (self.directory.clone(), Arc::clone(&self.table));
+        let waits = self.waits_for_last_write;
         let job: Job = Box::new(move || {
             let (result, afterwards) = work(&directory, &table);
             // Drop the table before sending the result, so that the lock is free when the caller
             // drops the last handle afterwards.
             drop(table);
             // The caller may have been dropped. The operation was executed anyway.
-            let _ = sender.send(result);
-            afterwards();
+            let respond = move || drop(sender.send(result));
+            if waits {
+                afterwards();
+                respond();
+            } else {
+                respond();
+                afterwards();
+            }
         });
         let thread_ended = || io::Error::other("the thread for file operations has ended");
         worker.send(job).map_err(|_| thread_ended())?;
@@ -155,16 +167,7 @@ impl Files for OsFiles {
         self.on(&self.changes, |directory, _| {
             let mut all = Vec::new();
             for entry in std::fs::read_dir(directory)? {
-                let entry = entry?;
-                let name = entry.file_name().into_string();
-                let metadata = entry.metadata()?;
-                // Files with other names do not belong to a store.
-                if let Ok(name) = name
-                    && metadata.is_file()
-                    && name != LOCK_NAME
-                {
-                    all.push((name, metadata.len()));
-                }
+                all.extend(name_and_len(&entry?)?);
             }
             all.sort();
             Ok(all)
@@ -250,6 +253,20 @@ impl Files for OsFiles {
 
     fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
         Some(Arc::new(OsFileSystem))
+    }
+}
+
+/// Returns the name and the current length of a file, or `None` if the entry is no file of a store.
+fn name_and_len(entry: &DirEntry) -> io::Result<Option<(String, u64)>> {
+    let name = entry.file_name().into_string().ok();
+    let Some(name) = name.filter(|name| name != LOCK_NAME) else { return Ok(None) };
+    // On Windows, `DirEntry::metadata` returns a copy of the length in the directory, which NTFS
+    // updates late. The footer of a snapshot is found by the length, so it would seem corrupt.
+    match std::fs::symlink_metadata(entry.path()) {
+        Ok(metadata) => Ok(metadata.is_file().then_some((name, metadata.len()))),
+        // The file was deleted after it was listed.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -464,7 +481,8 @@ mod tests {
     #[test]
     fn directory_is_unlocked_before_the_last_write() {
         let directory = tempfile::tempdir().unwrap();
-        let files = OsFiles::new(directory.path()).unwrap();
+        let mut files = OsFiles::new(directory.path()).unwrap();
+        files.waits_for_last_write = false;
         let (end, ended) = mpsc::channel::<()>();
         // A write to a stalled disk. The timeout limits the duration of the test.
         let work = move |_: &Path, _: &Mutex<Table>| {
@@ -480,6 +498,42 @@ mod tests {
             OsFiles::new(directory.path()).unwrap().lock().await.unwrap();
             end.send(()).expect("the write has not ended");
         });
+    }
+
+    /// The directory can then be moved as soon as the server has shut down.
+    #[test]
+    fn caller_on_windows_waits_for_the_last_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = OsFiles::new(directory.path()).unwrap();
+        assert_eq!(files.waits_for_last_write, cfg!(windows));
+        files.waits_for_last_write = true;
+        let ((begin, begun), (end, ended)) = (mpsc::channel(), mpsc::channel::<()>());
+        let work = move |_: &Path, _: &Mutex<Table>| {
+            let write = move || {
+                begin.send(()).unwrap();
+                let _ = ended.recv();
+            };
+            (Ok(()), write)
+        };
+        let mut writing = Box::pin(files.on_then(&files.changes, work));
+        assert!(writing.as_mut().now_or_never().is_none());
+        begun.recv().unwrap();
+        assert!(writing.as_mut().now_or_never().is_none(), "the write still has its file");
+        drop(end);
+        futures::executor::block_on(writing).unwrap();
+    }
+
+    /// On Windows, an entry keeps the length that the directory had recorded.
+    #[test]
+    fn listing_asks_each_file_for_its_length() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        std::fs::write(&path, "old").unwrap();
+        let entry = std::fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap();
+        std::fs::write(&path, "longer").unwrap();
+        assert_eq!(name_and_len(&entry).unwrap(), Some(("file".to_owned(), 6)));
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(name_and_len(&entry).unwrap(), None);
     }
 
     #[test]
