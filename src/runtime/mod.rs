@@ -159,9 +159,11 @@ pub(crate) const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Returns whether the process or the system has too many open files and connections. The same call
 /// may succeed later.
 pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
-    // EMFILE and ENFILE.
-    cfg!(unix) && matches!(error.raw_os_error(), Some(23 | 24))
+    error.raw_os_error().is_some_and(|code| OUT_OF_FILES.contains(&code))
 }
+
+/// `EMFILE` and `ENFILE`, or on Windows `ERROR_TOO_MANY_OPEN_FILES` and `WSAEMFILE`.
+const OUT_OF_FILES: [i32; 2] = if cfg!(windows) { [4, 10_024] } else { [24, 23] };
 
 /// Lets every other task that is ready run before this one continues.
 pub(crate) fn yield_now() -> impl Future<Output = ()> {

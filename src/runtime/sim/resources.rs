@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::disk::Disk;
 use super::{Sim, SimProcess, SimState};
-use crate::runtime::Runtime as _;
+use crate::runtime::{OUT_OF_FILES, Runtime as _};
 
 #[derive(Default)]
 pub(super) struct Resources {
@@ -51,7 +51,7 @@ impl SimState {
             return Ok(());
         }
         self.resources.exhausted += 1;
-        Err(io::Error::from_raw_os_error(EMFILE))
+        Err(io::Error::from_raw_os_error(OUT_OF_FILES[0]))
     }
 
     /// Returns how many more bytes fit on the disk of a process, or `None` without a limit.
@@ -73,7 +73,8 @@ impl SimState {
 
 impl Sim {
     /// Limits the number of files and connections that a process can have open. Opening another one
-    /// fails with `EMFILE`, as on Unix. A connection that cannot be accepted stays in the queue.
+    /// fails with `EMFILE`, or on Windows with `ERROR_TOO_MANY_OPEN_FILES`. A connection that
+    /// cannot be accepted stays in the queue.
     pub fn set_max_descriptors(&self, process: u64, max: usize) {
         self.lock().resources.max_descriptors.insert(process, max);
     }
@@ -133,5 +134,3 @@ impl SimProcess {
         }
     }
 }
-
-const EMFILE: i32 = 24;

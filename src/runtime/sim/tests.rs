@@ -398,7 +398,8 @@ fn descriptor_limit_applies_to_files_and_connections() {
         let one = files.open("one", OpenMode::Create).await.unwrap();
         files.open("two", OpenMode::Create).await.unwrap();
         let failed = files.open("three", OpenMode::Create).await.unwrap_err();
-        assert_eq!(failed.raw_os_error(), Some(24));
+        assert_eq!(failed.raw_os_error(), Some(if cfg!(windows) { 4 } else { 24 }));
+        assert!(crate::runtime::is_out_of_files(&failed));
         let mut listener = server.listen("one:7").await.unwrap();
         let _stream = client.dial("one:7").await.unwrap();
         assert!(listener.accept().await.is_err());
