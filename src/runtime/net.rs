@@ -117,10 +117,10 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
 ///
 /// ```
 /// use kontiki::runtime::{BoxStream, boxed_stream};
-/// use smol::net::unix::UnixStream;
+/// use smol::net::TcpStream;
 ///
-/// async fn connect(path: &str) -> std::io::Result<BoxStream> {
-///     Ok(boxed_stream(UnixStream::connect(path).await?))
+/// async fn connect(address: &str) -> std::io::Result<BoxStream> {
+///     Ok(boxed_stream(TcpStream::connect(address).await?))
 /// }
 /// ```
 pub fn boxed_stream(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> BoxStream {
