@@ -24,6 +24,7 @@ pub(crate) enum KvResponse {
 }
 
 /// The condition of a write.
+#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only `chaos` compares values"))]
 pub(crate) enum Condition<'a> {
     Always,
     /// The key does not exist.
@@ -73,6 +74,7 @@ impl Client {
         to_kv_response(self.agent.run(request.expect("a key is part of a URL")), &written)
     }
 
+    #[cfg(target_os = "linux")]
     pub(crate) fn delete(&self, server: &str, key: &str) -> KvResponse {
         let request = Request::delete(format!("http://{server}/kv/{key}")).body(());
         to_kv_response(self.agent.run(request.expect("a key is part of a URL")), &written)

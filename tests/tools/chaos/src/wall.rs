@@ -27,10 +27,12 @@ pub(crate) fn new_seed() -> u64 {
     fastrand::u64(..)
 }
 
+#[cfg(target_os = "linux")]
 pub(crate) const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
+#[cfg(target_os = "linux")]
 #[expect(clippy::disallowed_methods, reason = "reference for the clocks of the servers")]
 pub(crate) fn since_the_epoch() -> Duration {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
