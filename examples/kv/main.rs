@@ -176,11 +176,13 @@ fn main() -> ExitCode {
         Ok(options) => options,
         Err(code) => return code,
     };
+    // A debug build copies the future several times, and the main thread has only 1 MiB of stack on
+    // Windows.
     let ended = match options.runtime {
-        RuntimeKind::Smol => smol::block_on(run(Smol::new(), options)),
-        RuntimeKind::AsyncStd => async_std::task::block_on(run(AsyncStd::new(), options)),
+        RuntimeKind::Smol => smol::block_on(Box::pin(run(Smol::new(), options))),
+        RuntimeKind::AsyncStd => async_std::task::block_on(Box::pin(run(AsyncStd::new(), options))),
         RuntimeKind::Tokio => match tokio::runtime::Runtime::new() {
-            Ok(tokio) => tokio.block_on(run(Tokio::new(tokio.handle().clone()), options)),
+            Ok(tokio) => tokio.block_on(Box::pin(run(Tokio::new(tokio.handle().clone()), options))),
             Err(error) => Err(error.into()),
         },
     };
