@@ -46,8 +46,13 @@ async fn run_cluster(
         node.ready(Duration::from_secs(60)).await?;
         sum = node.propose(&14).await?;
     }
-    let leader = nodes.iter().position(|node| node.status().can_serve);
-    let leader = leader.ok_or("the cluster has no leader")? + 1;
+    // An election may have begun since the last command.
+    let leader = loop {
+        if let Some(position) = nodes.iter().position(|node| node.status().can_serve) {
+            break position + 1;
+        }
+        sum = nodes[0].propose(&0).await?;
+    };
     println!("{name}: node {leader} was elected, and the count is {sum}");
     for node in nodes {
         node.shutdown().await?;
