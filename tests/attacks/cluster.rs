@@ -1,15 +1,16 @@
 //! A cluster under attack.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Once, OnceLock};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
-use futures::future::{Either, select};
-use kontiki::runtime::{BoxStream, Net, Smol};
+use futures::future::{Either, join, select};
+use kontiki::runtime::{BoxStream, Net, Runtime as _, Smol};
 use kontiki::tls::Tls;
 use kontiki::{JoinPolicy, LogId, Member, Node, State};
+use kontiki_conformance::TestRuntime;
 use kontiki_transport_tcp::{Tcp, TcpConfig};
+use tempfile::TempDir;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -30,31 +31,30 @@ impl State for Journal {
 
 /// Three servers with the ids 1 to 3 and the names `n1` to `n3`. The first one leads.
 pub(crate) struct Cluster {
+    pub(crate) runtime: TestRuntime,
     nodes: Vec<Node<Journal>>,
     authority: Authority,
-    directory: PathBuf,
+    directory: TempDir,
     is_secure: bool,
 }
 
 impl Cluster {
-    pub(crate) async fn start(is_secure: bool) -> Self {
+    async fn start(runtime: TestRuntime, is_secure: bool) -> Self {
         capture_logs();
         let authority = Authority::new("a test").unwrap();
-        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("attacks");
-        let mut cluster = Self { nodes: Vec::new(), authority, directory, is_secure };
+        let directory = tempfile::tempdir().unwrap();
+        let mut cluster = Self { runtime, nodes: Vec::new(), authority, directory, is_secure };
         for id in 1..=3_u64 {
             let name = format!("n{id}");
             let tcp = Tcp::listen("127.0.0.1:0");
             let tcp = tcp.config(TcpConfig { handshake_timeout: TIMEOUT, ..TcpConfig::default() });
-            let node = Node::builder(Smol::new(), Journal::default())
+            let node = Node::builder(cluster.runtime.clone(), Journal::default())
                 .in_memory()
                 .name(name.clone())
                 .transport(if is_secure { tcp.tls(cluster.certificate(&name, 2099)) } else { tcp })
                 .configure(|config| {
                     config.id = Some(id.into());
                     config.join_policy = JoinPolicy::new().with_secret(SECRET);
-                    // A busy machine must not cause an election.
-                    config.election_timeout = Duration::from_millis(1_500);
                 })
                 .start()
                 .await
@@ -80,7 +80,7 @@ impl Cluster {
     /// Issues a certificate with the DNS name `<name>.flags`. Clients and another cluster also
     /// accept it, so that they can attack this one.
     pub(crate) fn certificate(&self, name: &str, last_year: i32) -> Tls {
-        let directory = self.directory.join(format!("{name}-{last_year}"));
+        let directory = self.directory.path().join(format!("{name}-{last_year}"));
         let names = ["flags", "clients", "test"].map(|cluster| format!("{name}.{cluster}"));
         self.authority.issue(&directory, names.into(), last_year).unwrap();
         Tls::new("flags", directory)
@@ -88,13 +88,17 @@ impl Cluster {
 
     /// Issues a certificate with another DNS name, which has the form `<name>.<cluster>`.
     pub(crate) fn certificate_for(&self, name: &str) -> Tls {
-        let directory = self.directory.join(name);
+        let directory = self.directory.path().join(name);
         self.authority.issue(&directory, vec![name.to_owned()], 2099).unwrap();
         Tls::new(name.split_once('.').unwrap().1, directory)
     }
 
     pub(crate) fn is_secure(&self) -> bool {
         self.is_secure
+    }
+
+    pub(crate) async fn pause(&self, ms: u64) {
+        self.runtime.timer(self.runtime.now() + Duration::from_millis(ms)).await;
     }
 
     /// Connects to the leader like the server `name`.
@@ -118,11 +122,11 @@ impl Cluster {
             let is_logged = || String::from_utf8_lossy(&LOG.lock().unwrap()).contains(log);
             let counted = async {
                 while self.rejections(reason) == before || !is_logged() {
-                    smol::Timer::after(Duration::from_millis(10)).await;
+                    self.pause(10).await;
                 }
             };
             smol::future::or(counted, async {
-                smol::Timer::after(Duration::from_secs(20)).await;
+                self.pause(20_000).await;
                 let text = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
                 let stats = raft.transport_stats();
                 panic!("not counted as {reason}, or {log:?} is not in the log: {stats:?}\n{text}");
@@ -132,7 +136,7 @@ impl Cluster {
         let line = "written".to_owned();
         loop {
             let write = Box::pin(async {
-                smol::Timer::after(Duration::from_millis(5)).await;
+                self.pause(5).await;
                 self.leader().propose(&line).await
             });
             match select(attack, write).await {
@@ -157,19 +161,16 @@ impl Cluster {
 
 /// Runs a test against a cluster with and without TLS.
 pub(crate) fn with_and_without_tls(test: impl AsyncFn(&Cluster)) {
-    static PLAIN: OnceLock<Cluster> = OnceLock::new();
-    let running = RUNNING.lock();
-    let plain = PLAIN.get_or_init(|| smol::block_on(Cluster::start(false)));
-    smol::block_on(test(plain));
-    drop(running);
-    with_tls(test);
+    smol::block_on(join(run(false, &test), run(true, &test)));
 }
 
 pub(crate) fn with_tls(test: impl AsyncFn(&Cluster)) {
-    static SECURE: OnceLock<Cluster> = OnceLock::new();
-    let _running = RUNNING.lock();
-    let secure = SECURE.get_or_init(|| smol::block_on(Cluster::start(true)));
-    smol::block_on(test(secure));
+    smol::block_on(run(true, &test));
+}
+
+async fn run(is_secure: bool, test: &impl AsyncFn(&Cluster)) {
+    let runtime = TestRuntime::new(Smol::new());
+    runtime.run(async { test(&Cluster::start(runtime.clone(), is_secure).await).await }).await;
 }
 
 fn capture_logs() {
@@ -197,8 +198,6 @@ impl io::Write for Log {
 }
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
-/// The tests share the log and the processors.
-static RUNNING: Mutex<()> = Mutex::new(());
 /// The timeout for handshakes.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
 const SECRET: &str = "the secret of the cluster";

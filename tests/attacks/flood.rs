@@ -13,11 +13,8 @@ use crate::cluster::{Cluster, with_and_without_tls};
 fn flood_of_unfinished_connections_is_rejected() {
     with_and_without_tls(async |cluster: &Cluster| {
         let flood = async {
-            // The attacker has its own process, with its own limit on file descriptors.
-            let this = std::env::current_exe().unwrap();
-            let script = "ulimit -n $(ulimit -H -n); exec \"$0\" --exact flood::attacker";
-            let mut attacker = Command::new("sh");
-            attacker.args(["-c", script]).arg(this).stdout(Stdio::null());
+            let mut attacker = attacker_command();
+            attacker.args(["--exact", "flood::attacker"]).stdout(Stdio::null());
             attacker.env(TARGET, cluster.leader().raft().address());
             assert!(attacker.status().await.unwrap().success());
         };
@@ -29,17 +26,35 @@ fn flood_of_unfinished_connections_is_rejected() {
     });
 }
 
+/// Starts this program again, so that the attacker has its own limit on file descriptors.
+fn attacker_command() -> Command {
+    let this = std::env::current_exe().unwrap();
+    if cfg!(windows) {
+        // Windows has no such limit.
+        return Command::new(this);
+    }
+    // The hard limit of macOS is `unlimited`, which is not a valid soft limit.
+    let script = r#"ulimit -n 10240 2>/dev/null || ulimit -n $(ulimit -H -n); exec "$0" "$@""#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).arg(this);
+    shell
+}
+
 /// The other test runs this one in a separate process. Otherwise, it does nothing.
 #[test]
 fn attacker() {
     let Ok(address) = std::env::var(TARGET) else { return };
+    let connect = |count| join_all((0..count).map(|_| TcpStream::connect(&address)));
+    // These connections alone exceed the limits of the server, however slow the machine is.
+    let _open = smol::block_on(connect(100));
     // The queue of the listener is short, so the system sends many requests again after a second.
-    let connections = (0..10_000).map(|_| TcpStream::connect(&address));
-    let connecting = async { drop(join_all(connections).await) };
+    let connecting = async { drop(connect(CONNECTIONS).await) };
     smol::block_on(smol::future::or(connecting, async {
         smol::Timer::after(Duration::from_secs(4)).await;
     }));
 }
 
+/// macOS and Windows have only 16,384 ephemeral ports, which the other tests need, too.
+const CONNECTIONS: usize = if cfg!(target_os = "linux") { 10_000 } else { 2_000 };
 /// The environment variable with the address of the victim.
 const TARGET: &str = "KONTIKI_ATTACK";

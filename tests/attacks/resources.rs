@@ -1,9 +1,7 @@
 //! Attacks that try to use up memory, connections or time.
 
-use std::time::Duration;
-
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use kontiki::runtime::{BoxStream, Smol};
+use kontiki::runtime::BoxStream;
 use kontiki::{JoinError, Node};
 use kontiki_transport_tcp::Tcp;
 
@@ -54,7 +52,7 @@ fn slow_handshakes_time_out() {
                     if stream.write_all(&[*byte]).await.and(stream.flush().await).is_err() {
                         break;
                     }
-                    smol::Timer::after(Duration::from_millis(100)).await;
+                    cluster.pause(100).await;
                 }
             });
             futures::future::join_all(connections).await;
@@ -92,7 +90,7 @@ fn server_that_joins_in_a_loop_is_rejected() {
         for round in 1..=10 {
             let tcp = Tcp::listen("127.0.0.1:0");
             let tls = cluster.certificate("n9", 2099);
-            let joining = Node::builder(Smol::new(), Journal::default())
+            let joining = Node::builder(cluster.runtime.clone(), Journal::default())
                 .in_memory()
                 .transport(if cluster.is_secure() { tcp.tls(tls) } else { tcp })
                 .start()
