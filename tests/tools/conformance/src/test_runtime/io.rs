@@ -1,9 +1,10 @@
 //! The sockets and files of a [`TestRuntime`].
 
+use std::future::poll_fn;
 use std::path::Path;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -14,8 +15,9 @@ use kontiki::runtime::{
     BoxStream, FileId, FileOp, FileSystem, Files, Listener, Net, OpenMode, Stream,
 };
 
-use super::clock::Clock;
+use super::clock::{Clock, Pause};
 use super::{MAX_SLOWDOWN, TestRuntime};
+use crate::lock;
 
 impl TestRuntime {
     fn net(&self) -> io::Result<&dyn Net> {
@@ -122,8 +124,45 @@ impl<T: ?Sized> Pausing<T> {
     }
 
     async fn paused<O>(&self, operation: impl Future<Output = O>) -> O {
-        let _pause = self.clock.pause();
-        operation.await
+        let mut operation = pin!(operation);
+        let mut pending = None;
+        poll_fn(|cx| {
+            let pause = Mutex::new(Some(self.clock.pause()));
+            let waker = Arc::new(EndsPause { pause, waker: cx.waker().clone() });
+            pending.replace(PendingOperation(Arc::clone(&waker)));
+            operation.as_mut().poll(&mut Context::from_waker(&waker.into()))
+        })
+        .await
+    }
+}
+
+/// The waker of a file operation. The pause ends with the wakeup, not with the next poll, because
+/// the caller may wait for a timer before it polls the operation again.
+struct EndsPause {
+    pause: Mutex<Option<Pause>>,
+    waker: Waker,
+}
+
+impl EndsPause {
+    fn end(&self) {
+        let pause = lock(&self.pause).take();
+        drop(pause);
+    }
+}
+
+impl Wake for EndsPause {
+    fn wake(self: Arc<Self>) {
+        self.waker.wake_by_ref();
+        self.end();
+    }
+}
+
+/// Ends the pause if the operation is polled again or dropped, even if it keeps its waker.
+struct PendingOperation(Arc<EndsPause>);
+
+impl Drop for PendingOperation {
+    fn drop(&mut self) {
+        self.0.end();
     }
 }
 

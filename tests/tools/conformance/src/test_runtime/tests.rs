@@ -6,6 +6,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::channel::oneshot;
 use futures::future::join;
 use kontiki::runtime::sim::Sim;
@@ -95,6 +96,16 @@ fn clock_is_paused_during_a_file_operation() {
     sim.process(1).files("data").set_stalled(true);
     runtime.spawn(Box::pin(async move { drop(files.run(vec![FileOp::SyncDir]).await) }));
     assert!(advance(&sim, &runtime, 10 * SECOND) <= SECOND / 10);
+}
+
+#[test]
+fn completed_file_operation_does_not_pause_the_clock_until_it_is_polled() {
+    let sim = Sim::new(1);
+    let runtime = start(&sim);
+    let files = runtime.directory("data".as_ref()).unwrap();
+    let mut operation = files.run(vec![FileOp::SyncDir]);
+    assert!(operation.as_mut().now_or_never().is_none());
+    assert!(advance(&sim, &runtime, 10 * SECOND) >= 9 * SECOND);
 }
 
 #[test]
