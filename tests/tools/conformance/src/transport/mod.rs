@@ -258,13 +258,15 @@ impl TestServer {
         let what = format!("arrival of a message of {} bytes", payload.len());
         with_timeout(&*self.runtime, STEP_TIMEOUT, &what, async {
             // Copies of a long message would only delay the first one.
-            let mut pause = Duration::from_millis(2 + (payload.len() >> 16) as u64);
+            let mut pause = MIN_PAUSE + Duration::from_millis(payload.len() as u64 >> 16);
             loop {
                 // A rejected message is sent again.
                 let _ = self.send(to, payload.clone());
                 let (mut holds, timer) = (has_arrived, self.sleep(pause));
                 if let Either::Left(_) = select(pin!(inbox.until(&mut holds)), timer).await {
-                    return;
+                    // Callers check next that earlier messages were not delivered, so these need
+                    // time to arrive.
+                    return self.sleep(MIN_PAUSE).await;
                 }
                 pause = (pause * 5 / 4).min(Duration::from_secs(1));
             }
@@ -275,7 +277,7 @@ impl TestServer {
     /// Repeats an action until it returns `true`, with pauses of up to 10 milliseconds.
     async fn repeat(&self, what: &str, mut act: impl FnMut() -> bool) -> Result<(), Violation> {
         with_timeout(&*self.runtime, STEP_TIMEOUT, what, async {
-            let mut pause = Duration::from_millis(2);
+            let mut pause = MIN_PAUSE;
             while !act() {
                 self.sleep(pause).await;
                 pause = (pause * 5 / 4).min(Duration::from_millis(10));
@@ -333,6 +335,8 @@ fn check_delivered(got: &recorder::Received, sent: &BTreeSet<Bytes>) -> Result<(
     Ok(())
 }
 
+/// The first pause between two attempts.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
 /// Timeout of one step of a case.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of a whole case.
