@@ -11,10 +11,11 @@ use kontiki::runtime::{
 };
 use kontiki::tls::Tls;
 use kontiki_conformance::{Fixture, NetFixture};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair,
+    PKCS_ECDSA_P256_SHA256,
+};
 use tempfile::TempDir;
-
-#[path = "../../cli/src/certificates.rs"]
-mod certificates;
 
 /// A runtime whose sockets use TLS. All servers have the same certificate.
 #[derive(Debug)]
@@ -27,9 +28,21 @@ pub(crate) struct Secure<T> {
 pub(crate) fn certificate() -> Tls {
     static DIRECTORY: OnceLock<TempDir> = OnceLock::new();
     let directory = DIRECTORY.get_or_init(|| {
-        let authority = certificates::Authority::new("a test").unwrap();
+        // The suites need thousands of handshakes, which are many times slower with P-384.
+        let key = || KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "a test");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let (authority, own) = (CertifiedIssuer::self_signed(params, key()).unwrap(), key());
+        let params = CertificateParams::new(["n1.flags".to_owned()]).unwrap();
         let directory = tempfile::tempdir().unwrap();
-        authority.issue(directory.path(), vec!["n1.flags".to_owned()], 2099).unwrap();
+        for (name, content) in [
+            ("ca.crt", authority.pem()),
+            ("tls.crt", params.signed_by(&own, &authority).unwrap().pem()),
+            ("tls.key", own.serialize_pem()),
+        ] {
+            std::fs::write(directory.path().join(name), content).unwrap();
+        }
         directory
     });
     Tls::new("flags", directory.path())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join;
 use kontiki::runtime::Runtime as _;
 
-use crate::{Cluster, TestResponse, address, on_cluster};
+use crate::{Cluster, TestResponse, address, on_cluster, on_cluster_with};
 
 /// Requests a key with the index of the last response.
 async fn next(cluster: &Cluster, n: usize, last: &TestResponse, wait: &str) -> TestResponse {
@@ -41,7 +41,7 @@ fn request_waits_for_each_change_of_its_key() {
 
 #[test]
 fn request_returns_the_current_value_at_its_timeout() {
-    on_cluster(|cluster| async move {
+    on_cluster_with(Duration::from_secs(8), |cluster| async move {
         cluster.request(1, "PUT", "/kv/a", "1").await;
         let last = cluster.request(2, "GET", "/kv/a?index=0", "").await;
         for (wait, seconds) in [("&wait=1500ms", 1), ("&wait=2m", 120), ("", 300)] {

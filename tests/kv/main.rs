@@ -57,11 +57,11 @@ pub(crate) fn address(n: usize) -> String {
 }
 
 impl Cluster {
-    async fn start(process: Arc<SimProcess>) -> Self {
+    async fn start(process: Arc<SimProcess>, election_timeout: Duration) -> Self {
         let network = Network::new(process.clone());
         let mut cluster = Self { process, network, services: Vec::new() };
         for n in 1..=3 {
-            let mut config = Config::default();
+            let mut config = Config::default().with_election_timeout(election_timeout);
             config.id = Some((n as u64).into());
             config.address = address(n);
             config.max_command_bytes = MAX_COMMAND_BYTES;
@@ -82,7 +82,7 @@ impl Cluster {
             let operator = Arc::new(OperatorApi::new(raft.clone(), allow, config));
             cluster.services.push(Arc::new(Service { node: Node::new(raft, store), operator }));
         }
-        cluster.pause(4_000).await;
+        cluster.process.timer(cluster.process.now() + 4 * election_timeout).await;
         cluster.raft(3).transfer_leadership(1.into()).await.unwrap();
         cluster
     }
@@ -111,8 +111,16 @@ impl Cluster {
 
 /// Runs a test on a new cluster, in virtual time.
 pub(crate) fn on_cluster<F: Future<Output = ()> + Send + 'static>(test: fn(Cluster) -> F) {
+    on_cluster_with(Config::default().election_timeout, test);
+}
+
+/// Like [`on_cluster`]. With a longer election timeout, simulated minutes take less CPU time.
+pub(crate) fn on_cluster_with<F: Future<Output = ()> + Send + 'static>(
+    election_timeout: Duration,
+    test: fn(Cluster) -> F,
+) {
     let sim = Sim::new(6);
     let process = sim.process(0);
-    let run = async move { test(Cluster::start(process).await).await };
+    let run = async move { test(Cluster::start(process, election_timeout).await).await };
     sim.run_until(Duration::from_secs(600), run).unwrap();
 }

@@ -59,12 +59,14 @@ struct Readme;
 use std::cell::RefCell;
 use std::fmt;
 use std::future::poll_fn;
+use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use futures::channel::oneshot;
+use futures::io::{AsyncRead, AsyncReadExt as _};
 use kontiki::runtime::{BoxFuture, Runtime};
 
 /// Returns a [`Violation`] with the given message unless a condition holds.
@@ -335,13 +337,28 @@ impl<T> Required<T> for Option<T> {
 
 /// Returns test data that is different for each seed.
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    let mut rng = fastrand::Rng::with_seed(seed);
-    let mut bytes: Vec<u8> = (0..len.min(PATTERN_PERIOD)).map(|_| rng.u8(..)).collect();
-    // A debug build would need seconds to generate the longest messages byte by byte.
+    let mut bytes = vec![0; len.min(PATTERN_PERIOD)];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    // A debug build would need seconds to generate all bytes of the longest messages.
     while bytes.len() < len {
         bytes.extend_from_within(..bytes.len().min(len - bytes.len()));
     }
     bytes
+}
+
+/// Reads to the end. Not `AsyncReadExt::read_to_end`, which zeroes its whole buffer at each poll.
+async fn read_all(
+    reader: &mut (dyn AsyncRead + Send + Unpin),
+    bytes: &mut Vec<u8>,
+) -> io::Result<()> {
+    let mut chunk = vec![0; 64 << 10];
+    loop {
+        let read = reader.read(&mut chunk).await?;
+        if read == 0 {
+            return Ok(());
+        }
+        bytes.extend_from_slice(&chunk[..read]);
+    }
 }
 
 fn not_applicable(reason: &'static str) -> CaseResult {

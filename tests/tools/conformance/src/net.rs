@@ -16,7 +16,8 @@ use futures::io::{
 use kontiki::runtime::{BoxStream, Listener, Net, Runtime};
 
 use super::{
-    CASE_TIMEOUT, CaseResult, Fixture, PASSED, Required as _, Violation, pattern, with_timeout,
+    CASE_TIMEOUT, CaseResult, Fixture, PASSED, Required as _, Violation, pattern, read_all,
+    with_timeout,
 };
 
 /// Creates the sockets under test.
@@ -435,6 +436,6 @@ async fn pair(fixture: &Arc<dyn NetFixture>) -> Result<(BoxStream, BoxStream), V
 
 async fn read_to_end(stream: &mut BoxStream) -> Result<Vec<u8>, Violation> {
     let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).await.required("reading to the end")?;
+    read_all(stream, &mut bytes).await.required("reading to the end")?;
     Ok(bytes)
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures::io::AsyncReadExt as _;
 use kontiki::storage::{SnapshotMeta, SnapshotStore};
 
 use super::{SnapshotStoreFixture, begin, commit, list, meta, pattern, read};
@@ -134,7 +133,7 @@ async fn damaged(fixture: &Fixture, committed: &SnapshotMeta) -> Option<Vec<u8>>
     }
     let mut reader = store.open(found, 0).await.ok()?;
     let mut bytes = Vec::new();
-    reader.read_to_end(&mut bytes).await.ok()?;
+    crate::read_all(&mut reader, &mut bytes).await.ok()?;
     Some(bytes)
 }
 

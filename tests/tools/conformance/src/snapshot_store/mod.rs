@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use futures::io::AsyncWriteExt as _;
 use kontiki::LogId;
 use kontiki::runtime::{BoxFuture, Files};
 use kontiki::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
@@ -195,6 +195,6 @@ async fn read(
 ) -> Result<Vec<u8>, Violation> {
     let mut reader = store.open(meta, from).await.required("opening a snapshot")?;
     let mut bytes = Vec::new();
-    reader.read_to_end(&mut bytes).await.required("reading a snapshot")?;
+    crate::read_all(&mut reader, &mut bytes).await.required("reading a snapshot")?;
     Ok(bytes)
 }

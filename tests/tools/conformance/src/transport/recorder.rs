@@ -15,7 +15,7 @@ use kontiki::transport::{Admission, Inbox, Local, Message, StreamRejected};
 use kontiki::{ClusterId, NodeId, Removed};
 
 use super::pattern;
-use crate::{PATTERN_PERIOD, lock};
+use crate::{PATTERN_PERIOD, lock, read_all};
 
 /// An inbox that behaves like that of a node.
 pub(super) struct Recorder {
@@ -166,7 +166,7 @@ impl Inbox for Recorder {
             StreamPolicy::LimitReadAhead(source, max_ahead) => {
                 read_with_limit(body, &source, max_ahead).await
             }
-            StreamPolicy::Accept | StreamPolicy::Wait => read_all(body, &mut bytes).await,
+            StreamPolicy::Accept | StreamPolicy::Wait => read_all(&mut body, &mut bytes).await,
         };
         if let Err(error) = read {
             return Err(StreamRejected::Failed(error.to_string()));
@@ -211,18 +211,6 @@ impl<'a> Open<'a> {
 impl Drop for Open<'_> {
     fn drop(&mut self) {
         self.0.change(|state| state.got.open -= 1);
-    }
-}
-
-/// Reads to the end. Not `AsyncReadExt::read_to_end`, which zeroes its whole buffer at each poll.
-async fn read_all(mut body: ByteReader, bytes: &mut Vec<u8>) -> io::Result<()> {
-    let mut chunk = vec![0; 64 << 10];
-    loop {
-        let read = body.read(&mut chunk).await?;
-        if read == 0 {
-            return Ok(());
-        }
-        bytes.extend_from_slice(&chunk[..read]);
     }
 }
 
