@@ -12,7 +12,9 @@ use kontiki::witness::MemoryWitness;
 use smol::net::TcpStream;
 
 use crate::certificates::Authority;
-use crate::{Program, ports, repeat, request, request_on, text, with_timeout};
+use crate::{
+    Program, get, is_unavailable, ports, remove, repeat, request, request_on, text, with_timeout,
+};
 
 /// A server in a separate process.
 pub(crate) struct Server {
@@ -52,14 +54,14 @@ fn processes_on_three_runtimes_form_one_cluster() {
         let most: Vec<u8> = (0..1 << 20).map(|n: u32| n.to_le_bytes()[0]).collect();
         for (writer, reader) in [(&n1, &n2), (&n2, &n3), (&n3, &n1)] {
             repeat(&writer.http, "PUT", "/kv/%ff%00", &most).await;
-            let (status, head, body) = request(&reader.http, "GET", "/kv/%ff%00", b"").await;
+            let (status, head, body) = get(&reader.http, "/kv/%ff%00").await;
             assert!(status == 200 && head.contains("\r\nx-kv-index: "), "{head}");
             assert!(body == most);
         }
         let mut over = most.clone();
         over.push(0);
         assert_eq!(request(&n2.http, "PUT", "/kv/over", &over).await.0, 413);
-        let configuration = request(&n3.http, "GET", "/v1/operator/raft/configuration", b"").await;
+        let configuration = get(&n3.http, "/v1/operator/raft/configuration").await;
         let members = String::from_utf8(configuration.2).unwrap();
         for name in ["n1.global", "n2.global", "n3.global"] {
             assert!(members.contains(name), "{members}");
@@ -70,7 +72,7 @@ fn processes_on_three_runtimes_form_one_cluster() {
         repeat(&n2.http, "PUT", "/kv/a", b"without n1").await;
         let known = ["--peer", &n1.peer];
         let n1 = start("n1", &at("n1"), &known).await;
-        assert_eq!(request(&n1.http, "GET", "/kv/a", b"").await.2, b"without n1");
+        assert_eq!(get(&n1.http, "/kv/a").await.2, b"without n1");
     });
 }
 
@@ -84,7 +86,7 @@ fn restart_keeps_data_with_or_without_bootstrap() {
         first.program.kill().await;
         for more in [&["--peer", &peer][..], &["--peer", &peer, "--bootstrap"]] {
             let again = start("n1", data.path(), more).await;
-            assert_eq!(request(&again.http, "GET", "/kv/a", b"").await.2, b"kept");
+            assert_eq!(get(&again.http, "/kv/a").await.2, b"kept");
             again.program.kill().await;
         }
     });
@@ -107,10 +109,7 @@ fn first_server_of_a_list_forms_no_second_cluster_after_the_loss_of_its_disk() {
         std::fs::remove_dir_all(at(0)).unwrap();
         let mut first = member(0).await;
         first.program.line("has no data").await;
-        let path = format!("/v1/operator/raft/peer?address={}", peers[0]);
-        // A repeated removal could hit the new server, so this first waits for a leader.
-        while request(&second.http, "GET", "/kv/a", b"").await.0 != 200 {}
-        request(&second.http, "DELETE", &path, b"").await;
+        remove(&second.http, "Address", &peers[0]).await;
         first.program.line("members: 3, voters: 3").await;
         assert_eq!(repeat(&first.http, "GET", "/kv/a", b"").await, b"kept");
     });
@@ -147,18 +146,12 @@ fn token_file_enables_acls() {
         let more = [&more[..], &["--peer", "127.0.0.1:0"]].concat();
         let server = start("n1", &data.path().join("n1"), &more).await;
         let path = "/v1/operator/raft/configuration";
-        assert_eq!(request(&server.http, "GET", path, b"").await.0, 403);
-        assert_eq!(
-            request(&server.http, "GET", "/v1/status/leader?region=north", b"").await.0,
-            200
-        );
-        assert_eq!(
-            request(&server.http, "GET", "/v1/status/leader?region=global", b"").await.0,
-            500
-        );
+        assert_eq!(get(&server.http, path).await.0, 403);
+        assert_eq!(get(&server.http, "/v1/status/leader?region=north").await.0, 200);
+        assert_eq!(get(&server.http, "/v1/status/leader?region=global").await.0, 500);
         for token in ["X-Nomad-Token: other", "Authorization: Bearer secret"] {
             let path = format!("{path} HTTP/1.1\r\n{token}\r\nX:");
-            assert_eq!(request(&server.http, "GET", &path, b"").await.0, 200);
+            assert_eq!(get(&server.http, &path).await.0, 200);
         }
     });
 }
@@ -171,8 +164,7 @@ fn removed_server_prints_instructions() {
         let own = data.path().join("n2");
         let mut n2 = start("n2", &own, &["--join", &n1.peer]).await;
         n2.program.line("members: 2, voters: 2").await;
-        let path = format!("/v1/operator/raft/peer?address={}", n2.peer);
-        repeat(&n1.http, "DELETE", &path, b"").await;
+        remove(&n1.http, "Address", &n2.peer).await;
         let advice = "delete its data directory and join again as a new server";
         n2.program.line(advice).await;
         let (status, _, body) = request(&n2.http, "PUT", "/kv/a", b"lost").await;
@@ -211,7 +203,7 @@ fn server_that_autopilot_removed_joins_again() {
         let (_, http) = ready.split_once("HTTP on ").unwrap();
         let (http, _) = http.split_once(",").unwrap();
         n2.program.line("members: 3, voters: 3").await;
-        let (status, _, body) = request(http, "GET", "/kv/a", b"").await;
+        let (status, _, body) = get(http, "/kv/a").await;
         assert_eq!((status, &body[..]), (200, &b"kept"[..]));
     });
 }
@@ -229,8 +221,13 @@ fn tls_protects_both_ports() {
         let n2 = start("n2", &at("n2"), &["--join", &join, "--tls", text(&tls), "--https"]).await;
         n1.program.line("members: 2, voters: 2").await;
         let path = "/v1/operator/raft/configuration";
-        let connection = https(&n2.http, &authority.certificate()).await;
-        let (status, _, body) = request_on(connection, "GET", path, b"").await;
+        let (status, _, body) = loop {
+            let connection = https(&n2.http, &authority.certificate()).await;
+            let response = request_on(connection, "GET", path, b"").await;
+            if !is_unavailable(&response) {
+                break response;
+            }
+        };
         assert!(
             status == 200 && String::from_utf8_lossy(&body).contains("n1.global"),
             "{}",

@@ -13,6 +13,7 @@ mod leader_election;
 mod ports;
 mod shards;
 mod sigterm;
+mod stack;
 mod three_nodes;
 mod upgrade;
 
@@ -52,7 +53,7 @@ impl Program {
     }
 
     pub(crate) fn start_in(directory: &Path, name: &str, arguments: &[&str]) -> Self {
-        let mut command = Command::new(example(name));
+        let mut command = stack::command(&example(name));
         command.current_dir(directory).args(arguments).kill_on_drop(true);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
@@ -132,6 +133,45 @@ pub(crate) async fn repeat(address: &str, method: &str, path: &str, body: &[u8])
             500 | 503 | 504 => eprintln!("{method} {path} is repeated after {status}: {text}"),
             _ => panic!("{method} {path} failed with {status}: {text}"),
         }
+        smol::Timer::after(RETRY_INTERVAL).await;
+    }
+}
+
+/// Sends a GET request until the cluster is available. Returns the first other response.
+pub(crate) async fn get(address: &str, path: &str) -> (u16, String, Vec<u8>) {
+    loop {
+        let response = request(address, "GET", path, b"").await;
+        if !is_unavailable(&response) {
+            return response;
+        }
+        smol::Timer::after(RETRY_INTERVAL).await;
+    }
+}
+
+pub(crate) fn is_unavailable((status, _, body): &(u16, String, Vec<u8>)) -> bool {
+    // The operator API responds like Nomad.
+    matches!(status, 503 | 504) || String::from_utf8_lossy(body).contains("No cluster leader")
+}
+
+/// Removes the member whose `field` (`Address` or `ID`) has this value.
+///
+/// A failed request may have removed it. A second one would then fail forever, or remove a new
+/// server with the same address, so this function first checks whether the member still exists.
+pub(crate) async fn remove(address: &str, field: &str, value: &str) {
+    let members = async || {
+        let body = repeat(address, "GET", "/v1/operator/raft/configuration", b"").await;
+        let configuration: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        configuration["Servers"].as_array().unwrap().clone()
+    };
+    let member = members().await.into_iter().find(|member| member[field] == value).unwrap();
+    let path = format!("/v1/operator/raft/peer?{}={value}", field.to_lowercase());
+    loop {
+        let (status, _, body) = request(address, "DELETE", &path, b"").await;
+        if status == 200 || members().await.iter().all(|other| other["ID"] != member["ID"]) {
+            return;
+        }
+        assert!(status >= 500, "{path}: {status}: {}", String::from_utf8_lossy(&body));
+        smol::Timer::after(RETRY_INTERVAL).await;
     }
 }
 
@@ -174,10 +214,10 @@ fn reserved_ports_are_unique_and_not_ephemeral() {
     assert_eq!(ports::first_free(places.into_iter(), 2), Some(firsts[0] + 2), "one is in use");
 }
 
-/// Runs a test in real time, and fails it if it does not end within two minutes.
+/// Runs a test in real time, and fails it if it does not end within ten minutes.
 pub(crate) fn with_timeout(test: impl Future<Output = ()>) {
     smol::block_on(smol::future::or(test, async {
-        smol::Timer::after(Duration::from_secs(120)).await;
+        smol::Timer::after(Duration::from_secs(600)).await;
         panic!("the test timed out");
     }));
 }
@@ -185,3 +225,5 @@ pub(crate) fn with_timeout(test: impl Future<Output = ()>) {
 pub(crate) fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);

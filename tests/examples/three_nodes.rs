@@ -1,6 +1,6 @@
 use std::path::Path;
 
-use crate::{Program, ports, repeat, request, text, with_timeout};
+use crate::{Program, get, ports, remove, repeat, text, with_timeout};
 
 #[test]
 fn demo_succeeds_twice_on_one_directory() {
@@ -48,7 +48,7 @@ fn ctrl_c_transfers_leadership_and_keeps_the_data() {
         program.line("leads n1, n2, n3 (voters: 3)").await;
         repeat(&http[1], "PUT", "/kv/greeting", b"hello").await;
         let hint = "/v1/operator/raft/configuration?pretty";
-        let (status, _, body) = request(&http[2], "GET", hint, b"").await;
+        let (status, _, body) = get(&http[2], hint).await;
         let servers: serde_json::Value = serde_json::from_slice(&body).unwrap();
         let servers = servers["Servers"].as_array().unwrap();
         assert_eq!((status, servers.len()), (200, 3));
@@ -59,8 +59,9 @@ fn ctrl_c_transfers_leadership_and_keeps_the_data() {
         // The example prints one line for each change.
         let transfer = format!("/v1/operator/raft/transfer-leadership?id={}", id("n2.global"));
         repeat(&http[2], "PUT", &transfer, b"").await;
-        let remove = format!("/v1/operator/raft/peer?id={}", id("n1.global"));
-        repeat(&http[2], "DELETE", &remove, b"").await;
+        remove(&http[2], "ID", &id("n1.global")).await;
+        // On a busy machine, another server may have been elected in the meantime.
+        repeat(&http[2], "PUT", &transfer, b"").await;
         program.line("n2 leads n2, n3 (voters: 2)").await;
         program.interrupt().await;
         let exit = program.wait().await;
@@ -70,7 +71,7 @@ fn ctrl_c_transfers_leadership_and_keeps_the_data() {
 
         // A restart also works after the removal of a server.
         let (program, http) = serve("0", data.path()).await;
-        assert_eq!(request(&http[1], "GET", "/kv/greeting", b"").await.2, b"hello");
+        assert_eq!(get(&http[1], "/kv/greeting").await.2, b"hello");
         program.interrupt().await;
         drop(program);
     });

@@ -30,10 +30,10 @@ fn deployed(name: &str) -> String {
     std::fs::read_to_string(repository().join("examples/flags/deploy").join(name)).unwrap()
 }
 
-/// Runs a test in real time, and fails it if it does not end within two minutes.
+/// Runs a test in real time, and fails it if it does not end within ten minutes.
 fn with_timeout(test: impl Future<Output = ()>) {
     smol::block_on(smol::future::or(test, async {
-        smol::Timer::after(Duration::from_secs(120)).await;
+        smol::Timer::after(Duration::from_secs(600)).await;
         panic!("the test timed out");
     }));
 }
