@@ -17,6 +17,7 @@ impl Sim {
     /// Two moves simulate a disk that is mounted late: one hides the present directory, and the
     /// other one puts that of the disk in its place.
     pub fn move_directory(&self, process: u64, from: &str, to: &str) {
+        let to = &with_slashes(to);
         let mut state = self.lock();
         state.change_paths(process, to, |_| None);
         state.change_paths(process, from, |rest| Some(format!("{to}{rest}")));
@@ -30,6 +31,7 @@ impl Sim {
     /// Returns whether a process has a file or a directory at `path`.
     #[must_use]
     pub fn exists(&self, process: u64, path: &str) -> bool {
+        let path = &with_slashes(path);
         let state = self.lock();
         state.directories(process).any(|disk| {
             let Some(own) = &disk.path else { return false };
@@ -43,7 +45,7 @@ impl Sim {
     /// Sets whether a path of a process is a mount point, for
     /// [`Builder::require_mount`](crate::Builder::require_mount). At first, none is.
     pub fn set_mount_point(&self, process: u64, path: &str, is_mount_point: bool) {
-        let (mounts, key) = (&mut self.lock().mounts, (process, path.to_owned()));
+        let (mounts, key) = (&mut self.lock().mounts, (process, with_slashes(path)));
         match is_mount_point {
             true => mounts.insert(key),
             false => mounts.remove(&key),
@@ -54,6 +56,7 @@ impl Sim {
 impl SimState {
     /// Returns the key of the directory at `path`, which is new if there is none.
     pub(super) fn directory_at(&mut self, process: u64, path: &str) -> (u64, String) {
+        let path = &*with_slashes(path);
         let own = self.disks.range((process, String::new())..);
         let mut own = own.take_while(|((owner, _), _)| *owner == process);
         if let Some((key, _)) = own.find(|(_, disk)| disk.path.as_deref() == Some(path)) {
@@ -69,6 +72,7 @@ impl SimState {
 
     /// Gives new paths to a directory and all below it. `new` gets the rest after `path`.
     fn change_paths(&mut self, process: u64, path: &str, new: impl Fn(&str) -> Option<String>) {
+        let path = &with_slashes(path);
         let own = self.disks.iter_mut().filter(|((owner, _), _)| *owner == process);
         for (_, Disk { path: own, .. }) in own {
             if let Some(rest) = own.as_deref().and_then(|own| below(own, path)) {
@@ -85,7 +89,7 @@ impl FileSystem for SimProcess {
     }
 
     async fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.sim.lock().mounts.contains(&(self.id, path.to_string_lossy().into_owned())))
+        Ok(self.sim.lock().mounts.contains(&(self.id, with_slashes(&path.to_string_lossy()))))
     }
 
     async fn move_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -102,7 +106,7 @@ impl FileSystem for SimProcess {
     }
 
     async fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        let path = path.to_string_lossy();
+        let path = with_slashes(&path.to_string_lossy());
         let next = || {
             let state = self.sim.lock();
             let paths = state.directories(self.id).filter_map(|disk| disk.path.clone());
@@ -144,8 +148,14 @@ impl SimProcess {
     }
 }
 
+/// Returns a path as the simulation stores it. On Windows, `Path::join` uses backslashes, and
+/// `data\log` would otherwise be another directory than the `data/log` that a test names.
+pub(super) fn with_slashes(path: &str) -> String {
+    path.replace(std::path::MAIN_SEPARATOR, "/")
+}
+
 /// Returns the rest of `path` if it is `directory` or below it.
 fn below<'a>(path: &'a str, directory: &str) -> Option<&'a str> {
     let rest = path.strip_prefix(directory)?;
-    (rest.is_empty() || rest.starts_with(std::path::is_separator)).then_some(rest)
+    (rest.is_empty() || rest.starts_with('/')).then_some(rest)
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 
 use super::SimProcess;
+use super::directories::with_slashes;
 use super::trace::{Trace, TraceEvent};
 use crate::common::lock::lock;
 use crate::runtime::{FileId, FileOp, FileSystem, Files, OpenMode, Runtime as _};
@@ -281,7 +282,7 @@ impl SimFiles {
     pub(super) fn open(process: Arc<SimProcess>, path: &str) -> Arc<Self> {
         let key = process.sim.lock().directory_at(process.id, path);
         let directory = SimDirectory { key, process };
-        Arc::new(Self { directory, path: path.to_owned(), held_lock: Mutex::default() })
+        Arc::new(Self { directory, path: with_slashes(path), held_lock: Mutex::default() })
     }
 
     /// Makes the next sync fail.
