@@ -137,8 +137,6 @@ pub(super) fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Err
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
 
     #[test]
@@ -175,9 +173,9 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn file_system_without_directory_syncs_is_explained() {
-        let directory = PathBuf::from("/mnt/share/log");
+        let directory = Path::new("/mnt/share/log");
         let explained =
-            |number| sync_failed(&directory, &io::Error::from_raw_os_error(number)).to_string();
+            |number| sync_failed(directory, &io::Error::from_raw_os_error(number)).to_string();
         let invalid = explained(22);
         assert!(invalid.starts_with("syncing the directory /mnt/share/log failed: Invalid arg"));
         assert!(invalid.ends_with("use a local one for the data"), "{invalid}");
