@@ -12,6 +12,8 @@ mod links;
 mod troubleshooting;
 #[path = "tidy/walls.rs"]
 mod walls;
+#[path = "tidy/workflows.rs"]
+mod workflows;
 
 const LINES_PER_FILE: usize = 800;
 const LINES_PER_FUNCTION: usize = 70;
@@ -24,7 +26,7 @@ fn sources(under: &[&str], ending: &str) -> Vec<(PathBuf, String)> {
     while let Some(path) = open.pop() {
         if path.is_dir() {
             open.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-        } else if path.to_string_lossy().ends_with(ending) {
+        } else if with_slashes(&path).ends_with(ending) {
             let text = std::fs::read_to_string(&path).unwrap();
             all.push((path.strip_prefix(root).unwrap().to_owned(), text));
         }
@@ -34,10 +36,15 @@ fn sources(under: &[&str], ending: &str) -> Vec<(PathBuf, String)> {
     all
 }
 
+/// Returns a path as Unix writes it, on every system.
+fn with_slashes(path: &Path) -> String {
+    path.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")
+}
+
 fn rust() -> Vec<(PathBuf, String)> {
     sources(&["cli", "examples", "protoc", "sqlite", "src", "tests", "transports", "xtask"], ".rs")
         .into_iter()
-        .filter(|(path, _)| !path.to_string_lossy().contains("/target/"))
+        .filter(|(path, _)| !with_slashes(path).contains("/target/"))
         .collect()
 }
 
@@ -274,7 +281,7 @@ fn circle(files: &[(PathBuf, String)]) -> Vec<String> {
         let Some(free) = free else { break };
         rest.remove(&free);
     }
-    rest.keys().map(|at| files[*at].0.display().to_string()).collect()
+    rest.keys().map(|at| with_slashes(&files[*at].0)).collect()
 }
 
 #[test]

@@ -1,0 +1,88 @@
+name: Long test suite
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}
+
+env:
+  CARGO_INCREMENTAL: "0"
+  RUST_BACKTRACE: "1"
+  RUSTUP_TOOLCHAIN: 1.95.0
+
+jobs:
+  nightly:
+    name: ${{ matrix.part }}
+    # GitHub ends a job after six hours, so each part of `xtask/src/nightly.rs` has its own.
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - chaos
+          - chaos-groups
+          - clone
+          - console
+          - crash
+          - crash-groups
+          - databases
+          - deny
+          - features
+          - formation
+          - frameworks
+          - fuzz
+          - image
+          - minimal-versions
+          - monitoring
+          - mutants
+          - nomad-clients
+          - peers
+          - porcupine
+          - replace
+          - semver
+          - sim
+          - systems
+          - upgrade
+          - weak-tests
+          - witness
+        # The image of the runner already has Chromium, Docker and Python.
+        include:
+          - { part: chaos, root: true }
+          - { part: chaos-groups, root: true }
+          - { part: monitoring, packages: prometheus }
+          - { part: nomad-clients, go: true }
+          - { part: porcupine, go: true }
+          - { part: systems, packages: gcc-mingw-w64-x86-64-win32 wine wine64 }
+          - { part: witness, go: true }
+    runs-on: ubuntu-latest
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # Released commits are built from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - if: matrix.part == 'systems'
+        run: |
+          rustup target add aarch64-apple-darwin x86_64-pc-windows-gnu
+          rustup toolchain install 1.88 --profile minimal
+      - if: matrix.go
+        uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/tools/chaos/nomad/go.mod
+          cache: false
+      - if: matrix.packages
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends ${{ matrix.packages }}
+      - if: ${{ !matrix.root }}
+        run: cargo xtask nightly ${{ matrix.part }}
+      # The chaos tests create namespaces and mount file systems.
+      - if: matrix.root
+        run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" cargo xtask nightly ${{ matrix.part }}
