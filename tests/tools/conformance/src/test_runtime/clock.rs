@@ -101,7 +101,10 @@ impl Clock {
     /// step. The real runtime also polls its sockets while it waits for the timer, so data that has
     /// already arrived pauses the clock again.
     pub(super) async fn follow_real_time(&self) {
-        while self.speed == Speed::Real {
+        if self.speed == Speed::FastForward {
+            return;
+        }
+        loop {
             let end = poll_fn(|cx| lock(&self.state).poll_end_of_step(cx)).await;
             self.real.timer(end).await;
             let real_now = self.real.now();
