@@ -386,7 +386,6 @@ fn dropped_messages_are_counted() {
 }
 
 /// Each read that failed would otherwise count as pending, and their number is limited.
-#[cfg(unix)]
 #[test]
 fn follower_catches_up_when_the_leader_has_descriptors_again() {
     use super::server::Fault;

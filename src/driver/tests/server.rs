@@ -100,7 +100,7 @@ impl LogReader for GatedReader {
             return Err(StorageError::Compacted { first: indexes.end });
         }
         if *lock(&self.2.0) == Some(Fault::Descriptors) {
-            let error = std::io::Error::from_raw_os_error(24);
+            let error = std::io::Error::from_raw_os_error(if cfg!(windows) { 4 } else { 24 });
             return Err(StorageError::io("reading the log")(error));
         }
         self.0.read(indexes, max_bytes).await

@@ -137,7 +137,6 @@ fn command_does_not_wait_for_a_session_after_its_deadline() {
 }
 
 /// The log is complete, and descriptors become available again.
-#[cfg(unix)]
 #[test]
 fn node_waits_for_descriptors_to_read_its_log() {
     let server = TestServer::new(|parts| parts.config.max_log_cache_bytes = 0);

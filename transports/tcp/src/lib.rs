@@ -428,8 +428,9 @@ impl Shared {
         let causes = successors(Some(error), |&cause| cause.source());
         let mut codes =
             causes.filter_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error());
-        // EMFILE and ENFILE.
-        if !cfg!(unix) || !codes.any(|code| matches!(code, 23 | 24)) {
+        // `EMFILE` and `ENFILE`, or on Windows `ERROR_TOO_MANY_OPEN_FILES` and `WSAEMFILE`.
+        let out_of_files = if cfg!(windows) { [4, 10_024] } else { [24, 23] };
+        if !codes.any(|code| out_of_files.contains(&code)) {
             return;
         }
         for group in lock(&self.state).groups.values_mut() {
