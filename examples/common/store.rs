@@ -118,12 +118,11 @@ pub(crate) struct Hex(pub(crate) Vec<u8>);
 
 impl Serialize for Hex {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let mut text = String::with_capacity(2 * self.0.len());
-        for byte in &self.0 {
-            text.extend(
-                [byte >> 4, byte & 15]
-                    .map(|digit| char::from_digit(digit.into(), 16).unwrap_or('0')),
-            );
+        for &byte in &self.0 {
+            text.push(DIGITS[usize::from(byte >> 4)].into());
+            text.push(DIGITS[usize::from(byte & 15)].into());
         }
         to.serialize_str(&text)
     }
@@ -131,11 +130,23 @@ impl Serialize for Hex {
 
 impl<'de> Deserialize<'de> for Hex {
     fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let invalid = || serde::de::Error::custom("invalid base-16 text");
         let text = String::deserialize(from)?;
-        let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
-        let digits = digits.filter(|digits| digits.len() % 2 == 0);
-        let digits = digits.ok_or_else(|| serde::de::Error::custom("invalid base-16 text"))?;
-        let byte = |pair: &[u32]| u8::try_from(pair[0] * 16 + pair[1]).unwrap_or(0);
-        Ok(Self(digits.chunks(2).map(byte).collect()))
+        let (pairs, []) = text.as_bytes().as_chunks() else { return Err(invalid()) };
+        let mut bytes = Vec::with_capacity(pairs.len());
+        for &[high, low] in pairs {
+            let (Some(high), Some(low)) = (digit(high), digit(low)) else { return Err(invalid()) };
+            bytes.push(high << 4 | low);
+        }
+        Ok(Self(bytes))
+    }
+}
+
+fn digit(character: u8) -> Option<u8> {
+    match character {
+        b'0'..=b'9' => Some(character - b'0'),
+        b'a'..=b'f' => Some(character - b'a' + 10),
+        b'A'..=b'F' => Some(character - b'A' + 10),
+        _ => None,
     }
 }

@@ -84,7 +84,8 @@ impl Body {
             Self::Full(bytes) => Ok(bytes),
             Self::Stream(stream) => {
                 let mut bytes = Vec::new();
-                stream.take(max_bytes as u64 + 1).read_to_end(&mut bytes).await?;
+                // `read_to_end` clears its buffer byte by byte, which is slow in a debug build.
+                futures::io::copy(stream.take(max_bytes as u64 + 1), &mut bytes).await?;
                 if bytes.len() > max_bytes { Err(too_large) } else { Ok(bytes.into()) }
             }
         }

@@ -35,11 +35,16 @@ impl Trace {
 
     /// Returns a hash of some bytes, for events with much data.
     pub(super) fn digest(bytes: &[u8]) -> u64 {
-        bytes.iter().fold(FNV_OFFSET, |hash, &byte| fnv(hash, byte))
+        let (words, rest) = bytes.as_chunks();
+        let mut hash = mix(FNV_OFFSET, bytes.len() as u64);
+        for word in words {
+            hash = mix(hash, u64::from_le_bytes(*word));
+        }
+        rest.iter().fold(hash, |hash, &byte| mix(hash, byte.into()))
     }
 
     fn number(&mut self, number: u64) {
-        self.hash = number.to_le_bytes().iter().fold(self.hash, |hash, &byte| fnv(hash, byte));
+        self.hash = mix(self.hash, number);
     }
 }
 
@@ -59,8 +64,10 @@ pub(super) enum TraceEvent {
     WallClock = 11,
 }
 
-fn fnv(hash: u64, byte: u8) -> u64 {
-    (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+/// Like FNV-1a, but with whole words: hashing each byte would be a third of the CPU time of an
+/// unoptimized test. The rotation lets the high bits of a word affect the low bits of the hash.
+fn mix(hash: u64, word: u64) -> u64 {
+    (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
 }
 
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
