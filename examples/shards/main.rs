@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
+use kontiki::runtime::{Runtime as _, Smol};
 use kontiki::{Error, GroupId, LogId, Node, NodeId, State};
 
 use self::servers::Servers;
@@ -102,14 +103,15 @@ async fn write_and_read(
 ) -> Result<usize, Error> {
     let mut count = 0;
     for (key, value) in values(user).take_while(|_| !is_done.get()) {
-        let (shard, command) = (shard_of(&key), (key.clone(), value));
+        let (shard, command, start) = (shard_of(&key), (key.clone(), value), Smol::new().now());
         servers.request(shard, async |node| node.propose(&command).await).await?;
         let read = async |node: Node<_>| node.read(|s: &Shard| s.0.get(&key).copied()).await;
         if servers.request(shard, read).await? != Some(value) {
             return Err(format!("{key} was written, but not found").into());
         }
         count += 1;
-        smol::Timer::after(PAUSE).await;
+        // Users back off if the machine is busy, so that they leave time for the changes.
+        smol::Timer::after((10 * start.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
     Ok(count)
 }
@@ -141,5 +143,6 @@ async fn restart_server(servers: &Servers) -> Result<(), Error> {
 const SHARDS: u64 = 64;
 /// Enough to use all shards.
 const USERS: u64 = 256;
-/// The time between two writes of a user.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The limits of the time between two writes of a user.
+const MIN_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_secs(5);

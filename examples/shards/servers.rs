@@ -161,5 +161,5 @@ async fn listen() -> Result<Bound, BindError> {
 }
 
 const COUNT: usize = 4;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
