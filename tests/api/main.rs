@@ -1,6 +1,6 @@
-//! Tests of the public API. Each test runs on smol, async-std and tokio in real time, and in the
-//! simulator in virtual time, where it also runs over the transport of the example
-//! `custom_transport`. Some tests also run over HTTP and QUIC.
+//! Tests of the public API. Each test runs on the executors of smol, async-std and tokio with the
+//! clock of `TestRuntime`, and in the simulator, where it also runs over the transport of the
+//! example `custom_transport`. Some tests also run over HTTP and QUIC.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
