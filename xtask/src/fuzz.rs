@@ -4,14 +4,10 @@ use std::process::Command;
 
 use crate::steps::{cargo_command, run};
 
-/// Runs the corpora and 30 seconds of mutations, which are the same each time. Use
-/// `cargo xtask fuzz --seed N …` for others.
-pub(crate) fn check() -> Result<(), String> {
-    run(fuzzer().args(["run", "--seconds", "30"]))
-}
-
-/// Runs a command of the fuzzer: `run` (the default), `replay TARGET FILE` or `seeds`.
-pub(crate) fn forward(arguments: &[&str]) -> Result<(), String> {
+/// Runs a command of the fuzzer: `run` (the default), `replay TARGET FILE` or `seeds`. Without
+/// arguments, it runs the corpora and 30 seconds of mutations, which are the same each time.
+pub(crate) fn run_command(arguments: &[&str]) -> Result<(), String> {
+    let arguments = if arguments.is_empty() { &["--seconds", "30"] } else { arguments };
     let mut fuzzer = fuzzer();
     if arguments.first().is_some_and(|first| first.starts_with("--")) {
         fuzzer.arg("run");

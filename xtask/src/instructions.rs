@@ -14,8 +14,16 @@ struct Counts {
     workloads: BTreeMap<String, u64>,
 }
 
+pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {
+    match options {
+        [] => compare(),
+        ["--write"] => write(),
+        _ => Err("expected instructions [--write]".to_owned()),
+    }
+}
+
 /// Fails if a workload takes more than [`MAX_RATIO`] times the recorded instructions.
-pub(crate) fn compare() -> Result<(), String> {
+fn compare() -> Result<(), String> {
     let Some(now) = count()? else { return Ok(()) };
     let text = std::fs::read_to_string(BASELINE).map_err(|error| format!("{BASELINE}: {error}"))?;
     let baseline = Counts::parse(&text)?;
@@ -28,7 +36,7 @@ pub(crate) fn compare() -> Result<(), String> {
 }
 
 /// Replaces the recorded counts.
-pub(crate) fn write() -> Result<(), String> {
+fn write() -> Result<(), String> {
     let now = count()?.ok_or("valgrind is not installed")?;
     std::fs::write(BASELINE, now.to_text()).map_err(|error| format!("{BASELINE}: {error}"))
 }

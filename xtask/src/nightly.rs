@@ -8,18 +8,20 @@ use serde_json::{Value, json};
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 25] = [
+const PARTS: [(&str, Part); 26] = [
     ("sim", crate::sim::nightly),
     ("mutants", || crate::patches::find(&["--fresh"])),
-    ("porcupine", || crate::porcupine::check("1000")),
+    ("porcupine", || crate::porcupine::run_command(&["1000"])),
     ("witness", || crate::porcupine::witness(&[])),
     ("formation", crate::steps::formation),
     ("fuzz", || {
-        crate::fuzz::forward(&["--inputs", "5000000", "--seed", &crate::sim::first_seed_of_today()])
+        let seed = crate::sim::first_seed_of_today();
+        crate::fuzz::run_command(&["--inputs", "5000000", "--seed", &seed])
     }),
-    ("deny", || crate::steps::run_step("deny")),
-    ("features", || crate::steps::run_step("features")),
-    ("peers", || crate::steps::run_step("peers")),
+    ("deny", crate::steps::deny),
+    ("features", crate::steps::features),
+    ("peers", crate::steps::peers),
+    ("systems", || crate::systems::check(&[])),
     ("minimal-versions", crate::minimal_versions::check),
     ("clone", crate::first_program::with_clone),
     ("image", crate::steps::image),

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::project::target;
-use crate::steps::{cargo_command, run};
+use crate::steps::{chaos_command, run};
 use crate::{patches, released};
 
-/// Checks `count` new seeds without groups, and a fourth of them with groups.
-pub(crate) fn check(count: &str) -> Result<(), String> {
+/// Checks a number of new seeds without groups, and a fourth of them with groups.
+pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {
+    let [count] = options else { return Err("expected porcupine SEEDS".to_owned()) };
     let count: u64 = count.parse().map_err(|_| "the number of seeds is invalid")?;
     let first: u64 = crate::sim::first_seed_of_today().parse().map_err(|_| "invalid seed")?;
     let checker = build()?;
@@ -37,7 +38,7 @@ pub(crate) fn check(count: &str) -> Result<(), String> {
 /// earlier release on their data.
 pub(crate) fn witness(options: &[&str]) -> Result<(), String> {
     let (checker, histories) = (build()?, target()?.join("witness-histories.json"));
-    let mut chaos = cargo_command("run --quiet --package chaos -- witness --old");
+    let mut chaos = chaos_command("witness --old")?;
     run(chaos
         .arg(released::server_without_witness()?)
         .arg("--histories")

@@ -7,9 +7,9 @@ use serde_json::Value;
 use crate::patches;
 use crate::steps::{cargo_command, output, run};
 
-/// Passes arguments to the command line of the simulator.
-pub(crate) fn forward(arguments: &[&str]) -> Result<(), String> {
-    run(simulator().args(arguments))
+/// Passes arguments to the command line of the simulator. Without any, it runs the seeds of CI.
+pub(crate) fn run_command(arguments: &[&str]) -> Result<(), String> {
+    if arguments.is_empty() { check() } else { run(simulator().args(arguments)) }
 }
 
 /// Runs fixed seeds with both kinds of disk and network and with many groups
@@ -18,7 +18,7 @@ pub(crate) fn forward(arguments: &[&str]) -> Result<(), String> {
 ///
 /// To save a build of several minutes, this uses the simulator with the planted defects, none of
 /// which is active.
-pub(crate) fn check() -> Result<(), String> {
+fn check() -> Result<(), String> {
     patches::build()?;
     let simulator = || patches::simulator("");
     canary()?;

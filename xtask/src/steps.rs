@@ -1,41 +1,11 @@
 //! The steps of CI.
 
 use std::process::Command;
-use std::time::Instant;
 
-type Step = fn() -> Result<(), String>;
-
-/// The steps that have a command of their own.
-pub(crate) const STEPS: &[(&str, Step)] = &[
-    ("fmt", fmt),
-    ("patches", crate::patches::check),
-    ("clippy", clippy),
-    ("tree", tree),
-    ("features", features),
-    ("peers", peers),
-    ("test", test),
-    ("docs", docs),
-    ("deny", deny),
-    ("protoc", crate::protoc::check),
-    ("package", crate::package::check),
-    ("instructions", crate::instructions::compare),
-    ("mutants", || crate::patches::find(&[])),
-    ("fuzz", crate::fuzz::check),
-    ("sim", crate::sim::check),
-];
+use crate::commands::run_step;
 
 /// The comparisons with other libraries, which are a workspace of their own.
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
-
-#[expect(clippy::disallowed_methods, reason = "measures real time for its user")]
-pub(crate) fn run_step(name: &str) -> Result<(), String> {
-    let (_, step) = STEPS.iter().find(|(known, _)| *known == name).ok_or("no such step")?;
-    let began = Instant::now();
-    println!("== {name}");
-    step().map_err(|reason| format!("{name}: {reason}"))?;
-    println!("== {name}: ok after {} s", began.elapsed().as_secs());
-    Ok(())
-}
 
 /// Runs the steps of CI. Those that take long and rarely fail are in the long test suite.
 pub(crate) fn check() -> Result<(), String> {
@@ -53,10 +23,10 @@ fn test_everything() -> Result<(), String> {
     crash(&["--cycles", "10"])?;
     replace(&["--rounds", "1", "--wait", "5"])?;
     if cfg!(target_os = "linux") {
-        cargo("run --quiet --package chaos -- witness --kills 3")?;
+        run(&mut chaos_command("witness --kills 3")?)?;
     }
     nomad_clients(&["curl"])?;
-    ["docs", "protoc", "package"].into_iter().try_for_each(run_step)
+    ["docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
 }
 
 /// Runs the simulator in the time that the other steps leave idle. Returns its output.
@@ -82,18 +52,18 @@ pub(crate) fn chaos_in_ci(options: &[&str]) -> Result<(), String> {
 
 /// Opens the web console in Chromium while servers fail.
 pub(crate) fn console() -> Result<(), String> {
-    run(&mut cargo_command("run --quiet --package chaos -- console"))
+    run(&mut chaos_command("console")?)
 }
 
 /// Monitors a cluster with Prometheus.
 pub(crate) fn monitoring() -> Result<(), String> {
-    run(&mut cargo_command("run --quiet --package chaos -- monitoring"))
+    run(&mut chaos_command("monitoring")?)
 }
 
 /// Uses the operator API with the clients of Nomad. Requires Go, Python and curl, or with the name
 /// `curl` only that.
 pub(crate) fn nomad_clients(names: &[&str]) -> Result<(), String> {
-    run(cargo_command("run --quiet --package chaos -- nomad-clients").args(names))
+    run(chaos_command("nomad-clients")?.args(names))
 }
 
 /// Forms many clusters from lists of addresses, while servers crash and lose their disks.
@@ -125,39 +95,50 @@ pub(crate) fn image() -> Result<(), String> {
 
 /// Runs real servers under all kinds of faults; see docs/testing.md.
 pub(crate) fn chaos(options: &[&str]) -> Result<(), String> {
-    run(cargo_command("run --quiet --package chaos -- chaos").args(options))
+    run(chaos_command("chaos")?.args(options))
 }
 
 /// Kills real servers while clients write to them.
 pub(crate) fn crash(options: &[&str]) -> Result<(), String> {
-    run(cargo_command("run --quiet --package chaos -- crash").args(options))
+    run(chaos_command("crash")?.args(options))
 }
 
 /// Replaces real servers while clients write to them.
 pub(crate) fn replace(options: &[&str]) -> Result<(), String> {
-    run(cargo_command("run --quiet --package chaos -- replace").args(options))
+    run(chaos_command("replace")?.args(options))
 }
 
-fn fmt() -> Result<(), String> {
+/// Builds the program `chaos`, and returns a command that runs it with these arguments.
+pub(crate) fn chaos_command(line: &str) -> Result<Command, String> {
+    // With an example and all features, Cargo selects the features of the tests, and reuses their
+    // crates. `cargo run` would compile the library and many dependencies again.
+    cargo("build --quiet --workspace --all-features --example kv --bin chaos")?;
+    let program = format!("debug/chaos{}", std::env::consts::EXE_SUFFIX);
+    let mut command = Command::new(crate::project::target()?.join(program));
+    command.args(line.split(' '));
+    Ok(command)
+}
+
+pub(crate) fn fmt() -> Result<(), String> {
     cargo("fmt --all --check")?;
     cargo(&format!("fmt --check --manifest-path {BENCH_PEERS}"))
 }
 
-fn clippy() -> Result<(), String> {
+pub(crate) fn clippy() -> Result<(), String> {
     cargo("clippy --workspace --all-targets --all-features -- -D warnings")
 }
 
 /// Checks the benchmarks, which are a separate workspace with many more dependencies.
-fn peers() -> Result<(), String> {
+pub(crate) fn peers() -> Result<(), String> {
     cargo(&format!("clippy --manifest-path {BENCH_PEERS} --target-dir target -- -D warnings"))
 }
 
-fn test() -> Result<(), String> {
+pub(crate) fn test() -> Result<(), String> {
     // Some tests wait, so the default for two cores would not use both.
     run(cargo_command("test --workspace --all-features").env("RUST_TEST_THREADS", "3"))
 }
 
-fn docs() -> Result<(), String> {
+pub(crate) fn docs() -> Result<(), String> {
     let mut command =
         cargo_command("doc --workspace --all-features --no-deps --document-private-items");
     run(command.env("RUSTDOCFLAGS", "-D warnings"))
@@ -186,7 +167,7 @@ pub(crate) fn databases(options: &[&str]) -> Result<(), String> {
     run(&mut command)
 }
 
-fn deny() -> Result<(), String> {
+pub(crate) fn deny() -> Result<(), String> {
     if run(Command::new("cargo").args(["deny", "--version"])).is_err() {
         cargo("install --locked --debug cargo-deny")?;
     }
@@ -202,7 +183,7 @@ pub(crate) fn packages() -> Result<Vec<serde_json::Value>, String> {
 }
 
 /// Checks that the library does not depend on a runtime without its features.
-fn tree() -> Result<(), String> {
+pub(crate) fn tree() -> Result<(), String> {
     let mut command =
         cargo_command("tree -p kontiki -e normal --no-default-features --prefix none");
     let output = command.output().map_err(|error| error.to_string())?;
@@ -228,7 +209,7 @@ fn tree() -> Result<(), String> {
 }
 
 /// Checks the library with each single feature, and with none. The other steps use all features.
-fn features() -> Result<(), String> {
+pub(crate) fn features() -> Result<(), String> {
     // The first command of the README.
     cargo("clippy --example three_nodes -- -D warnings")?;
     let packages = packages()?;

@@ -1,23 +1,23 @@
 //! Checks that programs and servers of the releases keep working.
 //!
-//! `tests/tools/released` contains the checks that are quick enough for CI.
+//! `tests/tools/released` contains the data of the releases, which the tests open.
+
+pub(crate) mod programs;
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::steps::{cargo, cargo_command, output, packages, run};
+use serde_json::Value;
+
+use crate::steps::{cargo, cargo_command, chaos_command, output, packages, run};
 
 /// Compares the public API of each published library with those of the releases.
 pub(crate) fn semver() -> Result<(), String> {
     if run(Command::new("cargo").args(["semver-checks", "--version"])).is_err() {
         cargo("install --locked cargo-semver-checks")?;
     }
-    let packages = packages()?;
-    let users = packages.iter().find(|package| package["name"] == "released");
-    // The programs in this package use all libraries, with all features of the releases.
-    let libraries = users.and_then(|package| package["dependencies"].as_array());
-    let libraries = libraries.ok_or("there is no package `released`")?;
+    let libraries = libraries_of_programs()?;
     let mut failed = Vec::new();
     let libraries = libraries.iter().filter(|dependency| dependency["path"].is_string());
     for (library, release) in libraries.flat_map(|one| RELEASES.map(|release| (one, release))) {
@@ -44,9 +44,9 @@ pub(crate) fn upgrade() -> Result<(), String> {
     RELEASES.into_iter().try_for_each(|release| {
         let servers = build(release, "--example kv")?.join("debug/examples/kv");
         let same = SAME_VERSION.contains(&release).then_some("--same-version");
-        run(cargo_command("run --quiet --package chaos -- upgrade").arg(&servers).args(same))?;
+        run(chaos_command("upgrade")?.arg(&servers).args(same))?;
         if RELEASES[FIRST_WITH_WITNESS..].contains(&release) {
-            run(cargo_command("run --quiet --package chaos -- upgrade-pair").arg(servers))?;
+            run(chaos_command("upgrade-pair")?.arg(servers))?;
         }
         Ok(())
     })
@@ -65,16 +65,34 @@ pub(crate) fn benchmark() -> Result<(), String> {
     Ok(())
 }
 
-/// Builds a part of a release, and returns the folder with the programs.
-fn build(release: &str, part: &str) -> Result<PathBuf, String> {
+/// Returns the dependencies of the released programs, with all features of the releases.
+fn libraries_of_programs() -> Result<Vec<Value>, String> {
+    let packages = packages()?;
+    let users = packages.iter().find(|package| package["name"] == "released");
+    let libraries = users.and_then(|package| package["dependencies"].as_array());
+    Ok(libraries.ok_or("there is no package `released`")?.clone())
+}
+
+/// Extracts the files of a release from git's history, and returns their directory.
+fn sources(release: &str) -> Result<PathBuf, String> {
     let root = std::env::current_dir().map_err(|error| error.to_string())?;
-    let folder = root.join("target/released").join(release);
-    let (archive, sources) = (folder.join("sources.tar"), folder.join("sources"));
+    let directory = root.join("target/released").join(release);
+    let (archive, sources) = (directory.join("sources.tar"), directory.join("sources"));
     fs::create_dir_all(&sources).map_err(|error| error.to_string())?;
     // The files get the time of the commit, so cargo does not build them again.
-    output(Command::new("git").args(["archive", release, "--output"]).arg(&archive))?;
+    output(Command::new("git").args(["archive", release, "--output"]).arg(&archive)).map_err(
+        |error| {
+            format!("cannot read {release}; a shallow clone needs `git fetch --unshallow`: {error}")
+        },
+    )?;
     output(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&sources))?;
-    let programs = folder.join("target");
+    Ok(sources)
+}
+
+/// Builds a part of a release, and returns the directory with the programs.
+fn build(release: &str, part: &str) -> Result<PathBuf, String> {
+    let sources = sources(release)?;
+    let programs = sources.with_file_name("target");
     let mut build = cargo_command(&format!("build --quiet {part}"));
     run(build.current_dir(sources).env("CARGO_TARGET_DIR", &programs))?;
     Ok(programs)

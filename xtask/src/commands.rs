@@ -1,0 +1,227 @@
+//! The table of all commands, from which both the help and the dispatch follow.
+
+use std::time::Instant;
+
+use self::Action::{Options, Plain};
+use crate::{
+    first_program, fuzz, instructions, minimal_versions, nightly, package, patches, porcupine,
+    protoc, released, sim, steps, systems, weak_tests,
+};
+
+/// Runs the command that the first word names.
+pub(crate) fn run(words: &[&str]) -> Result<(), String> {
+    let (name, options) = words.split_first().ok_or("no command")?;
+    let mut commands = SECTIONS.iter().flat_map(|(_, commands)| *commands);
+    match commands.find(|(known, ..)| known == name) {
+        Some((.., Options(_, action))) => action(options),
+        Some((.., Plain(action))) if options.is_empty() => action(),
+        Some(_) => Err(format!("`{name}` takes no arguments")),
+        None => Err(format!("there is no command `{name}`; `cargo xtask` lists the commands")),
+    }
+}
+
+/// Runs a command as a step of a longer one, and prints its duration.
+#[expect(clippy::disallowed_methods, reason = "measures real time for its user")]
+pub(crate) fn run_step(line: &str) -> Result<(), String> {
+    let began = Instant::now();
+    println!("== {line}");
+    run(&line.split(' ').collect::<Vec<_>>()).map_err(|reason| format!("{line}: {reason}"))?;
+    println!("== {line}: ok after {} s", began.elapsed().as_secs());
+    Ok(())
+}
+
+/// Returns the help: a row for each command, and its arguments below it.
+pub(crate) fn table() -> String {
+    let mut text = "Usage: cargo xtask COMMAND [ARGUMENTS]\n".to_owned();
+    for (title, commands) in SECTIONS {
+        text += &format!("\n{title}:\n");
+        for (name, sentence, action) in commands {
+            text += &format!("  {name:NAME_WIDTH$}{sentence}\n");
+            if let Options(arguments, _) = action {
+                text += &format!("  {:NAME_WIDTH$}  {arguments}\n", "");
+            }
+        }
+    }
+    text
+}
+
+/// The name of a command, one sentence about it, and what it does.
+type Command = (&'static str, &'static str, Action);
+
+enum Action {
+    /// Takes the arguments that the text describes.
+    Options(&'static str, WithOptions),
+    Plain(WithoutOptions),
+}
+
+type WithOptions = fn(&[&str]) -> Result<(), String>;
+type WithoutOptions = fn() -> Result<(), String>;
+
+const NAME_WIDTH: usize = 20;
+
+const SECTIONS: [(&str, &[Command]); 6] = [
+    ("Suites", SUITES),
+    ("Code and documentation", CODE),
+    ("Simulation and fuzzing", SIMULATION),
+    ("Real processes", PROCESSES),
+    ("Compatibility", COMPATIBILITY),
+    ("Performance", PERFORMANCE),
+];
+
+const SUITES: &[Command] = &[
+    ("check", "Runs everything that must pass before a change is merged.", Plain(steps::check)),
+    ("test", "Runs the test command of the README.", Plain(steps::test)),
+    (
+        "nightly",
+        "Runs the long test suite, which takes several hours.",
+        Options("[PART …]", nightly::run),
+    ),
+];
+
+const CODE: &[Command] = &[
+    ("clippy", "Lints all packages, targets and features.", Plain(steps::clippy)),
+    ("deny", "Checks the licenses and sources of the dependencies.", Plain(steps::deny)),
+    ("docs", "Builds the documentation, and fails on broken links.", Plain(steps::docs)),
+    ("features", "Compiles the library with each single feature.", Plain(steps::features)),
+    ("fmt", "Checks the formatting.", Plain(steps::fmt)),
+    ("frameworks", "Tests the examples for actix-web, tide and S3.", Plain(steps::frameworks)),
+    ("peers", "Lints the benchmarks, which are a separate workspace.", Plain(steps::peers)),
+    ("tree", "Checks that the library needs no runtime by default.", Plain(steps::tree)),
+];
+
+const SIMULATION: &[Command] = &[
+    (
+        "fuzz",
+        "Runs the fuzz targets on their corpora and on mutations.",
+        Options(
+            "[--seconds N] [--inputs N] [--seed N] [--target NAME] | replay TARGET FILE | seeds",
+            fuzz::run_command,
+        ),
+    ),
+    (
+        "mutants",
+        "Checks that the tests find each planted defect (mutation testing).",
+        Options("[--fresh | --record] [--only NAME]", patches::find),
+    ),
+    ("patches", "Checks that the patches with planted defects apply.", Plain(patches::check)),
+    (
+        "porcupine",
+        "Checks simulated histories with an independent checker (needs Go).",
+        Options("SEEDS", porcupine::run_command),
+    ),
+    (
+        "sim",
+        "Runs the deterministic simulator, by default with the seeds of CI.",
+        Options("[seeds | replay | show | shrink | steps | dark …]", sim::run_command),
+    ),
+    (
+        "weak-tests",
+        "Lists changes to the code that no quick test notices.",
+        Options("[--count N] [PATH …]", weak_tests::search),
+    ),
+];
+
+const PROCESSES: &[Command] = &[
+    (
+        "chaos",
+        "Injects faults of processes, networks, disks and clocks (needs Linux, root).",
+        Options("[--seed N] [--only KIND,…] [--groups N] …, see docs/testing.md", steps::chaos),
+    ),
+    ("console", "Uses the web console while servers fail (needs Chromium).", Plain(steps::console)),
+    (
+        "crash",
+        "Kills servers while clients write to them.",
+        Options("[--cycles N] [--seed N] [--groups N]", steps::crash),
+    ),
+    (
+        "databases",
+        "Tests kontiki-sqlite under faults, or measures its throughput.",
+        Options("faults [MIB] | rate", steps::databases),
+    ),
+    ("image", "Builds and starts the image of an example (needs Docker).", Plain(steps::image)),
+    ("monitoring", "Tests the metrics and alerts (needs Prometheus).", Plain(steps::monitoring)),
+    (
+        "nomad-clients",
+        "Uses the operator API with Nomad's clients (needs Go, Python, curl).",
+        Options("[curl]", steps::nomad_clients),
+    ),
+    (
+        "replace",
+        "Replaces servers and their disks while clients write to them.",
+        Options("[--rounds N] [--wait SECONDS]", steps::replace),
+    ),
+    (
+        "witness",
+        "Kills two servers that have a witness (needs Linux, Go).",
+        Options("[--kills N]", porcupine::witness),
+    ),
+];
+
+const COMPATIBILITY: &[Command] = &[
+    (
+        "clone",
+        "Runs the README's program with a path and with a git dependency.",
+        Plain(first_program::with_clone),
+    ),
+    (
+        "minimal-versions",
+        "Compiles with the lowest permitted version of each dependency.",
+        Plain(minimal_versions::check),
+    ),
+    ("package", "Packages the crates, and runs a program with them.", Plain(package::check)),
+    ("protoc", "Compares the three ways to generate the engine's code.", Plain(protoc::check)),
+    ("released", "Compiles the programs of each release.", Plain(released::programs::check)),
+    ("semver", "Compares the public API with those of the releases.", Plain(released::semver)),
+    (
+        "systems",
+        "Checks the oldest Rust, macOS and Windows, and runs the tests under Wine.",
+        Options("[PART …]", systems::check),
+    ),
+    ("upgrade", "Upgrades servers of each release under load.", Plain(released::upgrade)),
+];
+
+const PERFORMANCE: &[Command] = &[
+    (
+        "bench",
+        "Compares throughput and latency with other libraries, or draws the charts.",
+        Options("[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts", steps::bench),
+    ),
+    (
+        "instructions",
+        "Compares instruction counts with the baseline, or replaces it (needs valgrind).",
+        Options("[--write]", instructions::run_command),
+    ),
+    (
+        "released-benchmark",
+        "Builds the benchmark of the first release, which `bench` runs.",
+        Plain(released::benchmark),
+    ),
+    (
+        "soak",
+        "Measures time and memory with large states and many connections.",
+        Options("[SCENARIO …]", steps::soak),
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::{SECTIONS, run, table};
+
+    #[test]
+    fn each_command_has_its_own_name_and_one_sentence() {
+        let mut names = BTreeSet::new();
+        for (name, sentence, _) in SECTIONS.iter().flat_map(|(_, commands)| *commands) {
+            assert!(names.insert(name), "{name} exists twice");
+            assert!(sentence.ends_with('.') && !sentence.contains(". "), "{name}: {sentence}");
+        }
+        assert_eq!(table().lines().find(|line| line.chars().count() > 110), None);
+    }
+
+    #[test]
+    fn unknown_commands_and_arguments_are_rejected() {
+        assert!(run(&["tset"]).is_err_and(|error| error.contains("no command `tset`")));
+        assert!(run(&["fmt", "--all"]).is_err_and(|error| error.contains("takes no arguments")));
+    }
+}
