@@ -71,5 +71,9 @@ const _: fn(RaftRole) = |value| match value {
 const _: fn(Role) = |value| match value {
     Role::Learner | Role::Voter => {}
 };
+const _: fn(kontiki::Outcome) = |value| match value {
+    kontiki::Outcome::Applied | kontiki::Outcome::NotApplied | kontiki::Outcome::Unknown => {}
+};
+const _: fn(kontiki::Chain<'_>) = |kontiki::Chain(_)| {};
 
 fn main() {}
