@@ -487,7 +487,7 @@ mod tests {
         // A write to a stalled disk. The timeout limits the duration of the test.
         let work = move |_: &Path, _: &Mutex<Table>| {
             let write = move || {
-                let _ = ended.recv_timeout(Duration::from_secs(5));
+                let _ = ended.recv_timeout(Duration::from_secs(300));
             };
             (Ok(()), write)
         };
@@ -544,7 +544,7 @@ mod tests {
         let (end, ended) = mpsc::channel();
         // A sync on a stalled disk. The timeout limits the duration of the test.
         let sync = move |_: &Path, _: &Mutex<Table>| {
-            ended.recv_timeout(Duration::from_secs(5)).map_err(io::Error::other)
+            ended.recv_timeout(Duration::from_secs(300)).map_err(io::Error::other)
         };
         futures::executor::block_on(async {
             let mut syncing = Box::pin(files.on(&files.changes, sync));

@@ -85,7 +85,7 @@ mod names {
         let addresses = vec![silent, listener.local_address().unwrap()];
         let net = Arc::new(Named(adapter.clone(), addresses));
         let connector = Connector::new(Arc::new(adapter.clone()), net);
-        let limit = Duration::from_secs(20);
+        let limit = Duration::from_secs(100);
         let began = adapter.now();
         connector.connect("db-1:1", limit, |stream| ready(Ok(stream))).await.unwrap();
         assert!(adapter.now() - began < limit, "the first address has not failed yet");

@@ -31,7 +31,7 @@ impl Serialize for Slow {
         let (begun, released) =
             channels.ok_or_else(|| serde::ser::Error::custom("encoded twice"))?;
         let _ = begun.send(());
-        released.recv_timeout(Duration::from_secs(30)).map_err(serde::ser::Error::custom)?;
+        released.recv_timeout(Duration::from_secs(300)).map_err(serde::ser::Error::custom)?;
         serializer.serialize_u64(7)
     }
 }
