@@ -9,7 +9,7 @@ use kontiki_sim::{Case, DiskKind, Invariant, Kind, NetworkKind, Options, Plan, r
 fn short(seed: u64, disk: DiskKind, network: NetworkKind) -> Case {
     let mut case = Case::from_seed(seed);
     (case.options.disk, case.options.network) = (disk, network);
-    case.options.faults_ms = 20_000;
+    case.options.faults_ms = case.options.faults_ms.min(20_000);
     case.plan.faults.retain(|timed| timed.at_ms < 20_000);
     case
 }
