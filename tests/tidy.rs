@@ -19,8 +19,13 @@ const LINES_PER_FILE: usize = 800;
 const LINES_PER_FUNCTION: usize = 70;
 const COLUMNS: usize = 100;
 
+/// Returns the directory of the repository.
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
 fn sources(under: &[&str], ending: &str) -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let mut all = Vec::new();
     let mut open: Vec<PathBuf> = under.iter().map(|name| root.join(name)).collect();
     while let Some(path) = open.pop() {
@@ -373,9 +378,7 @@ fn runtime_adapters_and_the_readme_are_short() {
 
 #[test]
 fn every_feature_is_documented() {
-    let manifest =
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"));
-    let manifest = manifest.unwrap();
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let features = manifest.split("[features]").nth(1).unwrap().split("\n[").next().unwrap();
     let names = features.lines().filter_map(|line| line.split_once(" = ").map(|(name, _)| name));
     let (_, docs) = &sources(&["src/lib.rs"], ".rs")[0];
@@ -395,7 +398,7 @@ fn missing_paths(text: &str, exists: impl Fn(&str) -> bool) -> Vec<String> {
 
 #[test]
 fn paths_in_docs_and_comments_exist() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let exists_in = |folder: &Path, path: &str| root.join(folder).join(path).exists();
     let exists = |path: &str| exists_in(Path::new(""), path);
     each(sources(&["docs", "README.md", "tests/tools/README.md"], ".md"), |_, text| {

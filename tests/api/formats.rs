@@ -118,8 +118,7 @@ impl State for Expiring {
 #[test]
 fn stored_data_of_version_3_opens_with_its_time() {
     run(|machines| async move {
-        let data =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/released/data/version-3");
+        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/released/data/version-3");
         for store in ["log", "snapshots"] {
             let files = machines.sim.process(1).files(&format!("data/{store}"));
             for entry in std::fs::read_dir(data.join(store)).unwrap().map(Result::unwrap) {

@@ -21,7 +21,7 @@ const COMMITS: [&str; 4] = ["de1bf6b", "276ef79", "96d5771", "a75416e"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn folder(commit: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/released/data").join(commit)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/released/data").join(commit)
 }
 
 /// Copies the data directory of a server to a simulated disk.

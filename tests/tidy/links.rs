@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use crate::{each, fail_with, sources};
+use crate::{each, fail_with, root, sources};
 
 /// Returns all Markdown files.
 pub(crate) fn pages() -> Vec<(PathBuf, String)> {
@@ -56,7 +56,7 @@ fn resolve(page: &Path, link: &str) -> PathBuf {
 
 /// Returns the relative links whose file or heading does not exist, and labels without a target.
 fn broken_links(path: &Path, page: &str) -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let works = |link: &str| match link.split_once('#') {
         Some(("", anchor)) => has_anchor(page, anchor),
         Some((file, anchor)) => std::fs::read_to_string(root.join(resolve(path, file)))

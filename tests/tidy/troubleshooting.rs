@@ -6,6 +6,8 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::root;
+
 const PAGE: &str = "docs/guide/troubleshooting.md";
 
 /// The format of a `ConfigError`. Its messages are the only quoted ones that consist of several
@@ -203,10 +205,6 @@ fn has_fragments(literal: &str, message: &str) -> bool {
     let mut fragments = message.split('…');
     let rest = fragments.try_fold(literal, |rest, fragment| Some(rest.split_once(fragment)?.1));
     rest.is_some() && message.contains(char::is_alphabetic)
-}
-
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 fn entries(folder: &Path) -> Vec<PathBuf> {

@@ -112,7 +112,7 @@ pub(crate) fn replace(options: &[&str]) -> Result<(), String> {
 pub(crate) fn chaos_command(line: &str) -> Result<Command, String> {
     // With an example and all features, Cargo selects the features of the tests, and reuses their
     // crates. `cargo run` would compile the library and many dependencies again.
-    cargo("build --quiet --workspace --all-features --example kv --bin chaos")?;
+    cargo("build --quiet --profile test --workspace --all-features --example kv --bin chaos")?;
     let program = format!("debug/chaos{}", std::env::consts::EXE_SUFFIX);
     let mut command = Command::new(crate::project::target()?.join(program));
     command.args(line.split(' '));

@@ -31,6 +31,7 @@ pub(crate) fn search(options: &[&str]) -> Result<(), String> {
 
 fn mutants(paths: &[&str]) -> Command {
     let mut command = cargo_command("mutants --package kontiki --all-features --output target");
+    command.args(["--test-package", "kontiki", "--test-package", "kontiki-tests"]);
     for path in paths {
         let files = if path.ends_with(".rs") { "" } else { "/**/*.rs" };
         command.arg("--file").arg(path.trim_end_matches('/').to_owned() + files);

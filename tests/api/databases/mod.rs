@@ -455,7 +455,7 @@ fn sleeping_group_keeps_its_log_and_can_move() {
 #[test]
 fn stored_marks_of_version_4_open() {
     run(|machines| async move {
-        let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tools/released/data/version-4");
+        let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/released/data/version-4");
         let mut image = Image::new();
         for store in ["log", "snapshots"] {
             for entry in std::fs::read_dir(format!("{data}/{store}")).unwrap().map(Result::unwrap) {

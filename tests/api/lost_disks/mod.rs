@@ -250,7 +250,7 @@ fn lost_learner_reports_the_cancelled_target() {
 #[test]
 fn stored_vacant_place_of_version_5_opens() {
     run(|machines| async move {
-        let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tools/released/data/version-5");
+        let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/released/data/version-5");
         for store in ["log", "snapshots"] {
             let files = std::fs::read_dir(format!("{data}/{store}")).unwrap().map(Result::unwrap);
             let read = |file: std::fs::DirEntry| {

@@ -128,7 +128,7 @@ fn uncommitted_command_is_not_applied() {
 }
 
 fn released(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/released/data").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/released/data").join(name)
 }
 
 #[test]

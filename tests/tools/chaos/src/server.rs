@@ -38,7 +38,8 @@ pub(crate) enum JoinMode<'a> {
 /// tests, no dependency is compiled again.
 pub(crate) fn build() -> Result<(), String> {
     let programs = ["--workspace", "--all-features", "--example=kv", "--bin=kontiki"];
-    let status = Command::new("cargo").args(["build", "--quiet"]).args(programs).status();
+    let build = ["build", "--quiet", "--profile=test"];
+    let status = Command::new("cargo").args(build).args(programs).status();
     let status = status.map_err(|error| format!("starting cargo: {error}"))?;
     if !status.success() {
         return Err(format!("building the servers ended with {status}"));
