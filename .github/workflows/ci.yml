@@ -15,7 +15,6 @@ concurrency:
 env:
   # Each crate is compiled once, and a panic names its line even without debug information.
   CARGO_INCREMENTAL: "0"
-  CARGO_PROFILE_DEV_DEBUG: "false"
   CARGO_PROFILE_SIM_DEBUG: "false"
   RUST_BACKTRACE: "1"
   # The version is fixed, because each release of Rust adds lints.
