@@ -38,7 +38,8 @@ use self::task::Tracked;
 /// let runtime = TestRuntime::new(Smol::new());
 /// smol::block_on(runtime.run(async {
 ///     let start = runtime.now();
-///     std::thread::sleep(Duration::from_millis(20)); // The machine is busy.
+///     // Computing takes no time on this clock, however busy the machine is.
+///     std::hint::black_box((0..1_000_000_u64).sum::<u64>());
 ///     assert_eq!(runtime.now(), start);
 ///     runtime.timer(start + Duration::from_millis(5)).await;
 /// }));
