@@ -16,10 +16,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
+use kontiki::host::{GroupError, Host};
 use kontiki::runtime::{Runtime as _, Smol};
 use kontiki::{Error, GroupId, LogId, Node, NodeId, State};
 
-use self::servers::Servers;
+use self::servers::{Servers, retry};
 
 /// The content of a shard.
 #[derive(Clone, Default, serde::Deserialize, serde::Serialize)]
@@ -62,7 +63,7 @@ async fn run() -> Result<(), Error> {
 
 async fn demonstrate(servers: &Servers) -> Result<(), Error> {
     let host = servers.host(0)?;
-    try_join_all(shards().map(|shard| host.create(shard, "shard"))).await?;
+    try_join_all(shards().map(|shard| create(&host, shard))).await?;
     servers.wait_until("the preferred leaders lead", Servers::lead_as_preferred).await?;
     println!("1. {SHARDS} shards were created. The servers lead {:?} of them.", servers.leaders());
 
@@ -88,6 +89,15 @@ async fn demonstrate(servers: &Servers) -> Result<(), Error> {
     }
     println!("5. The shards contain all {} values that the users have written.", written.len());
     Ok(())
+}
+
+async fn create(host: &Host, shard: GroupId) -> Result<(), GroupError> {
+    retry(async || match host.create(shard, "shard").await {
+        // An earlier attempt has timed out, but created the shard.
+        Err(GroupError::Exists { .. }) => Ok(()),
+        result => result.map(drop),
+    })
+    .await
 }
 
 /// Returns what a user writes: the value of each new key is its number.
@@ -125,7 +135,7 @@ async fn move_shard(servers: &Servers) -> Result<(), Error> {
     let new = ids.iter().position(|id| !replicas.contains(id)).ok_or("no server is free")?;
     let old = ids.iter().position(|id| *id == replicas[0]).ok_or("the leader does not run")?;
     replicas[0] = ids[new];
-    host.place(shard, &replicas).await?;
+    retry(async || host.place(shard, &replicas).await).await?;
     println!("2. Shard {shard} has moved from server {old} to server {new}.");
     Ok(())
 }

@@ -78,18 +78,11 @@ impl Servers {
         shard: GroupId,
         send: impl AsyncFn(Node<Shard>) -> Result<T, E>,
     ) -> Result<T, Error> {
-        let start = Smol::new().now();
-        loop {
+        retry(async || {
             let server = self.next.replace((self.next.get() + 1) % COUNT);
-            let result = match self.find(server, shard) {
-                Ok(node) => send(node).await.map_err(Into::into),
-                Err(error) => Err(error),
-            };
-            if result.is_ok() || start.elapsed() > TIMEOUT {
-                return result;
-            }
-            smol::Timer::after(RETRY_INTERVAL).await;
-        }
+            send(self.find(server, shard)?).await.map_err(Into::into)
+        })
+        .await
     }
 
     /// Returns the replica of a server, or one of those that it names if it has none. In
@@ -151,6 +144,18 @@ impl Servers {
             smol::Timer::after(RETRY_INTERVAL).await;
         }
         Ok(())
+    }
+}
+
+/// Repeats a call until it succeeds. Any call can time out, for example during an election.
+pub(crate) async fn retry<T, E>(call: impl AsyncFn() -> Result<T, E>) -> Result<T, E> {
+    let start = Smol::new().now();
+    loop {
+        let result = call().await;
+        if result.is_ok() || start.elapsed() > TIMEOUT {
+            return result;
+        }
+        smol::Timer::after(RETRY_INTERVAL).await;
     }
 }
 
