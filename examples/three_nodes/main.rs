@@ -218,7 +218,16 @@ impl Cluster {
             let mut members = status.membership.members().peekable();
             members.peek().is_some() && members.all(|member| !member.name.is_empty())
         };
-        self.wait_until("the cluster knows the names of its members", has_names).await
+        // The nodes learn the names at different times, and any of them may lead and print them.
+        for number in 0..3 {
+            let id = self.raft(number)?.id();
+            // A removed node receives no further changes.
+            let knows = |status: &Status| {
+                status.id == id && (has_names(status) || status.removed.is_some())
+            };
+            self.wait_until("each node knows the names of the members", knows).await?;
+        }
+        Ok(())
     }
 
     /// Starts a node with the data in its directory.
