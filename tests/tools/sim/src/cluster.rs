@@ -3,44 +3,35 @@
 
 mod databases;
 mod disks;
+mod parts;
+mod program;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki::http::{Server as HttpServer, ServerConfig};
-use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 use kontiki::runtime::sim::{Sim, SimFiles, SimProcess};
 use kontiki::runtime::{Files as _, Runtime as _};
-use kontiki::storage::{MemoryLogStore, MemorySnapshotStore, SnapshotStore as _, StorageError};
+use kontiki::storage::{MemoryLogStore, MemorySnapshotStore, SnapshotStore as _};
 use kontiki::transport::Transport as _;
-use kontiki::{
-    Config, GroupId, Limits, Member, NodeId, Parts, Raft, RaftRole, StartError, StateMachine,
-    StopReason,
-};
+use kontiki::{GroupId, Limits, Member, NodeId, Raft, RaftRole, Status, StopReason};
 use kontiki_transport_memory::{Faults, Network};
 
+pub(crate) use self::parts::Stores;
 use crate::application::Application;
-use crate::checker::{Checker, Invariant};
+use crate::checker::Checker;
 use crate::database::Database;
-use crate::failing_disk::{DiskFailures, RegistersOnDisk};
+use crate::directory::{EACH_ID, address};
+use crate::failing_disk::DiskFailures;
 use crate::groups::Groups;
 use crate::history::History;
 use crate::kit::Workload;
-use crate::leases::Leases;
 use crate::log::DiskSpeed;
-use crate::machine::{Durable, Registers, Stored, Watch, WatchedMachine};
+use crate::machine::{Registers, Stored};
 use crate::options::{DiskKind, Kind, Options};
-use crate::releases::NEWEST_RELEASE;
-use crate::responses::Responses;
-use crate::wire::{Links, address};
-
-mod parts;
-
-pub(crate) use self::parts::Stores;
+use crate::wire::Links;
 
 /// The state of a run, or that of one group in a run with many.
 pub(crate) struct Cluster {
@@ -69,7 +60,13 @@ pub(crate) struct Cluster {
 
 /// One server, over all its restarts.
 struct Server {
+    /// The id of its last node. Without a node, an id that no member has, unless ids are fixed.
     id: NodeId,
+    /// The number of times that it has lost its id.
+    lost_ids: u64,
+    /// The data directory may contain another id at the next start.
+    has_other_directory: bool,
+    address: String,
     /// The number of times that it has lost all its data.
     wipes: u64,
     /// The number of times that it has moved to another address.
@@ -184,16 +181,15 @@ impl Cluster {
 
     /// Starts the process of a server with its stored data.
     pub(crate) fn start(self: &Arc<Self>, n: u64) {
-        let id = {
-            let mut servers = self.lock();
-            let Some(server) = servers.get_mut(&n) else { return };
-            if !matches!(server.state, State::Absent | State::Down) {
-                return;
-            }
-            (server.state, server.disk_failures) = (State::Up, Arc::default());
-            server.id
-        };
-        self.checker.started(id);
+        let is_off = matches!(self.state(n), State::Absent | State::Down);
+        if !is_off || !self.options.servers().contains(&n) {
+            return;
+        }
+        if self.with(n, |server| server.has_other_directory) {
+            self.forget_id(n);
+        }
+        self.with(n, |server| (server.state, server.disk_failures) = (State::Up, Arc::default()));
+        self.checker.started(self.id(n));
         self.limit_resources(n);
         let (cluster, process) = (Arc::clone(self), self.sim.process(n));
         let running = process.clone();
@@ -210,167 +206,6 @@ impl Cluster {
         for other in self.options.servers() {
             self.sim.set_link(n, other, self.options.link(true));
         }
-    }
-
-    async fn serve(self: Arc<Self>, n: u64, process: Arc<SimProcess>) {
-        let started = match self.options.groups {
-            0 => self.start_node(n, &process).await,
-            _ => self.start_host(n, &process).await,
-        };
-        let raft = match started {
-            Ok(raft) => raft,
-            Err(error) => return self.failed_to_start(n, &error),
-        };
-        self.with(n, |server| {
-            (server.raft, server.has_changed_database) = (Some(raft.clone()), false)
-        });
-        let _server = self.serve_http(n, &process, &raft).await;
-        let (founder, is_uninitialized) =
-            (n <= self.options.voters, raft.status().cluster.is_nil());
-        if is_uninitialized && founder && self.wipes(n) == 0 {
-            let all = (1..=self.options.voters).map(|n| self.member(n)).collect();
-            // If this fails because the node has stopped, its status contains the reason.
-            let _ = raft.bootstrap(all, "sim").await;
-        }
-        self.call_after_start(n, &raft);
-        let mut watch = raft.watch();
-        loop {
-            let status = watch.changed().await;
-            self.checker.status(&status, process.now(), self.disk_failed(n));
-            if let Some(reason) = status.stop_reason {
-                if matches!(reason, StopReason::UnsupportedVersion(_)) {
-                    self.set_release(n, NEWEST_RELEASE);
-                }
-                if let Some(host) = self.groups.host(n).filter(|_| reason == StopReason::Shutdown) {
-                    // The host still releases its files.
-                    let _ = host.shutdown().await;
-                }
-                return self.with(n, |server| server.state = State::Stopped);
-            }
-        }
-    }
-
-    async fn start_node(&self, n: u64, process: &Arc<SimProcess>) -> Result<Raft, StartError> {
-        let (log, snapshots) = self.watched_stores(n, process).await?;
-        let transport = self.watched_transport(n, process).await?;
-        let config = self.node_config(n);
-        let registers = Registers::default();
-        let (machine, durable): (Box<dyn StateMachine>, _) = match &self.workload {
-            Some(workload) => (workload.machine(), None),
-            None => {
-                self.with(n, |server| server.registers = registers.clone());
-                let durable = self.open_durable(n, &registers);
-                let machine = RegistersOnDisk { registers, failures: self.disk_failures(n) };
-                (Box::new(machine), durable)
-            }
-        };
-        let machine = self.watch_machine(n, process, machine, durable);
-        Raft::start(Parts {
-            config,
-            group: GroupId::default(),
-            runtime: process.clone(),
-            transport,
-            log,
-            snapshots,
-            state_machine: Box::new(machine),
-        })
-        .await
-    }
-
-    /// Returns the configuration of the node with which a server takes part in this cluster.
-    pub(crate) fn node_config(&self, n: u64) -> Config {
-        let mut config = self.options.config();
-        config.id = Some(self.id(n));
-        config.limits = Arc::clone(&self.limits);
-        config.name = format!("n{n}");
-        config.address = self.address(n);
-        if self.options.priorities {
-            config.priority = i32::from(n.is_multiple_of(3));
-        }
-        let release = self.release(n);
-        config.application_version = release;
-        config.kontiki_version = self.options.kontiki_version(release);
-        config
-    }
-
-    /// Reports what a state machine applies to the checker.
-    pub(crate) fn watch_machine(
-        &self,
-        n: u64,
-        process: &Arc<SimProcess>,
-        inner: Box<dyn StateMachine>,
-        durable: Option<Durable>,
-    ) -> WatchedMachine {
-        let watch = Watch {
-            id: self.id(n),
-            application: self.options.has(Kind::Application).then(|| self.application.clone()),
-            release: self.release(n),
-            checker: self.checker.clone(),
-            process: Arc::clone(process),
-            snapshot_ms: self.options.snapshot_ms,
-            state_bytes: self.options.state_bytes,
-            responses: Responses::new(&self.options),
-        };
-        let leases = (self.options.lease_every > 0).then(Leases::default);
-        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable }
-    }
-
-    async fn serve_http(
-        &self,
-        n: u64,
-        process: &Arc<SimProcess>,
-        raft: &Raft,
-    ) -> Option<HttpServer> {
-        if !self.options.http {
-            return None;
-        }
-        let (allow, runtime) = (Arc::new(AllowAll::new()), process.clone());
-        let api = OperatorApi::new(raft.clone(), allow, ApiConfig::default());
-        let at = http_address(n);
-        let config = ServerConfig::default();
-        let server = HttpServer::bind(runtime, process.clone(), &at, Arc::new(api), config).await;
-        server.ok()
-    }
-
-    fn failed_to_start(&self, n: u64, error: &StartError) {
-        let id = self.id(n);
-        if matches!(error, StartError::UnsupportedVersion(_)) {
-            self.checker.sometimes("a server with an old release did not start");
-            self.set_release(n, NEWEST_RELEASE);
-            return self.with(n, |server| server.state = State::Stopped);
-        }
-        if matches!(error, StartError::Database(_)) {
-            if self.with(n, |server| server.has_changed_database) {
-                self.checker.sometimes("a server did not start with a wrong database");
-                return self.with(n, |server| server.state = State::Lost);
-            }
-            if !self.checker.is_damaged(id) {
-                let what = format!("server {id} cannot start: {error}");
-                return self.checker.violated(Invariant::NoPanic, what);
-            }
-        }
-        // A failing disk may prevent a start, but only an injected fault may damage the data.
-        let corrupt = matches!(
-            error,
-            StartError::Storage(StorageError::Corrupt { .. })
-                | StartError::DataDir { source: StorageError::Corrupt { .. }, .. }
-        ) && !self.disk_failures(n).has_damaged_snapshot();
-        // The disk may have become full before the server was replaced.
-        let is_full = matches!(
-            error,
-            StartError::Storage(StorageError::Io { source, .. })
-                if source.kind() == io::ErrorKind::StorageFull
-        );
-        if !self.checker.is_damaged(id) && (corrupt || !is_full && !self.disk_failed(n)) {
-            let what = format!("server {id} cannot start: {error}");
-            return self.checker.violated(Invariant::NoPanic, what);
-        }
-        let lost = self.checker.is_damaged(id);
-        if lost {
-            self.checker.sometimes("a damaged disk was detected");
-        }
-        let state = if lost { State::Lost } else { State::Stopped };
-        self.with(n, |server| server.state = state);
     }
 
     /// Returns whether the node of a server was shut down and has stored everything.
@@ -441,13 +276,28 @@ impl Cluster {
     pub(crate) fn wipe(&self, n: u64) {
         // The new server uses other directories.
         let old = self.with(n, |server| {
-            let wipes = server.wipes + 1;
-            let (id, moves) = (NodeId::from(n + EACH_WIPE * wipes), server.moves);
-            let new = Server { wipes, id, moves, release: server.release, ..Server::new(n) };
+            let Server { lost_ids, moves, release, .. } = *server;
+            let (wipes, address) = (server.wipes + 1, server.address.clone());
+            let new = Server { lost_ids, address, wipes, moves, release, ..Server::new(n) };
             std::mem::replace(server, Server { state: State::Down, ..new })
         });
         drop(old);
+        self.forget_id(n);
+    }
+
+    /// Records that the directory of a server that is down no longer contains its last id.
+    pub(crate) fn forget_id(&self, n: u64) {
+        self.with(n, |server| {
+            (server.lost_ids, server.has_other_directory) = (server.lost_ids + 1, false);
+            server.id = NodeId::from(n + EACH_ID * server.lost_ids);
+        });
         self.groups.wiped(n);
+    }
+
+    /// Records that the shutdown of a server is requested.
+    pub(crate) fn shutdown_requested(&self, n: u64, status: &Status) {
+        self.checker.shutdown_requested(status);
+        self.groups.shutdown_requested(n);
     }
 
     /// Removes everything that is known about a server, because it has lost all its data.
@@ -464,15 +314,11 @@ impl Cluster {
     }
 
     pub(crate) fn directories(&self, n: u64, process: &Arc<SimProcess>) -> [Arc<SimFiles>; 2] {
-        let wipes = self.wipes(n);
-        let names = match self.options.groups {
-            0 => ["log", "snapshots"].map(|name| format!("{name}-{wipes}")),
-            _ => ["log", "snapshots"].map(|name| format!("{}/{name}", self.data_dir(n))),
-        };
-        names.map(|name| process.files(&name))
+        let data_dir = self.data_dir(n);
+        ["log", "snapshots"].map(|name| process.files(&format!("{data_dir}/{name}")))
     }
 
-    /// Returns the directory of a server with many groups.
+    /// Returns the data directory of a server.
     pub(crate) fn data_dir(&self, n: u64) -> String {
         format!("data-{}", self.wipes(n))
     }
@@ -487,7 +333,7 @@ impl Cluster {
 
     /// Returns the number of times that servers have lost their data or moved.
     pub(crate) fn earlier_identities(&self) -> usize {
-        let count: u64 = self.lock().values().map(|server| server.wipes + server.moves).sum();
+        let count: u64 = self.lock().values().map(|server| server.lost_ids + server.moves).sum();
         usize::try_from(count).unwrap_or(usize::MAX)
     }
 
@@ -517,7 +363,7 @@ impl Cluster {
 
     /// Returns the current address of a server.
     pub(crate) fn address(&self, n: u64) -> String {
-        address(n, self.with(n, |server| server.moves))
+        self.with(n, |server| server.address.clone())
     }
 
     pub(crate) fn release(&self, n: u64) -> u32 {
@@ -531,7 +377,10 @@ impl Cluster {
 
     /// Moves a server that is down to another address.
     pub(crate) fn relocate(&self, n: u64) {
-        self.with(n, |server| server.moves += 1);
+        self.with(n, |server| {
+            server.moves += 1;
+            server.address = address(n, server.moves);
+        });
     }
 
     pub(crate) fn member(&self, n: u64) -> Member {
@@ -587,6 +436,9 @@ impl Server {
     fn new(n: u64) -> Self {
         Self {
             id: NodeId::from(n),
+            lost_ids: 0,
+            has_other_directory: false,
+            address: address(n, 0),
             wipes: 0,
             moves: 0,
             release: 1,
@@ -621,11 +473,3 @@ fn name_hosts(sim: &Sim, options: &Options) {
 pub(crate) fn http_address(server: u64) -> String {
     format!("server-{server}:80")
 }
-
-/// Returns the number of the server with this id.
-pub(crate) fn number_of(id: NodeId) -> u64 {
-    id.raft_id() % EACH_WIPE
-}
-
-/// The difference between the numbers in the ids of a server before and after it has lost its data.
-const EACH_WIPE: u64 = 100;

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fastrand::Rng;
-use kontiki::NodeId;
-use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::SimProcess;
+use kontiki::runtime::{Files, Runtime as _};
 use kontiki::storage::{Entry, LogReader, LogStore, Recovered, StorageError, WriteBatch};
 
 use crate::checker::Checker;
+use crate::own_id::OwnId;
 use crate::plan::Moment;
 use crate::wire::Links;
 
 pub(crate) struct WatchedLog {
     pub(crate) inner: Box<dyn LogStore>,
     pub(crate) process: Arc<SimProcess>,
-    pub(crate) id: NodeId,
+    pub(crate) id: OwnId,
     pub(crate) checker: Checker,
     pub(crate) links: Arc<Links>,
     /// The simulated delays of a store of objects.
@@ -70,6 +70,7 @@ pub(crate) struct DiskSpeed {
 impl LogStore for WatchedLog {
     async fn recover(&mut self) -> Result<Recovered, StorageError> {
         let recovered = self.inner.recover().await?;
+        recovered.identity.iter().for_each(|identity| self.id.set(identity.node));
         let reader = self.inner.reader();
         let (mut next, end) = (recovered.base.log_id.index + 1, recovered.last.index + 1);
         let mut entries = Vec::new();
@@ -78,7 +79,7 @@ impl LogStore for WatchedLog {
             next += more.len() as u64;
             entries.extend(more);
         }
-        if !self.checker.recovered(self.id, &recovered, &entries) {
+        if !self.checker.recovered(self.id.get(), &recovered, &entries) {
             // Damage at the end of the log looks like an incomplete write. A server whose disk has
             // lost synced data must therefore get a new id.
             let reason = "the end is missing".to_owned();
@@ -102,7 +103,8 @@ impl LogStore for WatchedLog {
         if snapshot_started && self.links.kill_at_moment(self.process.id(), Moment::Installing) {
             return Err(StorageError::Poisoned);
         }
-        self.checker.write_begun(self.id, &batch);
+        batch.identity.iter().for_each(|identity| self.id.set(identity.node));
+        self.checker.write_begun(self.id.get(), &batch);
         let late = self.rng.bool();
         if !late {
             self.pause().await;
@@ -114,7 +116,7 @@ impl LogStore for WatchedLog {
         if !self.process.is_running() {
             return Err(StorageError::Poisoned);
         }
-        self.checker.write_done(self.id, synced);
+        self.checker.write_done(self.id.get(), synced);
         let moments = [
             (snapshot_started, Moment::Installed),
             (changes, Moment::ChangedMembership),
@@ -137,6 +139,10 @@ impl LogStore for WatchedLog {
 
     fn is_full(&self) -> bool {
         self.inner.is_full()
+    }
+
+    fn directory(&self) -> Option<Arc<dyn Files>> {
+        self.inner.directory()
     }
 }
 

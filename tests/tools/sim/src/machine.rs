@@ -19,6 +19,7 @@ use crate::application::{Application, StateDecoder, UNREADABLE, check_readable};
 use crate::checker::{Checker, Invariant, hash};
 use crate::database::Database;
 use crate::leases::Leases;
+use crate::own_id::OwnId;
 use crate::responses::Responses;
 
 /// Removes the number from each command and reports it to the checker.
@@ -64,7 +65,7 @@ pub(crate) struct Stored {
 /// The server of a state machine, the checker, and the duration of snapshots.
 #[derive(Clone)]
 pub(crate) struct Watch {
-    pub(crate) id: NodeId,
+    pub(crate) id: OwnId,
     /// `None` if the application has no errors in this run.
     pub(crate) application: Option<Application>,
     /// The version of the commands that the server supports.
@@ -80,7 +81,7 @@ pub(crate) struct Watch {
 impl Watch {
     /// Simulates the time that a larger state would need.
     async fn busy(&self, with: &'static str) {
-        self.checker.busy(self.id, Some(with));
+        self.checker.busy(self.id.get(), Some(with));
         if self.snapshot_ms > 0 {
             self.process.compute(Duration::from_millis(self.snapshot_ms)).await;
         }
@@ -88,7 +89,7 @@ impl Watch {
 
     async fn wait_while_hanging(&self) {
         let Some(application) = &self.application else { return };
-        while application.hangs(self.id) {
+        while application.hangs(self.id.get()) {
             self.process.timer(self.process.now() + Duration::from_millis(20)).await;
         }
     }
@@ -118,7 +119,7 @@ impl WatchedMachine {
         let mut heads = Vec::with_capacity(commands.len());
         for command in &mut commands {
             let number = command.data.try_get_u64_le()?;
-            self.watch.checker.check_release(self.watch.id, self.watch.release, number);
+            self.watch.checker.check_release(self.watch.id.get(), self.watch.release, number);
             heads.push((command.log_id, number, hash(number, &command.data)));
         }
         let later = commands.split_off(self.commands_to_store(commands.len()));
@@ -144,16 +145,22 @@ impl WatchedMachine {
                 }
                 self.at = log_id.index;
                 let response = known.next().map(|response| hash(0, response));
-                self.watch.checker.applied(self.watch.id, log_id, number, self.chain, response);
+                self.watch.checker.applied(
+                    self.watch.id.get(),
+                    log_id,
+                    number,
+                    self.chain,
+                    response,
+                );
                 last = log_id;
             }
             if is_stored || self.database().is_some() {
-                self.store(last, Some(self.watch.id));
+                self.store(last, Some(self.watch.id.get()));
             }
             responses.extend(new);
         }
         if let Some(failing) = failing {
-            self.watch.checker.application_failed(self.watch.id, failing.command.log_id);
+            self.watch.checker.application_failed(self.watch.id.get(), failing.command.log_id);
             return Err(failing.apply());
         }
         Ok(responses)
@@ -176,7 +183,7 @@ impl WatchedMachine {
         let Some(leases) = &mut self.leases else { return };
         change(leases, &self.watch.checker);
         if self.commands_to_store(1) > 0 || self.database().is_some() {
-            self.store(at, Some(self.watch.id));
+            self.store(at, Some(self.watch.id.get()));
         }
     }
 
@@ -200,7 +207,7 @@ impl WatchedMachine {
     /// Checks that a server changes only a database that it has claimed.
     fn check_owner(&self) {
         let Some(owner) = self.database().map(|database| database.current().owner) else { return };
-        let id = self.watch.id;
+        let id = self.watch.id.get();
         self.watch.checker.lock().check(Invariant::StateMachineSafety, owner == Some(id), || {
             format!("server {id} applies commands to the database of {owner:?}")
         });
@@ -256,7 +263,7 @@ impl StateMachine for WatchedMachine {
 
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let responses = self.apply_watched(commands, true).await?;
-        Ok(self.watch.responses.count(responses, self.watch.id, &self.watch.checker))
+        Ok(self.watch.responses.count(responses, self.watch.id.get(), &self.watch.checker))
     }
 
     /// In three of four cases, the inner state machine nevertheless returns responses, so that the
@@ -264,7 +271,7 @@ impl StateMachine for WatchedMachine {
     async fn apply_without_responses(&mut self, commands: Vec<Command>) -> Result<(), BoxError> {
         let first = commands.first().map_or(0, |command| command.log_id.index);
         // This uses no random number, so that the rest of the run stays the same.
-        let responds = !hash(self.watch.id.raft_id(), &first.to_le_bytes()).is_multiple_of(4);
+        let responds = !hash(self.watch.id.get().raft_id(), &first.to_le_bytes()).is_multiple_of(4);
         self.apply_watched(commands, responds).await.map(drop)
     }
 
@@ -278,13 +285,13 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
-        self.watch.checker.check_reported_membership(self.watch.id, at, new);
+        self.watch.checker.check_reported_membership(self.watch.id.get(), at, new);
         self.change_leases(at, |leases, _| leases.membership_changed(at, new));
         self.inner.membership_changed(at, new).await
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
-        self.watch.checker.note(|| format!("server {} takes a snapshot", self.watch.id));
+        self.watch.checker.note(|| format!("server {} takes a snapshot", self.watch.id.get()));
         // Each server of a new cluster takes a snapshot of the empty state.
         if self.at > 0 {
             self.watch.checker.sometimes("a snapshot was taken");
@@ -324,11 +331,11 @@ impl StateMachine for WatchedMachine {
         let Watch { checker, id, .. } = &self.watch;
         if meta.system.is_empty() {
             // A backup, which replaces a newer state at this position of the log.
-            self.chain = checker.replaced(*id, self.at, self.chain, meta.log_id);
+            self.chain = checker.replaced(id.get(), self.at, self.chain, meta.log_id);
             self.at = meta.log_id.index;
             self.leases.iter_mut().for_each(|leases| leases.restored(meta.log_id, checker));
         } else {
-            checker.restored(*id, self.at, self.chain, meta.log_id);
+            checker.restored(id.get(), self.at, self.chain, meta.log_id);
         }
         let situation = match self.database() {
             Some(_) => "a server crashed while it restored a database",
@@ -339,7 +346,7 @@ impl StateMachine for WatchedMachine {
         if restored.is_ok() || self.database().is_none() {
             self.store(meta.log_id, None);
         }
-        checker.busy(*id, None);
+        checker.busy(id.get(), None);
         restored
     }
 }
@@ -380,7 +387,7 @@ impl Snapshot for WatchedSnapshot {
         sink.write_all(&vec![0; self.watch.state_bytes]).await?;
         self.watch.busy("a server crashed while it took a snapshot").await;
         let written = self.inner.write_to(sink).await;
-        self.watch.checker.busy(self.watch.id, None);
+        self.watch.checker.busy(self.watch.id.get(), None);
         written
     }
 }

@@ -184,7 +184,7 @@ impl Cluster {
     pub(crate) async fn admit(self: &Arc<Self>, n: u64) -> bool {
         let addresses: Vec<String> =
             self.options.servers().filter(|&other| other != n).map(|n| self.address(n)).collect();
-        let id = self.id(n);
+        let id = self.chosen_id(n).await;
         while self.id(n) == id {
             if let Some(raft) = self.raft(n) {
                 let since = self.checker.membership().index();
@@ -242,6 +242,15 @@ impl Cluster {
         false
     }
 
+    /// Returns the id of a server, and waits for its start if the library chooses the id.
+    async fn chosen_id(&self, n: u64) -> NodeId {
+        let process = self.sim.process(0);
+        while self.options.has_list && self.raft(n).is_none() {
+            process.timer(process.now() + Duration::from_millis(self.options.tick_ms)).await;
+        }
+        self.id(n)
+    }
+
     /// Checks that a server whose id was rejected has been removed.
     async fn check_was_removed(&self, id: NodeId) {
         // The checker receives new memberships with a short delay.
@@ -282,6 +291,9 @@ impl Cluster {
 
     /// Makes these servers the only members. Those in `missing` join after the request.
     pub(crate) async fn set_target(self: &Arc<Self>, voters: &[u64], missing: &[u64]) {
+        for n in missing {
+            self.chosen_id(*n).await;
+        }
         let members = voters.iter().map(|n| self.member(*n)).collect();
         self.change_if_safe(Change::SetTarget(members)).await;
         for n in missing {

@@ -34,6 +34,9 @@ pub struct Options {
     pub spares: u64,
     /// The number of groups, if each server has many. 0 in runs with a single group.
     pub groups: u64,
+    /// `true` if the servers find each other with a list of addresses, and the library chooses
+    /// their ids. Otherwise, their ids are fixed, and they call `bootstrap` or `join`.
+    pub has_list: bool,
     /// The number of clients.
     pub clients: u64,
     /// The number of keys that clients use.
@@ -178,6 +181,7 @@ impl Default for Options {
             voters: 3,
             spares: 0,
             groups: 0,
+            has_list: false,
             clients: 4,
             keys: 4,
             think_ms: 200,
@@ -302,6 +306,7 @@ impl Options {
             // them would always be too late.
             options.lookup_ms = options.lookup_ms.min(50);
         }
+        options.has_list = stream(seed, Stream::List).u8(..4) != 0;
         options.has_join_secret = stream(seed, Stream::Secrets).u8(..3) == 0;
         let mut rng = stream(seed, Stream::Application);
         if rng.u8(..6) == 0 {
@@ -588,6 +593,8 @@ impl Options {
             config.max_trailing_bytes = 200 * self.trailing;
             config.max_log_bytes = Config::default().max_log_bytes;
         }
+        // An operator replaces servers that have lost their data.
+        config.replace_lost_after = Duration::ZERO;
         config.lease_reads = self.lease_reads;
         config.exactly_once = self.sessions.is_some();
         config.sessions = self.sessions.map(SessionLimits::from).unwrap_or_default();

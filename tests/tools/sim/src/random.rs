@@ -44,6 +44,7 @@ pub(crate) enum Stream {
     Witness = 49,
     WitnessFaults = 50,
     WitnessStore = 51,
+    List = 52,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

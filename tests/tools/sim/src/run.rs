@@ -149,9 +149,13 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
     }
     let limits = cluster.limits.all().into_iter().filter(|(_, limit)| limit.reached() > 0);
     sometimes.extend(limits.map(|(name, limit)| (name, limit.reached())));
+    let with_labels = |violation: Violation| Violation {
+        what: cluster.links.directory.with_labels(violation.what),
+        ..violation
+    };
     let report = Report {
         seed: cluster.options.seed,
-        violation: cluster.checker.violation(),
+        violation: cluster.checker.violation().map(with_labels),
         trace: cluster.sim.trace_hash(),
         virtual_time: cluster.sim.elapsed(),
         counts,

@@ -18,10 +18,11 @@ use kontiki::{LogId, NodeId};
 use crate::application::check_readable;
 use crate::checker::Checker;
 use crate::failing_disk::DiskFailures;
+use crate::own_id::OwnId;
 
 pub(crate) struct WatchedSnapshots {
     pub(crate) inner: Arc<dyn SnapshotStore>,
-    pub(crate) id: NodeId,
+    pub(crate) id: OwnId,
     pub(crate) checker: Checker,
     pub(crate) failures: Arc<DiskFailures>,
     /// `true` if the release of the server can read marks.
@@ -63,7 +64,8 @@ impl fmt::Debug for WatchedSnapshots {
 impl SnapshotStore for WatchedSnapshots {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
         let inner = self.inner.create(meta).await?;
-        let (id, checker, failures) = (self.id, self.checker.clone(), Arc::clone(&self.failures));
+        let (id, checker, failures) =
+            (self.id.get(), self.checker.clone(), Arc::clone(&self.failures));
         let (written, knows_marks) = (Vec::new(), self.knows_marks);
         Ok(Box::new(WatchedSink { inner, written, id, checker, failures, knows_marks }))
     }

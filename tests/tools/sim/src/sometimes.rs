@@ -156,7 +156,7 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 143] = [
+const SOMETIMES: [Sometimes; 144] = [
     one("a database had not synced yet", Databases),
     one("a database lost commands that it had not synced", Databases),
     one("a database was copied to a file", Databases),
@@ -245,6 +245,7 @@ const SOMETIMES: [Sometimes; 143] = [
     one("a server ran out of file descriptors", Descriptors),
     one("a server that lost its data joined under a new id", LOST),
     one("a server was overloaded", Load),
+    one("a server with an old disk joined again", CHANGE),
     one("a server with an old release did not start", Kinds(&[Upgrade])),
     one("a server with an old release stopped", Kinds(&[Upgrade])),
     one("a server without its disk did not take its old place", Others),
@@ -314,7 +315,7 @@ const OF_GROUPS: [Sometimes; 7] = [
 ];
 
 #[rustfmt::skip]
-const OF_LOST_DISKS: [Sometimes; 18] = [
+const OF_LOST_DISKS: [Sometimes; 17] = [
     one("a disk was mounted late", Load),
     one("a server crashed before it voted again", Load),
     one("a server crashed while it deleted its old data", Load),
@@ -324,7 +325,6 @@ const OF_LOST_DISKS: [Sometimes; 18] = [
     one("a server crashed while its place was vacant", Load),
     one("a server noticed that its directory was replaced", Load),
     one("a server started with an empty directory", Load),
-    one("a server with an old disk joined again", Load),
     one("a server without data took the place of a voter", Load),
     one("a stranger had the address of a voter that was cut off", Load),
     one("a stranger had the address of a voter that was off", Load),

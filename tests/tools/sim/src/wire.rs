@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,8 +19,9 @@ use kontiki::{ClusterId, GroupId, NodeId, Removed};
 
 use crate::bandwidth::{Bandwidth, Throttled};
 use crate::checker::Checker;
-use crate::cluster::number_of;
+use crate::directory::{Directory, address};
 use crate::options::Options;
+use crate::own_id::OwnId;
 use crate::plan::{Effect, MessageKind, Moment};
 use crate::random::{Stream, stream};
 use crate::requests::Request;
@@ -29,6 +30,7 @@ use kontiki::runtime::sim::Sim;
 
 /// The faults and the bandwidth of the links between servers.
 pub(crate) struct Links {
+    pub(crate) directory: Directory,
     sim: Sim,
     checker: Checker,
     servers: Vec<u64>,
@@ -85,7 +87,7 @@ impl Links {
             earlier: VecDeque::new(),
         };
         let servers = options.servers().collect();
-        Self { sim, checker, servers, state: Mutex::new(state) }
+        Self { directory: Directory::default(), sim, checker, servers, state: Mutex::new(state) }
     }
 
     pub(crate) fn cut(&self, from: u64, to: u64) {
@@ -242,27 +244,13 @@ pub(crate) struct WatchedTransport {
     pub(crate) inner: Arc<dyn Transport>,
     pub(crate) sim: Sim,
     pub(crate) process: Arc<SimProcess>,
-    pub(crate) id: NodeId,
+    pub(crate) id: OwnId,
     pub(crate) links: Arc<Links>,
     pub(crate) checker: Checker,
     /// `true` if whole messages are transferred. Only these are subject to the faults in [`Links`].
     pub(crate) messages: bool,
-    /// Set when the node attaches its inbox.
-    pub(crate) inbox: OnceLock<Weak<dyn Inbox>>,
-}
-
-/// Returns the address of a server that has moved this many times.
-pub(crate) fn address(server: u64, moves: u64) -> String {
-    format!("server-{server}:{}", 1_000 + moves)
-}
-
-/// Returns the number of the server with this address. In one of many groups, the address is the id
-/// of the server.
-pub(crate) fn server_at(address: &str) -> Option<u64> {
-    let Some(host) = address.strip_prefix("server-") else {
-        return address.parse().ok().map(number_of);
-    };
-    host.split_once(':')?.0.parse().ok()
+    /// The inbox that the node has attached last.
+    pub(crate) inbox: Mutex<Option<Weak<dyn Inbox>>>,
 }
 
 impl WatchedTransport {
@@ -292,7 +280,7 @@ impl WatchedTransport {
     fn apply_faults(&self, peer: &Peer, message: &Message) -> Option<Peer> {
         let from = self.process.id();
         let mut state = self.links.lock();
-        let to = server_at(&peer.address)?;
+        let to = self.links.directory.machine_at(&peer.address)?;
         if state.cuts.contains(&(from, to)) {
             return None;
         }
@@ -335,7 +323,7 @@ impl WatchedTransport {
     fn send_later(&self, delay: Duration, peer: Peer, message: Message) {
         let clock = self.sim.process(0);
         let inner = Arc::clone(&self.inner);
-        let inbox = self.inbox.get().cloned();
+        let inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let timer = clock.timer(clock.now() + delay);
         clock.spawn(Box::pin(async move {
             timer.await;
@@ -368,7 +356,7 @@ impl WatchedTransport {
     ) -> Result<(), TransportError> {
         let summary = message.summary();
         let moment =
-            summary.and_then(|summary| self.checker.sending(self.id, message.to(), &summary));
+            summary.and_then(|summary| self.checker.sending(self.id.get(), message.to(), &summary));
         let request = Request::of(&message);
         if request.is_some() {
             self.checker.note(|| shorten(format!("{message:?}")));
@@ -383,7 +371,7 @@ impl WatchedTransport {
             self.kill_at_moment(moment);
             return Ok(());
         }
-        let to = server_at(&peer.address).unwrap_or_default();
+        let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         let delay = match effect {
             Some(Effect::Delay) => Some(DELAY),
             _ => self.links.delay_of(self.process.id(), to, self.sim.elapsed()),
@@ -421,7 +409,7 @@ impl WatchedTransport {
 
     fn report_sent(&self, request: Option<Request>, sent: &Result<(), TransportError>) {
         if let Some(request) = request.filter(|_| sent.is_ok()) {
-            self.checker.request_sent(self.id, request);
+            self.checker.request_sent(self.id.get(), request);
         }
     }
 
@@ -494,9 +482,8 @@ impl Transport for WatchedTransport {
     }
 
     fn attach(&self, inbox: Arc<dyn Inbox>) {
-        let (id, process) = (self.id, Arc::clone(&self.process));
-        // A server attaches only one inbox.
-        let _ = self.inbox.set(Arc::downgrade(&inbox));
+        let (id, process) = (self.id.get(), Arc::clone(&self.process));
+        *self.inbox.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(&inbox));
         self.inner.attach(Arc::new(WatchedInbox {
             inner: inbox,
             id,
@@ -517,7 +504,8 @@ impl Transport for WatchedTransport {
             return self.send_running(peer, message, None);
         };
         self.checker.sometimes("a single message was disturbed");
-        let (from, to) = (self.process.id(), server_at(&peer.address).unwrap_or_default());
+        let (from, to) =
+            (self.process.id(), self.links.directory.machine_at(&peer.address).unwrap_or_default());
         self.checker.note(|| shorten(format!("{effect:?}, {from} -> {to}: {message:?}")));
         if effect == Effect::CrashReceiver {
             self.sim.kill(to);
@@ -539,7 +527,7 @@ impl Transport for WatchedTransport {
         body: ByteReader,
     ) -> Result<(), TransportError> {
         let reason = || "the link is cut".to_owned();
-        let to = server_at(&peer.address).unwrap_or_default();
+        let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         let from = self.process.id();
         if self.messages && self.links.is_cut(from, to) {
             return Err(TransportError::Unreachable { reason: reason() });

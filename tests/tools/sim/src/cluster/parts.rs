@@ -1,20 +1,24 @@
 //! The stores and the transport of a server, with and without the wrappers that report events.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 
-use fastrand::Rng;
 use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::SimProcess;
 use kontiki::storage::{
     FileLogStore, FileSnapshotStore, FileStoreConfig, LogStore, SnapshotStore, StorageError,
 };
 use kontiki::transport::Transport;
+use kontiki::{Parts, StateMachine};
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
 use super::Cluster;
+use crate::leases::Leases;
 use crate::log::WatchedLog;
-use crate::options::{DiskKind, IDLE_TIMEOUT};
+use crate::machine::{Durable, Watch, WatchedMachine};
+use crate::options::{DiskKind, IDLE_TIMEOUT, Kind};
+use crate::own_id::OwnId;
 use crate::random::{Stream, stream};
+use crate::responses::Responses;
 use crate::snapshots::WatchedSnapshots;
 use crate::wire::WatchedTransport;
 
@@ -22,72 +26,67 @@ use crate::wire::WatchedTransport;
 pub(crate) type Stores = (Box<dyn LogStore>, Arc<dyn SnapshotStore>);
 
 impl Cluster {
-    pub(super) async fn watched_stores(
+    /// Wraps the stores and the transport of a node, so that they report to the checker and inject
+    /// faults.
+    pub(crate) fn watch_parts(
         &self,
         n: u64,
         process: &Arc<SimProcess>,
-    ) -> Result<Stores, StorageError> {
-        let rng = self.disk_rng(n, process);
-        let stores = self.stores(n, process).await?;
-        Ok(self.watch_stores(n, process, stores, rng))
-    }
-
-    pub(crate) fn disk_rng(&self, n: u64, process: &Arc<SimProcess>) -> Rng {
-        stream(self.options.seed ^ (n << 32) ^ process.random(), Stream::Messages)
-    }
-
-    /// Reports the operations of stores to the checker.
-    pub(crate) fn watch_stores(
-        &self,
-        n: u64,
-        process: &Arc<SimProcess>,
-        (inner, snapshots): Stores,
-        rng: Rng,
-    ) -> Stores {
+        id: &OwnId,
+        parts: Parts,
+    ) -> Parts {
         let objects = self.options.disk == DiskKind::Objects;
         let log = WatchedLog {
-            inner,
+            inner: parts.log,
             process: Arc::clone(process),
-            id: self.id(n),
+            id: id.clone(),
             checker: self.checker.clone(),
             links: Arc::clone(&self.links),
             disk_speed: objects.then(|| self.with(n, |server| Arc::clone(&server.disk_speed))),
-            rng,
+            rng: stream(self.options.seed ^ (n << 32) ^ process.random(), Stream::Messages),
             read_us: self.options.read_us,
         };
-        let (id, checker) = (self.id(n), self.checker.clone());
-        let failures = self.disk_failures(n);
-        let knows_marks = self.options.kontiki_version(self.release(n)) >= 4;
-        let snapshots = WatchedSnapshots { inner: snapshots, id, checker, failures, knows_marks };
-        (Box::new(log), Arc::new(snapshots))
-    }
-
-    pub(super) async fn watched_transport(
-        &self,
-        n: u64,
-        process: &Arc<SimProcess>,
-    ) -> Result<Arc<dyn Transport>, StorageError> {
-        let inner = self.transport(n, process).await?;
-        Ok(self.watch_transport(n, process, inner))
-    }
-
-    /// Reports the messages of a transport to the checker, and injects faults.
-    pub(crate) fn watch_transport(
-        &self,
-        n: u64,
-        process: &Arc<SimProcess>,
-        inner: Arc<dyn Transport>,
-    ) -> Arc<dyn Transport> {
-        Arc::new(WatchedTransport {
-            inner,
+        let snapshots = WatchedSnapshots {
+            inner: parts.snapshots,
+            id: id.clone(),
+            checker: self.checker.clone(),
+            failures: self.disk_failures(n),
+            knows_marks: parts.config.kontiki_version >= 4,
+        };
+        let transport = WatchedTransport {
+            inner: parts.transport,
             sim: self.sim.clone(),
             process: Arc::clone(process),
-            id: self.id(n),
+            id: id.clone(),
             links: Arc::clone(&self.links),
             checker: self.checker.clone(),
             messages: self.network.is_some(),
-            inbox: OnceLock::new(),
-        })
+            inbox: Mutex::default(),
+        };
+        let (log, snapshots) = (Box::new(log), Arc::new(snapshots));
+        Parts { log, snapshots, transport: Arc::new(transport), ..parts }
+    }
+
+    /// Reports what a state machine applies to the checker.
+    pub(crate) fn watch_machine(
+        &self,
+        n: u64,
+        process: &Arc<SimProcess>,
+        id: &OwnId,
+        (inner, durable): (Box<dyn StateMachine>, Option<Durable>),
+    ) -> WatchedMachine {
+        let watch = Watch {
+            id: id.clone(),
+            application: self.options.has(Kind::Application).then(|| self.application.clone()),
+            release: self.release(n),
+            checker: self.checker.clone(),
+            process: Arc::clone(process),
+            snapshot_ms: self.options.snapshot_ms,
+            state_bytes: self.options.state_bytes,
+            responses: Responses::new(&self.options),
+        };
+        let leases = (self.options.lease_every > 0).then(Leases::default);
+        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable }
     }
 
     /// Opens the stores of a server.
@@ -102,12 +101,14 @@ impl Cluster {
                 (Box::new(server.log.clone()) as _, Arc::new(snapshots) as _)
             }));
         }
-        let mut config = FileStoreConfig::default();
-        config.segment_bytes = self.options.segment_bytes;
         let [log, snapshots] = self.directories(n, process);
-        let log = FileLogStore::open(log, config).await?;
+        let log = FileLogStore::open(log, self.store_config()).await?;
         let snapshots = FileSnapshotStore::open(snapshots).await?;
         Ok((Box::new(log.with_snapshots(&snapshots)), Arc::new(snapshots)))
+    }
+
+    pub(crate) fn store_config(&self) -> FileStoreConfig {
+        FileStoreConfig { segment_bytes: self.options.segment_bytes }
     }
 
     pub(crate) async fn transport(

@@ -7,7 +7,7 @@ use kontiki::runtime::ByteReader;
 use kontiki::transport::{Inbox, Message, Peer, Transport, TransportError, TransportStats};
 use kontiki::{GroupId, NodeId};
 
-use crate::wire::{Links, server_at};
+use crate::wire::Links;
 
 /// Loses the messages of interrupted links. Simulated connections do not need this, because the
 /// simulation interrupts them itself.
@@ -19,7 +19,8 @@ pub(super) struct LossyTransport {
 
 impl LossyTransport {
     fn is_cut(&self, peer: &Peer) -> bool {
-        server_at(&peer.address).is_some_and(|to| self.links.is_cut(self.server, to))
+        let to = self.links.directory.machine_at(&peer.address);
+        to.is_some_and(|to| self.links.is_cut(self.server, to))
     }
 }
 

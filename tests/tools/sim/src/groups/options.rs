@@ -21,6 +21,7 @@ impl Options {
             seed,
             voters,
             groups: (GROUPS_PER_SERVER * voters).div_ceil(REPLICAS),
+            has_list: stream(seed, Stream::List).u8(..4) != 0,
             clients: pick(&[2, 3, 4]),
             keys: 2,
             think_ms: pick(&[20, 50, 100]),

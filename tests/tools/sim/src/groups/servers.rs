@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use kontiki::host::{Host, Kind};
 use kontiki::runtime::sim::SimProcess;
-use kontiki::storage::FileStoreConfig;
 use kontiki::transport::Bound;
 use kontiki::{Parts, Raft, StartError};
 
@@ -13,6 +12,7 @@ use super::catalog::Numbered;
 use super::network::LossyTransport;
 use crate::cluster::Cluster;
 use crate::machine::Registers;
+use crate::own_id::OwnId;
 
 impl Cluster {
     /// Starts a server. Returns the node with which it takes part in the cluster of all servers.
@@ -20,6 +20,7 @@ impl Cluster {
         self: &Arc<Self>,
         n: u64,
         process: &Arc<SimProcess>,
+        id: OwnId,
     ) -> Result<Raft, StartError> {
         let mut transport = self.transport(n, process).await?;
         if !self.options.network.is_streams() {
@@ -29,15 +30,13 @@ impl Cluster {
         let mut config = self.node_config(n);
         let snapshot_after = config.snapshot_after_entries;
         config.snapshot_after_entries = snapshot_after.min(MAX_CATALOG_ENTRIES);
-        let mut files = FileStoreConfig::default();
-        files.segment_bytes = self.options.segment_bytes;
         let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
         let mut builder = Host::builder(Arc::clone(process))
             .data_dir(self.data_dir(n))
-            .store_config(files)
+            .store_config(self.store_config())
             .transport(Bound::new(transport, self.address(n)))
             .configure(|host| *host = config)
-            .wrap_parts(move |parts| cluster.watch_catalog(n, &runtime, parts));
+            .wrap_parts(move |parts| cluster.watch_catalog(n, &runtime, &id, parts));
         for creation in 0..MAX_CREATIONS {
             let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
             let name = creation.to_string();
@@ -53,18 +52,10 @@ impl Cluster {
     }
 
     /// Wraps the components of the node that all servers have.
-    fn watch_catalog(&self, n: u64, process: &Arc<SimProcess>, parts: Parts) -> Parts {
-        let machine = self.watch_machine(n, process, parts.state_machine, None);
-        let (log, snapshots) = (parts.log, parts.snapshots);
-        let rng = self.disk_rng(n, process);
-        let (log, snapshots) = self.watch_stores(n, process, (log, snapshots), rng);
-        Parts {
-            transport: self.watch_transport(n, process, parts.transport),
-            log,
-            snapshots,
-            state_machine: Box::new(Numbered(machine)),
-            ..parts
-        }
+    fn watch_catalog(&self, n: u64, process: &Arc<SimProcess>, id: &OwnId, parts: Parts) -> Parts {
+        let machine = self.watch_machine(n, process, id, (parts.state_machine, None));
+        let parts = Parts { state_machine: Box::new(Numbered(machine)), ..parts };
+        self.watch_parts(n, process, id, parts)
     }
 
     /// Wraps the components of a replica that is about to start.
@@ -80,16 +71,9 @@ impl Cluster {
         let (cluster, registers) = (group.cluster, Registers::default());
         cluster.open_replica(n, id, registers.clone());
         cluster.checker.note(|| format!("server {n} opens replica {id}"));
-        let rng = cluster.disk_rng(n, process);
-        let (log, snapshots) = cluster.watch_stores(n, process, (parts.log, parts.snapshots), rng);
-        let machine = cluster.watch_machine(n, process, Box::new(registers), None);
-        Parts {
-            transport: cluster.watch_transport(n, process, parts.transport),
-            log,
-            snapshots,
-            state_machine: Box::new(machine),
-            ..parts
-        }
+        let id = OwnId::fixed(id);
+        let machine = cluster.watch_machine(n, process, &id, (Box::new(registers), None));
+        cluster.watch_parts(n, process, &id, Parts { state_machine: Box::new(machine), ..parts })
     }
 }
 

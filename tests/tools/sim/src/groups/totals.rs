@@ -35,7 +35,7 @@ impl Cluster {
         if !self.groups.all().is_empty() {
             lines.sort_by(|one, other| one[..TIME_LEN].cmp(&other[..TIME_LEN]));
         }
-        lines
+        lines.into_iter().map(|line| self.links.directory.with_labels(line)).collect()
     }
 
     /// Reports the violations of all groups as violations of the run.

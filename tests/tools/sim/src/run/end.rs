@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use kontiki::{Membership, Role};
 
-use super::faults::{shut_down_server, spawn};
+use super::faults::spawn;
 use super::{Action, Run};
 use crate::checker::Invariant;
 use crate::client::Client;
 use crate::cluster::{Cluster, State};
 use crate::history::History;
 use crate::linearizable::{Budget, CheckResult, check, check_log_order};
-use crate::options::IDLE_TIMEOUT;
+use crate::options::{IDLE_TIMEOUT, Options};
 use crate::random::{Stream, stream};
 use crate::trials::Trial;
 
@@ -60,7 +60,9 @@ impl Run {
             self.cluster.check_history();
         }
         if !self.has_violation() {
-            match stream(self.cluster.options.seed, Stream::Recovery).bool() {
+            // Only fixed ids can form a cluster again.
+            let Options { seed, has_list, .. } = self.cluster.options;
+            match has_list || stream(seed, Stream::Recovery).bool() {
                 true => self.recover_cluster(),
                 false => self.reform_cluster(),
             }
@@ -331,10 +333,10 @@ impl Run {
         let up = cluster.numbers(|state| state == State::Up);
         for (n, raft) in up.iter().filter_map(|&n| Some((n, cluster.raft(n)?))) {
             cluster.shutdown_requested(n, &raft.status());
-            let host = cluster.groups.host(n);
-            spawn(&cluster.sim.process(0), async move {
+            let cluster = Arc::clone(&cluster);
+            spawn(&self.cluster.sim.process(0), async move {
                 // If the node has already stopped, its status contains the reason.
-                let _ = shut_down_server(raft, host).await;
+                let _ = cluster.shut_down(n, &raft).await;
             });
         }
         let end = self.now_ms() + 15_000;

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki::host::Host;
 use kontiki::runtime::Runtime as _;
-use kontiki::{Change, Raft, Role, Status, StopReason};
+use kontiki::{Change, Role};
 
 use super::{Action, Run};
 use crate::cluster::{Cluster, State};
@@ -193,12 +192,11 @@ impl Run {
                     self.outages.insert(n, down_ms);
                     let cluster = Arc::clone(&self.cluster);
                     cluster.shutdown_requested(n, &raft.status());
-                    let (id, host) = (raft.id(), cluster.groups.host(n));
                     // The result is also in the status.
                     spawn(&cluster.sim.process(0), async move {
                         let limit = cluster.max_shutdown_time();
-                        let shutdown = shut_down_server(raft, host);
-                        cluster.call_within(limit, id, "shutdown", shutdown).await;
+                        let shutdown = cluster.shut_down(n, &raft);
+                        cluster.call_within(limit, raft.id(), "shutdown", shutdown).await;
                     });
                 }
             }
@@ -481,8 +479,12 @@ impl Run {
         }
     }
 
-    /// Lets servers join again after they have learned that autopilot removed them.
+    /// Lets servers join again after they have learned that autopilot removed them, unless their
+    /// program does this.
     pub(super) fn readmit_failed_servers(&self) {
+        if self.cluster.joins_again() {
+            return;
+        }
         for n in self.cluster.numbers(|state| state == State::Up) {
             let status = self.cluster.raft(n).map(|raft| raft.status());
             if status.and_then(|status| status.removed).is_some_and(|removed| removed.by_autopilot)
@@ -570,12 +572,6 @@ impl Cluster {
         self.groups.paused(n, false);
     }
 
-    /// Records that the shutdown of a server is requested.
-    pub(super) fn shutdown_requested(&self, n: u64, status: &Status) {
-        self.checker.shutdown_requested(status);
-        self.groups.shutdown_requested(n);
-    }
-
     pub(super) fn each_directory(&self, n: u64, act: impl Fn(&kontiki::runtime::sim::SimFiles)) {
         self.directories(n, &self.sim.process(n)).iter().for_each(|files| act(files));
     }
@@ -588,14 +584,6 @@ impl Cluster {
     pub(super) fn reconnect(&self, from: u64, to: u64) {
         self.sim.reconnect(from, to);
         self.links.reconnect(from, to);
-    }
-}
-
-/// Shuts down the node of a server, or all its nodes if it has many groups.
-pub(super) async fn shut_down_server(raft: Raft, host: Option<Host>) -> Result<(), StopReason> {
-    match host {
-        Some(host) => host.shutdown().await,
-        None => raft.shutdown().await,
     }
 }
 

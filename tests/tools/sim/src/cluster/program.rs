@@ -1,0 +1,234 @@
+//! The program that each machine runs. It is what a user deploys: a builder with a data directory
+//! and a list of addresses, and the loop of the guide for a server that the cluster has removed.
+
+use std::io;
+use std::sync::Arc;
+
+use kontiki::http::{Server as HttpServer, ServerConfig};
+use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
+use kontiki::recovery::join_again_on;
+use kontiki::runtime::Runtime as _;
+use kontiki::runtime::sim::SimProcess;
+use kontiki::storage::StorageError;
+use kontiki::transport::Bound;
+use kontiki::{Chain, Config, NodeId, Raft, StartError, StateMachine, Status, StopReason};
+
+use super::{Cluster, State, http_address};
+use crate::checker::Invariant;
+use crate::failing_disk::RegistersOnDisk;
+use crate::machine::Registers;
+use crate::options::DiskKind;
+use crate::own_id::OwnId;
+use crate::releases::NEWEST_RELEASE;
+
+impl Cluster {
+    /// Runs a node until it stops. The supervisor then starts the process again.
+    pub(super) async fn serve(self: Arc<Self>, n: u64, process: Arc<SimProcess>) {
+        let id = self.own_id(n);
+        let started = match self.options.groups {
+            0 => self.start_node(n, &process, id).await,
+            _ => self.start_host(n, &process, id).await,
+        };
+        let raft = match started {
+            Ok(raft) => raft,
+            Err(error) => return self.failed_to_start(n, &error),
+        };
+        self.with(n, |server| {
+            (server.raft, server.has_changed_database) = (Some(raft.clone()), false)
+        });
+        let _server = self.serve_http(n, &process, &raft).await;
+        let is_founder = !self.options.has_list && n <= self.options.voters && self.wipes(n) == 0;
+        if is_founder && raft.status().cluster.is_nil() {
+            let all = (1..=self.options.voters).map(|n| self.member(n)).collect();
+            // If this fails because the node has stopped, its status contains the reason.
+            let _ = raft.bootstrap(all, "sim").await;
+        }
+        self.call_after_start(n, &raft);
+        let (mut watch, mut status) = (raft.watch(), raft.status());
+        while status.stop_reason.is_none() && !self.must_join_again(&status) {
+            status = watch.changed().await;
+            self.checker.status(&status, process.now(), self.disk_failed(n));
+        }
+        match status.stop_reason {
+            None => self.join_again(n, &process, &raft).await,
+            Some(StopReason::UnsupportedVersion(_)) => self.set_release(n, NEWEST_RELEASE),
+            // A host still releases its files.
+            Some(StopReason::Shutdown) if self.options.groups > 0 => {
+                drop(self.shut_down(n, &raft).await);
+            }
+            Some(_) => {}
+        }
+        self.with(n, |server| server.state = State::Stopped);
+    }
+
+    /// Shuts down the node of a server, or all its nodes if it has many groups.
+    pub(crate) async fn shut_down(&self, n: u64, raft: &Raft) -> Result<(), StopReason> {
+        match self.groups.host(n).filter(|host| host.raft().id() == raft.id()) {
+            Some(host) => host.shutdown().await,
+            None => raft.clone().shutdown().await,
+        }
+    }
+
+    /// Returns the configuration of the node with which a server takes part in this cluster.
+    pub(crate) fn node_config(&self, n: u64) -> Config {
+        let mut config = self.options.config();
+        match self.options.has_list {
+            true => config.cluster = self.list(),
+            false => config.id = Some(self.id(n)),
+        }
+        config.limits = Arc::clone(&self.limits);
+        config.name = format!("n{n}");
+        config.address = self.address(n);
+        if self.options.priorities {
+            config.priority = i32::from(n.is_multiple_of(3));
+        }
+        let release = self.release(n);
+        config.application_version = release;
+        config.kontiki_version = self.options.kontiki_version(release);
+        config
+    }
+
+    /// Returns whether the program itself lets a removed server join again. `join_again` cannot
+    /// empty the application's own stores, and a fixed id never returns.
+    pub(crate) fn joins_again(&self) -> bool {
+        self.options.has_list && self.options.disk == DiskKind::Bytes
+    }
+
+    /// Returns the addresses of the founders, and later those of all machines, because the list
+    /// must name a present member.
+    pub(crate) fn list(&self) -> Vec<String> {
+        let is_formed = self.checker.membership().index() > 0;
+        let listed = self.options.servers().filter(|&n| is_formed || n <= self.options.voters);
+        listed.map(|n| self.address(n)).collect()
+    }
+
+    fn own_id(self: &Arc<Self>, n: u64) -> OwnId {
+        if !self.options.has_list {
+            self.links.directory.add_id(n, self.id(n));
+            return OwnId::fixed(self.id(n));
+        }
+        let cluster = Arc::clone(self);
+        OwnId::unknown(self.id(n), move |id| cluster.identified(n, id))
+    }
+
+    fn identified(&self, n: u64, id: NodeId) {
+        if self.with(n, |server| std::mem::replace(&mut server.id, id)) != id {
+            self.checker.started(id);
+        }
+        if self.links.directory.add_id(n, id) {
+            self.checker.join_requested(id);
+        }
+    }
+
+    async fn start_node(
+        self: &Arc<Self>,
+        n: u64,
+        process: &Arc<SimProcess>,
+        id: OwnId,
+    ) -> Result<Raft, StartError> {
+        let transport = Bound::new(self.transport(n, process).await?, self.address(n));
+        let registers = Registers::default();
+        let machine: (Box<dyn StateMachine>, _) = match &self.workload {
+            Some(workload) => (workload.machine(), None),
+            None => {
+                self.with(n, |server| server.registers = registers.clone());
+                let durable = self.open_durable(n, &registers);
+                let machine = RegistersOnDisk { registers, failures: self.disk_failures(n) };
+                (Box::new(machine), durable)
+            }
+        };
+        let machine = self.watch_machine(n, process, &id, machine);
+        let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
+        let builder = Raft::builder(Arc::clone(process), Box::new(machine))
+            .transport(transport)
+            .configure(|config| *config = self.node_config(n))
+            .wrap_parts(move |parts| cluster.watch_parts(n, &runtime, &id, parts));
+        let builder = match self.options.disk {
+            DiskKind::Bytes => builder.data_dir(self.data_dir(n)).store_config(self.store_config()),
+            DiskKind::Objects => {
+                let (log, snapshots) = self.stores(n, process).await?;
+                builder.log_store(log).snapshot_store(snapshots)
+            }
+        };
+        builder.start().await
+    }
+
+    fn must_join_again(&self, status: &Status) -> bool {
+        // A server that an operator has removed stays out.
+        self.joins_again() && status.removed.is_some_and(|removed| removed.by_autopilot)
+    }
+
+    async fn join_again(&self, n: u64, process: &Arc<SimProcess>, raft: &Raft) {
+        self.shutdown_requested(n, &raft.status());
+        if self.shut_down(n, raft).await.is_err() {
+            return;
+        }
+        self.checker.sometimes("a server with an old disk joined again");
+        self.with(n, |server| server.has_other_directory = true);
+        if let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await
+            && !self.disk_failed(n)
+        {
+            let what = format!("server {n} cannot join again: {}", Chain(&error));
+            self.checker.violated(Invariant::NoPanic, what);
+        }
+    }
+
+    async fn serve_http(
+        &self,
+        n: u64,
+        process: &Arc<SimProcess>,
+        raft: &Raft,
+    ) -> Option<HttpServer> {
+        if !self.options.http {
+            return None;
+        }
+        let (allow, runtime) = (Arc::new(AllowAll::new()), process.clone());
+        let api = OperatorApi::new(raft.clone(), allow, ApiConfig::default());
+        let at = http_address(n);
+        let config = ServerConfig::default();
+        let server = HttpServer::bind(runtime, process.clone(), &at, Arc::new(api), config).await;
+        server.ok()
+    }
+
+    fn failed_to_start(&self, n: u64, error: &StartError) {
+        let id = self.id(n);
+        if matches!(error, StartError::UnsupportedVersion(_)) {
+            self.checker.sometimes("a server with an old release did not start");
+            self.set_release(n, NEWEST_RELEASE);
+            return self.with(n, |server| server.state = State::Stopped);
+        }
+        if matches!(error, StartError::Database(_)) {
+            if self.with(n, |server| server.has_changed_database) {
+                self.checker.sometimes("a server did not start with a wrong database");
+                return self.with(n, |server| server.state = State::Lost);
+            }
+            if !self.checker.is_damaged(id) {
+                let what = format!("server {id} cannot start: {error}");
+                return self.checker.violated(Invariant::NoPanic, what);
+            }
+        }
+        // A failing disk may prevent a start, but only an injected fault may damage the data.
+        let corrupt = matches!(
+            error,
+            StartError::Storage(StorageError::Corrupt { .. })
+                | StartError::DataDir { source: StorageError::Corrupt { .. }, .. }
+        ) && !self.disk_failures(n).has_damaged_snapshot();
+        // The disk may have become full before the server was replaced.
+        let is_full = matches!(
+            error,
+            StartError::Storage(StorageError::Io { source, .. })
+                | StartError::DataDir { source: StorageError::Io { source, .. }, .. }
+                if source.kind() == io::ErrorKind::StorageFull
+        );
+        if !self.checker.is_damaged(id) && (corrupt || !is_full && !self.disk_failed(n)) {
+            let what = format!("server {id} cannot start: {error}");
+            return self.checker.violated(Invariant::NoPanic, what);
+        }
+        let lost = self.checker.is_damaged(id);
+        if lost {
+            self.checker.sometimes("a damaged disk was detected");
+        }
+        let state = if lost { State::Lost } else { State::Stopped };
+        self.with(n, |server| server.state = state);
+    }
+}
