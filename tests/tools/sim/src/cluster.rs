@@ -25,6 +25,7 @@ use crate::checker::Checker;
 use crate::database::Database;
 use crate::directory::{EACH_ID, address};
 use crate::failing_disk::DiskFailures;
+use crate::features::witness::Objects;
 use crate::groups::Groups;
 use crate::history::History;
 use crate::kit::Workload;
@@ -54,6 +55,8 @@ pub(crate) struct Cluster {
     pub(crate) callers: AtomicU64,
     /// The other groups of the servers, if each server has many.
     pub(crate) groups: Groups,
+    /// The store of the witness.
+    objects: Mutex<Objects>,
     network: Option<Network>,
     servers: Mutex<BTreeMap<u64, Server>>,
 }
@@ -145,6 +148,7 @@ impl Cluster {
             risky_changes: AtomicU64::new(0),
             callers: AtomicU64::new(0),
             groups: Groups::default(),
+            objects: Mutex::new(Objects::new(&options)),
             network: None,
             servers: Mutex::new(servers),
             sim,
@@ -152,8 +156,14 @@ impl Cluster {
         }
     }
 
-    /// Sets whether messages are lost, duplicated and delayed.
+    /// Sets whether messages and operations on the witness are lost, duplicated and delayed.
     pub(crate) fn set_faulty(&self, faulty: bool) {
+        self.objects().set_faults(if faulty { self.options.store_fault_percent } else { 0 });
+        self.links.set_faulty(&self.options, faulty);
+        for n in self.options.servers() {
+            let others = self.options.servers();
+            others.for_each(|other| self.sim.set_link(n, other, self.options.link(faulty)));
+        }
         let has_outages =
             [Kind::Crash, Kind::Partition, Kind::Wipe].map(|kind| self.options.has(kind));
         let cuts = faulty && self.options.database && has_outages.contains(&true);
@@ -202,9 +212,6 @@ impl Cluster {
         }
         if self.options.threads > 0 {
             self.sim.set_threads(n, self.options.threads);
-        }
-        for other in self.options.servers() {
-            self.sim.set_link(n, other, self.options.link(true));
         }
     }
 
@@ -421,6 +428,10 @@ impl Cluster {
     /// Returns the recorded requests of clients and their results.
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn objects(&self) -> MutexGuard<'_, Objects> {
+        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn with<T>(&self, n: u64, act: impl FnOnce(&mut Server) -> T) -> T {

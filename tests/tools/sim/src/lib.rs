@@ -22,7 +22,7 @@
 //
 // `Options::for_groups` selects another kind of run: each server is a `Host` with ten groups. All
 // invariants apply to each group, and to the cluster that the servers form.
-// The runs of `lost_disks` and `witness` have their own servers and checks.
+// The runs of `lost_disks` have their own servers and checks.
 
 #![forbid(unsafe_code)]
 
@@ -40,6 +40,7 @@ mod database;
 mod directory;
 mod dropped_calls;
 mod failing_disk;
+mod features;
 mod groups;
 #[doc(hidden)]
 pub mod history;
@@ -72,7 +73,6 @@ mod trials;
 mod units;
 mod unknown_peers;
 mod wire;
-mod witness;
 
 /// The source of randomness for commands, from the crate `fastrand`.
 pub use fastrand::Rng;
@@ -83,6 +83,7 @@ pub use self::simulation::{Simulation, SimulationError, Summary};
 #[doc(hidden)]
 pub use self::{
     database::DatabaseFault,
+    features::witness::WitnessFault,
     lost_disks::{Disturbance, Loss, LossLimit, LossStep},
     options::{DiskKind, Kind, NetworkKind, Options},
     pairs::Pair,
@@ -93,5 +94,4 @@ pub use self::{
     sometimes::{Cause, Sometimes},
     steps::{Step, steps},
     trials::Trial,
-    witness::WitnessFault,
 };

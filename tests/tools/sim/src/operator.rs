@@ -43,7 +43,8 @@ impl Cluster {
             let result = result.as_ref().map(Membership::index);
             format!("operator receives the result of {change:?}: {result:?}")
         });
-        if let Change::Remove(id) | Change::Replace { old: id, .. } = &change
+        if let Change::Remove(id) | Change::RemoveWithWitness(id) | Change::Replace { old: id, .. } =
+            &change
             && result
                 .as_ref()
                 .err()
@@ -345,16 +346,31 @@ impl Cluster {
     /// Replaces a server that has lost its data: removes its old id and lets it join with the new
     /// one.
     pub(crate) async fn replace_lost_server(self: Arc<Self>, n: u64, old: NodeId) {
-        loop {
-            match self.change(Change::Remove(old)).await {
-                Ok(()) | Err(MembershipError::NotFound { .. }) => break,
-                Err(_) => self.rest().await,
-            }
-        }
+        self.remove_lost_member(old).await;
         self.start(n);
         if self.admit(n).await {
             self.checker.sometimes("a server that lost its data joined under a new id");
         }
+    }
+
+    /// Removes a member that does not return. The voter of a pair leaves with the witness.
+    pub(crate) async fn remove_lost_member(&self, id: NodeId) {
+        loop {
+            let members = self.checker.membership();
+            let change = match members.has_witness() && members.voters().any(|one| one.id == id) {
+                true => Change::RemoveWithWitness(id),
+                false => Change::Remove(id),
+            };
+            match self.change(change).await {
+                Ok(()) | Err(MembershipError::NotFound { .. }) => return,
+                Err(_) => self.rest().await,
+            }
+        }
+    }
+
+    /// Returns whether a change of the voters was requested, or is not committed yet.
+    pub(crate) fn has_pending_change(&self) -> bool {
+        self.risky_changes.load(Ordering::Relaxed) > 0 || self.checker.has_uncommitted_change()
     }
 
     /// Sends valid and invalid requests to the operator API of random servers.

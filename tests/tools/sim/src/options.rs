@@ -9,6 +9,7 @@ use kontiki::runtime::sim::Link;
 use kontiki::{Config, JoinPolicy, Limits, SessionLimits};
 use serde::{Deserialize, Serialize};
 
+use crate::features::witness;
 pub use crate::kinds::Kind;
 use crate::kinds::are_compatible;
 use crate::lost_disks::LossLimit;
@@ -167,8 +168,13 @@ pub struct Options {
     pub is_short: bool,
     /// Set if servers lose their disks, and no operator helps. Such a run has no other faults.
     pub lost_disks: Option<LossLimit>,
-    /// `true` if there are two servers and a witness. Such a run has its own faults.
+    /// `true` if there are two voters and a witness.
     pub witness: bool,
+    /// The share of the operations on the witness's store that are lost, late, repeated or
+    /// misleading, in percent.
+    pub store_fault_percent: u8,
+    /// `true` if the witness's store ignores the condition of a compare-and-swap.
+    pub store_ignores_conditions: bool,
     /// Makes one seed in a hundred fail on purpose, to check that failures are reported.
     pub canary: bool,
 }
@@ -242,6 +248,7 @@ impl Default for Options {
             trials: BTreeSet::new(),
             is_overloaded: false,
             is_short: false, lost_disks: None, witness: false, canary: false,
+            store_fault_percent: 0, store_ignores_conditions: false,
         }
     }
 }
@@ -507,6 +514,23 @@ impl Options {
         Duration::from_millis(self.tick_ms * self.election_ticks)
     }
 
+    pub(crate) fn election_ms(&self) -> u64 {
+        self.tick_ms * self.election_ticks
+    }
+
+    /// Returns whether followers keep up with the clients while there is no fault.
+    pub(crate) fn is_fast(&self) -> bool {
+        let has_limits = !self.limits.is_empty() || self.inbound_messages < 100;
+        let sends_little = self.append_bytes < 1_000 || self.appends_in_flight < 8;
+        let is_busy = self.snapshot_ms > 5 || self.read_us > 2_000 || self.threads == 1;
+        self.bytes_per_second == 0 && !has_limits && !sends_little && !is_busy
+    }
+
+    /// Returns the time in which a server restores its state and connects to all others.
+    pub(crate) fn max_start_time(&self) -> Duration {
+        self.max_connection_time() + Duration::from_millis(4 * self.snapshot_ms)
+    }
+
     /// Returns the maximum delay of a message.
     pub(crate) fn max_message_delay(&self) -> Duration {
         let has_late_messages = self.has(Kind::Message) || self.has(Kind::Partition);
@@ -554,7 +578,8 @@ impl Options {
             1 if self.has(Kind::Upgrade) => 1,
             2 if self.has(Kind::Upgrade) && self.lease_every > 0 => 2,
             2 if self.has(Kind::Upgrade) && self.database => 3,
-            _ => 5,
+            2 if self.has(Kind::Upgrade) && self.witness => 5,
+            _ => witness::VERSION,
         }
     }
 
@@ -595,6 +620,7 @@ impl Options {
         }
         // An operator replaces servers that have lost their data.
         config.replace_lost_after = Duration::ZERO;
+        config.check_witness_every = witness::CHECK * self.election_timeout();
         config.lease_reads = self.lease_reads;
         config.exactly_once = self.sessions.is_some();
         config.sessions = self.sessions.map(SessionLimits::from).unwrap_or_default();

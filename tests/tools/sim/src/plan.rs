@@ -6,12 +6,13 @@ use kontiki::transport::RaftKind;
 use serde::{Deserialize, Serialize};
 
 use crate::database::DatabaseFault;
+use crate::features::plugins;
+use crate::features::witness::WitnessFault;
 use crate::groups::draw_operations;
 use crate::lost_disks::{Disturbance, Loss, LossStep, draw_losses};
 use crate::options::{Kind, NetworkKind, Options};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
-use crate::witness::{WitnessFault, draw_witness_faults};
 
 /// The faults of a run, in order of time.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -261,13 +262,11 @@ impl Plan {
         if options.lost_disks.is_some() {
             return Self { faults: draw_losses(options) };
         }
-        if options.witness {
-            return Self { faults: draw_witness_faults(options) };
-        }
         let mut faults = draw_faults(options);
         faults.extend(draw_operations(options));
         faults.extend(draw_rare_disk_faults(options));
         faults.extend(draw_database_faults(options));
+        faults.extend(plugins(options).into_iter().flat_map(|one| (one.draw_faults)(options)));
         faults.sort_by_key(|timed| timed.at_ms);
         Self { faults }
     }

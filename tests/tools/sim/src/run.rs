@@ -15,12 +15,14 @@ use serde::Serialize;
 use crate::checker::{Counts, Invariant, Violation};
 use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, State};
+use crate::features::witness::{STORE, WitnessFault};
+use crate::features::{Plugin, plugins};
 use crate::history::History;
 use crate::kit::Workload;
+use crate::lost_disks;
 use crate::options::{DiskKind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
 use crate::random::{Stream, stream};
-use crate::{lost_disks, witness};
 
 mod databases;
 mod end;
@@ -31,6 +33,7 @@ mod leaks;
 mod minority;
 mod old_images;
 mod recovered;
+mod scenario;
 mod trials;
 
 /// The result of a run.
@@ -74,7 +77,6 @@ impl Report {
 pub fn run(options: &Options, plan: &Plan) -> Report {
     match options.lost_disks {
         Some(_) => lost_disks::run(options, plan, false).0,
-        None if options.witness => witness::run(options, plan, false).0,
         None => run_workload(options, plan, None),
     }
 }
@@ -85,9 +87,6 @@ pub fn run(options: &Options, plan: &Plan) -> Report {
 pub fn run_traced(options: &Options, plan: &Plan) -> (Report, Vec<String>) {
     if options.lost_disks.is_some() {
         return lost_disks::run(options, plan, true);
-    }
-    if options.witness {
-        return witness::run(options, plan, true);
     }
     let cluster = Cluster::new(options.clone(), None);
     cluster.checker.keep_trace();
@@ -171,8 +170,13 @@ pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 }
 
 /// The state of a run.
-struct Run {
-    cluster: Arc<Cluster>,
+pub(crate) struct Run {
+    pub(crate) cluster: Arc<Cluster>,
+    plugins: Vec<&'static Plugin>,
+    /// The time at which the faults end, in milliseconds.
+    end_ms: u64,
+    /// A sequence of steps is in progress, which no other one may interrupt.
+    is_in_scenario: bool,
     /// Scheduled actions, by time in milliseconds.
     schedule: BTreeMap<(u64, u64), Action>,
     count: u64,
@@ -189,13 +193,14 @@ struct Run {
     is_brief: bool,
 }
 
-enum Action {
+pub(crate) enum Action {
     /// Starts a corrected release of the application.
     Correct,
     Crash {
         server: u64,
         back_ms: u64,
     },
+    EndWitnessFault(u64, WitnessFault),
     ResumeDisk(u64),
     FreeDisk(u64),
     ReleaseFiles(u64),
@@ -218,7 +223,10 @@ enum Action {
 impl Run {
     fn new(cluster: Arc<Cluster>) -> Self {
         Self {
+            plugins: plugins(&cluster.options),
             cluster,
+            end_ms: 0,
+            is_in_scenario: false,
             schedule: BTreeMap::new(),
             count: 0,
             outages: BTreeMap::new(),
@@ -272,9 +280,9 @@ impl Run {
         for timed in &plan.faults {
             self.schedule_at(began + timed.at_ms, Action::Fault(timed.fault.clone()));
         }
-        let end = began + options.faults_ms;
-        while self.now_ms() < end && !self.has_violation() {
-            self.step(end);
+        self.end_ms = began + options.faults_ms;
+        while self.now_ms() < self.end_ms && !self.has_violation() {
+            self.step(self.end_ms);
         }
         match options.groups {
             _ if self.has_violation() => {}
@@ -332,6 +340,7 @@ impl Run {
             self.restart_failed_replicas();
         }
         self.readmit_failed_servers();
+        self.plugins.clone().into_iter().for_each(|plugin| (plugin.check)(self));
     }
 
     fn schedule_restart(&mut self, n: u64) {
@@ -347,13 +356,13 @@ impl Run {
         self.cluster.operate(Arc::clone(&self.cluster).replace_lost_server(n, old));
     }
 
-    fn schedule_at(&mut self, at_ms: u64, action: Action) {
+    pub(crate) fn schedule_at(&mut self, at_ms: u64, action: Action) {
         self.count += 1;
         self.schedule.insert((at_ms, self.count), action);
     }
 
     /// Runs until `condition` is true. Returns `false` if this takes longer than `within`.
-    fn until(&mut self, within: Duration, condition: impl Fn(&Self) -> bool) -> bool {
+    pub(crate) fn until(&mut self, within: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let end = self.now_ms() + u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
         while !self.has_violation() {
             if condition(self) {
@@ -367,16 +376,16 @@ impl Run {
         true
     }
 
-    fn has_violation(&self) -> bool {
+    pub(crate) fn has_violation(&self) -> bool {
         self.cluster.checker.violation().is_some()
     }
 
-    fn violated(&self, invariant: Invariant, what: &str) {
+    pub(crate) fn violated(&self, invariant: Invariant, what: &str) {
         let state = self.cluster.describe();
         self.cluster.checker.violated(invariant, format!("{what}\n{state}"));
     }
 
-    fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         u64::try_from(self.cluster.sim.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
@@ -446,7 +455,7 @@ impl Cluster {
             let line = status.map(|s| {
                 format!(
                     "{:?} term {} leader {:?} last {} commit {} applied {} snapshot {} \
-                     removed {:?} stopped {:?}",
+                     removed {:?} stopped {:?} witness {:?} lost {:?} join {:?}",
                     s.role,
                     s.term,
                     s.leader,
@@ -455,7 +464,10 @@ impl Cluster {
                     s.applied,
                     s.snapshot,
                     s.removed,
-                    s.stop_reason
+                    s.stop_reason,
+                    s.witness,
+                    s.lost_disks,
+                    s.join_error
                 )
             });
             lines.push(format!(
@@ -474,7 +486,7 @@ impl Cluster {
             self.process_ended(n);
         }
         let clients = (1..=self.options.clients).map(|number| CLIENTS + number);
-        clients.chain([0, crate::operator::OPERATOR]).for_each(|n| self.sim.kill(n));
+        clients.chain([0, crate::operator::OPERATOR, STORE]).for_each(|n| self.sim.kill(n));
     }
 }
 

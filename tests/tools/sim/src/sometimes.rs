@@ -344,7 +344,6 @@ const OF_HIDDEN_DISKS: [Sometimes; 1] = [
 const OF_WITNESS: [Sometimes; 13] = [
     one("a rejected replacement had succeeded", Load),
     one("a response of the witness was misleading", Load),
-    one("a server of a pair installed a snapshot", Load),
     one("a server started above an old copy", Load),
     one("a server used the witness", Load),
     one("a server waited for the other one", Load),
@@ -355,6 +354,7 @@ const OF_WITNESS: [Sometimes; 13] = [
     one("an operation on the witness was repeated", Load),
     one("the store ignored conditions", Load),
     one("the witness was lost", Load),
+    one("the witness was ready", Load),
 ];
 
 const fn one(name: &'static str, cause: Cause) -> Sometimes {

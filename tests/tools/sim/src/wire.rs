@@ -72,9 +72,9 @@ impl Links {
     pub(crate) fn new(options: &Options, sim: Sim, checker: Checker) -> Self {
         let state = State {
             rng: stream(options.seed, Stream::Messages),
-            misdelivery_ppm: options.misdelivery_ppm,
-            echo_ppm: options.echo_ppm,
-            stranger_ppm: options.stranger_ppm,
+            misdelivery_ppm: 0,
+            echo_ppm: 0,
+            stranger_ppm: 0,
             cut_within: 0,
             cuts: BTreeSet::new(),
             planned_crashes: BTreeMap::new(),
@@ -107,7 +107,14 @@ impl Links {
         state.mutes.clear();
         state.disturbances.clear();
         state.heals += 1;
-        (state.misdelivery_ppm, state.echo_ppm, state.stranger_ppm) = (0, 0, 0);
+    }
+
+    /// Sets whether messages are misdelivered, or repeated later or by unknown peers.
+    pub(crate) fn set_faulty(&self, options: &Options, faulty: bool) {
+        let rates = [options.misdelivery_ppm, options.echo_ppm, options.stranger_ppm];
+        let state = &mut *self.lock();
+        [state.misdelivery_ppm, state.echo_ppm, state.stranger_ppm] =
+            if faulty { rates } else { [0; 3] };
     }
 
     /// Delays the messages of a link until this virtual time.

@@ -50,6 +50,11 @@ impl Disk {
         self.entries.get(usize::try_from(at).ok()?).map(|slot| slot.term)
     }
 
+    pub(super) fn has_change_at(&self, index: u64) -> bool {
+        let at = index.checked_sub(self.base.index + 1).and_then(|at| usize::try_from(at).ok());
+        at.and_then(|at| self.entries.get(at)).is_some_and(|slot| slot.is_change)
+    }
+
     fn prefix_at(&self, index: u64) -> Option<u64> {
         if index == self.base.index {
             return self.base_prefix;

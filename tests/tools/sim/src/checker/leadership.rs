@@ -272,8 +272,8 @@ impl State {
             |other| other == id || silence(other).is_some_and(|silence| silence <= limit);
         // While the disk is slow, the status does not contain the newest membership yet.
         let newest = self.memberships.last_key_value().map(|(_, membership)| membership);
-        let holds = is_quorum(&status.membership, has_contact)
-            || newest.is_some_and(|newest| is_quorum(newest, has_contact));
+        let reaches = |one| self.is_quorum_in(leader.term, one, has_contact);
+        let holds = reaches(&status.membership) || newest.is_some_and(reaches);
         let last_contacts: Vec<_> =
             status.membership.voters().map(|one| (one.id, silence(one.id))).collect();
         self.check(Invariant::LeaderIsolated, holds, || {

@@ -6,7 +6,6 @@ use std::time::Instant;
 use kontiki::{LogId, Membership, NodeId, RaftRole, Status, StopReason, Version};
 
 use super::disk::Disk;
-use super::quorum::is_quorum;
 use super::trace::difference;
 use super::{Checker, Invariant, State};
 
@@ -152,7 +151,8 @@ impl Checker {
             state.disks.get(&voter).map(|disk| disk.commit).max(first) >= Some(removal)
         };
         let mut later = state.memberships.range(removal..).map(|(_, one)| one).peekable();
-        let holds = !was_voter || later.peek().is_none() || later.any(|one| is_quorum(one, knows));
+        let is_stored = |one| state.is_quorum_in(0, one, knows);
+        let holds = !was_voter || later.peek().is_none() || later.any(is_stored);
         state.check(Invariant::DurableBeforeAck, holds, || {
             format!("the removal of {id} was reported, but no majority has stored its commit")
         });
@@ -164,6 +164,18 @@ impl Checker {
         let state = self.lock();
         let first = state.entry(since);
         since == 0 || state.memberships.range(first..).any(|(_, m)| holds(m))
+    }
+
+    /// Returns whether a log has a membership change that may still be committed.
+    pub(crate) fn has_uncommitted_change(&self) -> bool {
+        let state = self.lock();
+        let known = state.memberships.last_key_value().map_or(0, |(&index, _)| index);
+        let leader = state.leaders.last_key_value().and_then(|(_, id)| state.disks.get(id));
+        // A change that the leader has replaced with a committed entry is gone.
+        let is_replaced = |at: u64| {
+            leader.is_some_and(|disk| !disk.has_change_at(at)) && at <= state.announced_commit
+        };
+        state.changes.range(known + 1..).any(|&at| !is_replaced(at))
     }
 
     /// Returns whether a server was a member of any known membership.

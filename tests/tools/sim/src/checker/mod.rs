@@ -28,6 +28,7 @@ mod trace;
 mod traffic;
 mod units;
 mod wire;
+mod witness;
 
 use self::autopilot::Silences;
 use self::commands::{AppliedCommand, CommandState};
@@ -41,6 +42,7 @@ use self::shares::Shares;
 use self::time::Time;
 use self::trace::short_ids;
 use self::traffic::Traffic;
+use self::witness::OpenRecords;
 
 /// A property that must always hold. The numbers are stable. The modules in this folder check the
 /// invariants when an event could violate them, and `run/end.rs` those of the end of a run.
@@ -161,7 +163,7 @@ pub enum Invariant {
     /// record moves with each check.
     WitnessTruthful = 44,
     /// The record of a witness never returns to an earlier term or content, is never created again,
-    /// and is not kept in a store that ignores conditions.
+    /// and is not kept in a store that ignores conditions. It is final after a removal.
     RecordKept = 45,
 }
 
@@ -200,6 +202,7 @@ pub(crate) struct State {
     silences: Silences,
     shares: Shares,
     time: Time,
+    open_records: OpenRecords,
     violation: Option<Violation>,
     /// The readable trace, if it was requested.
     trace: Option<Vec<String>>,
@@ -313,6 +316,7 @@ impl Checker {
             silences: Silences::default(),
             shares: Shares::default(),
             time: Time::new(options),
+            open_records: OpenRecords::new(),
             violation: None,
             trace: None,
             sometimes: BTreeMap::new(),

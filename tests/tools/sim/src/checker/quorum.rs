@@ -62,7 +62,8 @@ impl State {
         let known = self.memberships.range(..=index).rev().take(2);
         let candidates: Vec<Membership> = known.map(|(_, m)| m.clone()).collect();
         let Some(newest) = candidates.first().map(|one| self.entry(one.index())) else { return };
-        if candidates.iter().any(|membership| first.is_quorum_of(membership)) {
+        let holds = |id| first.holders.contains(&id);
+        if candidates.iter().any(|membership| self.is_quorum_in(first.at.term, membership, holds)) {
             self.counts.checks += 1;
             return;
         }
@@ -76,12 +77,6 @@ impl State {
                 "server {by} committed {at}, which only {holders:?} of {candidates:?} had on disk"
             )
         });
-    }
-}
-
-impl FirstApply {
-    fn is_quorum_of(&self, membership: &Membership) -> bool {
-        is_quorum(membership, |id| self.holders.contains(&id))
     }
 }
 

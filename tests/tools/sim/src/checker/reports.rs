@@ -108,6 +108,9 @@ impl Checker {
             Change::HoldVersion(held) => after.is_version_held() == *held,
             Change::Promote(id) => role(*id, Role::Voter),
             Change::Remove(id) => member(*id).is_none(),
+            Change::RemoveWithWitness(id) => member(*id).is_none() && !after.has_witness(),
+            Change::RemoveWitness => !after.has_witness(),
+            Change::ReplaceWitness(id) => role(*id, Role::Voter) && !after.has_witness(),
             Change::Replace { old, new } => member(*old).is_none() && role(new.id, new.role),
             Change::SetAutopilot(config) => after.autopilot() == config,
             Change::SetTarget(members) => {
@@ -203,7 +206,8 @@ impl Reports {
         let fast = fast && options.inbound_messages >= Options::default().inbound_messages;
         // With one entry in each append, a follower falls behind while the clients are busy.
         let fast = fast && options.append_bytes > 1;
-        let is_undisturbed = lossless && fast && options.kinds.iter().all(is_undisturbed);
+        let is_undisturbed =
+            lossless && fast && !options.witness && options.kinds.iter().all(is_undisturbed);
         Self { is_undisturbed, ..Self::default() }
     }
 }
@@ -302,8 +306,8 @@ fn effects_of(change: &Change) -> BTreeSet<Effect> {
     match change {
         Change::Add(new) => [Added(new.id), Promoted(new.id)].into(),
         Change::Demote(id) => [Demoted(*id)].into(),
-        Change::Promote(id) => [Promoted(*id)].into(),
-        Change::Remove(id) => [Removed(*id)].into(),
+        Change::Promote(id) | Change::ReplaceWitness(id) => [Promoted(*id)].into(),
+        Change::Remove(id) | Change::RemoveWithWitness(id) => [Removed(*id)].into(),
         Change::Replace { old, new } => {
             // The new server may already be a member with another role.
             [Removed(*old), Added(new.id), Promoted(new.id), Demoted(new.id)].into()

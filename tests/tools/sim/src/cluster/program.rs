@@ -16,6 +16,7 @@ use kontiki::{Chain, Config, NodeId, Raft, StartError, StateMachine, Status, Sto
 use super::{Cluster, State, http_address};
 use crate::checker::Invariant;
 use crate::failing_disk::RegistersOnDisk;
+use crate::features::witness::Connection;
 use crate::machine::Registers;
 use crate::options::DiskKind;
 use crate::own_id::OwnId;
@@ -102,6 +103,11 @@ impl Cluster {
         listed.map(|n| self.address(n)).collect()
     }
 
+    /// Returns the connection of a server to the store of the witness.
+    pub(crate) fn witness_of(self: &Arc<Self>, n: u64) -> Connection {
+        Connection { server: n, cluster: Arc::downgrade(self) }
+    }
+
     fn own_id(self: &Arc<Self>, n: u64) -> OwnId {
         if !self.options.has_list {
             self.links.directory.add_id(n, self.id(n));
@@ -139,10 +145,14 @@ impl Cluster {
         };
         let machine = self.watch_machine(n, process, &id, machine);
         let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
-        let builder = Raft::builder(Arc::clone(process), Box::new(machine))
+        let mut builder = Raft::builder(Arc::clone(process), Box::new(machine))
             .transport(transport)
             .configure(|config| *config = self.node_config(n))
             .wrap_parts(move |parts| cluster.watch_parts(n, &runtime, &id, parts));
+        if self.options.witness {
+            // With the application's own stores, the directory has the numbers of the records.
+            builder = builder.data_dir(self.data_dir(n)).witness(self.witness_of(n));
+        }
         let builder = match self.options.disk {
             DiskKind::Bytes => builder.data_dir(self.data_dir(n)).store_config(self.store_config()),
             DiskKind::Objects => {

@@ -14,6 +14,7 @@ use super::{Action, Run};
 use crate::checker::Invariant;
 use crate::client::Client;
 use crate::cluster::{Cluster, State};
+use crate::features::witness::is_changing;
 use crate::history::History;
 use crate::linearizable::{Budget, CheckResult, check, check_log_order};
 use crate::options::{IDLE_TIMEOUT, Options};
@@ -21,7 +22,7 @@ use crate::random::{Stream, stream};
 use crate::trials::Trial;
 
 impl Run {
-    pub(super) fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         if self.cluster.options.is_overloaded {
             self.cluster.checker.check_shares(self.cluster.options.voters);
         }
@@ -29,6 +30,7 @@ impl Run {
         self.cluster.checker.stop_leases();
         self.disturb_minority();
         self.heal();
+        self.check_features();
         self.keep_minority_down();
         let timeout = self.cluster.options.election_timeout();
         // The servers may have to look up each other first.
@@ -73,8 +75,9 @@ impl Run {
     }
 
     /// Ends all faults, and waits until all servers have applied all commands.
-    pub(super) fn finish_briefly(&mut self) {
+    pub(crate) fn finish_briefly(&mut self) {
         self.heal();
+        self.check_features();
         self.stop.store(true, Ordering::Relaxed);
         if !self.serves(&[]) {
             self.violated(Invariant::Progress, "the healed cluster does not serve");
@@ -84,7 +87,7 @@ impl Run {
     }
 
     /// Ends all faults, and checks the states and the history.
-    pub(super) fn finish_short_run(&mut self) {
+    pub(crate) fn finish_short_run(&mut self) {
         self.finish_briefly();
         if !self.has_violation() {
             self.check_states();
@@ -92,9 +95,41 @@ impl Run {
         }
     }
 
+    /// Lets each feature check the healed cluster.
+    pub(crate) fn check_features(&mut self) {
+        for plugin in self.plugins.clone() {
+            if !self.has_violation() {
+                (plugin.check_after_healing)(self);
+            }
+        }
+    }
+
+    pub(crate) fn stop_clients(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether some server commits a new command soon.
+    pub(crate) fn commits(&mut self) -> bool {
+        let (cluster, done) = (Arc::clone(&self.cluster), Arc::new(AtomicU64::new(0)));
+        let (mut client, counted) = (cluster.new_client(), Arc::clone(&done));
+        spawn(&self.cluster.sim.process(0), async move {
+            while counted.load(Ordering::Relaxed) == 0 {
+                let up = cluster.numbers(|state| state == State::Up).into_iter();
+                let leader = up.filter_map(|n| cluster.raft(n)).find(|one| one.status().can_serve);
+                match leader {
+                    Some(raft) if client.write(&raft).await => counted.store(1, Ordering::Relaxed),
+                    _ => client.pause(cluster.options.tick_ms).await,
+                }
+            }
+        });
+        let options = &self.cluster.options;
+        let within = 40 * options.election_timeout() + options.max_start_time();
+        self.until_progress_ends(within, |_| done.load(Ordering::Relaxed) > 0)
+    }
+
     /// Waits until all servers agree. On slow links a follower may need a long time, but it must
     /// make progress.
-    pub(super) fn reaches_agreement(&mut self) -> bool {
+    pub(crate) fn reaches_agreement(&mut self) -> bool {
         self.until_progress_ends(100 * self.cluster.options.election_timeout(), Self::agrees)
     }
 
@@ -115,7 +150,7 @@ impl Run {
 
     /// Checks that the open leases of these clusters expire without a request, and not much too
     /// late.
-    pub(super) fn end_leases(&mut self, clusters: &[Arc<Cluster>]) {
+    pub(crate) fn end_leases(&mut self, clusters: &[Arc<Cluster>]) {
         clusters.iter().for_each(|cluster| cluster.checker.stop_leases());
         let longest = || clusters.iter().filter_map(|one| one.checker.longest_lease()).max();
         let Some(duration) = longest() else { return };
@@ -159,17 +194,21 @@ impl Run {
         all.map(|status| status.last.index + status.applied).sum()
     }
 
-    pub(super) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
+        self.cluster.sim.kill(crate::operator::OPERATOR);
+        self.end_faults();
+    }
+
+    /// Ends the faults that are active, starts all servers that have crashed, and drops the rest of
+    /// the plan.
+    pub(crate) fn end_faults(&mut self) {
         let cluster = Arc::clone(&self.cluster);
-        cluster.sim.kill(crate::operator::OPERATOR);
         cluster.sim.heal();
         cluster.sim.cancel_pending_faults();
         cluster.links.heal();
         cluster.set_faulty(false);
         let all: Vec<u64> = cluster.options.servers().collect();
         for &n in &all {
-            all.iter()
-                .for_each(|&other| cluster.sim.set_link(n, other, cluster.options.link(false)));
             cluster.resume(n);
             cluster.sim.set_drift(n, 0);
             cluster.set_slowness(n, 1);
@@ -185,7 +224,7 @@ impl Run {
     }
 
     /// Executes ten writes and ten reads at members that are up, except at some.
-    pub(super) fn serves(&mut self, except: &[u64]) -> bool {
+    pub(crate) fn serves(&mut self, except: &[u64]) -> bool {
         let cluster = Arc::clone(&self.cluster);
         let done = Arc::new(AtomicU64::new(0));
         let counted = Arc::clone(&done);
@@ -287,7 +326,8 @@ impl Run {
             let is_current = member.version.application == cluster.release(n)
                 && member.name == format!("n{n}")
                 && member.address == cluster.address(n);
-            let votes = member.role == Role::Voter || !cluster.checker.must_vote(member.id);
+            let may_wait = membership.has_witness() || !cluster.checker.must_vote(member.id);
+            let votes = member.role == Role::Voter || may_wait;
             if !is_current || !votes {
                 let what = format!("server {n} has an outdated entry: {member:?}");
                 return self.violated(Invariant::ReportedResults, &what);
@@ -328,7 +368,7 @@ impl Run {
         Some((n, status.term, status.commit))
     }
 
-    pub(super) fn shut_down(&mut self) {
+    pub(crate) fn shut_down(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let up = cluster.numbers(|state| state == State::Up);
         for (n, raft) in up.iter().filter_map(|&n| Some((n, cluster.raft(n)?))) {
@@ -361,9 +401,8 @@ impl Cluster {
         let Some(leader) = self.leader().and_then(|n| self.raft(n)) else { return false };
         let leader = leader.status();
         let membership: &Membership = &leader.membership;
-        let is_changing = membership.target() != *membership;
         let busy = self.operators.load(Ordering::Relaxed) > 0;
-        if busy || is_changing || leader.applied < leader.commit {
+        if busy || is_changing(membership) || leader.applied < leader.commit {
             return false;
         }
         let up = self.numbers(|state| state == State::Up);
@@ -394,7 +433,7 @@ impl Cluster {
 
     /// Returns the history until a backup has replaced the state. Afterwards, clients miss the
     /// values that it has removed.
-    pub(super) fn checked_history(&self) -> History {
+    pub(crate) fn checked_history(&self) -> History {
         self.history().until(self.checker.state_replaced_at().unwrap_or(Duration::MAX))
     }
 

@@ -13,12 +13,13 @@ use crate::plan::{Fault, Target};
 use crate::wire::Disturbance;
 
 impl Run {
-    pub(super) fn act(&mut self, action: Action) {
+    pub(crate) fn act(&mut self, action: Action) {
         let now = self.now_ms();
         let cluster = Arc::clone(&self.cluster);
         match action {
             Action::Correct => self.correct_application(),
             Action::Crash { server, back_ms } => self.crash(server, back_ms),
+            Action::EndWitnessFault(n, fault) => self.end_witness_fault(n, fault),
             Action::ResumeDisk(n) => cluster.set_disk_stalled(n, false),
             Action::FreeDisk(n) => {
                 cluster.set_full(n, false);
@@ -52,7 +53,7 @@ impl Run {
         }
     }
 
-    pub(super) fn fault(&mut self, fault: Fault, now: u64) {
+    pub(crate) fn fault(&mut self, fault: Fault, now: u64) {
         if fault.needs_bytes() && !self.has_files() {
             return;
         }
@@ -94,7 +95,8 @@ impl Run {
             | Fault::SyncFails { .. }
             | Fault::Wipe { .. } => self.disk_fault(&fault, now),
             Fault::Database { server, fault } => self.database_fault(server, fault, now),
-            Fault::Loss { .. } | Fault::Witness { .. } => {}
+            Fault::Loss { .. } => {}
+            Fault::Witness { server, fault, for_ms } => self.witness_fault(server, fault, for_ms),
             Fault::Upgrade { server, release } => {
                 self.cluster.set_release(server, release);
                 self.crash(server, now + 50);
@@ -140,7 +142,7 @@ impl Run {
     }
 
     /// Restarts all servers with a corrected release, if the application has errors.
-    pub(super) fn correct_application(&mut self) {
+    pub(crate) fn correct_application(&mut self) {
         if self.cluster.application.correct() {
             let back_ms = self.now_ms() + 10;
             let all = self.cluster.options.servers();
@@ -210,7 +212,7 @@ impl Run {
         }
     }
 
-    pub(super) fn crash(&mut self, n: u64, back_ms: u64) {
+    pub(crate) fn crash(&mut self, n: u64, back_ms: u64) {
         if self.cluster.kill(n) {
             self.schedule_at(back_ms, Action::Start(n));
         }
@@ -406,7 +408,21 @@ impl Run {
 
     /// Returns whether the cluster survives if this server loses its data. The fault model excludes
     /// that a quorum loses its data.
-    pub(super) fn can_lose_data(&mut self, n: u64) -> bool {
+    pub(crate) fn can_lose_data(&mut self, n: u64) -> bool {
+        let cluster = Arc::clone(&self.cluster);
+        let membership = cluster.checker.membership();
+        let known = matches!(cluster.state(n), State::Up | State::Down) && !self.is_moving();
+        let settled = cluster.risky_changes.load(Ordering::Relaxed) == 0 && !membership.is_joint();
+        known
+            && settled
+            && !self.has_loss()
+            && (!cluster.options.database || cluster.can_lose_database())
+            && membership.voters().count() >= 3
+            && cluster.groups.are_complete()
+    }
+
+    /// Returns whether a server has lost its data, and has not returned yet.
+    pub(crate) fn has_loss(&mut self) -> bool {
         let cluster = Arc::clone(&self.cluster);
         let membership = cluster.checker.membership();
         // A server that has returned as a voter does not count as lost, unless its damage may
@@ -418,14 +434,7 @@ impl Run {
             let back = membership.member(cluster.id(n));
             back.is_none_or(|member| member.role != Role::Voter) || cluster.state(n) != State::Up
         });
-        let known = matches!(cluster.state(n), State::Up | State::Down) && !self.is_moving();
-        let settled = cluster.risky_changes.load(Ordering::Relaxed) == 0 && !membership.is_joint();
-        known
-            && settled
-            && self.lost.is_empty()
-            && (!cluster.options.database || cluster.can_lose_database())
-            && membership.voters().count() >= 3
-            && cluster.groups.are_complete()
+        !self.lost.is_empty()
     }
 
     fn operation(&mut self, fault: &Fault) {
@@ -481,7 +490,7 @@ impl Run {
 
     /// Lets servers join again after they have learned that autopilot removed them, unless their
     /// program does this.
-    pub(super) fn readmit_failed_servers(&self) {
+    pub(crate) fn readmit_failed_servers(&self) {
         if self.cluster.joins_again() {
             return;
         }
@@ -566,28 +575,28 @@ impl Cluster {
         self.sim.pause(n);
     }
 
-    pub(super) fn resume(&self, n: u64) {
+    pub(crate) fn resume(&self, n: u64) {
         self.sim.resume(n);
         self.checker.paused(self.id(n), false);
         self.groups.paused(n, false);
     }
 
-    pub(super) fn each_directory(&self, n: u64, act: impl Fn(&kontiki::runtime::sim::SimFiles)) {
+    pub(crate) fn each_directory(&self, n: u64, act: impl Fn(&kontiki::runtime::sim::SimFiles)) {
         self.directories(n, &self.sim.process(n)).iter().for_each(|files| act(files));
     }
 
-    pub(super) fn cut(&self, from: u64, to: u64) {
+    pub(crate) fn cut(&self, from: u64, to: u64) {
         self.sim.cut(from, to);
         self.links.cut(from, to);
     }
 
-    pub(super) fn reconnect(&self, from: u64, to: u64) {
+    pub(crate) fn reconnect(&self, from: u64, to: u64) {
         self.sim.reconnect(from, to);
         self.links.reconnect(from, to);
     }
 }
 
-pub(super) fn spawn(
+pub(crate) fn spawn(
     process: &kontiki::runtime::sim::SimProcess,
     task: impl Future<Output = ()> + Send + 'static,
 ) {

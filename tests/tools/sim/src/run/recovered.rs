@@ -121,7 +121,9 @@ impl Cluster {
         }
         let Some((_, n)) = best else { return Ok(true) };
         let cluster = ClusterId::from_random(1, 2);
-        self.read_stopped(n).await?.recover(cluster).await?;
+        let mut survivor = self.read_stopped(n).await?;
+        survivor.retire_witness(self.sim.process(n), Arc::new(self.witness_of(n))).await?;
+        survivor.recover(cluster).await?;
         let machine = self.unwatched_machine(n);
         let registers = machine.inner.clone();
         let stores = self.stores(n, &self.sim.process(n)).await?;

@@ -16,7 +16,7 @@ use crate::trials::Trial;
 
 impl Run {
     /// Checks that the membership can be changed repeatedly while all state machines hang.
-    pub(super) fn change_while_behind(&mut self) {
+    pub(crate) fn change_while_behind(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         if !cluster.options.has(Kind::Application) || !self.has_trial(Trial::ChangesWhileBehind) {
             return;
@@ -50,7 +50,7 @@ impl Run {
 
     /// Stalls the disk of the leader, and kills a follower that has all its entries. The leader
     /// must name another one as its successor.
-    pub(super) fn kill_successor(&mut self) {
+    pub(crate) fn kill_successor(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         if !self.has_trial(Trial::DeadSuccessor) {
             return;
@@ -81,7 +81,7 @@ impl Run {
         self.end_trial();
     }
 
-    pub(super) fn has_trial(&self, trial: Trial) -> bool {
+    pub(crate) fn has_trial(&self, trial: Trial) -> bool {
         self.cluster.options.trials.contains(&trial) && !self.has_violation()
     }
 
@@ -97,9 +97,15 @@ impl Run {
 
 impl Cluster {
     /// Returns the voters that are up.
-    pub(super) fn running_voters(&self) -> Vec<u64> {
+    pub(crate) fn running_voters(&self) -> Vec<u64> {
         let (members, up) = (self.checker.membership(), self.numbers(|state| state == State::Up));
         up.into_iter().filter(|&n| members.voters().any(|voter| voter.id == self.id(n))).collect()
+    }
+
+    /// Returns the members that are up.
+    pub(crate) fn running_members(&self) -> Vec<u64> {
+        let (members, up) = (self.checker.membership(), self.numbers(|state| state == State::Up));
+        up.into_iter().filter(|&n| members.member(self.id(n)).is_some()).collect()
     }
 
     fn write_in_background(self: &Arc<Self>, raft: &Raft) {

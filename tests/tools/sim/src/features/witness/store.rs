@@ -12,20 +12,22 @@ use kontiki::Bytes;
 use kontiki::runtime::Runtime as _;
 use kontiki::witness::Witness;
 
-use super::world::{STORE, World};
 use crate::checker::{Invariant, hash};
+use crate::cluster::Cluster;
+use crate::options::Options;
+use crate::random::{Stream, stream};
 
-pub(super) struct Objects {
+pub(crate) struct Objects {
     /// All contents that each object has had. The last one is `None` if it was deleted.
-    pub(super) contents: BTreeMap<String, Vec<Option<Bytes>>>,
+    contents: BTreeMap<String, Vec<Option<Bytes>>>,
     /// The objects of witnesses, in the order of their creation.
     created: Vec<String>,
     /// The position there of the newest one that was replaced, so that its witness votes.
     newest: Option<usize>,
     /// A change cancels the operations that are on their way.
-    pub(super) epoch: u64,
+    epoch: u64,
     pub(super) fault_percent: u8,
-    pub(super) ignores_conditions: bool,
+    ignores_conditions: bool,
     /// The servers that cannot reach the store, and those that reach it slowly.
     pub(super) cut: BTreeSet<u64>,
     pub(super) slow: BTreeSet<u64>,
@@ -33,17 +35,21 @@ pub(super) struct Objects {
     pub(super) unmounted: BTreeSet<u64>,
     /// Set when a replacement that closes the record is late. The run then cuts the link.
     pub(super) has_late_close: bool,
+    /// Set while the leader may not have noticed an old copy of the object.
+    pub(super) is_restored: bool,
     pub(super) operations: u64,
+    /// The number of replacements that are on their way.
+    pending: u64,
     rng: Rng,
 }
 
 /// The fields of a record that the checks need, as `docs/formats.md` describes them.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Record {
-    pub(super) term: u64,
-    pub(super) server: u64,
-    pub(super) end: u64,
-    pub(super) is_open: bool,
+pub(crate) struct Record {
+    pub(crate) term: u64,
+    pub(crate) server: u64,
+    pub(crate) end: u64,
+    pub(crate) is_open: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -58,32 +64,66 @@ enum Mishap {
 }
 
 impl Objects {
-    pub(super) fn new(mut rng: Rng) -> Self {
-        let ignores_conditions = rng.u8(..40) == 0;
-        let percent = rng.choice([0, 10, 30]).filter(|_| !ignores_conditions);
+    pub(crate) fn new(options: &Options) -> Self {
         Self {
             contents: BTreeMap::new(),
             created: Vec::new(),
             newest: None,
             epoch: 0,
-            fault_percent: percent.unwrap_or_default(),
-            ignores_conditions,
+            fault_percent: 0,
+            ignores_conditions: options.store_ignores_conditions,
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
             unmounted: BTreeSet::new(),
             has_late_close: false,
+            is_restored: false,
             operations: 0,
-            rng,
+            pending: 0,
+            rng: stream(options.seed, Stream::WitnessStore),
         }
     }
 
-    /// Returns the contents of the object of the newest witness.
-    pub(super) fn newest(&mut self) -> Option<&mut Vec<Option<Bytes>>> {
-        self.contents.get_mut(&self.created[self.newest?])
+    /// Ends the faults of the servers' connections, and sets how many operations fail from now on.
+    pub(crate) fn set_faults(&mut self, percent: u8) {
+        self.fault_percent = percent;
+        [&mut self.cut, &mut self.slow, &mut self.unmounted].into_iter().for_each(BTreeSet::clear);
     }
 
-    pub(super) fn record(&mut self) -> Option<Record> {
-        Record::decode(self.newest()?.last()?.as_ref()?)
+    /// Deletes the object of the newest witness.
+    pub(super) fn lose_newest(&mut self) {
+        self.epoch += 1;
+        let name = self.newest.map(|at| &self.created[at]);
+        name.and_then(|name| self.contents.get_mut(name))
+            .into_iter()
+            .for_each(|all| all.push(None));
+    }
+
+    /// Replaces the object of the newest witness with an earlier content.
+    pub(super) fn restore_newest(&mut self, old: Option<Bytes>) {
+        (self.epoch, self.is_restored) = (self.epoch + 1, true);
+        let name = self.newest.map(|at| &self.created[at]);
+        if let Some(all) = name.and_then(|name| self.contents.get_mut(name)) {
+            all.push(old);
+        }
+    }
+
+    /// Deletes the copies that [`copy_first_record`](Self::copy_first_record) has made.
+    pub(super) fn remove_copies(&mut self) {
+        self.contents.retain(|name, _| !name.contains('@') || self.created.contains(name));
+    }
+
+    /// Returns the content of the object of the newest witness.
+    pub(super) fn content(&self) -> Option<Bytes> {
+        self.contents.get(&self.created[self.newest?])?.last()?.clone()
+    }
+
+    pub(crate) fn record(&self) -> Option<Record> {
+        Record::decode(&self.content()?)
+    }
+
+    /// Returns whether no replacement is on its way to the store.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending == 0
     }
 
     /// Puts the first record of the newest witness below the mount point of a server.
@@ -163,15 +203,15 @@ impl Record {
 }
 
 /// The connection of one server to the store.
-pub(super) struct Connection {
-    pub(super) server: u64,
-    pub(super) world: Weak<World>,
+pub(crate) struct Connection {
+    pub(crate) server: u64,
+    pub(crate) cluster: Weak<Cluster>,
 }
 
 impl Connection {
     fn locate(&self, name: &str) -> io::Result<String> {
-        let world = self.world.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-        let name = world.objects().locate(name, self.server);
+        let cluster = self.cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+        let name = cluster.objects().locate(name, self.server);
         Ok(name)
     }
 
@@ -179,14 +219,17 @@ impl Connection {
     /// learns whether it should mislead.
     async fn send<T: Send + 'static>(
         &self,
-        closes: bool,
-        work: impl Fn(&World, bool) -> T + Send + 'static,
+        record: Option<Record>,
+        work: impl Fn(&Cluster, bool) -> T + Send + 'static,
     ) -> io::Result<T> {
-        let world = self.world.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-        let timeout = world.options.election_timeout();
-        let (mishap, delay) = world.objects().draw(self.server, timeout);
-        world.objects().has_late_close |= closes && mishap == Mishap::Late;
-        world.checker.sometimes(match mishap {
+        let cluster = self.cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+        let timeout = cluster.options.election_timeout();
+        let closes = record.is_some_and(|record| !record.is_open);
+        let count = u64::from(record.is_some());
+        cluster.objects().pending += count;
+        let (mishap, delay) = cluster.objects().draw(self.server, timeout);
+        cluster.objects().has_late_close |= closes && mishap == Mishap::Late;
+        cluster.checker.sometimes(match mishap {
             Mishap::Late => "an operation on the witness was late",
             Mishap::Lost | Mishap::ResponseLost => "an operation on the witness had no response",
             Mishap::Misleading if closes => "a rejected replacement had succeeded",
@@ -194,20 +237,21 @@ impl Connection {
             Mishap::None => "a server used the witness",
             Mishap::Repeated => "an operation on the witness was repeated",
         });
-        let (store, epoch) = (world.sim.process(STORE), world.objects().epoch);
+        let (store, epoch) = (cluster.sim.process(STORE), cluster.objects().epoch);
         let (sender, response) = oneshot::channel();
         Arc::clone(&store).spawn(Box::pin(async move {
             store.timer(store.now() + delay).await;
-            if mishap == Mishap::Lost || world.objects().epoch != epoch {
+            cluster.objects().pending -= count;
+            if mishap == Mishap::Lost || cluster.objects().epoch != epoch {
                 return store.timer(store.now() + timeout).await;
             }
-            let result = work(&world, mishap == Mishap::Misleading);
+            let result = work(&cluster, mishap == Mishap::Misleading);
             if mishap != Mishap::ResponseLost {
                 drop(sender.send(result));
             }
             store.timer(store.now() + 50 * delay).await;
-            if mishap == Mishap::Repeated && world.objects().epoch == epoch {
-                work(&world, false);
+            if mishap == Mishap::Repeated && cluster.objects().epoch == epoch {
+                work(&cluster, false);
             }
         }));
         response.await.map_err(|_| io::ErrorKind::ConnectionReset.into())
@@ -218,24 +262,29 @@ impl Connection {
 impl Witness for Connection {
     async fn read(&self, name: &str) -> io::Result<Option<(Bytes, String)>> {
         let name = self.locate(name)?;
-        self.send(false, move |world, is_old| world.objects().read(&name, is_old)).await
+        self.send(None, move |cluster, is_old| cluster.objects().read(&name, is_old)).await
     }
 
     async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
         let (name, tag, record) =
             (self.locate(name)?, tag.map(str::to_owned), Record::decode(&content));
-        let work = move |world: &World, is_misleading: bool| {
-            let result = world.objects().replace(&name, tag.as_deref(), &content);
-            world.checker.note(|| format!("{} becomes {record:?}: {result:?}", &name[33..]));
+        let work = move |cluster: &Cluster, is_misleading: bool| {
+            let result = cluster.objects().replace(&name, tag.as_deref(), &content);
+            cluster.checker.note(|| format!("{} becomes {record:?}: {result:?}", &name[33..]));
             if let Err(what) = result {
-                world.checker.violated(Invariant::RecordKept, what.to_owned());
+                cluster.checker.violated(Invariant::RecordKept, what.to_owned());
             }
-            world.check_record();
+            if let (Ok(true), Some(record)) = (result, record) {
+                cluster.checker.record_written(record);
+            }
+            cluster.check_record();
             result == Ok(true) && !is_misleading
         };
-        self.send(record.is_some_and(|record| !record.is_open), work).await
+        self.send(record, work).await
     }
 }
 
+/// The process of the store.
+pub(crate) const STORE: u64 = 91;
 /// The election timeouts after which all operations have arrived.
 pub(super) const MAX_DELAY: u32 = 4;

@@ -1,0 +1,77 @@
+//! Compares the record of a witness with the disks of the servers, and counts its vote.
+
+use std::collections::BTreeMap;
+
+use kontiki::{LogId, Member, Membership, NodeId};
+
+use super::{Checker, Invariant, State};
+use crate::features::witness::Record;
+
+/// The highest term in which each server has written a record that lets it work alone.
+pub(super) type OpenRecords = BTreeMap<u64, u64>;
+
+impl Checker {
+    /// Records a successful compare-and-swap of the object.
+    pub(crate) fn record_written(&self, record: Record) {
+        if record.is_open {
+            let open_records = &mut self.lock().open_records;
+            let term = open_records.entry(record.server).or_default();
+            *term = record.term.max(*term);
+        }
+    }
+
+    /// Checks that each voter that the witness could elect has all committed commands, and that
+    /// the server of the record has stored its term. An old copy of the object proves neither.
+    pub(crate) fn check_record(&self, record: Record, is_old_copy: bool) {
+        let mut state = self.lock();
+        let newest = state.memberships.last_key_value().filter(|(_, one)| one.has_witness());
+        let Some((&changed_at, members)) = newest.filter(|_| !is_old_copy) else { return };
+        // A server that votes in only one half of a joint configuration needs other servers, too.
+        let in_both = |id: &NodeId| {
+            !members.is_joint() || members.outgoing_voters().any(|voter| voter.id == *id)
+        };
+        let voters: Vec<NodeId> = members.voters().map(|voter| voter.id).filter(in_both).collect();
+        let committed = state.applied.last_key_value();
+        let committed = committed.map(|(&index, one)| LogId { term: one.term, index });
+        let committed = state.entry_id(committed.unwrap_or_default());
+        for id in voters.into_iter().filter(|id| !state.damaged.contains(id)).collect::<Vec<_>>() {
+            let Some(disk) = state.disks.get(&id) else { continue };
+            let (is_own, term) = (record.server == id.raft_id(), disk.term);
+            // A new voter does not campaign before it has the entry that promotes it.
+            let is_permitted = (is_own || !record.is_open) && disk.last() >= changed_at;
+            let is_safe = !is_permitted || disk.holds(committed);
+            state.check(Invariant::WitnessTruthful, is_safe, || {
+                format!("{record:?} permits server {id}, which lacks {committed}")
+            });
+            state.check(Invariant::VoteDurable, !is_own || term >= record.term, || {
+                format!("server {id} has written {record:?}, but has stored term {term}")
+            });
+        }
+    }
+}
+
+impl State {
+    /// Like [`is_quorum`](super::is_quorum), but the witness counts for two voters if one of the
+    /// servers has opened the record in this term or a later one.
+    pub(super) fn is_quorum_in(
+        &self,
+        term: u64,
+        membership: &Membership,
+        holds: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        // The API does not tell whether the old half of a joint configuration has a witness.
+        let may_vote = membership.has_witness() || membership.is_joint();
+        let works_alone = |voter: &Member| {
+            holds(voter.id) && self.open_records.get(&voter.id.raft_id()) >= Some(&term)
+        };
+        let has_witness =
+            may_vote && membership.members().chain(membership.outgoing_voters()).any(works_alone);
+        let majority = |voters: Vec<&Member>| {
+            let count = voters.iter().filter(|voter| holds(voter.id)).count();
+            2 * count > voters.len()
+                || voters.is_empty()
+                || has_witness && (count, voters.len()) == (1, 2)
+        };
+        majority(membership.voters().collect()) && majority(membership.outgoing_voters().collect())
+    }
+}

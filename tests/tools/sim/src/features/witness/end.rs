@@ -1,0 +1,211 @@
+//! Checks that the healed pair is quiet, and continues whenever the rules permit it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki::{Change, WitnessStatus};
+
+use super::store::MAX_DELAY;
+use super::{CHECK, VERSION, WitnessFault, is_changing};
+use crate::checker::Invariant;
+use crate::cluster::{Cluster, State};
+use crate::random::{Stream, stream};
+use crate::run::Run;
+
+impl Run {
+    pub(super) fn check_healed_pair(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        if cluster.options.store_ignores_conditions {
+            return cluster.checker.sometimes("the store ignored conditions");
+        }
+        // A follower that is slower than the clients never lets the leader close the record.
+        if cluster.options.is_fast() {
+            self.expect_pair("under load");
+        }
+        self.stop_clients();
+        self.reaches_agreement();
+        let Some((_, follower)) = self.expect_pair("without load") else {
+            return self.check_final_record();
+        };
+        let mut rng = stream(cluster.options.seed, Stream::WitnessStore);
+        if rng.bool() {
+            self.witness_fault(follower, WitnessFault::Transfer, 0);
+            self.until(2 * cluster.options.election_timeout(), |_| false);
+        }
+        self.check_quiet_store();
+        let Some((leader, follower)) = self.expect_pair("after its check") else { return };
+        let (choice, any) = (rng.u8(..7), if rng.bool() { leader } else { follower });
+        match choice {
+            0 | 1 => self.crash(any, u64::MAX),
+            2 => self.witness_fault(leader, WitnessFault::CutLink, LONG_MS),
+            3 => cluster.objects().cut.extend([leader, follower]),
+            4 => {
+                [leader, follower].into_iter().for_each(|n| self.crash(n, u64::MAX));
+                cluster.start(any);
+            }
+            5 => self.remove_failed(follower),
+            _ => self.wait_for_failed(leader, follower),
+        }
+        if !self.commits() {
+            self.violated(Invariant::Progress, "the pair does not survive one failure");
+        }
+        self.heal();
+        if choice == 5 {
+            self.check_final_record();
+        }
+    }
+
+    /// Returns the leader and the other voter once the witness is ready. The faults must have ended.
+    pub(crate) fn wait_for_pair(&mut self) -> Option<(u64, u64)> {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        self.until((MAX_DELAY + 2) * timeout, |run| run.cluster.objects().is_idle());
+        let end = cluster.sim.elapsed() + 10 * CHECK * timeout + cluster.options.max_start_time();
+        while cluster.sim.elapsed() < end && cluster.may_have_witness() && !self.has_violation() {
+            if !cluster.checker.membership().has_witness() {
+                // A removal may take effect after its caller has given up.
+                let cluster = Arc::clone(&cluster);
+                self.cluster.operate(async move { drop(cluster.change(Change::AddWitness).await) });
+            }
+            let is_decided = |run: &Self| run.cluster.ready_pair().is_some();
+            if self.until(4 * timeout, is_decided) {
+                break;
+            }
+        }
+        cluster.ready_pair()
+    }
+
+    fn expect_pair(&mut self, when: &str) -> Option<(u64, u64)> {
+        let pair = self.wait_for_pair();
+        if pair.is_none() && self.cluster.may_have_witness() {
+            self.violated(
+                Invariant::Progress,
+                &format!("the witness does not become ready {when}"),
+            );
+        }
+        pair
+    }
+
+    /// Checks that all members report the witness, that the object is rarely used, and that the
+    /// regular check moves the end of the record.
+    fn check_quiet_store(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        if self.expect_pair("after a transfer").is_none() {
+            return;
+        }
+        let (before, term) = (cluster.objects().record(), cluster.checker.newest_term());
+        if before.is_none_or(|record| record.term != term) {
+            self.violated(Invariant::Quiet, "the leader has not closed the record in its term");
+        }
+        self.commits();
+        self.expect_pair("after some commands");
+        let (operations, time) =
+            (cluster.objects().operations, (CHECK + 2) * cluster.options.election_timeout());
+        self.until(time, |_| false);
+        let (after, count) = (cluster.objects().record(), cluster.objects().operations);
+        // A preferred server may have taken over, and a comparison of the states blocks a server.
+        if cluster.checker.newest_term() != term || cluster.options.compare_states {
+            return;
+        }
+        // Two checks, each with a replacement and a read of each server, and the regular reads.
+        let servers = cluster.running_members();
+        let max = 5 + servers.len() as u64 * (1 + time.as_secs() / READ_INTERVAL.as_secs()) + 2;
+        if count > operations + max {
+            self.violated(Invariant::Quiet, &format!("{} operations", count - operations));
+        }
+        if after.map(|record| record.end) <= before.map(|record| record.end) {
+            self.violated(Invariant::WitnessTruthful, "the end of the record does not move");
+        }
+        let all_know = |run: &Self| servers.iter().all(|&n| run.cluster.has_ready_witness(n));
+        if !self.until(time + 2 * READ_INTERVAL, all_know) {
+            self.violated(Invariant::ReportedResults, "a member does not report the witness");
+        }
+    }
+
+    /// Checks that the object of a removed witness gets a final record. Otherwise, it would elect
+    /// an old image of a disk.
+    fn check_final_record(&mut self) {
+        let is_final = |run: &Self| {
+            run.cluster.checker.membership().has_witness()
+                || run.cluster.objects().record().is_none_or(|record| record.server == 0)
+        };
+        let within = 4 * CHECK * self.cluster.options.election_timeout() + 2 * READ_INTERVAL;
+        if !self.until(within + self.cluster.options.max_start_time(), is_final) {
+            self.violated(Invariant::RecordKept, "a removed witness has no final record");
+        }
+    }
+
+    /// The witness has to vote in the old half of the joint configuration.
+    fn remove_failed(&mut self, failed: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        let (id, timeout) = (cluster.id(failed), cluster.options.election_timeout());
+        self.crash(failed, u64::MAX);
+        self.until(2 * timeout, |_| false);
+        self.cluster.operate(async move { cluster.remove_lost_member(id).await });
+        let has_left = |run: &Self| {
+            let members = run.cluster.checker.membership();
+            !members.is_joint() && members.member(id).is_none()
+        };
+        if !self.until(40 * timeout + self.cluster.options.max_start_time(), has_left) {
+            self.violated(Invariant::Progress, "a failed server cannot leave with the witness");
+        }
+    }
+
+    /// The server that has worked alone fails, and the other one returns first.
+    fn wait_for_failed(&mut self, leader: u64, follower: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        self.crash(follower, u64::MAX);
+        self.until(5 * timeout, |run| run.cluster.works_alone());
+        let alone = cluster.objects().record().filter(|record| record.is_open);
+        if alone.is_none_or(|record| record.server != cluster.id(leader).raft_id()) {
+            return;
+        }
+        self.crash(leader, u64::MAX);
+        cluster.start(follower);
+        let waits = Some(WitnessStatus::Waits { server: format!("n{leader}") });
+        let says_why = |run: &Self| {
+            run.cluster.raft(follower).is_some_and(|one| one.status().witness == waits)
+        };
+        if !self.until(10 * timeout + cluster.options.max_start_time(), says_why) {
+            self.violated(Invariant::ReportedResults, "the server does not say why it waits");
+        }
+        cluster.start(leader);
+    }
+}
+
+impl Cluster {
+    pub(super) fn works_alone(&self) -> bool {
+        self.objects().record().is_some_and(|record| record.is_open)
+    }
+
+    /// Returns the leader and the other voter, if no change is in progress and either may fail.
+    fn ready_pair(&self) -> Option<(u64, u64)> {
+        let leader = self.leader_of_ready_pair()?;
+        let members = self.checker.membership();
+        let follower = self.running_voters().into_iter().find(|n| *n != leader)?;
+        let knows = self.raft(follower)?.status().membership.index() == members.index();
+        let is_idle = self.objects().is_idle() && !self.has_pending_change();
+        (knows && is_idle && members.has_witness() && !is_changing(&members))
+            .then_some((leader, follower))
+    }
+
+    /// Returns whether the guide promises a witness for the present members.
+    fn may_have_witness(&self) -> bool {
+        let members = self.checker.membership();
+        let is_present =
+            |id| self.numbers(|state| state != State::Absent).iter().any(|&n| self.id(n) == id);
+        let supports = members.members().all(|member| member.version.kontiki >= VERSION);
+        members.voters().count() == 2
+            && members.voters().all(|voter| is_present(voter.id))
+            && members.vacant_place().is_none()
+            && supports
+            && (!members.is_version_held() || members.version().kontiki >= VERSION)
+            && !self.options.store_ignores_conditions
+    }
+}
+
+/// The time between two regular reads of each server.
+const READ_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer than the rest of the run.
+const LONG_MS: u64 = 1_000_000_000;

@@ -1,0 +1,102 @@
+//! Executes the faults of a pair.
+
+use std::sync::Arc;
+
+use kontiki::Change;
+
+use super::{CHECK, WitnessFault};
+use crate::plan::{Fault, Target};
+use crate::run::{Action, Run};
+
+impl Run {
+    pub(crate) fn witness_fault(&mut self, server: u64, fault: WitnessFault, ms: u64) {
+        let (cluster, now) = (Arc::clone(&self.cluster), self.now_ms());
+        let target = Target::Server(server);
+        match fault {
+            _ if !cluster.options.witness => return,
+            WitnessFault::Crash => self.fault(Fault::Crash { target, down_ms: ms }, now),
+            WitnessFault::CutLink => self.fault(Fault::Isolate { target, ms }, now),
+            WitnessFault::CutStore => drop(cluster.objects().cut.insert(server)),
+            WitnessFault::Isolate => {
+                self.witness_fault(server, WitnessFault::CutLink, ms);
+                self.witness_fault(server, WitnessFault::CutStore, ms);
+            }
+            // Without its object, a witness cannot help to remove a server that is lost.
+            WitnessFault::LoseObject if !self.has_loss() => cluster.objects().lose_newest(),
+            WitnessFault::Pause => self.fault(Fault::Pause { target, ms }, now),
+            WitnessFault::Promote => self.change_pair(Change::ReplaceWitness(cluster.id(server))),
+            WitnessFault::Remove => self.change_pair(Change::RemoveWitness),
+            WitnessFault::RestoreObject => self.without_other_faults(Self::restore_object),
+            WitnessFault::SlowStore => drop(cluster.objects().slow.insert(server)),
+            WitnessFault::Stall => self.fault(Fault::DiskStuck { server, ms }, now),
+            WitnessFault::StallAndCrash => {
+                self.schedule_at(now + ms, Action::Crash { server, back_ms: now + ms + 1 });
+                self.fault(Fault::DiskStuck { server, ms }, now);
+            }
+            WitnessFault::Transfer => self.fault(Fault::Transfer { via: server, to: server }, now),
+            WitnessFault::Unmount => drop(cluster.objects().unmounted.insert(server)),
+            WitnessFault::UnmountAboveCopy => {
+                self.without_other_faults(|run| run.unmount_above_copy(server, ms));
+            }
+            WitnessFault::LoseObject => {}
+        }
+        self.schedule_at(now + ms, Action::EndWitnessFault(server, fault));
+    }
+
+    pub(crate) fn end_witness_fault(&self, server: u64, fault: WitnessFault) {
+        match fault {
+            WitnessFault::CutStore => drop(self.cluster.objects().cut.remove(&server)),
+            WitnessFault::Remove => self.change_pair(Change::AddWitness),
+            WitnessFault::SlowStore => drop(self.cluster.objects().slow.remove(&server)),
+            WitnessFault::Unmount => drop(self.cluster.objects().unmounted.remove(&server)),
+            _ => {}
+        }
+    }
+
+    pub(super) fn change_pair(&self, change: Change) {
+        let cluster = Arc::clone(&self.cluster);
+        self.cluster.operate(async move { cluster.change_if_safe(change).await });
+    }
+
+    /// Replaces the object with an old copy while the leader works alone. The other server stays
+    /// off until the leader has had the time to notice it: the guide admits that a server which was
+    /// off accepts the copy.
+    fn restore_object(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        let Some((_, follower)) = self.wait_for_pair() else { return };
+        let (old, timeout) = (cluster.objects().content(), cluster.options.election_timeout());
+        self.crash(follower, u64::MAX);
+        if !self.until(5 * timeout, |run| run.cluster.works_alone()) {
+            return;
+        }
+        self.until(2 * timeout, |_| false);
+        cluster.checker.sometimes("an old copy replaced the object");
+        cluster.objects().restore_newest(old.clone());
+        let within = 2 * CHECK * timeout + cluster.options.max_start_time();
+        self.until(within, |run| run.cluster.objects().content() != old);
+        cluster.objects().is_restored = false;
+        cluster.check_record();
+    }
+
+    /// Restarts a server without its network and its share. Earlier releases have left the first
+    /// record below the mount point. The server must have seen the real object before.
+    fn unmount_above_copy(&mut self, n: u64, ms: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        let Some((leader, follower)) = self.wait_for_pair() else { return };
+        let timeout = cluster.options.election_timeout();
+        let is_ready = |run: &Self| run.cluster.has_ready_witness(n);
+        if ![leader, follower].contains(&n) || !self.until(CHECK * timeout, is_ready) {
+            return;
+        }
+        // The server stores the number of the record.
+        self.until(timeout, |_| false);
+        cluster.checker.sometimes("a server started above an old copy");
+        cluster.objects().copy_first_record(n);
+        let ms = ms + 5 * cluster.options.election_ms();
+        self.witness_fault(n, WitnessFault::Crash, 1);
+        self.witness_fault(n, WitnessFault::Unmount, ms);
+        self.witness_fault(n, WitnessFault::CutLink, ms);
+        self.until(std::time::Duration::from_millis(ms), |_| false);
+        cluster.objects().remove_copies();
+    }
+}

@@ -1,0 +1,26 @@
+//! Sequences of steps in the middle of a run, such as a procedure of an operator. The clients
+//! continue, and the plan is postponed for as long as a sequence takes.
+
+use super::{Action, Run};
+
+impl Run {
+    /// Ends all faults, runs `steps`, ends their faults, and continues with the plan. Does nothing
+    /// during another sequence.
+    pub(crate) fn without_other_faults(&mut self, steps: impl FnOnce(&mut Self)) {
+        if std::mem::replace(&mut self.is_in_scenario, true) {
+            return;
+        }
+        let began = self.now_ms();
+        let is_planned = |_: &_, action: &mut Action| matches!(action, Action::Fault(_));
+        let planned: Vec<_> = self.schedule.extract_if(.., is_planned).collect();
+        self.end_faults();
+        steps(self);
+        self.end_faults();
+        self.cluster.set_faulty(true);
+        let pause = self.now_ms() - began;
+        for ((at_ms, _), action) in planned {
+            self.schedule_at(at_ms + pause, action);
+        }
+        (self.end_ms, self.is_in_scenario) = (self.end_ms + pause, false);
+    }
+}
