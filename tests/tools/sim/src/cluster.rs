@@ -19,12 +19,14 @@ use kontiki::transport::Transport as _;
 use kontiki::{GroupId, Limits, Member, NodeId, Raft, RaftRole, Status, StopReason};
 use kontiki_transport_memory::{Faults, Network};
 
+pub(crate) use self::databases::Volume;
 pub(crate) use self::parts::Stores;
 use crate::application::Application;
 use crate::checker::Checker;
 use crate::database::Database;
 use crate::directory::{EACH_ID, address};
 use crate::failing_disk::DiskFailures;
+use crate::features::lost_disks::Losses;
 use crate::features::witness::Objects;
 use crate::groups::Groups;
 use crate::history::History;
@@ -55,6 +57,7 @@ pub(crate) struct Cluster {
     pub(crate) callers: AtomicU64,
     /// The other groups of the servers, if each server has many.
     pub(crate) groups: Groups,
+    losses: Mutex<Losses>,
     /// The store of the witness.
     objects: Mutex<Objects>,
     network: Option<Network>,
@@ -85,6 +88,8 @@ struct Server {
     database: Arc<Mutex<Database>>,
     /// A fault has changed the database since the last start.
     has_changed_database: bool,
+    /// Another id may have replaced the database while the data directory was hidden.
+    has_shared_database: bool,
     has_damaged_mark: bool,
     log: MemoryLogStore,
     snapshots: MemorySnapshotStore,
@@ -94,6 +99,7 @@ struct Server {
     disk_failed: bool,
     /// `true` while the disk has little or no space.
     disk_is_full: bool,
+    disturbed_directories: Vec<Arc<SimFiles>>,
 }
 
 /// The state of a server.
@@ -148,6 +154,7 @@ impl Cluster {
             risky_changes: AtomicU64::new(0),
             callers: AtomicU64::new(0),
             groups: Groups::default(),
+            losses: Mutex::default(),
             objects: Mutex::new(Objects::new(&options)),
             network: None,
             servers: Mutex::new(servers),
@@ -286,6 +293,7 @@ impl Cluster {
             let Server { lost_ids, moves, release, .. } = *server;
             let (wipes, address) = (server.wipes + 1, server.address.clone());
             let new = Server { lost_ids, address, wipes, moves, release, ..Server::new(n) };
+            let new = Server { id: server.id, ..new };
             std::mem::replace(server, Server { state: State::Down, ..new })
         });
         drop(old);
@@ -294,11 +302,43 @@ impl Cluster {
 
     /// Records that the directory of a server that is down no longer contains its last id.
     pub(crate) fn forget_id(&self, n: u64) {
+        if self.options.lost_disks.is_some() {
+            self.checker.place_claimed(self.id(n));
+        }
+        self.release_old_data(n);
         self.with(n, |server| {
             (server.lost_ids, server.has_other_directory) = (server.lost_ids + 1, false);
             server.id = NodeId::from(n + EACH_ID * server.lost_ids);
         });
         self.groups.wiped(n);
+    }
+
+    /// Records that the data directory of a machine may contain another id at its next start.
+    pub(crate) fn change_directory(&self, n: u64) {
+        self.release_old_data(n);
+        self.with(n, |server| server.has_other_directory = true);
+    }
+
+    /// Returns whether the program of a machine is opening or moving its data directory. The
+    /// library does not notice a mount in these few milliseconds.
+    pub(crate) fn uses_path(&self, n: u64) -> bool {
+        self.with(n, |server| {
+            server.state == State::Up && (server.raft.is_none() || server.has_other_directory)
+        })
+    }
+
+    /// Returns whether some machine would start with this id and its data.
+    pub(crate) fn has_data_of(&self, id: NodeId) -> bool {
+        let has_it = |one: &Server| !one.has_other_directory && !one.has_changed_database;
+        self.lock().values().any(|server| server.id == id && has_it(server))
+    }
+
+    /// Exchanges the addresses of two servers that are down.
+    pub(crate) fn exchange_addresses(&self, a: u64, b: u64) {
+        for (n, address) in [(a, self.address(b)), (b, self.address(a))] {
+            self.links.directory.set_address(n, &address);
+            self.with(n, |server| (server.address, server.moves) = (address, server.moves + 1));
+        }
     }
 
     /// Records that the shutdown of a server is requested.
@@ -430,6 +470,15 @@ impl Cluster {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the network of whole messages, unless the servers use connections.
+    pub(crate) fn network(&self) -> Option<&Network> {
+        self.network.as_ref()
+    }
+
+    pub(crate) fn losses(&self) -> MutexGuard<'_, Losses> {
+        self.losses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn objects(&self) -> MutexGuard<'_, Objects> {
         self.objects.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -459,6 +508,7 @@ impl Server {
             stored: Arc::default(),
             database: Arc::default(),
             has_changed_database: false,
+            has_shared_database: false,
             has_damaged_mark: false,
             log: MemoryLogStore::new(),
             snapshots: MemorySnapshotStore::new(),
@@ -466,6 +516,7 @@ impl Server {
             disk_failures: Arc::default(),
             disk_failed: false,
             disk_is_full: false,
+            disturbed_directories: Vec::new(),
         }
     }
 }

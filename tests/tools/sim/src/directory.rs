@@ -29,6 +29,11 @@ impl Directory {
         is_new
     }
 
+    /// Records that a machine has taken the address of another one.
+    pub(crate) fn set_address(&self, n: u64, address: &str) {
+        self.lock().machines.insert(address.to_owned(), n);
+    }
+
     /// Returns the number of the machine with this address.
     pub(crate) fn machine_at(&self, address: &str) -> Option<u64> {
         let known = self.lock().machines.get(address).copied();

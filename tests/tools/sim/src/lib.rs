@@ -22,7 +22,6 @@
 //
 // `Options::for_groups` selects another kind of run: each server is a `Host` with ten groups. All
 // invariants apply to each group, and to the cluster that the servers form.
-// The runs of `lost_disks` have their own servers and checks.
 
 #![forbid(unsafe_code)]
 
@@ -50,7 +49,6 @@ pub mod kit;
 mod leases;
 pub mod linearizable;
 mod log;
-mod lost_disks;
 mod machine;
 mod operator;
 mod options;
@@ -83,8 +81,8 @@ pub use self::simulation::{Simulation, SimulationError, Summary};
 #[doc(hidden)]
 pub use self::{
     database::DatabaseFault,
+    features::lost_disks::{Disturbance, Loss, LossLimit, LossStep},
     features::witness::WitnessFault,
-    lost_disks::{Disturbance, Loss, LossLimit, LossStep},
     options::{DiskKind, Kind, NetworkKind, Options},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},

@@ -320,8 +320,8 @@ impl Cluster {
     /// Returns whether the voters with complete data would still be a quorum with one voter fewer.
     fn can_spare_a_voter(&self) -> bool {
         let membership = self.checker.membership();
-        let lost = |id| !self.is_present(id) || self.checker.is_damaged(id);
-        let lost = membership.voters().filter(|voter| lost(voter.id)).count();
+        let lost = self.lost_members();
+        let lost = membership.voters().filter(|voter| lost.contains(&voter.id)).count();
         let rest = membership.voters().count().saturating_sub(1);
         if self.options.bytes_per_second > 0 && rest < 2 {
             // A single voter would accept more commands than its slow links can send to learners.

@@ -9,10 +9,10 @@ use kontiki::runtime::sim::Link;
 use kontiki::{Config, JoinPolicy, Limits, SessionLimits};
 use serde::{Deserialize, Serialize};
 
+use crate::features::lost_disks::LossLimit;
 use crate::features::witness;
 pub use crate::kinds::Kind;
 use crate::kinds::are_compatible;
-use crate::lost_disks::LossLimit;
 use crate::pairs::Pair;
 use crate::random::{Stream, log_uniform, stream};
 use crate::releases::NEWEST_RELEASE;
@@ -35,6 +35,8 @@ pub struct Options {
     pub spares: u64,
     /// The number of groups, if each server has many. 0 in runs with a single group.
     pub groups: u64,
+    /// `true` if every other group has only two replicas.
+    pub has_small_groups: bool,
     /// `true` if the servers find each other with a list of addresses, and the library chooses
     /// their ids. Otherwise, their ids are fixed, and they call `bootstrap` or `join`.
     pub has_list: bool,
@@ -166,7 +168,7 @@ pub struct Options {
     pub is_overloaded: bool,
     /// `true` if the run ends as soon as the healed cluster serves and agrees.
     pub is_short: bool,
-    /// Set if servers lose their disks, and no operator helps. Such a run has no other faults.
+    /// Set if servers that lose their disks take their places back without an operator.
     pub lost_disks: Option<LossLimit>,
     /// `true` if there are two voters and a witness.
     pub witness: bool,
@@ -187,6 +189,7 @@ impl Default for Options {
             voters: 3,
             spares: 0,
             groups: 0,
+            has_small_groups: false,
             has_list: false,
             clients: 4,
             keys: 4,
@@ -618,8 +621,9 @@ impl Options {
             config.max_trailing_bytes = 200 * self.trailing;
             config.max_log_bytes = Config::default().max_log_bytes;
         }
-        // An operator replaces servers that have lost their data.
-        config.replace_lost_after = Duration::ZERO;
+        // Otherwise, an operator replaces the servers that have lost their data.
+        config.replace_lost_after =
+            self.lost_disks.map_or(Duration::ZERO, |_| self.replace_lost_after());
         config.check_witness_every = witness::CHECK * self.election_timeout();
         config.lease_reads = self.lease_reads;
         config.exactly_once = self.sessions.is_some();

@@ -6,10 +6,10 @@ use kontiki::transport::RaftKind;
 use serde::{Deserialize, Serialize};
 
 use crate::database::DatabaseFault;
+use crate::features::lost_disks::{Disturbance, Loss, LossStep};
 use crate::features::plugins;
 use crate::features::witness::WitnessFault;
 use crate::groups::draw_operations;
-use crate::lost_disks::{Disturbance, Loss, LossStep, draw_losses};
 use crate::options::{Kind, NetworkKind, Options};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
@@ -259,9 +259,6 @@ impl Plan {
     /// Draws the faults of a run.
     #[must_use]
     pub fn from_options(options: &Options) -> Self {
-        if options.lost_disks.is_some() {
-            return Self { faults: draw_losses(options) };
-        }
         let mut faults = draw_faults(options);
         faults.extend(draw_operations(options));
         faults.extend(draw_rare_disk_faults(options));

@@ -1,7 +1,7 @@
 //! Executes a run: starts a cluster, injects faults while clients work, ends all faults, and checks
 //! that the cluster recovers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -19,11 +19,11 @@ use crate::features::witness::{STORE, WitnessFault};
 use crate::features::{Plugin, plugins};
 use crate::history::History;
 use crate::kit::Workload;
-use crate::lost_disks;
 use crate::options::{DiskKind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
 use crate::random::{Stream, stream};
 
+mod budget;
 mod databases;
 mod end;
 mod faults;
@@ -35,6 +35,8 @@ mod old_images;
 mod recovered;
 mod scenario;
 mod trials;
+
+pub(crate) use self::faults::spawn;
 
 /// The result of a run.
 #[derive(Clone, Debug, Serialize)]
@@ -54,40 +56,16 @@ pub struct Report {
     pub sometimes: BTreeMap<&'static str, u64>,
 }
 
-impl Report {
-    /// Returns the report of a run with its own checks, in which each situation counts once.
-    pub(crate) fn of_short_run(
-        options: &Options,
-        sim: &kontiki::runtime::sim::Sim,
-        checker: &crate::checker::Checker,
-    ) -> Self {
-        Self {
-            seed: options.seed,
-            violation: checker.violation(),
-            trace: sim.trace_hash(),
-            virtual_time: sim.elapsed(),
-            counts: checker.counts(),
-            sometimes: checker.all_sometimes().into_keys().map(|name| (name, 1)).collect(),
-        }
-    }
-}
-
 /// Runs a plan.
 #[must_use]
 pub fn run(options: &Options, plan: &Plan) -> Report {
-    match options.lost_disks {
-        Some(_) => lost_disks::run(options, plan, false).0,
-        None => run_workload(options, plan, None),
-    }
+    run_workload(options, plan, None)
 }
 
 /// Runs a plan and also returns its trace: the actions of clients, operators, faults and servers,
 /// up to the violation if there is one. Each line begins with the virtual time in seconds.
 #[must_use]
 pub fn run_traced(options: &Options, plan: &Plan) -> (Report, Vec<String>) {
-    if options.lost_disks.is_some() {
-        return lost_disks::run(options, plan, true);
-    }
     let cluster = Cluster::new(options.clone(), None);
     cluster.checker.keep_trace();
     let report = run_cluster(&cluster, plan);
@@ -164,7 +142,7 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
     report
 }
 
-pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
 }
@@ -182,8 +160,6 @@ pub(crate) struct Run {
     count: u64,
     /// The time for which each server stays down after its process has ended, in milliseconds.
     outages: BTreeMap<u64, u64>,
-    /// Servers that have lost their data and have not returned yet.
-    lost: BTreeSet<u64>,
     /// A server that has moved to another address.
     moving: Option<(NodeId, String)>,
     /// Data that was read while a server was down, and the number of the server.
@@ -230,7 +206,6 @@ impl Run {
             schedule: BTreeMap::new(),
             count: 0,
             outages: BTreeMap::new(),
-            lost: BTreeSet::new(),
             moving: None,
             stopped: None,
             stop: Arc::default(),
@@ -286,6 +261,7 @@ impl Run {
         }
         match options.groups {
             _ if self.has_violation() => {}
+            _ if self.may_exceed_budget() => self.finish_with_hidden_disks(),
             0 if self.is_brief => self.finish_briefly(),
             0 if options.is_short => self.finish_short_run(),
             0 => self.finish(),
@@ -348,11 +324,19 @@ impl Run {
         self.schedule_at(self.now_ms() + down, Action::Start(n));
     }
 
-    /// Replaces a server that has lost its data with one that has a new id.
+    /// Erases a server that is down. It returns with a new id.
     fn replace(&mut self, n: u64) {
+        self.replace_after(n, 0);
+    }
+
+    /// Like [`replace`](Self::replace), but a server that needs no operator is off for a while.
+    pub(crate) fn replace_after(&mut self, n: u64, off_ms: u64) {
         let old = self.cluster.id(n);
         self.cluster.wipe(n);
-        self.lost.insert(n);
+        if self.cluster.replaces_lost_servers() {
+            return self.schedule_at(self.now_ms() + off_ms, Action::Start(n));
+        }
+        self.cluster.note_operator();
         self.cluster.operate(Arc::clone(&self.cluster).replace_lost_server(n, old));
     }
 

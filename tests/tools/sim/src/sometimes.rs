@@ -3,7 +3,7 @@
 
 use kontiki::Limits;
 
-use crate::lost_disks::LossLimit;
+use crate::features::lost_disks::LossLimit;
 use crate::options::{DiskKind, Kind, NetworkKind, Options};
 
 /// A situation that occurs in some runs.
@@ -325,7 +325,7 @@ const OF_LOST_DISKS: [Sometimes; 17] = [
     one("a server crashed while its place was vacant", Load),
     one("a server noticed that its directory was replaced", Load),
     one("a server started with an empty directory", Load),
-    one("a server without data took the place of a voter", Load),
+    one("a server without data took the place of a member", Load),
     one("a stranger had the address of a voter that was cut off", Load),
     one("a stranger had the address of a voter that was off", Load),
     one("an operator set a target while a disk was lost", Load),

@@ -253,6 +253,12 @@ impl State {
         self.backups.range(position.index..).any(|(_, &last)| last < position.index)
     }
 
+    /// Returns the highest position that was applied, with its term.
+    pub(super) fn last_command(&self) -> LogId {
+        let last = self.applied.last_key_value();
+        last.map(|(&index, one)| LogId { term: one.term, index }).unwrap_or_default()
+    }
+
     /// Returns the highest position that was applied.
     pub(super) fn committed(&self) -> u64 {
         self.applied.last_key_value().map_or(0, |(&index, _)| index)

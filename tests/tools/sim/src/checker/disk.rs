@@ -149,6 +149,7 @@ impl Checker {
     pub(crate) fn write_begun(&self, id: NodeId, batch: &WriteBatch) {
         let mut state = self.lock();
         state.note(|| format!("server {id} begins to write {}", describe(batch)));
+        state.check_cluster(id, batch);
         state.check_hard_state(id, batch);
         state.check_pending_changes(id, batch);
         state.follow_batches(batch);

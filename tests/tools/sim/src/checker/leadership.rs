@@ -70,6 +70,7 @@ impl Checker {
         let mut state = self.lock();
         let (at, max_gap) = (state.sim.elapsed(), state.election_timeout / 2);
         state.silences.ended(to, from, at);
+        state.follow_series(from, to);
         let new = Contact { term: summary.term, since: at, last: at };
         let contact = state.leadership.contacts.entry((to, from)).or_insert(new);
         let goes_on = contact.term == new.term && at.saturating_sub(contact.last) <= max_gap;
@@ -157,6 +158,7 @@ impl State {
     pub(super) fn forget_contacts(&mut self, id: NodeId) {
         self.disturbed();
         self.forget_traffic(id);
+        self.places.forget_messages_to(id);
         let now = self.sim.elapsed();
         let Leadership { contacts, leaders, paused, resumed, .. } = &mut self.leadership;
         contacts.retain(|(to, from), _| *to != id && *from != id);

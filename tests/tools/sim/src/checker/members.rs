@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use kontiki::storage::StorageError;
 use kontiki::{LogId, Membership, NodeId, RaftRole, Status, StopReason, Version};
 
 use super::disk::Disk;
@@ -363,6 +364,12 @@ impl State {
         let text = fatal.to_string();
         let excused = match fatal {
             StopReason::Shutdown => true,
+            StopReason::Storage(StorageError::Replaced { .. }) => {
+                self.sometimes("a server noticed that its directory was replaced");
+                return self.check(Invariant::NoPanic, self.places.replaced.contains(&id), || {
+                    format!("server {id} stopped, although it has the same directory")
+                });
+            }
             // The log still has all entries.
             StopReason::Storage(_) if SNAPSHOT_FAILURES.iter().any(|what| text.contains(what)) => {
                 false

@@ -19,6 +19,7 @@ mod disk;
 mod leadership;
 mod marks;
 mod members;
+mod places;
 mod positions;
 mod quorum;
 mod reports;
@@ -35,6 +36,7 @@ use self::commands::{AppliedCommand, CommandState};
 pub(crate) use self::commands::{CommandResult, command_name};
 use self::disk::Disk;
 use self::leadership::Leadership;
+use self::places::Places;
 use self::quorum::FirstApply;
 pub(crate) use self::quorum::is_quorum;
 use self::reports::Reports;
@@ -203,6 +205,7 @@ pub(crate) struct State {
     shares: Shares,
     time: Time,
     open_records: OpenRecords,
+    places: Places,
     violation: Option<Violation>,
     /// The readable trace, if it was requested.
     trace: Option<Vec<String>>,
@@ -317,6 +320,7 @@ impl Checker {
             shares: Shares::default(),
             time: Time::new(options),
             open_records: OpenRecords::new(),
+            places: Places::new(options),
             violation: None,
             trace: None,
             sometimes: BTreeMap::new(),
@@ -381,6 +385,9 @@ impl Checker {
 
 impl State {
     pub(crate) fn violated(&mut self, invariant: Invariant, what: String) {
+        if !self.places.applies(invariant) {
+            return;
+        }
         let at = self.sim.elapsed();
         let what = short_ids(&what);
         self.sim.record(&format!("violated {invariant:?}: {what}"));

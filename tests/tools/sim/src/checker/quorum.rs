@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kontiki::{LogId, Member, Membership, NodeId};
 
-use super::{Invariant, State};
+use super::{Checker, Invariant, State};
 
 /// The first application of an entry, and the servers that had it on disk at that time.
 #[derive(Clone, Debug)]
@@ -12,6 +12,26 @@ pub(super) struct FirstApply {
     by: NodeId,
     at: LogId,
     holders: BTreeSet<NodeId>,
+}
+
+impl Checker {
+    /// Returns whether the other voters can elect a leader, which then has all committed entries.
+    /// The lost servers return with new ids, so no vote is repeated.
+    pub(crate) fn keeps_quorum_without(&self, lost: &[NodeId]) -> bool {
+        let has_change = self.has_uncommitted_change();
+        let state = self.lock();
+        let Some((&changed_at, members)) = state.memberships.last_key_value() else { return false };
+        // A voter with an older membership might wait for the vote of a lost server.
+        let knows = |id| state.disks.get(&id).is_some_and(|disk| disk.commit >= changed_at);
+        let target = members.target();
+        let stays = |voter: &Member| target.voters().any(|one| one.id == voter.id);
+        !has_change
+            && !members.is_joint()
+            && members
+                .voters()
+                .all(|voter| stays(voter) && (lost.contains(&voter.id) || knows(voter.id)))
+            && is_quorum(members, |id| !lost.contains(&id))
+    }
 }
 
 impl State {

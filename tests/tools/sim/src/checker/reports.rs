@@ -66,6 +66,11 @@ impl Checker {
         self.requested([Effect::Added(id), Effect::Promoted(id)].into(), None);
     }
 
+    /// Records that an empty server may take the place of this one.
+    pub(crate) fn place_claimed(&self, old: NodeId) {
+        self.requested([Effect::Removed(old)].into(), None);
+    }
+
     /// Records that a server was informed that it has joined.
     pub(crate) fn join_reported(&self, id: NodeId) {
         let mut state = self.lock();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki::{LogId, Member, Membership, NodeId};
+use kontiki::{Member, Membership, NodeId};
 
 use super::{Checker, Invariant, State};
 use crate::features::witness::Record;
@@ -31,9 +31,7 @@ impl Checker {
             !members.is_joint() || members.outgoing_voters().any(|voter| voter.id == *id)
         };
         let voters: Vec<NodeId> = members.voters().map(|voter| voter.id).filter(in_both).collect();
-        let committed = state.applied.last_key_value();
-        let committed = committed.map(|(&index, one)| LogId { term: one.term, index });
-        let committed = state.entry_id(committed.unwrap_or_default());
+        let committed = state.entry_id(state.last_command());
         for id in voters.into_iter().filter(|id| !state.damaged.contains(id)).collect::<Vec<_>>() {
             let Some(disk) = state.disks.get(&id) else { continue };
             let (is_own, term) = (record.server == id.raft_id(), disk.term);

@@ -7,8 +7,15 @@ use kontiki::runtime::Runtime as _;
 
 use super::Cluster;
 use crate::database::{Database, DatabaseFault};
-use crate::machine::{Durable, Registers};
+use crate::machine::{Durable, Registers, Stored};
 use crate::random::{Stream, stream};
+
+/// The durable state of a machine, which is lost or hidden together with its data directory.
+#[derive(Default)]
+pub(crate) struct Volume {
+    stored: Arc<Mutex<Stored>>,
+    database: Arc<Mutex<Database>>,
+}
 
 impl Cluster {
     /// Returns the stored state with which a server starts, if the state machines are durable.
@@ -69,16 +76,17 @@ impl Cluster {
         database.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns whether the last loss is repaired: its server has started, and all voters know that
-    /// it votes again. Otherwise, one of them might need the vote of the next lost server.
-    pub(crate) fn can_lose_database(&self) -> bool {
-        let membership = self.checker.membership();
-        let is_known = |n| {
-            let status = self.raft(n).map(|raft| raft.status());
-            let is_current = status.is_some_and(|one| one.membership.index() >= membership.index());
-            is_current || membership.member(self.id(n)).is_none()
-        };
-        let is_changed = self.lock().values().any(|server| server.has_changed_database);
-        !is_changed && self.options.servers().all(is_known)
+    /// Gives a machine another durable state, and returns the previous one. A running server
+    /// continues with the previous one.
+    pub(crate) fn replace_volume(&self, n: u64, volume: Volume) -> Volume {
+        self.with(n, |server| Volume {
+            stored: std::mem::replace(&mut server.stored, volume.stored),
+            database: std::mem::replace(&mut server.database, volume.database),
+        })
+    }
+
+    /// Records that two data directories of a machine have used its database.
+    pub(crate) fn share_database(&self, n: u64) {
+        self.with(n, |server| server.has_shared_database = true);
     }
 }

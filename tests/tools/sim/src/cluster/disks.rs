@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use kontiki::runtime::sim::SimFiles;
+
 use super::Cluster;
 use crate::failing_disk::DiskFailures;
 use crate::options::DiskKind;
@@ -10,14 +12,14 @@ use crate::options::DiskKind;
 impl Cluster {
     pub(crate) fn set_slowness(&self, n: u64, times: u32) {
         self.with(n, |server| server.disk_speed.times.store(times, Ordering::Relaxed));
-        let files = self.directories(n, &self.sim.process(n));
+        let files = self.disturbed_directories(n, times > 1);
         files.iter().for_each(|files| files.set_slowness(times));
     }
 
     /// Stalls the disk of a server, or resumes it.
     pub(crate) fn set_disk_stalled(&self, n: u64, stalled: bool) {
         self.with(n, |server| server.disk_speed.stalled.store(stalled, Ordering::Relaxed));
-        let files = self.directories(n, &self.sim.process(n));
+        let files = self.disturbed_directories(n, stalled);
         files.iter().for_each(|files| files.set_stalled(stalled));
     }
 
@@ -48,7 +50,7 @@ impl Cluster {
     /// Makes the disk of a server full, or frees its space.
     pub(crate) fn set_full(&self, n: u64, full: bool) {
         self.with(n, |server| server.disk_is_full = full);
-        let files = self.directories(n, &self.sim.process(n));
+        let files = self.disturbed_directories(n, full);
         files.iter().for_each(|files| files.set_max_bytes(full.then_some(0)));
     }
 
@@ -74,5 +76,16 @@ impl Cluster {
 
     pub(crate) fn disk_failed(&self, n: u64) -> bool {
         self.with(n, |server| server.disk_failed)
+    }
+
+    /// Returns the directories on which a fault begins, or all on which one has ever begun. A fault
+    /// must also end for a directory that was moved in the meantime.
+    fn disturbed_directories(&self, n: u64, begins: bool) -> Vec<Arc<SimFiles>> {
+        if !begins {
+            return self.with(n, |server| server.disturbed_directories.clone());
+        }
+        let visible = self.directories(n, &self.sim.process(n));
+        self.with(n, |server| server.disturbed_directories.extend(visible.clone()));
+        visible.into()
     }
 }

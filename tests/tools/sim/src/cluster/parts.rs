@@ -12,6 +12,7 @@ use kontiki::{Parts, StateMachine};
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
 use super::Cluster;
+use crate::features::lost_disks::Detour;
 use crate::leases::Leases;
 use crate::log::WatchedLog;
 use crate::machine::{Durable, Watch, WatchedMachine};
@@ -112,12 +113,25 @@ impl Cluster {
     }
 
     pub(crate) async fn transport(
-        &self,
+        self: &Arc<Self>,
         n: u64,
         process: &Arc<SimProcess>,
     ) -> Result<Arc<dyn Transport>, StorageError> {
+        let inner = self.bind(&self.address(n), process).await?;
+        Ok(match self.options.lost_disks.is_some() && self.network.is_some() {
+            true => Arc::new(Detour { inner, machine: n, cluster: Arc::downgrade(self) }),
+            false => inner,
+        })
+    }
+
+    /// Opens a transport at an address.
+    pub(crate) async fn bind(
+        &self,
+        address: &str,
+        process: &Arc<SimProcess>,
+    ) -> Result<Arc<dyn Transport>, StorageError> {
         if let Some(network) = &self.network {
-            return Ok(network.endpoint(self.address(n)));
+            return Ok(network.endpoint(address));
         }
         let (runtime, net) = (process.clone(), process.clone());
         let mut config = TcpConfig::default();
@@ -132,7 +146,7 @@ impl Cluster {
             config.max_unidentified_connections = spare;
             config.max_outgoing_connections = self.options.servers().count() + spare;
         }
-        let bound = TcpTransport::bind(runtime, net, &self.address(n), config).await;
+        let bound = TcpTransport::bind(runtime, net, address, config).await;
         Ok(bound.map_err(StorageError::io("binding"))?)
     }
 }

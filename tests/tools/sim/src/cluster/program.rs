@@ -44,6 +44,9 @@ impl Cluster {
             // If this fails because the node has stopped, its status contains the reason.
             let _ = raft.bootstrap(all, "sim").await;
         }
+        if self.options.lost_disks.is_some() {
+            self.watch_removals(n, &raft);
+        }
         self.call_after_start(n, &raft);
         let (mut watch, mut status) = (raft.watch(), raft.status());
         while status.stop_reason.is_none() && !self.must_join_again(&status) {
@@ -121,6 +124,7 @@ impl Cluster {
         if self.with(n, |server| std::mem::replace(&mut server.id, id)) != id {
             self.checker.started(id);
         }
+        self.note_start(n, id);
         if self.links.directory.add_id(n, id) {
             self.checker.join_requested(id);
         }
@@ -174,7 +178,7 @@ impl Cluster {
             return;
         }
         self.checker.sometimes("a server with an old disk joined again");
-        self.with(n, |server| server.has_other_directory = true);
+        self.change_directory(n);
         if let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await
             && !self.disk_failed(n)
         {
@@ -211,6 +215,10 @@ impl Cluster {
             if self.with(n, |server| server.has_changed_database) {
                 self.checker.sometimes("a server did not start with a wrong database");
                 return self.with(n, |server| server.state = State::Lost);
+            }
+            if self.with(n, |server| server.has_shared_database) {
+                // The supervisor repeats the start until another server reports the removal.
+                return self.with(n, |server| server.state = State::Stopped);
             }
             if !self.checker.is_damaged(id) {
                 let what = format!("server {id} cannot start: {error}");

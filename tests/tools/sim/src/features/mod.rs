@@ -1,6 +1,7 @@
 //! The features of the library. Each one is an option of a run, and adds its faults and its checks
 //! to those that all runs have.
 
+pub(crate) mod lost_disks;
 pub(crate) mod witness;
 
 use crate::options::Options;
@@ -20,5 +21,8 @@ pub(crate) struct Plugin {
 
 /// Returns the features of a run.
 pub(crate) fn plugins(options: &Options) -> Vec<&'static Plugin> {
-    [&witness::PLUGIN].into_iter().filter(|plugin| (plugin.is_on)(options)).collect()
+    [&lost_disks::PLUGIN, &witness::PLUGIN]
+        .into_iter()
+        .filter(|plugin| (plugin.is_on)(options))
+        .collect()
 }

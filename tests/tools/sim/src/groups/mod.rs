@@ -63,7 +63,7 @@ impl Group {
         GroupId(self.number)
     }
 
-    fn is_ending(&self) -> bool {
+    pub(crate) fn is_ending(&self) -> bool {
         self.is_ending.load(Ordering::Relaxed)
     }
 }
@@ -167,21 +167,6 @@ impl Groups {
             let reason = raft.status().stop_reason;
             reason.is_some_and(|reason| reason != StopReason::Shutdown)
         })
-    }
-
-    /// Returns whether one member of each group may lose its data: there are at least three, and
-    /// all of them have it.
-    pub(crate) fn are_complete(&self) -> bool {
-        self.all().into_iter().filter(|group| !group.is_ending()).all(
-            |Group { cluster, .. }| {
-                let members = cluster.checker.membership();
-                let has_data =
-                    |id| cluster.numbers(|_| true).into_iter().any(|n| cluster.id(n) == id);
-                !members.is_joint()
-                    && members.voters().count() > 2
-                    && members.voters().all(|voter| has_data(voter.id))
-            },
-        )
     }
 
     fn drop_host(&self, n: u64) {

@@ -41,6 +41,7 @@ impl Cluster {
             let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
             let name = creation.to_string();
             let kind = Kind::state_machine(name, |_, _| Box::new(Registers::default()))
+                .replicas(if self.options.has_small_groups && creation % 2 == 1 { 2 } else { 3 })
                 .configure(move |config| config.snapshot_after_entries = snapshot_after)
                 .wrap_parts(move |parts| cluster.watch_replica(n, &runtime, creation, parts));
             builder = builder.kind(kind);

@@ -8,7 +8,7 @@ use crate::database::DatabaseFault;
 impl Run {
     pub(super) fn database_fault(&mut self, n: u64, fault: DatabaseFault, now: u64) {
         let cluster = Arc::clone(&self.cluster);
-        if !cluster.options.database || !self.can_lose_data(n) {
+        if !cluster.options.database || !self.can_lose(&[n]) {
             return;
         }
         cluster.kill(n);

@@ -134,7 +134,11 @@ impl Run {
     }
 
     /// Waits for a condition, up to ten times as long if the servers store or apply entries.
-    fn until_progress_ends(&mut self, within: Duration, condition: impl Fn(&Self) -> bool) -> bool {
+    pub(crate) fn until_progress_ends(
+        &mut self,
+        within: Duration,
+        condition: impl Fn(&Self) -> bool,
+    ) -> bool {
         let mut progress = self.progress();
         for _ in 0..10 {
             if self.until(within, &condition) {

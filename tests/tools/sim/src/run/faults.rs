@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kontiki::runtime::Runtime as _;
-use kontiki::{Change, Role};
+use kontiki::Change;
 
 use super::{Action, Run};
 use crate::cluster::{Cluster, State};
@@ -95,7 +95,9 @@ impl Run {
             | Fault::SyncFails { .. }
             | Fault::Wipe { .. } => self.disk_fault(&fault, now),
             Fault::Database { server, fault } => self.database_fault(server, fault, now),
-            Fault::Loss { .. } => {}
+            Fault::Loss { server, loss, step, disturbance } => {
+                self.loss(server, loss, step, disturbance);
+            }
             Fault::Witness { server, fault, for_ms } => self.witness_fault(server, fault, for_ms),
             Fault::Upgrade { server, release } => {
                 self.cluster.set_release(server, release);
@@ -328,7 +330,7 @@ impl Run {
                 self.outages.insert(server, down_ms);
                 cluster.fail_sync(server);
             }
-            Fault::Wipe { server } if self.can_lose_data(server) => {
+            Fault::Wipe { server } if self.can_lose(&[server]) => {
                 cluster.kill(server);
                 self.replace(server);
             }
@@ -344,7 +346,7 @@ impl Run {
         else {
             return;
         };
-        if !self.can_lose_data(server) {
+        if !self.can_lose(&[server]) {
             return;
         }
         let cluster = Arc::clone(&self.cluster);
@@ -367,7 +369,6 @@ impl Run {
             cluster.checker.sometimes(what);
             cluster.note_disk_failure(server);
             cluster.checker.damaged(cluster.id(server));
-            self.lost.insert(server);
         }
         self.schedule_at(now + 100, Action::Start(server));
     }
@@ -404,37 +405,6 @@ impl Run {
             }
             _ => {}
         }
-    }
-
-    /// Returns whether the cluster survives if this server loses its data. The fault model excludes
-    /// that a quorum loses its data.
-    pub(crate) fn can_lose_data(&mut self, n: u64) -> bool {
-        let cluster = Arc::clone(&self.cluster);
-        let membership = cluster.checker.membership();
-        let known = matches!(cluster.state(n), State::Up | State::Down) && !self.is_moving();
-        let settled = cluster.risky_changes.load(Ordering::Relaxed) == 0 && !membership.is_joint();
-        known
-            && settled
-            && !self.has_loss()
-            && (!cluster.options.database || cluster.can_lose_database())
-            && membership.voters().count() >= 3
-            && cluster.groups.are_complete()
-    }
-
-    /// Returns whether a server has lost its data, and has not returned yet.
-    pub(crate) fn has_loss(&mut self) -> bool {
-        let cluster = Arc::clone(&self.cluster);
-        let membership = cluster.checker.membership();
-        // A server that has returned as a voter does not count as lost, unless its damage may
-        // appear later.
-        self.lost.retain(|&n| {
-            if cluster.checker.is_damaged(cluster.id(n)) {
-                return true;
-            }
-            let back = membership.member(cluster.id(n));
-            back.is_none_or(|member| member.role != Role::Voter) || cluster.state(n) != State::Up
-        });
-        !self.lost.is_empty()
     }
 
     fn operation(&mut self, fault: &Fault) {
@@ -518,7 +488,7 @@ impl Run {
     fn relocate(&mut self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
         let membership = cluster.checker.membership();
-        let settled = self.lost.is_empty() && !membership.is_joint();
+        let settled = !self.has_loss() && !membership.is_joint();
         let up = cluster.state(n) == State::Up && membership.member(cluster.id(n)).is_some();
         if !settled || !up || membership.voters().count() < 4 {
             return;
@@ -531,14 +501,10 @@ impl Run {
     }
 
     /// Returns whether a server has moved to an address that the others do not know yet.
-    fn is_moving(&mut self) -> bool {
+    pub(crate) fn is_moving(&self) -> bool {
         let Some((id, address)) = &self.moving else { return false };
         let membership = self.cluster.checker.membership();
-        let known = membership.member(*id).is_none_or(|member| member.address == *address);
-        if known {
-            self.moving = None;
-        }
-        !known
+        membership.member(*id).is_some_and(|member| member.address != *address)
     }
 
     /// Starts a server with an empty disk. Returns `false` if it is a member.

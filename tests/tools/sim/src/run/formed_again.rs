@@ -116,7 +116,7 @@ impl Cluster {
 
     /// Starts a server without the wrappers that report to the checker.
     pub(super) async fn start_unwatched(
-        &self,
+        self: &Arc<Self>,
         n: u64,
         stores: Stores,
         state_machine: Box<dyn StateMachine>,

@@ -35,8 +35,16 @@ impl Run {
     pub(super) fn finish_groups(&mut self) {
         self.heal_disks();
         self.heal();
+        self.check_features();
         self.stop.store(true, Ordering::Relaxed);
-        let steps = [
+        let short: &[fn(&mut Self)] = &[
+            Self::wait_for_groups,
+            |run| run.check_that_all_serve(run.cluster.time_to_serve()),
+            Self::wait_for_groups,
+            Self::check_group_states,
+            Self::check_histories,
+        ];
+        let full: &[fn(&mut Self)] = &[
             Self::wait_for_groups,
             Self::work_without_a_server,
             Self::wait_for_groups,
@@ -48,7 +56,7 @@ impl Run {
             Self::shut_down,
             Self::check_histories,
         ];
-        for step in steps {
+        for step in if self.cluster.options.is_short { short } else { full } {
             if self.has_violation() {
                 return;
             }

@@ -10,6 +10,7 @@ use kontiki::{Change, MembershipError};
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
+use crate::features::witness::is_changing;
 use crate::options::{Kind, Options};
 use crate::plan::{Fault, MessageKind, Target};
 use crate::random::{Stream, stream};
@@ -107,7 +108,7 @@ impl Run {
 }
 
 impl Cluster {
-    fn has_settled_members(&self) -> bool {
+    pub(crate) fn has_settled_members(&self) -> bool {
         let (members, voters) = (self.checker.membership(), self.running_voters());
         let leader = self.leader().map(|n| self.id(n));
         let is_current = |n: &u64| {
@@ -116,7 +117,7 @@ impl Cluster {
         };
         self.operators.load(Ordering::Relaxed) == 0
             && leader.is_some()
-            && members.target() == members
+            && !is_changing(&members)
             && voters.len() == members.voters().count()
             && voters.iter().all(is_current)
     }

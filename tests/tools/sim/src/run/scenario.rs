@@ -1,9 +1,24 @@
 //! Sequences of steps in the middle of a run, such as a procedure of an operator. The clients
-//! continue, and the plan is postponed for as long as a sequence takes.
+//! continue.
 
 use super::{Action, Run};
 
 impl Run {
+    /// Runs `steps` while the plan continues, and lets the faults last that much longer. Does
+    /// nothing during another sequence.
+    pub(crate) fn with_other_faults(&mut self, steps: impl FnOnce(&mut Self)) {
+        if std::mem::replace(&mut self.is_in_scenario, true) {
+            return;
+        }
+        let began = self.now_ms();
+        steps(self);
+        (self.end_ms, self.is_in_scenario) = (self.end_ms + self.now_ms() - began, false);
+    }
+
+    pub(crate) fn is_in_scenario(&self) -> bool {
+        self.is_in_scenario
+    }
+
     /// Ends all faults, runs `steps`, ends their faults, and continues with the plan. Does nothing
     /// during another sequence.
     pub(crate) fn without_other_faults(&mut self, steps: impl FnOnce(&mut Self)) {

@@ -8,7 +8,7 @@ use kontiki::{Change, WitnessStatus};
 use super::store::MAX_DELAY;
 use super::{CHECK, VERSION, WitnessFault, is_changing};
 use crate::checker::Invariant;
-use crate::cluster::{Cluster, State};
+use crate::cluster::Cluster;
 use crate::random::{Stream, stream};
 use crate::run::Run;
 
@@ -180,7 +180,7 @@ impl Cluster {
     }
 
     /// Returns the leader and the other voter, if no change is in progress and either may fail.
-    fn ready_pair(&self) -> Option<(u64, u64)> {
+    pub(crate) fn ready_pair(&self) -> Option<(u64, u64)> {
         let leader = self.leader_of_ready_pair()?;
         let members = self.checker.membership();
         let follower = self.running_voters().into_iter().find(|n| *n != leader)?;
@@ -193,11 +193,9 @@ impl Cluster {
     /// Returns whether the guide promises a witness for the present members.
     fn may_have_witness(&self) -> bool {
         let members = self.checker.membership();
-        let is_present =
-            |id| self.numbers(|state| state != State::Absent).iter().any(|&n| self.id(n) == id);
         let supports = members.members().all(|member| member.version.kontiki >= VERSION);
         members.voters().count() == 2
-            && members.voters().all(|voter| is_present(voter.id))
+            && members.voters().all(|voter| self.has_data_of(voter.id))
             && members.vacant_place().is_none()
             && supports
             && (!members.is_version_held() || members.version().kontiki >= VERSION)

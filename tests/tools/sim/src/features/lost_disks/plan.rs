@@ -3,8 +3,7 @@
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::WAIT_MS;
-use crate::options::Options;
+use crate::options::{DiskKind, Kind, Options};
 use crate::plan::{Fault, Timed};
 use crate::random::{Stream, stream};
 
@@ -12,9 +11,9 @@ use crate::random::{Stream, stream};
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[expect(clippy::exhaustive_enums, reason = "plans are edited by hand")]
 pub enum LossLimit {
-    /// Fewer than half of the voters, and the next one only when all places are filled.
+    /// As many as the cluster survives.
     Minority,
-    /// Any number, but directories are only hidden, and never erased.
+    /// Any number, but beyond what the cluster survives, directories are only hidden.
     OnlyHidden,
 }
 
@@ -83,7 +82,6 @@ pub enum Disturbance {
 
 impl Options {
     /// Draws the options of a short run in which servers lose their disks, and no operator helps.
-    /// With two groups, the second one has only two replicas.
     #[must_use]
     pub fn for_lost_disks(seed: u64, limit: LossLimit) -> Self {
         let mut rng = stream(seed, Stream::LostDisks);
@@ -92,7 +90,16 @@ impl Options {
             seed,
             lost_disks: Some(limit),
             voters: rng.choice([3, 3, 3, 4, 5, 5]).unwrap_or(3),
-            groups: if has_groups { rng.u64(1..=2) } else { 0 },
+            groups: if has_groups { 2 } else { 0 },
+            has_small_groups: has_groups && rng.bool(),
+            // The library prefers one server of each group as its leader.
+            priorities: has_groups,
+            has_list: true,
+            batches: true,
+            disk: DiskKind::Bytes,
+            clients: 2,
+            faults_ms: 3_000,
+            kinds: [Kind::Message, Kind::Wipe].into(),
             snapshot_after: rng.choice([10, 50]).unwrap_or(10),
             trailing: rng.choice([0, 5]).unwrap_or(0),
             segment_bytes: 4 << 10,
@@ -105,14 +112,16 @@ impl Options {
     }
 }
 
-/// Draws losses. Each one begins when the previous one has ended, so the times only order them.
-pub(crate) fn draw_losses(options: &Options) -> Vec<Timed> {
+/// Draws losses. A loss that is due during another one follows it.
+pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     let Some(limit) = options.lost_disks else { return Vec::new() };
     let mut rng = stream(options.seed, Stream::Losses);
     let count = if limit == LossLimit::Minority { rng.u64(1..=2) } else { rng.u64(1..=3) };
-    let draw_one = |at_ms| {
-        let loss = draw_loss(options, limit, &mut rng);
-        let returns = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > WAIT_MS);
+    let wait_ms = 10 * options.election_ms();
+    let draw_one = |_| {
+        let at_ms = rng.u64(..options.faults_ms.max(1));
+        let loss = draw_loss(options, limit, wait_ms, &mut rng);
+        let returns = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > wait_ms);
         let step = rng.choice(if returns { &STEPS[2..] } else { &STEPS[..4] }).copied();
         let others: &[_] = match limit {
             LossLimit::OnlyHidden => &[Disturbance::HideOthers],
@@ -123,23 +132,23 @@ pub(crate) fn draw_losses(options: &Options) -> Vec<Timed> {
             Some(other) if rng.bool() => *other,
             _ => Disturbance::Crash,
         };
-        let (server, step) = (rng.u64(1..=options.voters), step.unwrap_or(LossStep::Waiting));
+        let (server, step) = (rng.u64(options.servers()), step.unwrap_or(LossStep::Waiting));
         Timed { at_ms, fault: Fault::Loss { server, loss, step, disturbance } }
     };
     (0..count).map(draw_one).collect()
 }
 
-fn draw_loss(options: &Options, limit: LossLimit, rng: &mut Rng) -> Loss {
-    let off_ms = if rng.u8(..4) == 0 { rng.u64(WAIT_MS..2 * WAIT_MS) } else { rng.u64(..1_000) };
+fn draw_loss(options: &Options, limit: LossLimit, wait_ms: u64, rng: &mut Rng) -> Loss {
+    let off_ms = if rng.u8(..4) == 0 { rng.u64(wait_ms..2 * wait_ms) } else { rng.u64(..1_000) };
     let mount_ms = match rng.u8(..5) {
-        0 => rng.u64(..WAIT_MS),
-        _ => rng.u64(WAIT_MS..2 * WAIT_MS),
+        0 => rng.u64(..wait_ms),
+        _ => rng.u64(wait_ms..2 * wait_ms),
     };
     // A group with two replicas needs an operator if one of them is erased.
-    let may_erase = options.groups < 2;
+    let may_erase = !options.has_small_groups;
     match (limit, rng.u8(..16)) {
         (LossLimit::OnlyHidden, 0..8) => {
-            Loss::LateMounts { count: rng.u64(2..=options.voters), mount_ms }
+            Loss::LateMounts { count: rng.u64(2..=options.voters.max(2)), mount_ms }
         }
         (LossLimit::Minority, 0..2) if may_erase => Loss::Erased { off_ms },
         (LossLimit::Minority, 2) if may_erase => Loss::ErasedWhileRunning,

@@ -1,0 +1,158 @@
+//! Injects another fault when a server reaches a step on its way back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki::runtime::Runtime as _;
+use kontiki::{Change, LostDiskStep, Member, NodeId, Role};
+
+use super::{Disturbance, LossStep};
+use crate::cluster::Cluster;
+use crate::plan::Fault;
+use crate::run::Run;
+
+/// A disturbance that waits for its step.
+#[derive(Clone, Copy)]
+pub(super) struct Aim {
+    pub(super) server: u64,
+    pub(super) step: LossStep,
+    pub(super) disturbance: Disturbance,
+}
+
+impl Aim {
+    /// Returns whether the step may begin and end within a few milliseconds.
+    fn is_short(self) -> bool {
+        matches!(self.step, LossStep::Deleting | LossStep::Moving)
+    }
+
+    fn is_reached(self, cluster: &Cluster) -> bool {
+        let n = self.server;
+        let is_in = |is_step: &dyn Fn(LostDiskStep) -> bool| {
+            let leader = cluster.leader().and_then(|leader| cluster.raft(leader));
+            leader.is_some_and(|raft| raft.status().lost_disks.iter().any(|one| is_step(one.step)))
+        };
+        let waits = |share| {
+            let max = cluster.options.replace_lost_after() / share;
+            is_in(&|step| matches!(step, LostDiskStep::Waiting { remaining } if remaining <= max))
+        };
+        let exists = |name| cluster.sim.exists(n, &format!("{}/{name}", cluster.data_dir(n)));
+        match self.step {
+            LossStep::Waiting => waits(2),
+            LossStep::Due => waits(4),
+            LossStep::Vacant => is_in(&|step| step == LostDiskStep::Vacant),
+            LossStep::CatchingUp => {
+                cluster.raft(n).map(|raft| raft.status()).is_some_and(|status| {
+                    let role = status.member().map(|own| own.role);
+                    !status.cluster.is_nil() && role != Some(Role::Voter)
+                })
+            }
+            LossStep::Moving => exists("replaced.moving"),
+            LossStep::KeepsOldData => cluster.has_old_data(n) && !cluster.uses_path(n),
+            LossStep::Deleting => exists("replaced.deleting"),
+        }
+    }
+}
+
+impl Run {
+    /// Like [`until`](Self::until), and injects the disturbance when its step is reached.
+    pub(super) fn until_disturbed(
+        &mut self,
+        aim: &mut Option<Aim>,
+        within: Duration,
+        condition: impl Fn(&Self) -> bool,
+    ) {
+        let cluster = Arc::clone(&self.cluster);
+        let end = cluster.sim.elapsed() + within;
+        while let Some(waiting) = *aim {
+            if condition(self) || cluster.sim.elapsed() >= end || self.has_violation() {
+                return;
+            }
+            let parts = if waiting.is_short() { 50 } else { 1 };
+            for _ in 0..parts {
+                cluster.sim.run_for(INTERVAL / parts);
+                if waiting.is_reached(&cluster) {
+                    *aim = None;
+                    self.disturb(waiting);
+                    break;
+                }
+            }
+            // The supervisor and the other faults take their turn.
+            self.until(Duration::from_millis(1), |_| false);
+        }
+        self.until(end.saturating_sub(cluster.sim.elapsed()), condition);
+    }
+
+    fn disturb(&mut self, Aim { server, step, disturbance }: Aim) {
+        let (cluster, now) = (Arc::clone(&self.cluster), self.now_ms());
+        cluster.checker.note(|| format!("{disturbance:?} while server {server} is at {step:?}"));
+        let (leader, random) = (cluster.leader(), cluster.sim.process(0).random());
+        let mut followers = cluster.running_voters();
+        followers.retain(|&n| n != server && Some(n) != leader);
+        let follower = followers.get(usize::from(random as u8) % followers.len().max(1)).copied();
+        let back_ms = now + 1 + (random >> 8) % (6 * cluster.options.election_ms());
+        match (disturbance, leader, follower) {
+            (Disturbance::Crash, ..) => {
+                cluster.checker.sometimes(crash_in(step));
+                self.crash(server, back_ms);
+            }
+            (Disturbance::CrashFollower, _, Some(follower)) => self.crash(follower, back_ms),
+            (Disturbance::CrashLeader, Some(leader), _) => {
+                cluster.checker.sometimes("the leader changed while a disk was lost");
+                self.crash(leader, back_ms);
+            }
+            (Disturbance::DamageSnapshot, Some(_), _) if cluster.options.groups == 0 => {
+                cluster
+                    .checker
+                    .sometimes("the leader had a damaged snapshot while a disk was lost");
+                self.fault(Fault::SnapshotDamaged, now);
+            }
+            (Disturbance::HideOthers, ..) if self.may_exceed_budget() => {
+                for n in cluster.options.servers().filter(|&n| n != server) {
+                    self.unmount(n, false);
+                    cluster.start(n);
+                }
+            }
+            (Disturbance::SetTarget, Some(_), Some(follower)) if cluster.options.groups == 0 => {
+                cluster.checker.sometimes("an operator set a target while a disk was lost");
+                cluster.note_operator();
+                cluster.operate(Arc::clone(&cluster).set_unreachable_target(follower));
+            }
+            (Disturbance::Transfer, Some(via), Some(to)) => {
+                cluster.checker.sometimes("the leader changed while a disk was lost");
+                self.fault(Fault::Transfer { via, to }, now);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Cluster {
+    /// Orders that a server which never starts replaces the one on machine `leaving`. Cancels this
+    /// after more than the waiting time.
+    async fn set_unreachable_target(self: Arc<Self>, leaving: u64) {
+        let (clock, members) = (self.sim.process(0), self.checker.membership());
+        let Some(raft) = self.leader().and_then(|n| self.raft(n)) else { return };
+        let (id, target) = (NodeId::from(clock.random() | 1), members.target());
+        let staying = target.members().filter(|one| one.id != self.id(leaving)).cloned();
+        let change = Change::SetTarget(staying.chain([Member::voter(id, "nowhere:1")]).collect());
+        self.checker.change_requested(&change);
+        // After an unknown outcome, the change may still take effect.
+        self.call(raft.id(), "change", raft.change_membership_from(members.index(), change)).await;
+        clock.timer(clock.now() + self.options.replace_lost_after() * 3 / 2).await;
+        self.remove_lost_member(id).await;
+    }
+}
+
+fn crash_in(step: LossStep) -> &'static str {
+    match step {
+        LossStep::Waiting | LossStep::Due => "a server crashed while it waited for its place",
+        LossStep::Vacant => "a server crashed while its place was vacant",
+        LossStep::CatchingUp => "a server crashed before it voted again",
+        LossStep::Moving => "a server crashed while it moved its old data",
+        LossStep::KeepsOldData => "a server crashed while it kept its old data",
+        LossStep::Deleting => "a server crashed while it deleted its old data",
+    }
+}
+
+/// The time between two turns of the supervisor.
+const INTERVAL: Duration = Duration::from_millis(25);

@@ -1,0 +1,52 @@
+//! The budget for faults that destroy data. No cluster survives if a quorum loses its disks, so
+//! each such fault first asks whether the other servers keep everything that was committed.
+
+use kontiki::NodeId;
+
+use super::Run;
+use crate::cluster::{Cluster, State};
+
+impl Run {
+    /// Returns whether the cluster and all its groups survive if these servers lose their data, in
+    /// addition to those that are lost already.
+    pub(crate) fn can_lose(&self, servers: &[u64]) -> bool {
+        let groups = self.cluster.groups.all().into_iter().filter(|group| !group.is_ending());
+        // The replicas of a server are known to be lost only at its next start.
+        let is_known = self.cluster.options.groups == 0 || !self.has_loss();
+        self.can_lose_catalog(servers)
+            && is_known
+            && groups.map(|group| group.cluster).all(|one| one.has_quorum_without(servers))
+    }
+
+    /// Like [`can_lose`](Self::can_lose), without the groups.
+    pub(crate) fn can_lose_catalog(&self, servers: &[u64]) -> bool {
+        let cluster = &self.cluster;
+        let is_idle = |&n: &u64| matches!(cluster.state(n), State::Up | State::Down);
+        if !servers.iter().all(is_idle) || self.is_moving() || cluster.has_pending_change() {
+            return false;
+        }
+        // While the record is closed, both servers have everything, and the witness elects either.
+        let is_pair = servers.len() == 1 && !self.has_loss() && cluster.ready_pair().is_some();
+        is_pair || cluster.has_quorum_without(servers)
+    }
+
+    /// Returns whether a member has lost its data, and is not removed yet.
+    pub(crate) fn has_loss(&self) -> bool {
+        !self.cluster.lost_members().is_empty()
+    }
+}
+
+impl Cluster {
+    /// Returns the members whose data is gone, hidden or corrupt.
+    pub(crate) fn lost_members(&self) -> Vec<NodeId> {
+        let members = self.checker.membership();
+        let ids = members.members().map(|member| member.id);
+        ids.filter(|&id| !self.has_data_of(id) || self.checker.is_damaged(id)).collect()
+    }
+
+    fn has_quorum_without(&self, servers: &[u64]) -> bool {
+        let mut lost = self.lost_members();
+        lost.extend(servers.iter().map(|&n| self.id(n)));
+        self.checker.keeps_quorum_without(&lost)
+    }
+}
