@@ -60,6 +60,11 @@ impl Application {
         errors.loses_state || errors.failure.is_some()
     }
 
+    pub(crate) fn has_errors(&self) -> bool {
+        let errors = self.lock();
+        errors.loses_state || errors.failure.is_some() || !errors.hanging.is_empty()
+    }
+
     pub(crate) fn can_save_state(&self) -> bool {
         !self.lock().loses_state
     }

@@ -119,7 +119,8 @@ pub(crate) enum State {
 
 impl Cluster {
     pub(crate) fn new(mut options: Options, workload: Option<Arc<dyn Workload>>) -> Arc<Self> {
-        options.database &= options.batches && options.groups == 0 && workload.is_none();
+        options.drop_impossible_features();
+        options.database &= workload.is_none();
         options.durable_state |= options.database;
         let sim = Sim::new(options.seed);
         let network = (!options.network.is_streams()).then(|| {

@@ -62,10 +62,3 @@ impl Kind {
         Self::Wipe,
     ];
 }
-
-/// Returns whether a run can have both kinds of faults. If one server loses its data while an
-/// operator removes another one, the cluster could lose its quorum, which the fault model excludes.
-pub(crate) fn are_compatible(one: Kind, two: Kind) -> bool {
-    let lost = |kind| matches!(kind, Kind::BitFlip | Kind::Wipe);
-    !(one == Kind::Membership && lost(two) || two == Kind::Membership && lost(one))
-}

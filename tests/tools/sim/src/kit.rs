@@ -58,6 +58,8 @@ pub fn check(
         let mut options = Options::from_seed(seed);
         // The size of the state machine's commands and responses is not known.
         (options.bytes_per_second, options.waiting_bytes) = (0, Options::default().waiting_bytes);
+        // The groups of a host have the simulator's own state machine.
+        options.groups = 0;
         let plan = Plan::from_options(&options);
         let report = run_workload(&options, &plan, Some(std::sync::Arc::clone(&workload)));
         if let Some(violation) = report.violation {

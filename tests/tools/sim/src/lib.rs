@@ -20,8 +20,8 @@
 //
 // A plan is data. It can be printed as JSON, edited and run again, and `shrink` makes it smaller.
 //
-// `Options::for_groups` selects another kind of run: each server is a `Host` with ten groups. All
-// invariants apply to each group, and to the cluster that the servers form.
+// Each `Feature` is an option of a run. With groups, each server is a `Host`. All invariants then
+// apply to each group, and to the cluster that the servers form.
 
 #![forbid(unsafe_code)]
 
@@ -83,6 +83,7 @@ pub use self::{
     database::DatabaseFault,
     features::lost_disks::{Disturbance, Loss, LossLimit, LossStep},
     features::witness::WitnessFault,
+    features::{Combination, Feature},
     options::{DiskKind, Kind, NetworkKind, Options},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},

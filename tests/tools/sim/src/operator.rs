@@ -16,6 +16,7 @@ use kontiki::{
 use crate::checker::Invariant;
 use crate::client::Client;
 use crate::cluster::{Cluster, State, http_address};
+use crate::options::Kind;
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
 
@@ -56,6 +57,9 @@ impl Cluster {
         match &result {
             Ok(after) => {
                 self.checker.sometimes("a membership was changed");
+                if self.options.has(Kind::Membership) {
+                    self.checker.sometimes("an operator changed the members");
+                }
                 self.checker.change_reported(&change, after);
                 self.checker.change_confirmed(after);
                 self.request_impossible_change().await;

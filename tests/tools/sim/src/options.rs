@@ -10,9 +10,8 @@ use kontiki::{Config, JoinPolicy, Limits, SessionLimits};
 use serde::{Deserialize, Serialize};
 
 use crate::features::lost_disks::LossLimit;
-use crate::features::witness;
+use crate::features::{Feature, witness};
 pub use crate::kinds::Kind;
-use crate::kinds::are_compatible;
 use crate::pairs::Pair;
 use crate::random::{Stream, log_uniform, stream};
 use crate::releases::NEWEST_RELEASE;
@@ -33,7 +32,7 @@ pub struct Options {
     pub voters: u64,
     /// The number of other servers, which may join.
     pub spares: u64,
-    /// The number of groups, if each server has many. 0 in runs with a single group.
+    /// The number of groups, if each server is a host. 0 in runs with a single group.
     pub groups: u64,
     /// `true` if every other group has only two replicas.
     pub has_small_groups: bool,
@@ -75,8 +74,8 @@ pub struct Options {
     pub snapshot_ms: u64,
     /// `true` if the state machines are durable.
     pub durable_state: bool,
-    /// `true` if the state machines are databases that sync, so that servers write marks. Only in
-    /// runs with one group and with `batches`.
+    /// `true` if the state machines are databases that sync, so that servers write marks. Only with
+    /// `batches`.
     pub database: bool,
     /// The additional duration of a read from a log, at most, in microseconds.
     pub read_us: u64,
@@ -283,6 +282,28 @@ impl Options {
     /// bugs would otherwise be hidden by the effects of other faults.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
+        if stream(seed, Stream::Overload).u8(..32) == 0 {
+            return Self::overloaded(seed);
+        }
+        Self::with_features(seed, &Feature::ALL)
+    }
+
+    /// Draws the options of a short run with all features and kinds of faults. The long checks of
+    /// the healed cluster are omitted.
+    #[must_use]
+    pub fn quick(seed: u64) -> Self {
+        let mut options = Self::with_features(seed, &Feature::ALL);
+        let timeout = options.election_ms();
+        options.faults_ms = 20 * timeout;
+        options.fault_every_ms = options.fault_every_ms.min(3 * timeout);
+        options.think_ms = options.think_ms.max(timeout / 4);
+        options.max_lease_ms = options.max_lease_ms.min(10 * timeout);
+        options.snapshot_after = options.snapshot_after.min(20);
+        Self { is_short: true, ..options }
+    }
+
+    /// Draws the servers, their environment and their faults, and then each of these features.
+    fn with_features(seed: u64, features: &[Feature]) -> Self {
         let mut options = Self::draw(seed);
         if options.read_us > 2_000 {
             // A server that reads slowly and applies one entry at a time would never catch up.
@@ -292,18 +313,16 @@ impl Options {
         options.stranger_ppm = *rng.choice([0, 0, 1_000, 50_000].iter()).unwrap_or(&0);
         options.unknown_host_ms = *rng.choice([0, 500, 5_000].iter()).unwrap_or(&0);
         options.compare_states = stream(seed, Stream::Comparisons).u8(..8) == 0;
-        options.lease_reads = stream(seed, Stream::Leases).u8(..4) == 0;
         options.priorities = stream(seed, Stream::Priorities).u8(..6) == 0;
         let mut rng = stream(seed, Stream::Snapshots);
         options.snapshots_to_keep = rng.usize(1..=3);
         options.snapshot_after_ms = *rng.choice([0, 0, 0, 1_000, 10_000].iter()).unwrap_or(&0);
-        options.sessions = SessionOptions::draw(&mut stream(seed, Stream::Sessions));
         let mut rng = stream(seed, Stream::Resources);
         options.draw_resources(&mut rng);
         if rng.u8(..6) == 0 {
             options.make_faults_frequent(&mut rng);
         }
-        options.min_quorum = options.draw_min_quorum(&mut stream(seed, Stream::Autopilot));
+        options.draw_autopilot(&mut stream(seed, Stream::Autopilot));
         let mut rng = stream(seed, Stream::Pairs);
         if rng.u8(..4) == 0 {
             Pair::draw(&mut rng).select(&mut options, &mut rng);
@@ -323,19 +342,11 @@ impl Options {
             options.kinds.insert(Kind::Application);
             options.max_log_bytes = *rng.choice([10_000, 100_000].iter()).unwrap_or(&10_000);
         }
+        options.drops_calls = stream(seed, Stream::DroppedCalls).u8(..8) == 0;
+        options.batches = stream(seed, Stream::Batches).u8(..4) != 0;
+        options.unit_commands = stream(seed, Stream::Units).choice([0, 3, 20]).unwrap_or(0);
+        options.draw_features(features);
         options.trials = Trial::draw(&mut stream(seed, Stream::Trials));
-        let one_in = if options.sessions.is_some() { 2 } else { 8 };
-        options.drops_calls = stream(seed, Stream::DroppedCalls).u8(..one_in) == 0;
-        if stream(seed, Stream::Overload).u8(..32) == 0 {
-            options = Self::overloaded(seed);
-        }
-        options.batches = stream(seed, Stream::Batches).u8(..8) != 0;
-        if options.batches && !options.is_overloaded {
-            options.lease_every = stream(seed, Stream::Time).choice([0, 0, 0, 8, 100]).unwrap_or(0);
-        }
-        options.database = !options.is_overloaded && stream(seed, Stream::Database).u8(..5) == 0;
-        let mut rng = stream(seed, Stream::Units);
-        options.unit_commands = *rng.choice([0, 3, 20].iter()).unwrap_or(&0);
         options
     }
 
@@ -343,13 +354,11 @@ impl Options {
     /// a leader, and the long checks of the healed cluster are omitted.
     #[must_use]
     pub fn short(seed: u64, kind: Kind) -> Self {
-        let mut options = Self::from_seed(seed);
-        if options.is_overloaded {
-            options = Self::draw(seed);
-        }
+        let mut options = Self::with_features(seed, &Feature::OF_STATE);
         let others = Kind::ALL.into_iter().filter(|&other| other != kind);
         options.switch_off(&others.collect::<Vec<_>>());
         options.kinds.insert(kind);
+        options.draw_autopilot(&mut stream(seed, Stream::Autopilot));
         if kind == Kind::Message {
             let mut rng = stream(seed, Stream::Messages);
             (options.loss_ppm, options.duplication_ppm) = (rng.u32(..100_000), rng.u32(..100_000));
@@ -379,19 +388,18 @@ impl Options {
             limits: limits.into(),
             faults_ms: 3_000,
             is_overloaded: true,
+            batches: rng.u8(..8) != 0,
+            unit_commands: rng.choice([0, 3, 20]).unwrap_or(0),
             ..Self::default()
         }
     }
 
     fn draw(seed: u64) -> Self {
         let mut rng = stream(seed, Stream::Options);
-        let mut kinds = Kind::ALL
-            .into_iter()
-            .filter(|kind| *kind != Kind::Application && rng.bool())
-            .collect::<BTreeSet<_>>();
-        if kinds.contains(&Kind::Membership) {
-            kinds.retain(|kind| are_compatible(*kind, Kind::Membership));
-        }
+        // The last three belong to features.
+        let later = [Kind::Application, Kind::Membership, Kind::Restore, Kind::Upgrade];
+        let kinds: BTreeSet<Kind> =
+            Kind::ALL.into_iter().filter(|kind| !later.contains(kind) && rng.bool()).collect();
         let messages = kinds.contains(&Kind::Message);
         let mut ppm = |max: u32| if messages { log_uniform(&mut rng, max) } else { 0 };
         let (loss_ppm, duplication_ppm) = (ppm(100_000), ppm(100_000));
@@ -410,7 +418,7 @@ impl Options {
             http: rng.u8(..8) == 0,
             tick_ms: pick(&mut rng, &[20, 50, 50, 100]),
             election_ticks: pick(&mut rng, &[5, 10, 20]),
-            snapshot_after: pick(&mut rng, &[0, 5, 20, 100, 1_000]),
+            snapshot_after: 0,
             trailing: pick(&mut rng, &[0, 1, 10, 100]),
             segment_bytes: pick(&mut rng, &[4 << 10, 16 << 10, 64 << 10]),
             appends_in_flight: *rng.choice([1, 2, 8, 256].iter()).unwrap_or(&256),
@@ -434,10 +442,13 @@ impl Options {
         }
     }
 
-    /// Slow links may not carry the whole state, which removed servers need again.
-    fn draw_min_quorum(&self, rng: &mut Rng) -> Option<u64> {
-        let is_on = self.has(Kind::Membership) && self.bytes_per_second == 0 && rng.u8(..3) == 0;
-        is_on.then(|| rng.u64(0..=self.voters))
+    /// Lets autopilot remove failed servers in a third of the runs in which the members change.
+    pub(crate) fn draw_autopilot(&mut self, rng: &mut Rng) {
+        // Slow links may not carry the whole state, which removed servers need again. A failed host
+        // may have the only data of a group that has lost another replica.
+        let is_safe = self.bytes_per_second == 0 && self.groups == 0;
+        let is_on = self.has(Kind::Membership) && is_safe && rng.u8(..3) == 0;
+        self.min_quorum = is_on.then(|| rng.u64(0..=self.voters));
     }
 
     /// Draws slow links, large commands and states, and low limits on descriptors and threads. Half
@@ -488,11 +499,9 @@ impl Options {
             Kind::ALL.into_iter().filter(|kind| !not_alone.contains(kind)).collect();
         let mut pick = || kinds[rng.usize(..kinds.len())];
         let one = pick();
-        let two = Some(pick()).filter(|two| are_compatible(one, *two));
-        let off: Vec<Kind> =
-            Kind::ALL.into_iter().filter(|&kind| kind != one && Some(kind) != two).collect();
-        self.switch_off(&off);
-        self.kinds.extend([Some(one), two].into_iter().flatten());
+        let two = pick();
+        self.switch_off(&Kind::ALL);
+        self.kinds.extend([one, two]);
         self.fault_every_ms = 500;
         self.faults_ms = self.faults_ms.min(60_000);
         (self.snapshot_after, self.trailing) = (5, rng.u64(..2));
@@ -504,6 +513,9 @@ impl Options {
         self.kinds.retain(|kind| !kinds.contains(kind));
         if kinds.contains(&Kind::Membership) {
             self.min_quorum = None;
+        }
+        if kinds.contains(&Kind::Wipe) {
+            self.lost_disks = None;
         }
         if kinds.contains(&Kind::Message) {
             (self.loss_ppm, self.duplication_ppm) = (0, 0);

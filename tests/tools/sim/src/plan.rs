@@ -9,7 +9,6 @@ use crate::database::DatabaseFault;
 use crate::features::lost_disks::{Disturbance, Loss, LossStep};
 use crate::features::plugins;
 use crate::features::witness::WitnessFault;
-use crate::groups::draw_operations;
 use crate::options::{Kind, NetworkKind, Options};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
@@ -260,9 +259,7 @@ impl Plan {
     #[must_use]
     pub fn from_options(options: &Options) -> Self {
         let mut faults = draw_faults(options);
-        faults.extend(draw_operations(options));
         faults.extend(draw_rare_disk_faults(options));
-        faults.extend(draw_database_faults(options));
         faults.extend(plugins(options).into_iter().flat_map(|one| (one.draw_faults)(options)));
         faults.sort_by_key(|timed| timed.at_ms);
         Self { faults }
@@ -306,24 +303,6 @@ fn draw_rare_disk_faults(options: &Options) -> Vec<Timed> {
             _ => Fault::StateDiskFull { server, down_ms: draw_outage(&mut rng) },
         };
         Timed { at_ms, fault }
-    };
-    (0..count).map(draw_one).collect()
-}
-
-/// Draws faults after which a server may have to join again.
-fn draw_database_faults(options: &Options) -> Vec<Timed> {
-    let mut rng = stream(options.seed, Stream::DatabaseFaults);
-    let count = if options.database && options.has(Kind::Wipe) { rng.u8(4..12) } else { 0 };
-    let draw_one = |_| {
-        let (at_ms, server) = (rng.u64(..options.faults_ms), any_server(options, &mut rng));
-        let fault = match rng.u8(..5) {
-            0 => DatabaseFault::Deleted,
-            1 => DatabaseFault::LogLost,
-            2 => DatabaseFault::MarkDamaged,
-            3 => DatabaseFault::OfOtherServer(any_server(options, &mut rng)),
-            _ => DatabaseFault::OldCopy,
-        };
-        Timed { at_ms, fault: Fault::Database { server, fault } }
     };
     (0..count).map(draw_one).collect()
 }

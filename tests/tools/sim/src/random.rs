@@ -15,8 +15,6 @@ pub(crate) enum Stream {
     Limits = 7,
     Resources = 8,
     UnknownPeers = 9,
-    Sessions = 10,
-    Leases = 11,
     Comparisons = 12,
     Priorities = 13,
     Snapshots = 14,
@@ -45,6 +43,8 @@ pub(crate) enum Stream {
     WitnessFaults = 50,
     WitnessStore = 51,
     List = 52,
+    Features = 53,
+    Upgrades = 54,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -12,6 +12,7 @@ use kontiki::runtime::Runtime as _;
 use kontiki::{NodeId, RaftRole};
 use serde::Serialize;
 
+use crate::application::Application;
 use crate::checker::{Counts, Invariant, Violation};
 use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, State};
@@ -19,12 +20,11 @@ use crate::features::witness::{STORE, WitnessFault};
 use crate::features::{Plugin, plugins};
 use crate::history::History;
 use crate::kit::Workload;
-use crate::options::{DiskKind, Options};
+use crate::options::{DiskKind, Kind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
 use crate::random::{Stream, stream};
 
 mod budget;
-mod databases;
 mod end;
 mod faults;
 mod formed_again;
@@ -191,7 +191,7 @@ pub(crate) enum Action {
     },
     RestoreLinks(Vec<(u64, u64)>),
     Resume(u64),
-    ReturnFromCommand(NodeId),
+    ReturnFromCommand(Application, NodeId),
     Unmute(u64, MessageKind),
     Start(u64),
 }
@@ -216,6 +216,9 @@ impl Run {
     /// Executes the whole run. Ends early at a violation.
     fn execute_plan(&mut self, plan: &Plan) {
         let options = self.cluster.options.clone();
+        if options.has(Kind::Message) && options.loss_ppm + options.duplication_ppm > 0 {
+            self.cluster.checker.sometimes("messages were lost or duplicated");
+        }
         match options.voters {
             1 => self.cluster.checker.sometimes("a cluster had one voter"),
             even if even.is_multiple_of(2) => {
@@ -311,10 +314,6 @@ impl Run {
             self.replace(n);
         }
         cluster.observe_status();
-        if cluster.options.groups > 0 {
-            cluster.observe_groups();
-            self.restart_failed_replicas();
-        }
         self.readmit_failed_servers();
         self.plugins.clone().into_iter().for_each(|plugin| (plugin.check)(self));
     }
@@ -333,6 +332,9 @@ impl Run {
     pub(crate) fn replace_after(&mut self, n: u64, off_ms: u64) {
         let old = self.cluster.id(n);
         self.cluster.wipe(n);
+        if self.cluster.options.has(Kind::Wipe) {
+            self.cluster.checker.sometimes("a server lost its data");
+        }
         if self.cluster.replaces_lost_servers() {
             return self.schedule_at(self.now_ms() + off_ms, Action::Start(n));
         }

@@ -26,12 +26,6 @@ pub struct SessionOptions {
 }
 
 impl SessionOptions {
-    /// Draws the limits. Three quarters of the runs have no sessions.
-    pub(crate) fn draw(rng: &mut Rng) -> Option<Self> {
-        let limits = Self::draw_limits(rng);
-        (rng.u8(..4) == 0).then_some(limits)
-    }
-
     pub(crate) fn draw_limits(rng: &mut Rng) -> Self {
         let mut draw = |values: [u64; 2]| values[usize::from(rng.bool())];
         Self {

@@ -157,7 +157,12 @@ impl Search {
     }
 
     fn simplify_options(&mut self) {
-        let simpler: [fn(&mut Options); 11] = [
+        let simpler: [fn(&mut Options); 16] = [
+            |o| o.database = false,
+            |o| o.lease_every = 0,
+            |o| o.lease_reads = false,
+            |o| o.sessions = None,
+            |o| o.store_fault_percent = 0,
             |o| o.groups = o.groups.min(2),
             |o| (o.duplication_ppm, o.echo_ppm, o.misdelivery_ppm, o.flips_ppm) = (0, 0, 0, 0),
             |o| o.loss_ppm = 0,

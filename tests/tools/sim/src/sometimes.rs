@@ -96,6 +96,8 @@ pub enum Cause {
 impl Cause {
     /// Changes the options so that this condition is not met.
     pub fn switch_off(self, options: &mut Options) {
+        // These features crash servers, and move groups, whatever the kinds of faults are.
+        (options.groups, options.lost_disks, options.witness) = (0, None, false);
         match self {
             Self::AnyFault => options.switch_off(&Kind::ALL),
             Self::Comparisons => options.compare_states = false,
@@ -156,7 +158,7 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 144] = [
+const SOMETIMES: [Sometimes; 151] = [
     one("a database had not synced yet", Databases),
     one("a database lost commands that it had not synced", Databases),
     one("a database was copied to a file", Databases),
@@ -211,6 +213,7 @@ const SOMETIMES: [Sometimes; 144] = [
     one("a leader was removed", CHANGE),
     one("a leadership transfer timed out", Kinds(&[Transfer])),
     one("a leadership transfer was rejected", Kinds(&[Transfer])),
+    one("a learner was added", CHANGE),
     one("a learner was promoted", CHANGE),
     one("a lease confirmed reads", Leases),
     one("a link flapped", Kinds(&[Partition])),
@@ -234,6 +237,7 @@ const SOMETIMES: [Sometimes; 144] = [
     one("a repeated command returned its stored response", Sessions),
     one("a response was not stored any more", Sessions),
     one("a sector was misplaced", Kinds(&[BitFlip])),
+    one("a server crashed", Kinds(&[Crash])),
     one("a server crashed at a chosen moment", Kinds(&[AimedCrash])),
     one("a server crashed during a write", PROCESS_ENDS),
     one("a server crashed repeatedly", Kinds(&[Crash])),
@@ -241,6 +245,7 @@ const SOMETIMES: [Sometimes; 144] = [
     one("a server crashed while it took a snapshot", Others),
     one("a server joined", CHANGE),
     one("a server learned that autopilot had removed it", Kinds(&[Membership])),
+    one("a server lost its data", Kinds(&[Wipe])),
     one("a server moved to another address", Kinds(&[Membership])),
     one("a server ran out of file descriptors", Descriptors),
     one("a server that lost its data joined under a new id", LOST),
@@ -252,6 +257,7 @@ const SOMETIMES: [Sometimes; 144] = [
     one("a single message was disturbed", Kinds(&[Partition])),
     one("a server was isolated at a chosen moment", Kinds(&[Partition])),
     one("a server was paused", Kinds(&[Pause])),
+    one("a server was restarted", Kinds(&[Restart])),
     one("a server was shut down during a snapshot", Kinds(&[Restart])),
     one("a server was shut down in a joint configuration", Kinds(&[Restart])),
     one("a server was shut down", Load),
@@ -265,6 +271,7 @@ const SOMETIMES: [Sometimes; 144] = [
     one("a stalled disk was detected", Kinds(&[SlowDisk])),
     one("a state machine was restored from a snapshot", Others),
     one("a survivor formed a new cluster", Others),
+    one("a sync was made to fail", Kinds(&[DiskFailure])),
     one("a target was reached", Kinds(&[Membership])),
     one("a torn write was dropped", Files),
     one("a vote was rejected", Others),
@@ -274,6 +281,7 @@ const SOMETIMES: [Sometimes; 144] = [
     one("an entry had several commands", Load),
     one("an interrupted snapshot transfer continued", Others),
     one("an old message was delivered again", Kinds(&[Message])),
+    one("an operator changed the members", Kinds(&[Membership])),
     one("an outcome stayed unknown", Others),
     one("an overloaded cluster served all servers", Others),
     one("an unacknowledged write survived", PROCESS_ENDS),
@@ -285,6 +293,7 @@ const SOMETIMES: [Sometimes; 144] = [
     one("files of a log could not be removed", Kinds(&[DiskFailure])),
     one("leadership was transferred", Kinds(&[Transfer])),
     one("messages of one kind were lost", Kinds(&[Partition])),
+    one("messages were lost or duplicated", Kinds(&[Message])),
     one("more than one entry was replaced", AnyFault),
     one("old disk images stopped a server", Load),
     one("servers reached only their neighbours", Kinds(&[Partition])),

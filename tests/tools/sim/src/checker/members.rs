@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use kontiki::storage::StorageError;
-use kontiki::{LogId, Membership, NodeId, RaftRole, Status, StopReason, Version};
+use kontiki::{LogId, Membership, NodeId, RaftRole, Role, Status, StopReason, Version};
 
 use super::disk::Disk;
 use super::trace::difference;
@@ -219,6 +219,12 @@ impl State {
         let before = self.memberships.range(..index).next_back();
         let before = before.map(|(_, before)| before.clone()).unwrap_or_default();
         self.note(|| difference(&before, membership));
+        if membership
+            .members()
+            .any(|one| one.role != Role::Voter && before.member(one.id).is_none())
+        {
+            self.sometimes("a learner was added");
+        }
         self.check_effects(&before, membership);
         self.check_removed_stay_removed(membership);
         self.check_version(&before, membership);

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kontiki_sim::{
-    Case, Counts, DiskKind, Kind, LossLimit, NetworkKind, Options, Pair, Plan, Report, Sometimes,
-    Violation, run,
+    Case, Combination, Counts, DiskKind, Kind, LossLimit, NetworkKind, Options, Pair, Plan, Report,
+    Sometimes, Violation, run,
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -30,6 +30,9 @@ pub(crate) struct Overrides {
     /// Make the run short: it begins directly before faults of this kind, for example `Crash`.
     #[arg(long, value_name = "KIND", value_parser = variant::<Kind>, conflicts_with = "groups")]
     short: Option<Kind>,
+    /// Make the run short, with all features and kinds of faults.
+    #[arg(long, conflicts_with_all = ["groups", "lost_disks", "short", "witness"])]
+    quick: bool,
     /// Let servers lose their disks, without an operator: `Minority` or `OnlyHidden`.
     #[arg(long, value_name = "LIMIT", value_parser = variant::<LossLimit>)]
     #[arg(conflicts_with_all = ["bytes", "groups", "objects", "short"])]
@@ -56,6 +59,7 @@ impl Overrides {
         objects: false,
         groups: false,
         short: None,
+        quick: false,
         lost_disks: None,
         witness: false,
         voters: None,
@@ -68,6 +72,7 @@ impl Overrides {
             (Some(kind), _) => Options::short(seed, kind),
             (_, Some(limit)) => Options::for_lost_disks(seed, limit),
             _ if self.groups => Options::for_groups(seed),
+            _ if self.quick => Options::quick(seed),
             _ if self.witness => Options::for_witness(seed),
             _ => Options::from_seed(seed),
         };
@@ -96,6 +101,7 @@ impl Overrides {
                 options.is_overloaded &= options.kinds.is_empty();
             }
         }
+        options.drop_impossible_features();
     }
 
     pub(crate) fn hash(&self, seed: u64) -> u64 {
@@ -143,6 +149,13 @@ pub(crate) struct Seeds {
     /// Fail unless every known situation occurs.
     #[arg(long)]
     must_see: bool,
+    /// Fail unless each supported pair of features occurs in this many runs, and each feature with
+    /// each kind of faults in one.
+    #[arg(long, value_name = "RUNS")]
+    pairs: Option<u64>,
+    /// Continue after a violation.
+    #[arg(long)]
+    all: bool,
     /// Make one seed in a hundred fail on purpose.
     #[arg(long)]
     canary: bool,
@@ -165,6 +178,8 @@ struct Totals {
     sometimes: BTreeMap<&'static str, u64>,
     /// The number of runs with each pair of a feature and a dangerous fault.
     pairs: BTreeMap<String, u64>,
+    /// The number of runs in which two features, or a feature and a kind of faults, have occurred.
+    combinations: BTreeMap<String, u64>,
     /// The hash of every hundredth seed, for comparison with another process.
     hashes: BTreeMap<u64, String>,
     violations: Vec<FoundViolation>,
@@ -197,7 +212,8 @@ impl Seeds {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             let timed_out = self.seconds.is_some_and(|s| began.elapsed() >= Duration::from_secs(s));
-            let failed = totals.lock().is_ok_and(|totals| !totals.violations.is_empty());
+            let failed =
+                !self.all && totals.lock().is_ok_and(|totals| !totals.violations.is_empty());
             if seed >= self.first.saturating_add(self.count) || timed_out || failed {
                 return;
             }
@@ -211,6 +227,9 @@ impl Seeds {
             }
             if let Ok(mut totals) = totals.lock() {
                 totals.add(&report, took);
+                for combination in Combination::of_run(&case.options, &report) {
+                    *totals.combinations.entry(combination.to_string()).or_default() += 1;
+                }
                 for pair in Pair::all() {
                     let runs = totals.pairs.entry(pair.to_string()).or_default();
                     *runs += u64::from(pair.is_in(&case.options));
@@ -254,24 +273,24 @@ impl Seeds {
         };
         let seen = all.iter().filter(|one| totals.sometimes.contains_key(one.name)).count();
         println!("{seen} of {} known situations occurred", all.len());
-        let pairs = totals.pairs.iter().map(|(pair, runs)| format!("{pair}: {runs}"));
-        let has_pairs = self.overrides.lost_disks.is_none() && !self.overrides.witness;
-        if has_pairs {
-            println!("runs by feature and fault: {}", pairs.collect::<Vec<_>>().join(", "));
-        }
         if let Some(path) = &self.report {
             let text = serde_json::to_string_pretty(totals).map_err(|error| error.to_string())?;
             std::fs::write(path, text).map_err(|error| error.to_string())?;
         }
-        if let Some(FoundViolation { seed, violation }) = totals.violations.first() {
-            return Err(Failed::Violation(format!("seed {seed}: {violation}")));
+        if !totals.violations.is_empty() {
+            let all = totals.violations.iter();
+            let all =
+                all.map(|FoundViolation { seed, violation }| format!("seed {seed}: {violation}"));
+            return Err(Failed::Violation(all.collect::<Vec<_>>().join("\n")));
         }
+        self.pairs.map_or(Ok(()), |min| totals.check_combinations(min))?;
         let names = all.iter().map(|one| one.name);
         let unseen: Vec<&str> = names.filter(|name| !totals.sometimes.contains_key(name)).collect();
         if !unseen.is_empty() {
             println!("missing: {}", unseen.join(", "));
         }
-        let must_see_pairs = self.must_see && !self.overrides.groups && has_pairs;
+        let Overrides { groups, lost_disks, witness, .. } = self.overrides;
+        let must_see_pairs = self.must_see && !groups && !witness && lost_disks.is_none();
         if let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| must_see_pairs && **runs == 0)
         {
             return Err(Failed::Unseen(format!("no run has {pair}")));
@@ -284,6 +303,23 @@ impl Seeds {
 }
 
 impl Totals {
+    /// Prints the number of runs with each combination, and fails if one has too few.
+    fn check_combinations(&self, min_runs: u64) -> Result<(), Failed> {
+        let runs =
+            |one: &Combination| self.combinations.get(&one.to_string()).copied().unwrap_or(0);
+        let describe = |one: Combination| format!("{one}: {}", runs(&one));
+        println!("runs with {}", Combination::all().map(describe).collect::<Vec<_>>().join(", "));
+        let is_rare = |one: &Combination| match one {
+            Combination::Features(..) => runs(one) < min_runs,
+            _ => runs(one) == 0,
+        };
+        let rare: Vec<String> = Combination::all().filter(is_rare).map(describe).collect();
+        match rare.is_empty() {
+            true => Ok(()),
+            false => Err(Failed::Unseen(format!("too few runs with {}", rare.join(", ")))),
+        }
+    }
+
     fn add(&mut self, report: &Report, took: Duration) {
         self.seeds += 1;
         self.virtual_seconds += report.virtual_time.as_secs_f64();

@@ -11,7 +11,7 @@ use crate::machine::{Durable, Registers, Stored};
 use crate::random::{Stream, stream};
 
 /// The durable state of a machine, which is lost or hidden together with its data directory.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Volume {
     stored: Arc<Mutex<Stored>>,
     database: Arc<Mutex<Database>>,
@@ -19,7 +19,7 @@ pub(crate) struct Volume {
 
 impl Cluster {
     /// Returns the stored state with which a server starts, if the state machines are durable.
-    pub(super) fn open_durable(&self, n: u64, registers: &Registers) -> Option<Durable> {
+    pub(crate) fn open_durable(&self, n: u64, registers: &Registers) -> Option<Durable> {
         let (stored, database) =
             self.with(n, |server| (Arc::clone(&server.stored), Arc::clone(&server.database)));
         let database = self.options.database.then_some(database);

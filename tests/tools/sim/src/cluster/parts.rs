@@ -76,9 +76,11 @@ impl Cluster {
         id: &OwnId,
         (inner, durable): (Box<dyn StateMachine>, Option<Durable>),
     ) -> WatchedMachine {
+        // The state of the catalog is not that of the application.
+        let has_errors = self.options.has(Kind::Application) && self.options.groups == 0;
         let watch = Watch {
             id: id.clone(),
-            application: self.options.has(Kind::Application).then(|| self.application.clone()),
+            application: has_errors.then(|| self.application.clone()),
             release: self.release(n),
             checker: self.checker.clone(),
             process: Arc::clone(process),

@@ -1,4 +1,4 @@
-//! Runs in which each server has many groups.
+//! Servers with several groups.
 //!
 //! Each server runs a [`Host`]. The cluster that all servers form is the [`Cluster`] of the run, so
 //! that all faults and invariants apply to it. Each group is another [`Cluster`] with its own
@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kontiki::host::{GroupStatus, Host};
-use kontiki::{GroupId, StopReason};
+use kontiki::{GroupId, NodeId, StopReason};
 
-use crate::cluster::{Cluster, State};
+use crate::cluster::{Cluster, State, Volume};
 
 mod backups;
 mod broken;
@@ -46,6 +46,8 @@ struct All {
     /// The current error of the broken groups.
     defect: Option<Defect>,
     existence: Existence,
+    /// The durable state of each replica.
+    volumes: BTreeMap<NodeId, Volume>,
 }
 
 /// A group from its creation to its removal. Another one may have the same number afterwards.
@@ -136,6 +138,15 @@ impl Groups {
     /// Records that a server has lost all its data.
     pub(crate) fn wiped(&self, n: u64) {
         self.all().into_iter().for_each(|group| group.cluster.reset_server(n));
+    }
+
+    /// Records that the disk of a server, which all its replicas share, was damaged.
+    pub(crate) fn damaged(&self, n: u64) {
+        for Group { cluster, .. } in
+            self.all().into_iter().filter(|one| one.cluster.state(n) != State::Absent)
+        {
+            cluster.checker.damaged(cluster.id(n));
+        }
     }
 
     /// Records that the shutdown of a server is requested.

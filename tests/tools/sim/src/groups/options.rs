@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::features::Feature;
 use crate::kinds::Kind;
 use crate::options::{DiskKind, NetworkKind, Options, draw_limits};
 use crate::random::{Stream, log_uniform, stream};
@@ -10,9 +11,18 @@ impl Options {
     /// Draws the options of a run in which each server has ten groups.
     #[must_use]
     pub fn for_groups(seed: u64) -> Self {
+        let mut rng = stream(!seed, Stream::Groups);
+        let mut options =
+            Self::of_hosts(seed, Kind::ALL.into_iter().filter(|_| rng.bool()).collect());
+        options.spares = u64::from(options.has(Kind::Membership));
+        options.draw_features(&Feature::OF_STATE);
+        options
+    }
+
+    /// Draws the servers, disks and links of a run with groups.
+    pub(crate) fn of_hosts(seed: u64, kinds: BTreeSet<Kind>) -> Self {
         let mut rng = stream(seed, Stream::Groups);
         let voters = *rng.choice([3, 4, 4, 5].iter()).unwrap_or(&3);
-        let kinds: BTreeSet<Kind> = KINDS.into_iter().filter(|_| rng.bool()).collect();
         let has_messages = kinds.contains(&Kind::Message);
         let mut ppm = |max| if has_messages { log_uniform(&mut rng, max) } else { 0 };
         let (loss_ppm, duplication_ppm) = (ppm(20_000), ppm(100_000));
@@ -43,9 +53,7 @@ impl Options {
             delay_us: pick(&[1_000, 5_000, 20_000]),
             loss_ppm,
             duplication_ppm,
-            lease_reads: pick(&[0, 1, 2]) == 0,
             batches: pick(&[0, 1, 2]) > 0,
-            lease_every: stream(seed, Stream::Time).choice([0, 0, 4]).unwrap_or(0),
             // A group sleeps only if the next entry with time is many election timeouts away.
             max_lease_ms: 80_000,
             // The library prefers one server of each group as its leader.
@@ -57,20 +65,6 @@ impl Options {
     }
 }
 
-/// The kinds of faults in these runs.
-const KINDS: [Kind; 11] = [
-    Kind::AimedCrash,
-    Kind::Clock,
-    Kind::Crash,
-    Kind::DiskFailure,
-    Kind::Message,
-    Kind::Partition,
-    Kind::Pause,
-    Kind::Restart,
-    Kind::SlowDisk,
-    Kind::Transfer,
-    Kind::Wipe,
-];
 /// The average number of groups on each server.
 const GROUPS_PER_SERVER: u64 = 10;
 /// The number of replicas of each group.

@@ -42,7 +42,7 @@ fn draw(options: &Options, rng: &mut Rng, at_ms: u64) -> Vec<Timed> {
     let group = rng.u64(1..=options.groups);
     let mut servers: Vec<u64> = options.servers().collect();
     rng.shuffle(&mut servers);
-    let (via, to) = (servers[0], servers[1]);
+    let (via, to) = (servers[0], servers[1 % servers.len()]);
     servers.truncate(MAX_REPLICAS);
     let place = || Fault::PlaceGroup { group, servers: servers.clone() };
     let later = at_ms + rng.u64(..3_000);

@@ -27,9 +27,12 @@ impl Cluster {
     pub(super) fn observe_contacts(&self) {
         let now = self.sim.elapsed();
         let servers: Vec<u64> = self.options.servers().collect();
+        let is_broken = self.groups.all().iter().any(|one| one.cluster.application.has_errors());
         let pairs = servers.iter().flat_map(|&a| servers.iter().map(move |&b| (a, b)));
-        let contacts: Vec<_> =
-            pairs.filter(|(a, b)| a <= b).map(|(a, b)| ((a, b), self.contact(a, b))).collect();
+        let contacts: Vec<_> = pairs
+            .filter(|(a, b)| a <= b)
+            .map(|(a, b)| ((a, b), self.contact(a, b, is_broken)))
+            .collect();
         let known = &mut self.groups.lock().contacts;
         for (pair, contact) in contacts {
             let before = known.entry(pair).or_insert((contact, now));
@@ -39,8 +42,8 @@ impl Cluster {
         }
     }
 
-    fn contact(&self, a: u64, b: u64) -> Contact {
-        let is_slow = |n| self.links.is_disturbed(n) || self.has_slow_disk(n);
+    fn contact(&self, a: u64, b: u64, is_broken: bool) -> Contact {
+        let is_slow = |n| is_broken || self.links.is_disturbed(n) || self.has_slow_disk(n);
         let now = self.sim.elapsed();
         let is_off = |n| self.state(n) != State::Up || self.checker.was_paused(self.id(n), now);
         match (self.links.is_cut(a, b), self.links.is_cut(b, a)) {

@@ -28,7 +28,7 @@ impl Cluster {
             transport = Arc::new(LossyTransport { inner: transport, links, server: n });
         }
         let mut config = self.node_config(n);
-        let snapshot_after = config.snapshot_after_entries;
+        let (snapshot_after, release) = (config.snapshot_after_entries, self.release(n));
         config.snapshot_after_entries = snapshot_after.min(MAX_CATALOG_ENTRIES);
         let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
         let mut builder = Host::builder(Arc::clone(process))
@@ -42,7 +42,10 @@ impl Cluster {
             let name = creation.to_string();
             let kind = Kind::state_machine(name, |_, _| Box::new(Registers::default()))
                 .replicas(if self.options.has_small_groups && creation % 2 == 1 { 2 } else { 3 })
-                .configure(move |config| config.snapshot_after_entries = snapshot_after)
+                .configure(move |config| {
+                    (config.snapshot_after_entries, config.application_version) =
+                        (snapshot_after, release);
+                })
                 .wrap_parts(move |parts| cluster.watch_replica(n, &runtime, creation, parts));
             builder = builder.kind(kind);
         }
@@ -72,8 +75,11 @@ impl Cluster {
         let (cluster, registers) = (group.cluster, Registers::default());
         cluster.open_replica(n, id, registers.clone());
         cluster.checker.note(|| format!("server {n} opens replica {id}"));
-        let id = OwnId::fixed(id);
-        let machine = cluster.watch_machine(n, process, &id, (Box::new(registers), None));
+        let volume = self.groups.lock().volumes.entry(id).or_default().clone();
+        cluster.replace_volume(n, volume);
+        cluster.set_release(n, self.release(n));
+        let (id, durable) = (OwnId::fixed(id), cluster.open_durable(n, &registers));
+        let machine = cluster.watch_machine(n, process, &id, (Box::new(registers), durable));
         cluster.watch_parts(n, process, &id, Parts { state_machine: Box::new(machine), ..parts })
     }
 }

@@ -1,11 +1,12 @@
 //! Compares what the servers report about their groups, and looks for data of removed ones.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures::FutureExt as _;
 use kontiki::NodeId;
 use kontiki::host::{GroupStatus, ReplicaState};
-use kontiki::runtime::Files as _;
+use kontiki::runtime::{Files as _, Runtime as _};
 
 use super::Group;
 use crate::cluster::{Cluster, State};
@@ -36,10 +37,26 @@ impl Cluster {
         statuses.iter().filter_map(|status| self.groups.of_status(status)).collect()
     }
 
+    /// Returns a random group, or this cluster if the servers have no others.
+    pub(crate) fn any_group(self: &Arc<Self>) -> Option<Arc<Self>> {
+        if self.options.groups == 0 {
+            return Some(Arc::clone(self));
+        }
+        let groups = self.current_groups();
+        let pick = usize::try_from(self.sim.process(0).random() >> 1).unwrap_or(0);
+        Some(Arc::clone(&groups.get(pick.checked_rem(groups.len())?)?.cluster))
+    }
+
+    /// Returns the first server from `n` on that has ever had a node of this group.
+    pub(crate) fn server_near(&self, n: u64) -> u64 {
+        let servers = self.numbers(|state| state != State::Absent);
+        servers.iter().find(|&&other| other >= n).or_else(|| servers.first()).copied().unwrap_or(n)
+    }
+
     /// Returns the groups that all servers have, or the reason why the servers do not agree yet.
     pub(crate) fn agreed_groups(&self) -> Result<Vec<Group>, String> {
         let hosts = self.groups.hosts();
-        if hosts.len() < self.options.servers().count() {
+        if hosts.len() < self.numbers(|state| state != State::Absent).len() {
             return Err(format!("only {} servers are up", hosts.len()));
         }
         let mut agreed = None;

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki::runtime::Runtime as _;
 use kontiki::Change;
+use kontiki::runtime::Runtime as _;
 
 use super::{Action, Run};
 use crate::cluster::{Cluster, State};
+use crate::options::Kind;
 use crate::plan::{Fault, Target};
 use crate::wire::Disturbance;
 
@@ -42,7 +43,7 @@ impl Run {
             Action::RestoreLinks(cuts) => {
                 cuts.into_iter().for_each(|(from, to)| cluster.reconnect(from, to))
             }
-            Action::ReturnFromCommand(id) => cluster.application.set_hanging(id, false),
+            Action::ReturnFromCommand(application, id) => application.set_hanging(id, false),
             Action::Resume(n) => cluster.resume(n),
             Action::Unmute(n, speech) => cluster.links.unmute(n, speech),
             Action::Start(n) if cluster.state(n) == State::Down => {
@@ -124,16 +125,17 @@ impl Run {
     }
 
     fn application_fault(&mut self, fault: &Fault, now: u64) {
-        let application = self.cluster.application.clone();
+        let Some(cluster) = self.cluster.any_group() else { return };
+        let application = cluster.application.clone();
         match *fault {
             Fault::FailingCommand { panics, ms } => {
                 application.fail_at_next_command(panics);
                 self.schedule_at(now + ms, Action::Correct);
             }
             Fault::HangingCommand { server, ms } => {
-                let id = self.cluster.id(server);
+                let id = cluster.id(server);
                 application.set_hanging(id, true);
-                self.schedule_at(now + ms, Action::ReturnFromCommand(id));
+                self.schedule_at(now + ms, Action::ReturnFromCommand(application, id));
             }
             Fault::UnreadableState { ms } => {
                 application.lose_state();
@@ -145,7 +147,9 @@ impl Run {
 
     /// Restarts all servers with a corrected release, if the application has errors.
     pub(crate) fn correct_application(&mut self) {
-        if self.cluster.application.correct() {
+        let groups = self.cluster.groups.all().into_iter().map(|group| group.cluster);
+        let all = groups.chain([Arc::clone(&self.cluster)]);
+        if all.filter(|cluster| cluster.application.correct()).count() > 0 {
             let back_ms = self.now_ms() + 10;
             let all = self.cluster.options.servers();
             all.for_each(|n| self.crash(n, back_ms));
@@ -157,6 +161,9 @@ impl Run {
         match *fault {
             Fault::Crash { target, down_ms } => {
                 if let Some(n) = self.choose_server(target) {
+                    if self.cluster.options.has(Kind::Crash) && self.cluster.raft(n).is_some() {
+                        self.cluster.checker.sometimes("a server crashed");
+                    }
                     self.crash(n, now + down_ms);
                 }
             }
@@ -194,6 +201,7 @@ impl Run {
                     && let Some(raft) = self.cluster.raft(n)
                 {
                     self.outages.insert(n, down_ms);
+                    self.cluster.checker.sometimes("a server was restarted");
                     let cluster = Arc::clone(&self.cluster);
                     cluster.shutdown_requested(n, &raft.status());
                     // The result is also in the status.
@@ -328,6 +336,7 @@ impl Run {
             Fault::SyncFails { server, down_ms } if cluster.state(server) == State::Up => {
                 cluster.note_disk_failure(server);
                 self.outages.insert(server, down_ms);
+                cluster.checker.sometimes("a sync was made to fail");
                 cluster.fail_sync(server);
             }
             Fault::Wipe { server } if self.can_lose(&[server]) => {
@@ -369,6 +378,7 @@ impl Run {
             cluster.checker.sometimes(what);
             cluster.note_disk_failure(server);
             cluster.checker.damaged(cluster.id(server));
+            cluster.groups.damaged(server);
         }
         self.schedule_at(now + 100, Action::Start(server));
     }
@@ -415,6 +425,9 @@ impl Run {
             // counts as lost.
             return;
         }
+        if cluster.options.groups > 0 && !self.fits_hosts(fault) {
+            return;
+        }
         let change = match *fault {
             Fault::Add { server } => return self.add(server),
             Fault::Move { server } => return self.relocate(server),
@@ -429,8 +442,9 @@ impl Run {
                 Change::Remove(cluster.id(server))
             }
             Fault::Restore { from, to, after_ms } => {
-                let operators = Arc::clone(&cluster);
-                return operators.operate(async move { cluster.restore(from, to, after_ms).await });
+                let Some(group) = cluster.any_group() else { return };
+                let (from, to) = (group.server_near(from), group.server_near(to));
+                return cluster.operate(async move { group.restore(from, to, after_ms).await });
             }
             Fault::SetTarget { ref voters } => {
                 let (operators, voters) = (Arc::clone(&cluster), voters.clone());

@@ -4,14 +4,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use kontiki::host::{GroupStatus, ReplicaState};
+
 use super::faults::spawn;
 use super::{Action, Run};
 use crate::checker::Invariant;
 use crate::cluster::State;
 use crate::groups::Group;
 use crate::linearizable::{Budget, CheckResult, check};
+use crate::options::Kind;
 use crate::plan::Fault;
 use crate::random::{Stream, stream};
+use crate::releases::NEWEST_RELEASE;
 
 impl Run {
     /// Creates the first groups.
@@ -22,12 +26,56 @@ impl Run {
         self.wait_for_groups();
     }
 
-    /// Restarts servers on which a node has stopped because of its disk, as an operator does.
-    pub(super) fn restart_failed_replicas(&mut self) {
-        for n in self.cluster.numbers(|state| state == State::Up) {
-            if self.cluster.groups.has_failed_replica(n) {
-                self.crash(n, self.now_ms() + 500);
+    /// Restarts servers on which a replica has failed, as an operator does. A server with corrupt
+    /// data is erased, and one with an old release is upgraded.
+    pub(crate) fn restart_failed_replicas(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        for (n, host) in cluster.groups.hosts() {
+            let is_damaged = cluster.checker.is_damaged(cluster.id(n));
+            let is_old = cluster.options.has(Kind::Upgrade) && cluster.release(n) < NEWEST_RELEASE;
+            let is_failed = |one: &GroupStatus| matches!(one.replica, ReplicaState::Failed(_));
+            let cannot_open = (is_damaged || is_old) && host.groups().iter().any(is_failed);
+            if !cannot_open && !cluster.groups.has_failed_replica(n) {
+                continue;
             }
+            if is_damaged {
+                cluster.kill(n);
+                self.replace(n);
+                continue;
+            }
+            if is_old {
+                cluster.set_release(n, NEWEST_RELEASE);
+            }
+            self.crash(n, self.now_ms() + 500);
+        }
+    }
+
+    /// Completes an upgrade. A host with an old release cannot get a replica of a group whose
+    /// version has risen.
+    pub(crate) fn upgrade_hosts(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        let is_old =
+            |n: &u64| cluster.options.has(Kind::Upgrade) && cluster.release(*n) < NEWEST_RELEASE;
+        for server in cluster.options.servers().filter(is_old) {
+            self.fault(Fault::Upgrade { server, release: NEWEST_RELEASE }, self.now_ms());
+        }
+    }
+
+    /// Returns whether the operator of hosts makes this change. Hosts join and change their roles.
+    /// Their removal needs the steps of the guide for groups, which only lost servers take here.
+    pub(super) fn fits_hosts(&self, fault: &Fault) -> bool {
+        match fault {
+            // The checks at the end stop one server.
+            Fault::Demote { .. } => {
+                let voters = self.cluster.checker.membership().voters().count();
+                voters > 3 && !self.has_loss() && !self.cluster.has_pending_change()
+            }
+            Fault::Add { server } => self.cluster.state(*server) == State::Absent,
+            Fault::Move { .. }
+            | Fault::Remove { .. }
+            | Fault::Replace { .. }
+            | Fault::SetTarget { .. } => false,
+            _ => true,
         }
     }
 
@@ -84,7 +132,8 @@ impl Run {
     fn work_without_a_server(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let mut rng = stream(cluster.options.seed, Stream::Minority);
-        let (n, number) = (rng.u64(cluster.options.servers()), rng.u64(1..=cluster.options.groups));
+        let (n, number) =
+            (rng.u64(1..=cluster.options.voters), rng.u64(1..=cluster.options.groups));
         cluster.kill(n);
         // `heal` starts it again.
         self.schedule_at(u64::MAX, Action::Start(n));

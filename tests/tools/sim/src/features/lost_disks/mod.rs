@@ -10,6 +10,7 @@ mod strangers;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use fastrand::Rng;
 use kontiki::NodeId;
 
 pub use self::plan::{Disturbance, Loss, LossLimit, LossStep};
@@ -17,15 +18,34 @@ pub(crate) use self::strangers::Detour;
 use self::strangers::Stranger;
 use super::Plugin;
 use crate::cluster::Cluster;
-use crate::options::Options;
+use crate::options::{DiskKind, Kind, Options};
 use crate::run::Run;
 
 pub(super) const PLUGIN: Plugin = Plugin {
+    percent: 25,
+    switch_on,
     is_on: |options| options.lost_disks.is_some(),
+    evidence: &[
+        "a disk was mounted late",
+        "a server started with an empty directory",
+        "the directory of a running server was deleted",
+    ],
     draw_faults: plan::draw_faults,
     check: |run| run.cluster.check_directories(),
     check_after_healing: Run::check_places,
 };
+
+fn switch_on(options: &mut Options, rng: &mut Rng) {
+    // A recovery of groups needs a quorum of each one.
+    let hides_quorum = options.groups == 0 && rng.u8(..8) == 0;
+    options.lost_disks =
+        Some(if hides_quorum { LossLimit::OnlyHidden } else { LossLimit::Minority });
+    (options.has_list, options.batches, options.disk) = (true, true, DiskKind::Bytes);
+    options.kinds.insert(Kind::Wipe);
+    if !options.witness {
+        options.voters = options.voters.max(3);
+    }
+}
 
 /// What has happened to the disks and the addresses of a run.
 #[derive(Default)]

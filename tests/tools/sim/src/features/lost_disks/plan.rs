@@ -3,6 +3,7 @@
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
+use crate::features::Feature;
 use crate::options::{DiskKind, Kind, Options};
 use crate::plan::{Fault, Timed};
 use crate::random::{Stream, stream};
@@ -86,7 +87,7 @@ impl Options {
     pub fn for_lost_disks(seed: u64, limit: LossLimit) -> Self {
         let mut rng = stream(seed, Stream::LostDisks);
         let has_groups = limit == LossLimit::Minority && rng.u8(..8) == 0;
-        Self {
+        let mut options = Self {
             seed,
             lost_disks: Some(limit),
             voters: rng.choice([3, 3, 3, 4, 5, 5]).unwrap_or(3),
@@ -108,7 +109,9 @@ impl Options {
             delay_us: rng.choice([1_000, 20_000]).unwrap_or(1_000),
             is_short: true,
             ..Self::default()
-        }
+        };
+        options.draw_features(&Feature::OF_STATE);
+        options
     }
 }
 

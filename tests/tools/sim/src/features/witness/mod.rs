@@ -20,7 +20,14 @@ use crate::options::Kind;
 use crate::run::Run;
 
 pub(super) const PLUGIN: Plugin = Plugin {
+    percent: 25,
+    switch_on: |options, rng| {
+        (options.witness, options.voters, options.batches) = (true, 2, true);
+        options.min_quorum = options.min_quorum.map(|min| min.min(2));
+        options.draw_witness_store(rng);
+    },
     is_on: |options| options.witness,
+    evidence: &["the witness was ready"],
     draw_faults: plan::draw_faults,
     check,
     check_after_healing: Run::check_healed_pair,

@@ -3,6 +3,7 @@
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
+use crate::features::Feature;
 use crate::options::{DiskKind, Kind, Options};
 use crate::plan::{Fault, Timed};
 use crate::random::{Stream, stream};
@@ -54,7 +55,6 @@ impl Options {
             voters: 2,
             election_ticks: rng.choice([10, 20]).unwrap_or(10),
             think_ms: rng.choice([100, 300]).unwrap_or(100),
-            lease_reads: rng.bool(),
             snapshot_after: rng.choice([10, 200]).unwrap_or(10),
             trailing: rng.choice([0, 50]).unwrap_or(0),
             segment_bytes: 16 << 10,
@@ -73,6 +73,7 @@ impl Options {
             ..Self::default()
         };
         options.draw_witness_store(&mut rng);
+        options.draw_features(&Feature::OF_STATE);
         if rng.u8(..3) == 0 {
             (options.spares, options.fault_every_ms) = (1, 2_000);
             options.kinds.insert(Kind::Membership);

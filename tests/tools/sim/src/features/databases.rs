@@ -1,0 +1,57 @@
+//! States in a database, and the faults of a database.
+
+use std::sync::Arc;
+
+use super::Plugin;
+use crate::database::DatabaseFault;
+use crate::options::{Kind, Options};
+use crate::plan::{Fault, Timed};
+use crate::random::{Stream, stream};
+use crate::run::{Action, Run};
+
+pub(super) const PLUGIN: Plugin = Plugin {
+    percent: 30,
+    switch_on: |options, _| (options.database, options.batches) = (true, true),
+    is_on: |options| options.database,
+    evidence: &["a mark was written"],
+    draw_faults,
+    ..Plugin::PLAIN
+};
+
+impl Run {
+    pub(crate) fn database_fault(&mut self, n: u64, fault: DatabaseFault, now: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        if !cluster.options.database || !self.can_lose(&[n]) {
+            return;
+        }
+        cluster.kill(n);
+        if fault == DatabaseFault::LogLost {
+            cluster.checker.sometimes("a server lost its log, but not its database");
+            let database = cluster.database(n);
+            self.replace_after(n, 0);
+            return cluster.set_database(n, database);
+        }
+        cluster.change_database(n, fault);
+        self.schedule_at(now + 100, Action::Start(n));
+    }
+}
+
+/// Draws faults after which a server may have to join again.
+fn draw_faults(options: &Options) -> Vec<Timed> {
+    let mut rng = stream(options.seed, Stream::DatabaseFaults);
+    // A host has a database for each replica, and none of its own.
+    let has_faults = options.groups == 0 && options.has(Kind::Wipe);
+    let count = if has_faults { rng.u64(4..12).min(options.faults_ms / 1_500) } else { 0 };
+    let draw_one = |_| {
+        let (at_ms, server) = (rng.u64(..options.faults_ms), rng.u64(options.servers()));
+        let fault = match rng.u8(..5) {
+            0 => DatabaseFault::Deleted,
+            1 => DatabaseFault::LogLost,
+            2 => DatabaseFault::MarkDamaged,
+            3 => DatabaseFault::OfOtherServer(rng.u64(options.servers())),
+            _ => DatabaseFault::OldCopy,
+        };
+        Timed { at_ms, fault: Fault::Database { server, fault } }
+    };
+    (0..count).map(draw_one).collect()
+}
