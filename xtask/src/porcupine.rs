@@ -1,4 +1,4 @@
-//! Checks histories with Porcupine, an outside checker. Requires Go.
+//! Checks histories with Porcupine, an independent checker. Requires Go.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use crate::project::target;
 use crate::steps::{chaos_command, run};
 use crate::{patches, released};
 
-/// Checks a number of new seeds without groups, and a fourth of them with groups.
+/// Checks a number of new seeds, and four times as many short ones.
 pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {
     let [count] = options else { return Err("expected porcupine SEEDS".to_owned()) };
     let count: u64 = count.parse().map_err(|_| "the number of seeds is invalid")?;
@@ -21,12 +21,12 @@ pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {
     if !printed.contains("is not linearizable") {
         return Err(format!("the planted defect {DEFECT} was not found: {printed}"));
     }
-    for (kind, count) in [("--objects", count), ("--groups", count.div_ceil(4))] {
+    for (kind, count) in [(None, count), (Some("--quick"), 4 * count)] {
         let seeds = (first..first + count).map(|seed| seed.to_string());
         let mut simulator = patches::simulator("")?;
         let (is_good, printed) =
-            examine(&checker, simulator.args(["histories", kind]).args(seeds))?;
-        print!("   {count} seeds with {kind}: {printed}");
+            examine(&checker, simulator.arg("histories").args(kind).args(seeds))?;
+        print!("   {count} seeds {}: {printed}", kind.unwrap_or("in full"));
         if !is_good {
             return Err("Porcupine does not accept these histories".to_owned());
         }

@@ -19,6 +19,9 @@ import (
 // The search takes exponential time in the worst case.
 const timeoutPerKey = 2 * time.Second
 
+// The share of the operations whose key must be decided within this time.
+const minDecidedPercent = 98
+
 type history struct {
 	Name       string
 	Operations []operation
@@ -129,7 +132,7 @@ func main() {
 	}
 	good, undecided := counts[porcupine.Ok], counts[porcupine.Unknown]
 	fmt.Printf("%d histories: %d operations are linearizable, %d are undecided\n", histories, good, undecided)
-	if counts[porcupine.Illegal] > 0 || good <= undecided {
+	if counts[porcupine.Illegal] > 0 || good == 0 || 100*good < minDecidedPercent*(good+undecided) {
 		os.Exit(1)
 	}
 }

@@ -157,6 +157,7 @@ impl Client {
         // Commands of a custom workload already have their final size.
         let zeros = call.map_or(0, |_| self.cluster.options.command_bytes);
         let operation = call.map(|(key, call)| self.invoke(key, call));
+        operation.iter().for_each(|&operation| self.cluster.checker.invoked(number, operation));
         let since = self.cluster.sim.elapsed();
         self.cluster.checker.may_request_lease(number);
         self.cluster.checker.note(|| {

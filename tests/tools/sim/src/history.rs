@@ -80,18 +80,6 @@ impl History {
         &self.operations
     }
 
-    /// Returns the history until `end`. Operations that had not ended have an unknown outcome.
-    pub(crate) fn until(&self, end: Duration) -> Self {
-        let mut until = self.clone();
-        until.operations.retain(|operation| operation.invoked.at < end);
-        for operation in &mut until.operations {
-            if operation.ended().at >= end {
-                operation.outcome = Outcome::Unknown;
-            }
-        }
-        until
-    }
-
     fn moment(&mut self, at: Duration) -> Moment {
         self.steps += 1;
         Moment { at, step: self.steps }
@@ -130,7 +118,7 @@ impl TryFrom<Vec<Operation>> for History {
 
 /// Identifies an operation of a history.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct OperationId(usize);
+pub struct OperationId(pub(crate) usize);
 
 /// A request of a client with its outcome.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]

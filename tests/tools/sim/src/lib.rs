@@ -47,6 +47,7 @@ mod kinds;
 pub mod kit;
 #[doc(hidden)]
 mod leases;
+mod ledger;
 pub mod linearizable;
 mod log;
 mod machine;

@@ -518,13 +518,17 @@ impl StateMachine for Registers {
         Ok(Box::new(self.lock().clone()))
     }
 
-    async fn restore(&mut self, _: &SnapshotMeta, mut from: ByteReader) -> Result<(), BoxError> {
+    async fn restore(&mut self, meta: &SnapshotMeta, mut from: ByteReader) -> Result<(), BoxError> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes).await?;
         let mut bytes = Bytes::from(bytes);
         let mut restored = Values { at: bytes.try_get_u64_le()?, ..Values::default() };
         while !bytes.is_empty() {
             restored.values.insert(bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
+        }
+        if meta.system.is_empty() {
+            // A backup, which replaces a newer state at this position of the log.
+            restored.at = meta.log_id.index;
         }
         *self.lock() = restored;
         Ok(())

@@ -88,6 +88,10 @@ pub fn run_with_events(options: &Options, plan: &Plan) -> (Report, Vec<String>) 
 pub fn run_with_histories(options: &Options, plan: &Plan) -> (Report, Vec<History>) {
     let cluster = Cluster::new(options.clone(), None);
     let report = run_cluster(&cluster, plan);
+    if cluster.checker.has_second_cluster() {
+        // The clients have used both clusters, as the guide admits.
+        return (report, Vec::new());
+    }
     let groups = cluster.groups.all().into_iter().map(|group| group.cluster);
     (report, [cluster].into_iter().chain(groups).map(|one| one.checked_history()).collect())
 }

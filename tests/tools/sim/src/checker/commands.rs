@@ -5,6 +5,8 @@ use std::time::Duration;
 use kontiki::{LogId, NodeId};
 
 use super::{Checker, Invariant, State, hash};
+use crate::history::OperationId;
+use crate::ledger::{Cause, Change};
 use crate::snapshots::SnapshotContent;
 
 /// A command, as the first server has applied it.
@@ -12,6 +14,7 @@ use crate::snapshots::SnapshotContent;
 pub(super) struct AppliedCommand {
     pub(super) term: u64,
     command: u64,
+    at: Duration,
     /// A hash of all commands up to this one.
     chain: u64,
     /// A hash of the response, if a server has returned it. The state machines of servers without a
@@ -34,6 +37,8 @@ impl AppliedCommand {
 pub(super) struct CommandState {
     pub(super) applied: Option<LogId>,
     reported: Option<CommandResult>,
+    /// Its place in the history of the clients.
+    operation: Option<OperationId>,
 }
 
 /// The result that a client received for a command.
@@ -63,7 +68,8 @@ impl Checker {
         state.check(Invariant::IndexesInOrder, here, || {
             format!("server {id} applied {log_id}, which is not on its disk")
         });
-        let one = AppliedCommand { term: log_id.term, command, chain, response };
+        let one =
+            AppliedCommand { term: log_id.term, command, at: state.sim.elapsed(), chain, response };
         if let Some(first) = state.applied.get_mut(&log_id.index) {
             let known = *first;
             first.response = known.response.or(response);
@@ -192,9 +198,8 @@ impl Checker {
         });
         state.backups.insert(at.index, index);
         let now = state.sim.elapsed();
-        state.replaced_at.get_or_insert(now);
         let chain = hash(chain, b"backup");
-        let new = AppliedCommand { term: at.term, command: 0, chain, response: None };
+        let new = AppliedCommand { term: at.term, command: 0, at: now, chain, response: None };
         let first = *state.applied.entry(at.index).or_insert(new);
         state.check(Invariant::StateMachineSafety, first.is_same_as(&new), || {
             format!("server {id} restored {new:x?} at {at}, another server {first:x?}")
@@ -211,9 +216,22 @@ impl Checker {
         });
     }
 
-    /// Returns the time at which a backup first replaced the state of a server.
-    pub(crate) fn state_replaced_at(&self) -> Option<Duration> {
-        self.lock().replaced_at
+    /// Records to which operation of the history a command belongs.
+    pub(crate) fn invoked(&self, command: u64, operation: OperationId) {
+        self.lock().commands.entry(command).or_default().operation = Some(operation);
+    }
+
+    /// Returns the writes of the history and the restores that have changed the state, in order.
+    pub(crate) fn changes(&self) -> Vec<Change> {
+        let state = self.lock();
+        let change = |(&position, one): (&u64, &AppliedCommand)| {
+            let cause = match state.backups.get(&position) {
+                Some(&last) => Cause::Backup(last),
+                None => Cause::Write(state.commands.get(&one.command)?.operation?.0),
+            };
+            Some(Change { position, at: one.at, cause })
+        };
+        state.applied.iter().filter_map(change).collect()
     }
 
     /// Returns whether a backup has replaced the state.

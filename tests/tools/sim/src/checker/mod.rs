@@ -244,8 +244,6 @@ pub(crate) struct State {
     /// The position of the last command in each restored backup, by the position at which it
     /// replaced the state.
     backups: BTreeMap<u64, u64>,
-    /// The time at which a backup first replaced the state of a server.
-    replaced_at: Option<Duration>,
     /// The commit, applied and snapshot index of each server.
     indexes: BTreeMap<NodeId, [u64; 3]>,
     /// The position of the state with which each server has last started.
@@ -343,7 +341,6 @@ impl Checker {
             commands: BTreeMap::new(),
             units: BTreeMap::new(),
             backups: BTreeMap::new(),
-            replaced_at: None,
             indexes: BTreeMap::new(),
             first_applied: BTreeMap::new(),
             roles: BTreeMap::new(),

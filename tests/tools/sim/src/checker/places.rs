@@ -65,6 +65,10 @@ impl Checker {
             || state.memberships.values().any(|one| one.member(id).is_some() && !one.is_staging(id))
     }
 
+    pub(crate) fn has_second_cluster(&self) -> bool {
+        self.lock().places.first_cluster_ended_at.is_some()
+    }
+
     /// Returns the id of the first cluster, and the position of its last command.
     pub(crate) fn first_cluster(&self) -> Option<(ClusterId, LogId)> {
         let state = self.lock();

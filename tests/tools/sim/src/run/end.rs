@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::cluster::{Cluster, State};
 use crate::features::witness::is_changing;
 use crate::history::History;
+use crate::ledger::complete;
 use crate::linearizable::{Budget, CheckResult, check, check_log_order};
 use crate::options::{IDLE_TIMEOUT, Options};
 use crate::random::{Stream, stream};
@@ -435,10 +436,13 @@ impl Cluster {
         up.find(|&other| self.workload.is_none() && !is_same(other)).map(|other| (first, other))
     }
 
-    /// Returns the history until a backup has replaced the state. Afterwards, clients miss the
-    /// values that it has removed.
+    /// Returns the history of the clients, with the outcomes of all writes and with the restores.
     pub(crate) fn checked_history(&self) -> History {
-        self.history().until(self.checker.state_replaced_at().unwrap_or(Duration::MAX))
+        match self.options.groups {
+            0 => complete(&self.history(), &self.checker.changes(), self.options.keys),
+            // The library proposes the commands of the catalog, so they have no numbers.
+            _ => self.history().clone(),
+        }
     }
 
     /// Checks that the requests of the clients are linearizable.

@@ -41,7 +41,9 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         self.heal();
         cluster.options.servers().for_each(|n| _ = cluster.kill(n));
-        cluster.check_history();
+        if !cluster.checker.has_second_cluster() {
+            cluster.check_history();
+        }
         let Some((first, committed)) = cluster.checker.first_cluster() else { return };
         let mut directories = cluster.losses().hidden.clone();
         directories.extend(cluster.options.servers().map(|n| (n, cluster.data_dir(n))));
