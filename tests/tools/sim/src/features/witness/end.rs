@@ -102,7 +102,8 @@ impl Run {
         let (operations, time) =
             (cluster.objects().operations, (CHECK + 2) * cluster.options.election_timeout());
         self.until(time, |_| false);
-        let (after, count) = (cluster.objects().record(), cluster.objects().operations);
+        let after = cluster.objects().record();
+        let count = cluster.objects().operations;
         // A preferred server may have taken over, and a comparison of the states blocks a server.
         if cluster.checker.newest_term() != term || cluster.options.compare_states {
             return;
