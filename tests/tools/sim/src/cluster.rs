@@ -7,7 +7,7 @@ mod parts;
 mod program;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -53,6 +53,10 @@ pub(crate) struct Cluster {
     pub(crate) operators: AtomicU64,
     /// The number of pending changes that may remove a voter.
     pub(crate) risky_changes: AtomicU64,
+    /// The number of requests for a change that wait for their response.
+    pub(crate) requested_changes: AtomicU64,
+    /// `true` while the operators must not request a change.
+    pub(crate) holds_changes: AtomicBool,
     /// The number of clients that have called a server immediately after its start.
     pub(crate) callers: AtomicU64,
     /// The other groups of the servers, if each server has many.
@@ -153,6 +157,8 @@ impl Cluster {
             workload: None,
             operators: AtomicU64::new(0),
             risky_changes: AtomicU64::new(0),
+            requested_changes: AtomicU64::new(0),
+            holds_changes: AtomicBool::new(false),
             callers: AtomicU64::new(0),
             groups: Groups::default(),
             losses: Mutex::default(),

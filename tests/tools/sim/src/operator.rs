@@ -33,12 +33,22 @@ impl Cluster {
 
     /// Requests a membership change from a random server, once.
     pub(crate) async fn change(&self, change: Change) -> Result<(), MembershipError> {
+        while self.holds_changes.load(Ordering::Relaxed) {
+            self.rest().await;
+        }
+        self.request_change(change).await
+    }
+
+    /// Like [`change`](Self::change), also while other changes must wait.
+    pub(crate) async fn request_change(&self, change: Change) -> Result<(), MembershipError> {
         let Some(raft) = self.any_server() else { return Err(MembershipError::Unknown) };
         let since = self.checker.membership().index();
         self.checker.note(|| format!("operator requests {change:?} from server {}", raft.id()));
         self.checker.transfer_requested();
         let (request, began) = (self.checker.change_requested(&change), self.sim.elapsed());
+        self.requested_changes.fetch_add(1, Ordering::Relaxed);
         let result = self.call(raft.id(), "change", raft.change_membership(change.clone())).await;
+        self.requested_changes.fetch_sub(1, Ordering::Relaxed);
         let result = result.unwrap_or(Err(MembershipError::Unknown));
         self.checker.note(|| {
             let result = result.as_ref().map(Membership::index);

@@ -229,6 +229,10 @@ pub enum Fault {
     Split { side: Vec<u64>, ms: u64 },
     /// Makes the disk of a server's state machine full, until the server restarts.
     StateDiskFull { server: u64, down_ms: u64 },
+    /// Ends all other faults, and switches a server off if `may_stop` permits it. The others must
+    /// then commit commands. With `replaces`, a learner begins to replace that voter this many
+    /// microseconds earlier.
+    StayOff { target: Target, replaces: Option<(Target, u64)> },
     /// Makes the next sync of a server's disk fail and lose its data.
     SyncFails { server: u64, down_ms: u64 },
     /// Makes these servers the voters, and removes all others.
@@ -260,6 +264,7 @@ impl Plan {
     pub fn from_options(options: &Options) -> Self {
         let mut faults = draw_faults(options);
         faults.extend(draw_rare_disk_faults(options));
+        faults.extend(draw_lasting_outages(options));
         faults.extend(plugins(options).into_iter().flat_map(|one| (one.draw_faults)(options)));
         faults.sort_by_key(|timed| timed.at_ms);
         Self { faults }
@@ -284,6 +289,26 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
             *after_ms = (*after_ms).min(options.faults_ms - at_ms + 5_000);
         }
         Timed { at_ms, fault }
+    };
+    (0..count).map(draw_one).collect()
+}
+
+/// Draws the moments from which one server stays off.
+fn draw_lasting_outages(options: &Options) -> Vec<Timed> {
+    let mut rng = stream(options.seed, Stream::LastingOutages);
+    let count = if options.has(Kind::Crash) { rng.u8(..3) } else { 0 };
+    let draw_one = |_| {
+        let [target, old] = [(); 2].map(|()| match rng.bool() {
+            true => Target::Leader,
+            false => Target::Server(any_server(options, &mut rng)),
+        });
+        // A change takes a few round trips and writes.
+        let replaces = (old, rng.u64(..8 * options.delay_us + 5_000));
+        let replaces = Some(replaces).filter(|_| options.has(Kind::Membership) && rng.u8(..4) > 0);
+        Timed {
+            at_ms: rng.u64(..options.faults_ms.max(1)),
+            fault: Fault::StayOff { target, replaces },
+        }
     };
     (0..count).map(draw_one).collect()
 }

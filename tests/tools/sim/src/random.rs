@@ -45,6 +45,7 @@ pub(crate) enum Stream {
     List = 52,
     Features = 53,
     Upgrades = 54,
+    LastingOutages = 55,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -24,6 +24,7 @@ use crate::options::{DiskKind, Kind, Options};
 use crate::plan::{Fault, MessageKind, Plan};
 use crate::random::{Stream, stream};
 
+mod availability;
 mod budget;
 mod end;
 mod faults;

@@ -158,7 +158,7 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 151] = [
+const SOMETIMES: [Sometimes; 154] = [
     one("a database had not synced yet", Databases),
     one("a database lost commands that it had not synced", Databases),
     one("a database was copied to a file", Databases),
@@ -174,6 +174,7 @@ const SOMETIMES: [Sometimes; 151] = [
     one("a state was read from a database", Databases),
     one("a transfer of a database was cut", Databases),
     one("a lease expired", Deadlines),
+    one("a lease expired while the leader kept changing", Deadlines),
     one("a backup could not be restored", Kinds(&[Restore])),
     one("a backup replaced the state", Kinds(&[Restore])),
     one("a bit was flipped on a disk", Kinds(&[BitFlip])),
@@ -248,6 +249,8 @@ const SOMETIMES: [Sometimes; 151] = [
     one("a server lost its data", Kinds(&[Wipe])),
     one("a server moved to another address", Kinds(&[Membership])),
     one("a server ran out of file descriptors", Descriptors),
+    one("a server stayed off after its check", Kinds(&[Crash])),
+    one("a server stayed off during a replacement", Kinds(&[Membership])),
     one("a server that lost its data joined under a new id", LOST),
     one("a server was overloaded", Load),
     one("a server with an old disk joined again", CHANGE),

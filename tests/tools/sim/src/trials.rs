@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub enum Trial {
     /// The membership changes while no state machine returns.
     ChangesWhileBehind,
+    /// The leadership is transferred again and again while a long lease is open.
+    ChangingLeaders,
     /// A follower fails just before a leader with a stalled disk steps down.
     DeadSuccessor,
     /// A founder that has lost its disk forms the cluster again, with its old id.
@@ -26,6 +28,7 @@ impl Trial {
     pub(crate) fn draw(rng: &mut Rng) -> BTreeSet<Self> {
         let percentages = [
             (Self::ChangesWhileBehind, 50),
+            (Self::ChangingLeaders, 30),
             (Self::DeadSuccessor, 50),
             (Self::LostDisk, 50),
             (Self::MinorityAfterChanges, 75),

@@ -167,6 +167,9 @@ pub enum Invariant {
     /// The record of a witness never returns to an earlier term or content, is never created again,
     /// and is not kept in a store that ignores conditions. It is final after a removal.
     RecordKept = 45,
+    /// The cluster commits commands without a server for which `may_stop` has just succeeded, also
+    /// if a replacement has begun since.
+    Available = 46,
 }
 
 /// A violation of an invariant.

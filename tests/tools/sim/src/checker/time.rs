@@ -23,6 +23,8 @@ pub(super) struct Time {
     /// Twice the longest interval, which is a tenth of the longest lease. `None` if the state of a
     /// user may have deadlines of any length.
     max_step: Option<Duration>,
+    /// The duration of the lease that the next command requests, whatever the seed says.
+    next: Option<Duration>,
     /// The factor by which the clock of a server may be fast.
     max_speed: f64,
     /// The real time of the request and the duration of each lease, by its command.
@@ -46,6 +48,7 @@ impl Time {
             max_step: (options.lease_every > 0)
                 .then(|| Duration::from_millis((options.max_lease_ms / 5).max(2_000))),
             max_speed: if options.has(Kind::Clock) { 1.100_001 } else { 1.0 },
+            next: None,
             requests: BTreeMap::new(),
             open: (0, Vec::new()),
             min_pause: None,
@@ -61,7 +64,9 @@ impl Checker {
         let mut state = self.lock();
         let (now, time) = (state.sim.elapsed(), &mut state.time);
         let mut rng = stream(time.seed ^ command.rotate_left(16), Stream::Time);
-        if time.lease_every > 0 && rng.u64(..time.lease_every) == 0 {
+        if let Some(duration) = time.next.take() {
+            time.requests.insert(command, (now, duration));
+        } else if time.lease_every > 0 && rng.u64(..time.lease_every) == 0 {
             // Groups sleep during the long ones.
             let max_ms = if rng.u8(..8) == 0 { time.max_lease_ms.max(1) } else { 2_000 };
             let duration = Duration::from_millis(rng.u64(1..=max_ms));
@@ -71,6 +76,11 @@ impl Checker {
 
     pub(crate) fn requested_lease(&self, command: u64) -> Option<Duration> {
         self.lock().time.requests.get(&command).map(|(_, duration)| *duration)
+    }
+
+    /// Lets the next command request a lease.
+    pub(crate) fn request_lease(&self, duration: Duration) {
+        self.lock().time.next = Some(duration);
     }
 
     /// Lets no further command request a lease.

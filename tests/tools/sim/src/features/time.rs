@@ -1,6 +1,12 @@
 //! Deadlines in the state.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use super::Plugin;
+use crate::checker::Invariant;
+use crate::run::Run;
+use crate::trials::Trial;
 
 pub(super) const PLUGIN: Plugin = Plugin {
     percent: 35,
@@ -10,5 +16,38 @@ pub(super) const PLUGIN: Plugin = Plugin {
     },
     is_on: |options| options.lease_every > 0,
     evidence: &["a lease expired"],
+    check_after_healing: change_leaders,
     ..Plugin::PLAIN
 };
+
+/// Checks that a long lease expires without commands, although no server leads for as long as the
+/// interval in which it appends the time.
+fn change_leaders(run: &mut Run) {
+    let cluster = Arc::clone(&run.cluster);
+    let options = &cluster.options;
+    if !run.has_trial(Trial::ChangingLeaders) || options.groups > 0 || !options.is_fast() {
+        return;
+    }
+    run.stop_clients();
+    run.end_leases(&[Arc::clone(&cluster)]);
+    let (duration, voters) =
+        (Duration::from_millis(options.max_lease_ms), cluster.running_voters());
+    cluster.checker.request_lease(duration);
+    if voters.len() < 2 || !run.commits() || cluster.checker.longest_lease() != Some(duration) {
+        return;
+    }
+    // Only the time between two leaders may be lost.
+    let end = cluster.sim.elapsed() + 3 * duration + 20 * options.election_timeout();
+    for &to in voters.iter().cycle().take_while(|_| cluster.sim.elapsed() < end) {
+        let operator = Arc::clone(&cluster);
+        cluster.operate(async move { operator.transfer(to, operator.id(to)).await });
+        if run.until(TERM, |run| run.cluster.checker.longest_lease().is_none()) {
+            return cluster.checker.sometimes("a lease expired while the leader kept changing");
+        }
+    }
+    let what = format!("a lease of {duration:?} does not expire while the leader keeps changing");
+    run.violated(Invariant::Progress, &what);
+}
+
+/// The time between two transfers. The shortest interval is a second.
+const TERM: Duration = Duration::from_millis(700);

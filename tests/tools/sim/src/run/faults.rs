@@ -100,6 +100,9 @@ impl Run {
                 self.loss(server, loss, step, disturbance);
             }
             Fault::Witness { server, fault, for_ms } => self.witness_fault(server, fault, for_ms),
+            Fault::StayOff { target, replaces } => {
+                self.without_other_faults(|run| run.stay_off(target, replaces));
+            }
             Fault::Upgrade { server, release } => {
                 self.cluster.set_release(server, release);
                 self.crash(server, now + 50);
@@ -228,7 +231,7 @@ impl Run {
         }
     }
 
-    fn choose_server(&self, target: Target) -> Option<u64> {
+    pub(super) fn choose_server(&self, target: Target) -> Option<u64> {
         match target {
             Target::Leader => self.cluster.leader(),
             Target::Server(n) => Some(n),

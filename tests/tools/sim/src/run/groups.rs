@@ -154,7 +154,7 @@ impl Run {
     }
 
     /// Sends a write and a read to each running replica. They must succeed within this time.
-    fn check_that_all_serve(&mut self, within: Duration) {
+    pub(super) fn check_that_all_serve(&mut self, within: Duration) {
         let pending = Arc::new(AtomicUsize::new(0));
         for Group { number, cluster, .. } in self.cluster.current_groups() {
             // A server may just have deleted an earlier replica.

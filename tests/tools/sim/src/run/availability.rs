@@ -1,0 +1,113 @@
+//! Checks availability in the middle of a run. If `may_stop` says that the cluster does not need a
+//! server, this server stays off, and the others must commit commands without it.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use kontiki::runtime::Runtime as _;
+use kontiki::{Change, Health, Membership, Role};
+
+use super::{Run, spawn};
+use crate::checker::Invariant;
+use crate::cluster::Cluster;
+use crate::features::witness::is_changing;
+use crate::plan::Target;
+
+impl Run {
+    /// Switches a server off for as long as the check takes. With `replaces`, this happens that
+    /// many microseconds after an operator has begun to replace a voter with a learner.
+    pub(super) fn stay_off(&mut self, target: Target, replaces: Option<(Target, u64)>) {
+        let cluster = Arc::clone(&self.cluster);
+        // Corrupt data is a fault that is still to come.
+        if cluster.lost_members().into_iter().any(|id| cluster.checker.is_damaged(id)) {
+            return;
+        }
+        // The check reserves nothing, so the operators must not begin another change.
+        cluster.holds_changes.store(true, Ordering::Relaxed);
+        let timeout = cluster.options.election_timeout();
+        let is_ready = |run: &Self| {
+            run.cluster.leader().is_some()
+                && run.cluster.requested_changes.load(Ordering::Relaxed) == 0
+        };
+        if self.until(20 * timeout, is_ready)
+            && let Some(n) = self.choose_server(target)
+        {
+            let old = replaces.and_then(|(old, us)| Some((self.choose_server(old)?, us)));
+            let result = Arc::new(OnceLock::new());
+            let (operator, reported) = (Arc::clone(&cluster), Arc::clone(&result));
+            spawn(&cluster.sim.process(OPERATOR), async move {
+                let _ = reported.set(operator.stop_if_permitted(n, old).await);
+            });
+            self.until(100 * timeout, |_| result.get().is_some());
+            cluster.sim.kill(OPERATOR);
+            if result.get() == Some(&true) {
+                self.check_without(n);
+            }
+        }
+        cluster.holds_changes.store(false, Ordering::Relaxed);
+    }
+
+    fn check_without(&mut self, n: u64) {
+        self.cluster.checker.sometimes("a server stayed off after its check");
+        // The first command could be committed before the others have noticed anything.
+        self.until(2 * self.cluster.options.election_timeout(), |_| false);
+        if self.cluster.options.groups > 0 {
+            self.check_that_all_serve(4 * self.cluster.time_to_serve());
+        } else if !self.commits() {
+            let what = format!("server {n} was allowed to stop, but the others commit nothing");
+            self.violated(Invariant::Available, &what);
+        }
+        self.cluster.start(n);
+    }
+}
+
+impl Cluster {
+    /// Kills a server directly after a successful check. Returns whether it has done so.
+    async fn stop_if_permitted(self: Arc<Self>, n: u64, replaces: Option<(u64, u64)>) -> bool {
+        let members = self.checker.membership();
+        let is_learner =
+            |n: &u64| members.member(self.id(*n)).is_some_and(|one| one.role != Role::Voter);
+        let learner = self.running_members().into_iter().find(is_learner);
+        let replacement = replaces.zip(learner).filter(|_| self.options.groups == 0);
+        // A replacement must tolerate the failure of any server, if the cluster did before.
+        let checked = if replacement.is_some() { self.running_voters() } else { Vec::new() };
+        for n in checked.into_iter().chain([n]) {
+            if !self.may_stop(n).await {
+                return false;
+            }
+        }
+        let is_whole = self.running_members().len() == members.members().count();
+        if let Some(((old, us), new)) = replacement.filter(|_| is_whole && self.agrees_on(&members))
+        {
+            self.checker.sometimes("a server stayed off during a replacement");
+            let change = Change::Replace { old: self.id(old), new: self.member(new) };
+            let (operator, clock) = (Arc::clone(&self), self.sim.process(0));
+            self.operate(async move { drop(operator.request_change(change).await) });
+            clock.timer(clock.now() + Duration::from_micros(us)).await;
+        }
+        self.checker.note(|| format!("server {n} stays off"));
+        self.kill(n)
+    }
+
+    async fn may_stop(&self, n: u64) -> bool {
+        let wait = 4 * self.options.election_timeout();
+        match (self.groups.host(n), self.raft(n)) {
+            (Some(host), _) => host.may_stop(wait).await.is_ok(),
+            // A node that has stopped, or is no member, passes without a check.
+            (None, Some(raft)) => {
+                raft.may_stop(wait).await.is_ok() && raft.status().health() == Health::Ready
+            }
+            (None, None) => false,
+        }
+    }
+
+    /// Returns whether all running members have this membership, and no other change is planned.
+    fn agrees_on(&self, members: &Membership) -> bool {
+        let has_it = |n| self.raft(n).is_some_and(|raft| raft.status().membership == *members);
+        !is_changing(members) && self.running_members().into_iter().all(has_it)
+    }
+}
+
+/// The process of the operator who checks and stops the server.
+const OPERATOR: u64 = 93;
