@@ -39,6 +39,8 @@ pub(crate) struct Client {
     pub(crate) number: u64,
     pub(crate) rng: Rng,
     commands: u64,
+    /// `false` if it must not wait for an upgrade that may never come.
+    pub(crate) has_new_commands: bool,
     pub(crate) session: ClientSession,
     /// The session of calls that may be dropped.
     pub(crate) sequence: Option<OrderedSession>,
@@ -59,6 +61,11 @@ impl Cluster {
         }));
     }
 
+    /// Like [`new_client`](Self::new_client), with commands that every release supports.
+    pub(crate) fn new_old_client(self: &Arc<Self>) -> Client {
+        Client { has_new_commands: false, ..self.new_client() }
+    }
+
     /// Returns a client with a number of its own.
     pub(crate) fn new_client(self: &Arc<Self>) -> Client {
         Client::new(self, FIRST_CALLER + self.callers.fetch_add(1, Ordering::Relaxed))
@@ -69,7 +76,8 @@ impl Client {
     pub(crate) fn new(cluster: &Arc<Cluster>, number: u64) -> Self {
         let rng = stream(cluster.options.seed ^ (number << 40), Stream::Workload);
         let session = ClientSession::default();
-        Self { cluster: Arc::clone(cluster), number, rng, commands: 0, session, sequence: None }
+        let cluster = Arc::clone(cluster);
+        Self { cluster, number, rng, commands: 0, has_new_commands: true, session, sequence: None }
     }
 
     /// Writes and reads until `stop` is set.
@@ -128,6 +136,7 @@ impl Client {
     pub(crate) fn prepare(&mut self) -> Prepared {
         self.commands += 1;
         let needs = draw_needs(&mut self.rng, &self.cluster.options);
+        let needs = if self.has_new_commands { needs } else { 1 };
         let number = with_needs((self.number << 32) | self.commands, needs);
         match &self.cluster.workload {
             Some(workload) => {

@@ -103,7 +103,6 @@ struct Server {
     disk_failed: bool,
     /// `true` while the disk has little or no space.
     disk_is_full: bool,
-    disturbed_directories: Vec<Arc<SimFiles>>,
 }
 
 /// The state of a server.
@@ -309,7 +308,8 @@ impl Cluster {
 
     /// Records that the directory of a server that is down no longer contains its last id.
     pub(crate) fn forget_id(&self, n: u64) {
-        if self.options.lost_disks.is_some() {
+        // A learner is replaced even if the replacement of voters is switched off.
+        if self.options.has_list {
             self.checker.place_claimed(self.id(n));
         }
         self.release_old_data(n);
@@ -523,7 +523,6 @@ impl Server {
             disk_failures: Arc::default(),
             disk_failed: false,
             disk_is_full: false,
-            disturbed_directories: Vec::new(),
         }
     }
 }

@@ -260,7 +260,8 @@ impl Cluster {
     /// Returns the id of a server, and waits for its start if the library chooses the id.
     async fn chosen_id(&self, n: u64) -> NodeId {
         let process = self.sim.process(0);
-        while self.options.has_list && self.raft(n).is_none() {
+        let is_starting = || self.raft(n).is_none() && self.state(n) != State::Absent;
+        while self.options.has_list && is_starting() {
             process.timer(process.now() + Duration::from_millis(self.options.tick_ms)).await;
         }
         self.id(n)
@@ -306,7 +307,7 @@ impl Cluster {
 
     /// Makes these servers the only members. Those in `missing` join after the request.
     pub(crate) async fn set_target(self: &Arc<Self>, voters: &[u64], missing: &[u64]) {
-        for n in missing {
+        for n in voters {
             self.chosen_id(*n).await;
         }
         let members = voters.iter().map(|n| self.member(*n)).collect();

@@ -13,7 +13,7 @@ use kontiki::{NodeId, RaftRole};
 use serde::Serialize;
 
 use crate::application::Application;
-use crate::checker::{Counts, Invariant, Violation};
+use crate::checker::{Counts, Invariant, Violation, describe_members};
 use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, State};
 use crate::features::witness::{STORE, WitnessFault};
@@ -439,7 +439,7 @@ impl Cluster {
 
     /// Describes the status of all nodes.
     pub(crate) fn describe(&self) -> String {
-        let mut lines = vec![format!("membership {:?}", self.checker.membership())];
+        let mut lines = vec![describe_members(&self.checker.membership())];
         for n in self.options.servers() {
             let state = self.state(n);
             let status = self.raft(n).map(|raft| raft.status());

@@ -42,6 +42,7 @@ pub(crate) use self::quorum::is_quorum;
 use self::reports::Reports;
 use self::shares::Shares;
 use self::time::Time;
+pub(crate) use self::trace::describe_members;
 use self::trace::short_ids;
 use self::traffic::Traffic;
 use self::witness::OpenRecords;

@@ -60,6 +60,25 @@ pub(super) fn short_ids(text: &str) -> String {
     short
 }
 
+/// Describes a membership in one line.
+pub(crate) fn describe_members(members: &Membership) -> String {
+    let ids =
+        |all: Vec<&Member>| all.iter().map(|one| one.id.to_string()).collect::<Vec<_>>().join(" ");
+    format!(
+        "membership {}: members [{}] voters [{}] outgoing [{}] target [{}] witness {} vacant {:?} \
+         version {} held {}",
+        members.index(),
+        ids(members.members().collect()),
+        ids(members.voters().collect()),
+        ids(members.outgoing_voters().collect()),
+        ids(members.target().voters().collect()),
+        members.has_witness(),
+        members.vacant_place(),
+        members.version(),
+        members.is_version_held(),
+    )
+}
+
 /// Describes the difference between two memberships.
 pub(super) fn difference(before: &Membership, after: &Membership) -> String {
     let mut parts = vec![format!("membership {} -> {}:", before.index(), after.index())];

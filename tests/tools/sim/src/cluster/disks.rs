@@ -78,14 +78,22 @@ impl Cluster {
         self.with(n, |server| server.disk_failed)
     }
 
-    /// Returns the directories on which a fault begins, or all on which one has ever begun. A fault
-    /// must also end for a directory that was moved in the meantime.
+    /// Ends the faults of a data directory that is about to be hidden.
+    pub(crate) fn repair_directory(&self, n: u64) {
+        self.set_slowness(n, 1);
+        self.set_disk_stalled(n, false);
+        self.disturbed_directories(n, false).iter().for_each(|files| files.set_max_bytes(None));
+    }
+
+    /// Returns the directories on which a fault begins, or on which it ends. The library may have
+    /// moved them in the meantime.
     fn disturbed_directories(&self, n: u64, begins: bool) -> Vec<Arc<SimFiles>> {
-        if !begins {
-            return self.with(n, |server| server.disturbed_directories.clone());
-        }
-        let visible = self.directories(n, &self.sim.process(n));
-        self.with(n, |server| server.disturbed_directories.extend(visible.clone()));
-        visible.into()
+        let (process, data_dir) = (self.sim.process(n), self.data_dir(n));
+        let parents = ["replaced", "replaced.deleting", "replaced.moving"].into_iter();
+        let moved = parents.filter(|_| !begins && self.joins_again()).flat_map(|parent| {
+            ["log", "snapshots"].map(|name| format!("{data_dir}/{parent}/{name}"))
+        });
+        let moved = moved.filter(|path| self.sim.exists(n, path)).map(|path| process.files(&path));
+        moved.chain(self.directories(n, &process)).collect()
     }
 }

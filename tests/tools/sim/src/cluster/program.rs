@@ -77,6 +77,7 @@ impl Cluster {
     pub(crate) fn node_config(&self, n: u64) -> Config {
         let mut config = self.options.config();
         match self.options.has_list {
+            true if self.is_single(n) => {}
             true => config.cluster = self.list(),
             false => config.id = Some(self.id(n)),
         }
@@ -109,6 +110,11 @@ impl Cluster {
     /// Returns the connection of a server to the store of the witness.
     pub(crate) fn witness_of(self: &Arc<Self>, n: u64) -> Connection {
         Connection { server: n, cluster: Arc::downgrade(self) }
+    }
+
+    /// Returns whether a server forms a cluster alone, because its list would name no other one.
+    pub(crate) fn is_single(&self, n: u64) -> bool {
+        self.options.has_list && self.list() == [self.address(n)]
     }
 
     fn own_id(self: &Arc<Self>, n: u64) -> OwnId {
@@ -153,6 +159,9 @@ impl Cluster {
             .transport(transport)
             .configure(|config| *config = self.node_config(n))
             .wrap_parts(move |parts| cluster.watch_parts(n, &runtime, &id, parts));
+        if self.is_single(n) {
+            builder = builder.single_server();
+        }
         if self.options.witness {
             // With the application's own stores, the directory has the numbers of the records.
             builder = builder.data_dir(self.data_dir(n)).witness(self.witness_of(n));
@@ -179,6 +188,8 @@ impl Cluster {
         }
         self.checker.sometimes("a server with an old disk joined again");
         self.change_directory(n);
+        // The library replaces a database, but does not know other durable states.
+        self.with(n, |server| server.stored = Arc::default());
         if let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await
             && !self.disk_failed(n)
         {

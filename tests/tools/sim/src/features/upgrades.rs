@@ -1,10 +1,14 @@
 //! Upgrades. The faults of this kind upgrade and roll back single servers, and pin the version.
 
+use std::sync::Arc;
+
 use super::Plugin;
+use crate::cluster::State;
 use crate::options::{Kind, Options};
 use crate::plan::{Fault, Timed};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
+use crate::run::Run;
 
 pub(super) const PLUGIN: Plugin = Plugin {
     percent: 35,
@@ -12,8 +16,24 @@ pub(super) const PLUGIN: Plugin = Plugin {
     is_on: |options| options.has(Kind::Upgrade),
     evidence: &["the active version has risen"],
     draw_faults,
+    check: upgrade_new_servers,
     ..Plugin::PLAIN
 };
+
+/// Upgrades empty servers whose release is too old for the cluster. With a list, no call returns the
+/// error to the program, so an operator reads it in the status.
+fn upgrade_new_servers(run: &mut Run) {
+    let cluster = Arc::clone(&run.cluster);
+    for n in cluster.numbers(|state| state == State::Up && cluster.options.has_list) {
+        let status = cluster.raft(n).map(|raft| raft.status());
+        if status.is_some_and(|status| status.cluster.is_nil() && status.join_error.is_some())
+            && cluster.release(n) < cluster.checker.membership().version().application
+        {
+            cluster.set_release(n, NEWEST_RELEASE);
+            run.crash(n, run.now_ms() + 50);
+        }
+    }
+}
 
 /// Draws a rolling upgrade of all servers for most runs. Random upgrades rarely reach all of them,
 /// and the newer features begin only then.

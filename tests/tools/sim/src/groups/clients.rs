@@ -51,6 +51,7 @@ impl Cluster {
         let began = self.sim.elapsed();
         let max = MAX_REQUESTS * 5 * self.options.election_timeout();
         while !client.operate(n).await {
+            client.has_new_commands = false;
             if !self.must_serve(group, n, began) {
                 return;
             }
@@ -69,7 +70,7 @@ impl Cluster {
     /// Sends a write and a read to one replica until both have succeeded, or until the server has
     /// no replica any more.
     pub(crate) async fn serve_at(self: Arc<Self>, n: u64) {
-        let mut client = self.new_client();
+        let mut client = self.new_old_client();
         while self.state(n) == State::Up {
             if let Some(raft) = self.raft(n)
                 && client.write(&raft).await

@@ -37,6 +37,9 @@ impl Cluster {
             .transport(Bound::new(transport, self.address(n)))
             .configure(|host| *host = config)
             .wrap_parts(move |parts| cluster.watch_catalog(n, &runtime, &id, parts));
+        if self.is_single(n) {
+            builder = builder.single_server();
+        }
         for creation in 0..MAX_CREATIONS {
             let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
             let name = creation.to_string();

@@ -44,6 +44,11 @@ impl Cluster {
         ids.filter(|&id| !self.has_data_of(id) || self.checker.is_damaged(id)).collect()
     }
 
+    /// Like [`lost_members`](Self::lost_members), without those whose corruption nobody has noticed.
+    pub(crate) fn absent_members(&self) -> Vec<NodeId> {
+        self.lost_members().into_iter().filter(|&id| !self.has_data_of(id)).collect()
+    }
+
     fn has_quorum_without(&self, servers: &[u64]) -> bool {
         let mut lost = self.lost_members();
         lost.extend(servers.iter().map(|&n| self.id(n)));

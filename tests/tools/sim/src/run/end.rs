@@ -112,7 +112,7 @@ impl Run {
     /// Returns whether some server commits a new command soon.
     pub(crate) fn commits(&mut self) -> bool {
         let (cluster, done) = (Arc::clone(&self.cluster), Arc::new(AtomicU64::new(0)));
-        let (mut client, counted) = (cluster.new_client(), Arc::clone(&done));
+        let (mut client, counted) = (cluster.new_old_client(), Arc::clone(&done));
         spawn(&self.cluster.sim.process(0), async move {
             while counted.load(Ordering::Relaxed) == 0 {
                 let up = cluster.numbers(|state| state == State::Up).into_iter();

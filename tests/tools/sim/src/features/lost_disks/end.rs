@@ -25,7 +25,7 @@ impl Run {
         if cluster.has_operator() && !self.until_progress_ends(within, has_all) {
             // The guide lists the changes that prevent the automatic replacement. The operator who
             // has made them removes the old members.
-            for id in cluster.lost_members() {
+            for id in cluster.absent_members() {
                 let operator = Arc::clone(&cluster);
                 cluster.operate(async move { operator.remove_lost_member(id).await });
             }
@@ -87,7 +87,7 @@ impl Cluster {
         let may_differ = self.options.has(Kind::Membership) || self.options.witness;
         let has_all = may_differ || members.voters().count() as u64 == self.options.voters;
         has_all
-            && self.lost_members().is_empty()
+            && self.absent_members().is_empty()
             && self.numbers(|state| state != State::Absent).into_iter().all(is_back)
     }
 }
@@ -100,8 +100,9 @@ async fn read(
 ) -> Result<(ClusterId, LogId), kontiki::Error> {
     let log = FileLogStore::open(process.files(&paths[0]), config).await?;
     let snapshots = FileSnapshotStore::open(process.files(&paths[1])).await?;
-    let server = StoppedServer::new(Box::new(log), Arc::new(snapshots)).await?;
+    let mut server = StoppedServer::new(Box::new(log), Arc::new(snapshots)).await?;
     let found = (server.cluster(), server.last());
+    server.skip_witness();
     server.recover(ClusterId::from_random(1, 2)).await?;
     Ok(found)
 }

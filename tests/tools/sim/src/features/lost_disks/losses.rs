@@ -196,6 +196,7 @@ impl Run {
 
     /// Moves the data directory of a machine away, and returns its new name.
     fn hide(&self, n: u64) -> String {
+        self.cluster.repair_directory(n);
         let data_dir = self.cluster.data_dir(n);
         let hidden = &mut self.cluster.losses().hidden;
         let name = format!("hidden-{}", hidden.len());
