@@ -485,10 +485,16 @@ impl Options {
     /// limit.
     pub(crate) fn max_descriptors(&self) -> Option<usize> {
         let others = self.servers().count() - 1;
-        let connections = if self.network.is_streams() { 2 * others } else { 0 };
+        let each_way = others + self.discovery_connections();
+        let connections = if self.network.is_streams() { 2 * each_way } else { 0 };
         let files = if self.disk == DiskKind::Bytes { FILES } else { 0 };
         let spare = self.spare_descriptors;
         (spare > 0).then_some(connections + files + spare)
+    }
+
+    /// Returns the number of connections that servers without a cluster open to each other.
+    pub(crate) fn discovery_connections(&self) -> usize {
+        if self.has_list { self.servers().count() - 1 } else { 0 }
     }
 
     /// Selects one or two kinds of faults, which occur ten times as often as usual, and frequent

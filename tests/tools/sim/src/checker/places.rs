@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use kontiki::storage::WriteBatch;
-use kontiki::{ClusterId, LogId, NodeId};
+use kontiki::{ClusterId, LogId, Membership, NodeId};
 
 use super::{Checker, Invariant, State};
 use crate::features::lost_disks::LossLimit;
@@ -61,8 +61,10 @@ impl Checker {
     pub(crate) fn has_caught_up(&self, id: NodeId) -> bool {
         let state = self.lock();
         // The memberships of a second cluster cannot be told from those of the first one.
+        // The third server of a pair stays a learner.
+        let has_role = |one: &Membership| !one.is_staging(id) || one.has_witness();
         state.places.first_cluster_ended_at.is_some()
-            || state.memberships.values().any(|one| one.member(id).is_some() && !one.is_staging(id))
+            || state.memberships.values().any(|one| one.member(id).is_some() && has_role(one))
     }
 
     pub(crate) fn has_second_cluster(&self) -> bool {

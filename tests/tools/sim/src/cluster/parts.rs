@@ -144,7 +144,7 @@ impl Cluster {
         config.max_unidentified_connections = 8;
         if self.options.spare_descriptors > 0 {
             // Unknown hosts must not use the descriptors that members need.
-            let spare = self.options.spare_descriptors / 2;
+            let spare = self.options.spare_descriptors / 2 + self.options.discovery_connections();
             config.max_unidentified_connections = spare;
             config.max_outgoing_connections = self.options.servers().count() + spare;
         }

@@ -36,7 +36,10 @@ impl Cluster {
             Box::new(Broken { cluster: Arc::clone(&cluster), server, state: Registers::default() })
         };
         // Commands stay pending for longer than the others may need to serve.
-        Kind::state_machine(KIND, open).configure(|config| config.request_timeout = MAX_WAIT)
+        Kind::state_machine(KIND, open).configure(|config| {
+            // A command that is polled once would not get beyond the registration of a session.
+            (config.request_timeout, config.exactly_once) = (MAX_WAIT, false);
+        })
     }
 
     /// Breaks some groups in one of three ways, and removes them again. Returns what this has cost

@@ -194,6 +194,7 @@ impl Run {
         self.cluster.keep_message_order();
         let groups = self.cluster.current_groups().into_iter().map(|group| group.cluster);
         self.end_leases(&groups.collect::<Vec<_>>());
+        self.expire_sessions();
         let timeout = self.cluster.options.election_timeout();
         let are_asleep =
             |run: &Self| run.cluster.current_groups().iter().all(|group| group.cluster.is_asleep());
@@ -208,6 +209,13 @@ impl Run {
         if before != after {
             let what = format!("sleeping groups have sent messages: {before:?}, {after:?}");
             self.violated(Invariant::GroupsSleep, &what);
+        }
+    }
+
+    /// Waits until no session is left. A group wakes up to let one expire.
+    fn expire_sessions(&mut self) {
+        if let Some(sessions) = self.cluster.options.sessions {
+            self.until(Duration::from_millis(2 * sessions.timeout_ms), |_| false);
         }
     }
 
@@ -226,6 +234,7 @@ impl Run {
 
     /// Checks that broken groups do not disturb the others.
     fn check_isolation(&mut self) {
+        self.expire_sessions();
         let result = Arc::new(OnceLock::new());
         let (cluster, reported) = (Arc::clone(&self.cluster), Arc::clone(&result));
         spawn(&self.cluster.sim.process(0), async move {

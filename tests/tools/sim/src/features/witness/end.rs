@@ -99,17 +99,16 @@ impl Run {
         }
         self.commits();
         self.expect_pair("after some commands");
-        let (operations, time) =
-            (cluster.objects().operations, (CHECK + 2) * cluster.options.election_timeout());
+        let (servers, time) = (cluster.running_members(), (CHECK + 2) * cluster.options.election_timeout());
+        let operations = cluster.objects().operations_of(&servers);
         self.until(time, |_| false);
         let after = cluster.objects().record();
-        let count = cluster.objects().operations;
+        let count = cluster.objects().operations_of(&servers);
         // A preferred server may have taken over, and a comparison of the states blocks a server.
         if cluster.checker.newest_term() != term || cluster.options.compare_states {
             return;
         }
         // Two checks, each with a replacement and a read of each server, and the regular reads.
-        let servers = cluster.running_members();
         let max = 5 + servers.len() as u64 * (1 + time.as_secs() / READ_INTERVAL.as_secs()) + 2;
         if count > operations + max {
             self.violated(Invariant::Quiet, &format!("{} operations", count - operations));

@@ -37,7 +37,8 @@ pub(crate) struct Objects {
     pub(super) has_late_close: bool,
     /// Set while the leader may not have noticed an old copy of the object.
     pub(super) is_restored: bool,
-    pub(super) operations: u64,
+    /// The number of operations of each server.
+    operations: BTreeMap<u64, u64>,
     /// The number of replacements that are on their way.
     pending: u64,
     rng: Rng,
@@ -77,7 +78,7 @@ impl Objects {
             unmounted: BTreeSet::new(),
             has_late_close: false,
             is_restored: false,
-            operations: 0,
+            operations: BTreeMap::new(),
             pending: 0,
             rng: stream(options.seed, Stream::WitnessStore),
         }
@@ -119,6 +120,15 @@ impl Objects {
 
     pub(crate) fn record(&self) -> Option<Record> {
         Record::decode(&self.content()?)
+    }
+
+    pub(super) fn operations_of(&self, servers: &[u64]) -> u64 {
+        servers.iter().filter_map(|n| self.operations.get(n)).sum()
+    }
+
+    /// Returns the names of all objects.
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.contents.keys().filter(|name| !name.contains('@')).cloned().collect()
     }
 
     /// Returns whether no replacement is on its way to the store.
@@ -178,7 +188,7 @@ impl Objects {
     /// Returns what happens to an operation, and when it arrives.
     fn draw(&mut self, server: u64, timeout: Duration) -> (Mishap, Duration) {
         use Mishap::{Late, Lost, Misleading, Repeated, ResponseLost};
-        self.operations += 1;
+        *self.operations.entry(server).or_default() += 1;
         let mishaps = [Late, Late, Lost, Misleading, Misleading, Repeated, ResponseLost];
         let mishap = match self.rng.u8(..100) < self.fault_percent {
             _ if self.cut.contains(&server) => Lost,
@@ -262,7 +272,12 @@ impl Connection {
 impl Witness for Connection {
     async fn read(&self, name: &str) -> io::Result<Option<(Bytes, String)>> {
         let name = self.locate(name)?;
-        self.send(None, move |cluster, is_old| cluster.objects().read(&name, is_old)).await
+        let server = self.server;
+        let work = move |cluster: &Cluster, is_old| {
+            cluster.checker.note(|| format!("server {server} reads {}", &name[33..]));
+            cluster.objects().read(&name, is_old)
+        };
+        self.send(None, work).await
     }
 
     async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
