@@ -23,6 +23,24 @@ impl Sim {
         state.change_paths(process, from, |rest| Some(format!("{to}{rest}")));
     }
 
+    /// Copies a directory of a process with all below it, and deletes what was at `to`. Like the
+    /// snapshot of a volume, the copy is atomic, durable, and includes data without an fsync.
+    pub fn copy_directory(&self, process: u64, from: &str, to: &str) {
+        let (from, to) = (&with_slashes(from), &with_slashes(to));
+        let mut state = self.lock();
+        let copy = |disk: &Disk| {
+            let rest = below(disk.path.as_deref()?, from)?;
+            Some((format!("{to}{rest}"), disk.image()))
+        };
+        let copies: Vec<(String, Disk)> = state.directories(process).filter_map(copy).collect();
+        state.change_paths(process, to, |_| None);
+        for (path, mut image) in copies {
+            let key = state.directory_at(process, &path);
+            image.path = Some(path);
+            state.disks.insert(key, image);
+        }
+    }
+
     /// Deletes a directory of a process with all below it, also while the process uses it.
     pub fn remove_directory(&self, process: u64, path: &str) {
         self.lock().change_paths(process, path, |_| None);

@@ -61,6 +61,22 @@ enum NameChange {
 }
 
 impl Disk {
+    /// Returns a copy of the files without their faults, handles and lock.
+    pub(super) fn image(&self) -> Self {
+        let copy = |node: &u64| {
+            let data = self.nodes.get(node)?.data.clone();
+            Some((*node, Inode { durable: data.clone(), data, ..Inode::default() }))
+        };
+        Self {
+            is_created: self.is_created,
+            nodes: self.names.values().filter_map(copy).collect(),
+            names: self.names.clone(),
+            durable_names: self.names.clone(),
+            count: self.count,
+            ..Self::default()
+        }
+    }
+
     /// Simulates a power loss.
     ///
     /// With a journal, the file names return to their state at a random moment since the last sync.

@@ -447,3 +447,19 @@ fn exit_keeps_all_written_data() {
         assert_eq!(&contents(&sim, "not")[..], b"67890");
     }
 }
+
+#[test]
+fn copy_of_a_directory_is_durable_and_independent() {
+    let sim = Sim::new(1);
+    let add = |name: &'static str| {
+        let files = sim.process(1).files("data/log");
+        sim.run_until(MINUTE, async move { write(&files, name, b"abc", false).await }).unwrap();
+    };
+    add("early");
+    sim.copy_directory(1, "data", "image");
+    add("late");
+    sim.kill(1);
+    let image = sim.process(1).files("image/log");
+    let listed = sim.run_until(MINUTE, async move { image.list().await }).unwrap().unwrap();
+    assert_eq!(listed, [("early".to_owned(), 3)]);
+}
