@@ -245,7 +245,8 @@ impl Client {
 
     pub(crate) async fn read(&mut self, raft: &Raft, registers: &Registers) -> bool {
         let key = self.key();
-        let committed = self.cluster.checker.committed();
+        let (committed, change) =
+            (self.cluster.checker.committed(), self.cluster.checker.newest_change());
         let operation = self.invoke(key, Call::Read);
         let client = self.number;
         let checker = &self.cluster.checker;
@@ -262,6 +263,7 @@ impl Client {
             }
         };
         self.cluster.checker.read(raft.id(), committed, index);
+        self.cluster.checker.read_changes(raft.id(), change);
         if self.cluster.workload.is_none() {
             let (value, index) = registers.read(key);
             let at = self.cluster.sim.elapsed();

@@ -3,6 +3,7 @@
 
 mod databases;
 mod disks;
+mod images;
 mod parts;
 mod program;
 
@@ -20,6 +21,7 @@ use kontiki::{GroupId, Limits, Member, NodeId, Raft, RaftRole, Status, StopReaso
 use kontiki_transport_memory::{Faults, Network};
 
 pub(crate) use self::databases::Volume;
+pub(crate) use self::images::{Image, MemoryStores};
 pub(crate) use self::parts::Stores;
 use crate::application::Application;
 use crate::checker::Checker;
@@ -94,6 +96,8 @@ struct Server {
     has_changed_database: bool,
     /// Another id may have replaced the database while the data directory was hidden.
     has_shared_database: bool,
+    /// The disk of the database is not mounted, so the server finds an empty one.
+    has_hidden_database: bool,
     has_damaged_mark: bool,
     log: MemoryLogStore,
     snapshots: MemorySnapshotStore,
@@ -336,7 +340,9 @@ impl Cluster {
 
     /// Returns whether some machine would start with this id and its data.
     pub(crate) fn has_data_of(&self, id: NodeId) -> bool {
-        let has_it = |one: &Server| !one.has_other_directory && !one.has_changed_database;
+        let has_it = |one: &Server| {
+            !one.has_other_directory && !one.has_changed_database && !one.has_hidden_database
+        };
         self.lock().values().any(|server| server.id == id && has_it(server))
     }
 
@@ -516,6 +522,7 @@ impl Server {
             database: Arc::default(),
             has_changed_database: false,
             has_shared_database: false,
+            has_hidden_database: false,
             has_damaged_mark: false,
             log: MemoryLogStore::new(),
             snapshots: MemorySnapshotStore::new(),

@@ -15,6 +15,8 @@ pub enum DatabaseFault {
     LogLost,
     /// The newest mark cannot be read at the next start.
     MarkDamaged,
+    /// Its disk is not mounted for this many milliseconds.
+    NotMounted(u64),
     /// It is replaced by a copy of that of the server with this number.
     OfOtherServer(u64),
     /// It is replaced by an old copy.

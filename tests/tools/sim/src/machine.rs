@@ -73,6 +73,8 @@ pub(crate) struct Watch {
     pub(crate) checker: Checker,
     pub(crate) process: Arc<SimProcess>,
     pub(crate) snapshot_ms: u64,
+    /// The maximum duration of the check of a backup.
+    pub(crate) check_ms: u64,
     /// The number of bytes that are added to each snapshot.
     pub(crate) state_bytes: usize,
     pub(crate) responses: Responses,
@@ -236,6 +238,7 @@ impl StateMachine for WatchedMachine {
         if stored.at > 0 {
             self.watch.checker.kept_state(stored.log_id);
         }
+        self.watch.checker.state_reached(self.watch.id.get(), stored.log_id);
         Ok(stored.log_id)
     }
 
@@ -287,7 +290,16 @@ impl StateMachine for WatchedMachine {
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
         self.watch.checker.check_reported_membership(self.watch.id.get(), at, new);
         self.change_leases(at, |leases, _| leases.membership_changed(at, new));
+        self.watch.checker.change_applied(self.watch.id.get(), at);
         self.inner.membership_changed(at, new).await
+    }
+
+    /// Servers need different times to check a backup.
+    async fn check(&mut self, snapshot: ByteReader) -> Result<(), BoxError> {
+        let process = &self.watch.process;
+        let time = Duration::from_millis(process.random() % (self.watch.check_ms + 1));
+        process.timer(process.now() + time).await;
+        self.inner.check(snapshot).await
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
@@ -347,6 +359,7 @@ impl StateMachine for WatchedMachine {
             self.store(meta.log_id, None);
         }
         checker.busy(id.get(), None);
+        checker.state_reached(id.get(), meta.log_id);
         restored
     }
 }

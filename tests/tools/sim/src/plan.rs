@@ -189,6 +189,8 @@ pub enum Fault {
     HoldVersion { held: bool },
     /// Interrupts a link periodically.
     Flap { a: u64, b: u64, period_ms: u64, ms: u64 },
+    /// Takes an image of the disk of a running server, and plans a `RestoreImage`.
+    Image { server: u64, after_ms: u64 },
     /// Isolates a server from all others.
     Isolate { target: Target, ms: u64 },
     /// Isolates a server from all others at the next such moment.
@@ -217,6 +219,8 @@ pub enum Fault {
     Restart { target: Target, down_ms: u64 },
     /// Writes a backup at the server `from`, and restores it at `to` after a while.
     Restore { from: u64, to: u64, after_ms: u64 },
+    /// Ends all other faults, and sets a server back to its last image if the budget permits it.
+    RestoreImage { server: u64 },
     /// Lets each server reach only its two neighbours.
     Ring { ms: u64 },
     /// Restarts the servers one after another.
@@ -265,6 +269,7 @@ impl Plan {
         let mut faults = draw_faults(options);
         faults.extend(draw_rare_disk_faults(options));
         faults.extend(draw_lasting_outages(options));
+        faults.extend(draw_image(options));
         faults.extend(plugins(options).into_iter().flat_map(|one| (one.draw_faults)(options)));
         faults.sort_by_key(|timed| timed.at_ms);
         Self { faults }
@@ -291,6 +296,18 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
         Timed { at_ms, fault }
     };
     (0..count).map(draw_one).collect()
+}
+
+/// Draws an image for half of the runs in which servers lose data. A third of the images are those
+/// of the first server in a new cluster.
+fn draw_image(options: &Options) -> Option<Timed> {
+    let (mut rng, end_ms) = (stream(options.seed, Stream::DiskImages), options.faults_ms.max(1));
+    let (server, at_ms) = match rng.u8(..3) {
+        0 => (1, 0),
+        _ => (any_server(options, &mut rng), rng.u64(..end_ms)),
+    };
+    let fault = Fault::Image { server, after_ms: rng.u64(..end_ms - at_ms) };
+    (options.has(Kind::Wipe) && rng.bool()).then_some(Timed { at_ms, fault })
 }
 
 /// Draws the moments from which one server stays off.

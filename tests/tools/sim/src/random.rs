@@ -46,6 +46,8 @@ pub(crate) enum Stream {
     Features = 53,
     Upgrades = 54,
     LastingOutages = 55,
+    DiskImages = 56,
+    Restores = 57,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

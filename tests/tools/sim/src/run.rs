@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::application::Application;
 use crate::checker::{Counts, Invariant, Violation, describe_members};
 use crate::client::{CLIENTS, Client};
-use crate::cluster::{Cluster, State};
+use crate::cluster::{Cluster, Image, State};
 use crate::features::witness::{STORE, WitnessFault};
 use crate::features::{Plugin, plugins};
 use crate::history::History;
@@ -30,8 +30,10 @@ mod end;
 mod faults;
 mod formed_again;
 mod groups;
+mod images;
 mod leaks;
 mod minority;
+mod offline_restore;
 mod old_images;
 mod recovered;
 mod scenario;
@@ -169,6 +171,8 @@ pub(crate) struct Run {
     moving: Option<(NodeId, String)>,
     /// Data that was read while a server was down, and the number of the server.
     stopped: Option<(u64, StoppedServer)>,
+    /// The image to which each server will be set back.
+    images: BTreeMap<u64, Image>,
     stop: Arc<AtomicBool>,
     /// The run ends as soon as the healed cluster serves and agrees.
     is_brief: bool,
@@ -213,6 +217,7 @@ impl Run {
             outages: BTreeMap::new(),
             moving: None,
             stopped: None,
+            images: BTreeMap::new(),
             stop: Arc::default(),
             is_brief: false,
         }
@@ -264,11 +269,14 @@ impl Run {
             self.schedule_at(began + timed.at_ms, Action::Fault(timed.fault.clone()));
         }
         self.end_ms = began + options.faults_ms;
-        while self.now_ms() < self.end_ms && !self.has_violation() {
+        // Only a run with hidden disks has something left to check in a second cluster.
+        let has_split =
+            |run: &Self| run.cluster.checker.has_second_cluster() && !run.may_exceed_budget();
+        while self.now_ms() < self.end_ms && !self.has_violation() && !has_split(self) {
             self.step(self.end_ms);
         }
         match options.groups {
-            _ if self.has_violation() => {}
+            _ if self.has_violation() || has_split(self) => {}
             _ if self.may_exceed_budget() => self.finish_with_hidden_disks(),
             0 if self.is_brief => self.finish_briefly(),
             0 if options.is_short => self.finish_short_run(),

@@ -158,7 +158,7 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 154] = [
+const SOMETIMES: [Sometimes; 158] = [
     one("a database had not synced yet", Databases),
     one("a database lost commands that it had not synced", Databases),
     one("a database was copied to a file", Databases),
@@ -173,9 +173,11 @@ const SOMETIMES: [Sometimes; 154] = [
     one("a server lost its log, but not its database", Databases),
     one("a state was read from a database", Databases),
     one("a transfer of a database was cut", Databases),
+    one("the disk of a database was not mounted", Databases),
     one("a lease expired", Deadlines),
     one("a lease expired while the leader kept changing", Deadlines),
     one("a backup could not be restored", Kinds(&[Restore])),
+    one("a backup formed a new cluster", Others),
     one("a backup replaced the state", Kinds(&[Restore])),
     one("a bit was flipped on a disk", Kinds(&[BitFlip])),
     one("a call was applied in part", Load),
@@ -261,6 +263,7 @@ const SOMETIMES: [Sometimes; 154] = [
     one("a server was isolated at a chosen moment", Kinds(&[Partition])),
     one("a server was paused", Kinds(&[Pause])),
     one("a server was restarted", Kinds(&[Restart])),
+    one("a server was set back to an image", Kinds(&[Wipe])),
     one("a server was shut down during a snapshot", Kinds(&[Restart])),
     one("a server was shut down in a joint configuration", Kinds(&[Restart])),
     one("a server was shut down", Load),
@@ -283,6 +286,7 @@ const SOMETIMES: [Sometimes; 154] = [
     one("an append was rejected", Others),
     one("an entry had several commands", Load),
     one("an interrupted snapshot transfer continued", Others),
+    one("an old image led in the term of the real leader", Kinds(&[Wipe])),
     one("an old message was delivered again", Kinds(&[Message])),
     one("an operator changed the members", Kinds(&[Membership])),
     one("an outcome stayed unknown", Others),

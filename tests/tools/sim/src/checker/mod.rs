@@ -16,9 +16,11 @@ use crate::sometimes::is_known;
 mod autopilot;
 mod commands;
 mod disk;
+mod images;
 mod leadership;
 mod marks;
 mod members;
+mod notices;
 mod places;
 mod positions;
 mod quorum;
@@ -35,7 +37,9 @@ use self::autopilot::Silences;
 use self::commands::{AppliedCommand, CommandState};
 pub(crate) use self::commands::{CommandResult, command_name};
 use self::disk::Disk;
+pub(crate) use self::images::DiskImage;
 use self::leadership::Leadership;
+use self::notices::Notices;
 use self::places::Places;
 use self::quorum::FirstApply;
 pub(crate) use self::quorum::is_quorum;
@@ -209,6 +213,7 @@ pub(crate) struct State {
     shares: Shares,
     time: Time,
     open_records: OpenRecords,
+    notices: Notices,
     places: Places,
     violation: Option<Violation>,
     /// The readable trace, if it was requested.
@@ -322,6 +327,7 @@ impl Checker {
             shares: Shares::default(),
             time: Time::new(options),
             open_records: OpenRecords::new(),
+            notices: Notices::default(),
             places: Places::new(options),
             violation: None,
             trace: None,

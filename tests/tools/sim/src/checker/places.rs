@@ -31,13 +31,13 @@ impl Places {
         Self { limit: options.lost_disks, ..Self::default() }
     }
 
-    /// Returns whether an invariant still applies. The guide admits that servers whose disks are
-    /// all hidden form a second cluster. It has the same terms and indexes as the first one, so
-    /// nothing that compares servers holds afterwards.
+    /// Returns whether an invariant still applies. The guide admits a second cluster if all disks
+    /// are hidden, or if an image of the first server starts in isolation. It has the same terms
+    /// and indexes as the first one, so nothing that compares servers holds afterwards.
     pub(super) fn applies(&self, invariant: Invariant) -> bool {
-        use Invariant::{Canary, DirectoryWatched, OldDataKept};
+        use Invariant::{Canary, DirectoryWatched, LossNoticed, OldDataKept};
         self.first_cluster_ended_at.is_none()
-            || matches!(invariant, Canary | DirectoryWatched | OldDataKept)
+            || matches!(invariant, Canary | DirectoryWatched | LossNoticed | OldDataKept)
     }
 
     pub(super) fn forget_messages_to(&mut self, id: NodeId) {
@@ -65,6 +65,11 @@ impl Checker {
         let has_role = |one: &Membership| !one.is_staging(id) || one.has_witness();
         state.places.first_cluster_ended_at.is_some()
             || state.memberships.values().any(|one| one.member(id).is_some() && has_role(one))
+    }
+
+    /// Records that a second cluster is about to begin, as the guide admits.
+    pub(crate) fn admit_second_cluster(&self) {
+        self.lock().end_first_cluster();
     }
 
     pub(crate) fn has_second_cluster(&self) -> bool {
@@ -119,6 +124,10 @@ impl State {
             format!("server {id} forms another cluster, although it can know the old one")
         });
         self.sometimes("hidden disks let the servers form another cluster");
+        self.end_first_cluster();
+    }
+
+    fn end_first_cluster(&mut self) {
         let last = self.last_command();
         self.places.first_cluster_ended_at.get_or_insert(last);
     }

@@ -60,7 +60,7 @@ impl Cluster {
                 self.with(n, |server| server.has_damaged_mark = true);
                 return self.checker.sometimes("a mark was damaged");
             }
-            DatabaseFault::LogLost => return,
+            DatabaseFault::LogLost | DatabaseFault::NotMounted(_) => return,
         };
         self.checker.sometimes(situation);
         self.set_database(n, database);
@@ -83,6 +83,35 @@ impl Cluster {
             stored: std::mem::replace(&mut server.stored, volume.stored),
             database: std::mem::replace(&mut server.database, volume.database),
         })
+    }
+
+    /// Returns a copy of the durable state that shares nothing with the server.
+    pub(super) fn copy_volume(&self, n: u64) -> Volume {
+        let stored = self.with(n, |server| Arc::clone(&server.stored));
+        let stored = stored.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Volume { stored: Arc::new(stored.into()), database: Arc::new(self.database(n).into()) }
+    }
+
+    /// Hides the database of a server that is down, and returns it.
+    pub(crate) fn unmount_database(&self, n: u64) -> Volume {
+        self.checker.sometimes("the disk of a database was not mounted");
+        self.with(n, |server| server.has_hidden_database = true);
+        self.replace_volume(n, Volume::default())
+    }
+
+    /// Gives a server that is down its database back. If the server has run with the empty one, its
+    /// own database is an old copy now.
+    pub(crate) fn mount_database(&self, n: u64, volume: Volume) {
+        let has_run = self.database(n).current().owner.is_some();
+        self.replace_volume(n, volume);
+        self.with(n, |server| {
+            (server.has_hidden_database, server.has_changed_database) = (false, has_run)
+        });
+    }
+
+    /// Records that a hidden database does not return.
+    pub(crate) fn keep_database(&self, n: u64) {
+        self.with(n, |server| server.has_hidden_database = false);
     }
 
     /// Records that two data directories of a machine have used its database.

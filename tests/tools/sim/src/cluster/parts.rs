@@ -85,6 +85,7 @@ impl Cluster {
             checker: self.checker.clone(),
             process: Arc::clone(process),
             snapshot_ms: self.options.snapshot_ms,
+            check_ms: self.options.election_ms(),
             state_bytes: self.options.state_bytes,
             responses: Responses::new(&self.options),
         };

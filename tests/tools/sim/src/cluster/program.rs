@@ -60,6 +60,9 @@ impl Cluster {
             Some(StopReason::Shutdown) if self.options.groups > 0 => {
                 drop(self.shut_down(n, &raft).await);
             }
+            Some(StopReason::DataLoss(_)) if self.checker.is_damaged(status.id) => {
+                return self.with(n, |server| server.state = State::Lost);
+            }
             Some(_) => {}
         }
         self.with(n, |server| server.state = State::Stopped);
@@ -227,8 +230,9 @@ impl Cluster {
                 self.checker.sometimes("a server did not start with a wrong database");
                 return self.with(n, |server| server.state = State::Lost);
             }
-            if self.with(n, |server| server.has_shared_database) {
-                // The supervisor repeats the start until another server reports the removal.
+            if self.with(n, |server| server.has_shared_database || server.has_hidden_database) {
+                // The supervisor repeats the start until the disk is mounted, or another server
+                // reports the removal.
                 return self.with(n, |server| server.state = State::Stopped);
             }
             if !self.checker.is_damaged(id) {

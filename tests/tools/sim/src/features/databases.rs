@@ -1,6 +1,7 @@
 //! States in a database, and the faults of a database.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Plugin;
 use crate::database::DatabaseFault;
@@ -24,6 +25,9 @@ impl Run {
         if !cluster.options.database || !self.can_lose(&[n]) {
             return;
         }
+        if let DatabaseFault::NotMounted(ms) = fault {
+            return self.with_other_faults(|run| run.hide_database(n, ms));
+        }
         cluster.kill(n);
         if fault == DatabaseFault::LogLost {
             cluster.checker.sometimes("a server lost its log, but not its database");
@@ -33,6 +37,21 @@ impl Run {
         }
         cluster.change_database(n, fault);
         self.schedule_at(now + 100, Action::Start(n));
+    }
+
+    /// Restarts a server without the disk of its database, and later with it.
+    fn hide_database(&mut self, n: u64, ms: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        self.crash(n, self.now_ms() + 1);
+        let (id, volume) = (cluster.id(n), cluster.unmount_database(n));
+        self.until(Duration::from_millis(ms), |_| false);
+        if cluster.id(n) == id {
+            self.crash(n, self.now_ms() + 1);
+            cluster.mount_database(n, volume);
+        } else {
+            // The server was removed in the meantime, and continues with the new database.
+            cluster.keep_database(n);
+        }
     }
 }
 
@@ -44,11 +63,12 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
     let count = if has_faults { rng.u64(4..12).min(options.faults_ms / 1_500) } else { 0 };
     let draw_one = |_| {
         let (at_ms, server) = (rng.u64(..options.faults_ms), rng.u64(options.servers()));
-        let fault = match rng.u8(..5) {
+        let fault = match rng.u8(..6) {
             0 => DatabaseFault::Deleted,
             1 => DatabaseFault::LogLost,
             2 => DatabaseFault::MarkDamaged,
             3 => DatabaseFault::OfOtherServer(rng.u64(options.servers())),
+            4 => DatabaseFault::NotMounted(rng.u64(..6 * options.election_ms())),
             _ => DatabaseFault::OldCopy,
         };
         Timed { at_ms, fault: Fault::Database { server, fault } }

@@ -5,6 +5,7 @@ mod combinations;
 mod databases;
 mod groups;
 pub(crate) mod lost_disks;
+mod restores;
 mod settings;
 mod time;
 mod upgrades;
@@ -87,7 +88,7 @@ impl Feature {
             Self::Databases => &databases::PLUGIN,
             Self::Learners => &settings::LEARNERS,
             Self::Leases => &settings::LEASES,
-            Self::Restores => &settings::RESTORES,
+            Self::Restores => &restores::PLUGIN,
             Self::Sessions => &settings::SESSIONS,
             Self::Snapshots => &settings::SNAPSHOTS,
             Self::Time => &time::PLUGIN,

@@ -24,14 +24,6 @@ pub(super) const LEASES: Plugin = Plugin {
     ..Plugin::PLAIN
 };
 
-pub(super) const RESTORES: Plugin = Plugin {
-    percent: 40,
-    switch_on: |options, _| _ = options.kinds.insert(Kind::Restore),
-    is_on: |options| options.has(Kind::Restore),
-    evidence: &["a backup replaced the state"],
-    ..Plugin::PLAIN
-};
-
 pub(super) const SESSIONS: Plugin = Plugin {
     percent: 40,
     switch_on: |options, rng| {

@@ -18,7 +18,7 @@ use crate::features::witness::is_changing;
 use crate::history::History;
 use crate::ledger::complete;
 use crate::linearizable::{Budget, CheckResult, check, check_log_order};
-use crate::options::{IDLE_TIMEOUT, Options};
+use crate::options::IDLE_TIMEOUT;
 use crate::random::{Stream, stream};
 use crate::trials::Trial;
 
@@ -58,17 +58,21 @@ impl Run {
         self.kill_successor();
         self.exceed_pending_limit();
         self.find_leader();
+        let mut rng = stream(self.cluster.options.seed, Stream::Recovery);
+        let (recovers, restores) = (rng.bool(), rng.u8(..3) == 0);
+        let backup = restores.then(|| self.back_up()).flatten();
         self.shut_down();
         if !self.has_violation() {
             self.cluster.check_history();
         }
-        if !self.has_violation() {
+        match backup {
+            _ if self.has_violation() => {}
             // Only fixed ids can form a cluster again.
-            let Options { seed, has_list, .. } = self.cluster.options;
-            match has_list || stream(seed, Stream::Recovery).bool() {
-                true => self.recover_cluster(),
-                false => self.reform_cluster(),
+            _ if !recovers && !self.cluster.options.has_list && !self.cluster.options.witness => {
+                self.reform_cluster()
             }
+            Some(backup) => self.restore_offline(backup),
+            None => self.recover_cluster(),
         }
         if self.has_trial(Trial::OldImages) {
             self.restore_old_images();

@@ -100,6 +100,10 @@ impl Run {
                 self.loss(server, loss, step, disturbance);
             }
             Fault::Witness { server, fault, for_ms } => self.witness_fault(server, fault, for_ms),
+            Fault::Image { server, after_ms } => self.take_image(server, after_ms),
+            Fault::RestoreImage { server } => {
+                self.without_other_faults(|run| run.restore_image(server))
+            }
             Fault::StayOff { target, replaces } => {
                 self.without_other_faults(|run| run.stay_off(target, replaces));
             }

@@ -93,7 +93,7 @@ impl Run {
     /// Returns none if this run cannot be expected to survive the loss of a minority.
     fn settled_voters(&mut self) -> Vec<u64> {
         let options = &self.cluster.options;
-        if options.has(Kind::BitFlip) {
+        if options.has(Kind::BitFlip) || self.has_loss() {
             // The damage of a server may appear later.
             return Vec::new();
         }

@@ -7,17 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use futures::io::copy;
 use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::SimProcess;
-use kontiki::storage::{
-    LogStore as _, MemoryLogStore, MemorySnapshotStore, SnapshotStore as _, WriteBatch,
-};
 use kontiki::{BoxError, Config, GroupId, Member, NodeId, Parts, Raft, StopReason};
 use kontiki_transport_memory::Network;
 
 use super::Run;
 use crate::checker::Invariant;
+use crate::cluster::MemoryStores;
 use crate::machine::{Registers, Write};
 use crate::random::{Stream, stream};
 
@@ -46,12 +43,6 @@ struct Servers {
     rng: Rng,
 }
 
-#[derive(Clone, Default)]
-struct Disk {
-    log: MemoryLogStore,
-    snapshots: MemorySnapshotStore,
-}
-
 impl Servers {
     /// Returns whether a server has stopped because of the loss.
     async fn run(mut self) -> Result<bool, BoxError> {
@@ -77,8 +68,8 @@ impl Servers {
 
     /// Forms a cluster, and copies the disk of one server after another between its commands.
     /// Returns `None` if a term has begun since the first copy. Its number would be used again.
-    async fn take_images(&mut self) -> Result<Option<Vec<Disk>>, BoxError> {
-        let (disks, mut servers) = (<[Disk; 3]>::default(), Vec::new());
+    async fn take_images(&mut self) -> Result<Option<Vec<MemoryStores>>, BoxError> {
+        let (disks, mut servers) = (<[MemoryStores; 3]>::default(), Vec::new());
         for (n, disk) in (1..).zip(&disks) {
             servers.push(self.start(n, disk).await?.0);
         }
@@ -100,7 +91,7 @@ impl Servers {
         Ok(is_same_term.then_some(images))
     }
 
-    async fn start(&self, n: u64, disk: &Disk) -> Result<(Raft, Registers), BoxError> {
+    async fn start(&self, n: u64, disk: &MemoryStores) -> Result<(Raft, Registers), BoxError> {
         let (Member { id, address, .. }, registers) = (member(n), Registers::default());
         let parts = Parts {
             transport: self.network.endpoint(&address),
@@ -135,32 +126,6 @@ impl Servers {
             }
         }
         Err("servers have different states, and none of them stops".into())
-    }
-}
-
-impl Disk {
-    async fn image(&self) -> Result<Self, BoxError> {
-        let (mut image, found) = (Self::default(), self.log.clone().recover().await?);
-        let indexes = found.base.log_id.index + 1..found.last.index + 1;
-        let entries = match indexes.is_empty() {
-            true => Vec::new(),
-            false => self.log.reader().read(indexes, u64::MAX).await?,
-        };
-        let batch = WriteBatch {
-            identity: found.identity,
-            reset_to: Some(found.base),
-            hard_state: Some(found.hard_state),
-            entries,
-            sync: true,
-            ..WriteBatch::default()
-        };
-        image.log.write(batch).await?;
-        for meta in self.snapshots.list().await? {
-            let mut sink = image.snapshots.create(meta.clone()).await?;
-            copy(self.snapshots.open(&meta, 0).await?, &mut sink).await?;
-            sink.commit().await?;
-        }
-        Ok(image)
     }
 }
 

@@ -86,7 +86,7 @@ impl Run {
         cluster.checker.sometimes("a survivor formed a new cluster");
         let within = 400 * cluster.options.election_timeout();
         let what = match cluster.sim.run_until(within, Arc::clone(&cluster).serve_recovered()) {
-            Ok(Ok(true)) => return,
+            Ok(Ok(true)) => return self.check_retired_witness(),
             Ok(Ok(false)) => "its state differs from that before the recovery".to_owned(),
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
@@ -97,7 +97,7 @@ impl Run {
 }
 
 impl Cluster {
-    async fn read_stopped(&self, n: u64) -> Result<StoppedServer, RecoveryError> {
+    pub(super) async fn read_stopped(&self, n: u64) -> Result<StoppedServer, RecoveryError> {
         let (log, snapshots) = self.stores(n, &self.sim.process(n)).await?;
         StoppedServer::new(log, snapshots).await
     }
@@ -108,6 +108,19 @@ impl Cluster {
         let (inner, applied) = (Registers::of(database.current()), database.current().log_id);
         let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
         Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes }
+    }
+
+    /// Returns an empty state machine, and a handle to its state.
+    pub(super) fn empty_unwatched_machine(&self) -> (Unwatched, Registers) {
+        let inner = Registers::default();
+        (
+            Unwatched {
+                inner: inner.clone(),
+                applied: LogId::default(),
+                ..self.unwatched_machine(1)
+            },
+            inner,
+        )
     }
 
     /// Returns whether the survivor has the same state as before.

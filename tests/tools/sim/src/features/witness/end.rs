@@ -99,7 +99,8 @@ impl Run {
         }
         self.commits();
         self.expect_pair("after some commands");
-        let (servers, time) = (cluster.running_members(), (CHECK + 2) * cluster.options.election_timeout());
+        let (servers, time) =
+            (cluster.running_members(), (CHECK + 2) * cluster.options.election_timeout());
         let operations = cluster.objects().operations_of(&servers);
         self.until(time, |_| false);
         let after = cluster.objects().record();

@@ -1,0 +1,31 @@
+//! Backups that replace the state of the running cluster.
+
+use super::Plugin;
+use crate::options::{Kind, Options};
+use crate::plan::{Fault, Timed};
+use crate::random::{Stream, stream};
+
+pub(super) const PLUGIN: Plugin = Plugin {
+    percent: 40,
+    switch_on: |options, _| _ = options.kinds.insert(Kind::Restore),
+    is_on: |options| options.has(Kind::Restore),
+    evidence: &["a backup replaced the state"],
+    draw_faults,
+    ..Plugin::PLAIN
+};
+
+/// Draws one restore, and a membership change while it is in progress. Random faults rarely meet
+/// this short time.
+fn draw_faults(options: &Options) -> Vec<Timed> {
+    let mut rng = stream(options.seed, Stream::Restores);
+    let [from, to, server] = [(); 3].map(|()| rng.u64(options.servers()));
+    let at_ms = rng.u64(..options.faults_ms.max(1));
+    let mut faults = vec![Timed { at_ms, fault: Fault::Restore { from, to, after_ms: 0 } }];
+    if options.has(Kind::Membership) {
+        let at_ms = at_ms + rng.u64(..options.election_ms() + options.snapshot_ms);
+        let fault =
+            if server > options.voters { Fault::Add { server } } else { Fault::Demote { server } };
+        faults.push(Timed { at_ms, fault });
+    }
+    faults
+}

@@ -1,0 +1,147 @@
+//! An operator takes an image of a running server, and later sets the server back to it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kontiki::runtime::Runtime as _;
+use kontiki::{Membership, NodeId, Raft, RaftRole, StopReason};
+
+use super::{Action, Run};
+use crate::checker::Invariant;
+use crate::cluster::{Image, State};
+use crate::plan::Fault;
+
+impl Run {
+    pub(super) fn take_image(&mut self, n: u64, after_ms: u64) {
+        // The checkers of the groups would need images, too.
+        let image = self.cluster.take_image(n).filter(|_| self.cluster.options.groups == 0);
+        if let Some(image) = image {
+            self.images.insert(n, image);
+            let fault = Fault::RestoreImage { server: n };
+            self.schedule_at(self.now_ms() + after_ms, Action::Fault(fault));
+        }
+    }
+
+    /// Sets a server back if the budget permits it, or if the guide says what must happen then.
+    pub(super) fn restore_image(&mut self, n: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        let Some(image) = self.images.remove(&n).filter(|image| image.id == cluster.id(n)) else {
+            return;
+        };
+        let timeout = cluster.options.election_timeout();
+        let is_settled = |run: &Self| run.cluster.has_settled_members() && !run.has_loss();
+        if !self.until(10 * timeout, |run| is_settled(run) && run.can_lose(&[n]))
+            || image.id != cluster.id(n)
+        {
+            return;
+        }
+        let members = cluster.checker.membership();
+        let has_same_voters =
+            voters(&image.members) == voters(&members) && !image.members.is_joint();
+        match cluster.ready_pair() {
+            // The witness would elect the image if the intact server responded late.
+            Some((a, b)) if has_same_voters && self.responds_at_once() => {
+                [a, b].into_iter().for_each(|n| self.crash(n, self.now_ms() + 1));
+                self.set_back(n, image);
+            }
+            Some(_) => {}
+            None if has_same_voters && !image.members.has_witness() => {
+                self.set_back_follower(n, image)
+            }
+            None if voters(&image.members) == [image.id].into() && self.responds_at_once() => {
+                match cluster.options.has_list && cluster.sim.process(0).random() % 2 == 0 {
+                    true => self.set_back_follower(n, image),
+                    false => self.split_brain(n, image),
+                }
+            }
+            // An old membership could have a quorum of servers that were removed since.
+            None => {}
+        }
+    }
+
+    /// Returns whether a server that starts reaches the others well within an election timeout.
+    fn responds_at_once(&self) -> bool {
+        let options = &self.cluster.options;
+        let is_near = 8 * options.delay_us < 1_000 * options.election_ms();
+        let has_addresses = options.lookup_ms == 0 && !options.has_lost_addresses;
+        options.is_fast() && is_near && has_addresses && options.spare_descriptors == 0
+    }
+
+    fn set_back_follower(&mut self, n: u64, image: Image) {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        self.crash(n, u64::MAX);
+        let is_safe =
+            |run: &Self| run.cluster.checker.may_forget(image.id) && run.cluster.leader().is_some();
+        if !self.until(6 * timeout, is_safe) || !self.can_lose(&[n]) || cluster.id(n) != image.id {
+            return;
+        }
+        // The leader may need a moment to connect again, so the server must not rely on it.
+        if let Some(leader) = cluster.leader().filter(|_| cluster.running_voters().len() > 1) {
+            cluster.cut(leader, n);
+            let back_ms = self.now_ms() + cluster.options.election_ms();
+            self.schedule_at(back_ms, Action::RestoreLinks(vec![(leader, n)]));
+        }
+        self.set_back(n, image);
+    }
+
+    /// Starts a server from an image, and waits until it has caught up or is replaced.
+    fn set_back(&mut self, n: u64, image: Image) {
+        let (cluster, id) = (Arc::clone(&self.cluster), image.id);
+        cluster.restore_image(n, image, cluster.sim.process(0).random() % 2 == 0);
+        cluster.start(n);
+        let committed = cluster.checker.committed();
+        let is_back = |run: &Self| {
+            let status = run.cluster.raft(n).map(|raft| raft.status());
+            run.cluster.id(n) != id || status.is_some_and(|one| one.applied > committed)
+        };
+        self.until(20 * cluster.options.election_timeout(), is_back);
+    }
+
+    /// Starts the image of a first server, in which it is the only voter, while it cannot reach the
+    /// others. The guide admits that it leads then. If its term is that of the real leader, one of
+    /// the two must stop when they meet. The run ends afterwards.
+    fn split_brain(&mut self, n: u64, image: Image) {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        self.crash(n, u64::MAX);
+        if !self.until(10 * timeout, |run| run.cluster.leader().is_some()) {
+            return;
+        }
+        let Some(real) = cluster.leader().and_then(|n| cluster.raft(n)) else { return };
+        cluster.check_history();
+        cluster.checker.admit_second_cluster();
+        let links = || cluster.options.servers().flat_map(|other| [(n, other), (other, n)]);
+        links().for_each(|(from, to)| cluster.cut(from, to));
+        cluster.restore_image(n, image, true);
+        cluster.start(n);
+        self.until(10 * timeout, |run| {
+            run.cluster.raft(n).is_some_and(|one| one.status().can_serve)
+        });
+        let Some(old) = cluster.raft(n) else { return };
+        let have_split = || {
+            let both = [old.status(), real.status()];
+            both[0].term == both[1].term
+                && both.iter().all(|one| one.role == RaftRole::Leader && one.stop_reason.is_none())
+                && cluster.state(n) == State::Up
+        };
+        if !have_split() || real.status().membership.member(old.id()).is_none() {
+            return;
+        }
+        cluster.checker.sometimes("an old image led in the term of the real leader");
+        links().for_each(|(from, to)| cluster.reconnect(from, to));
+        let within = 10 * timeout + cluster.options.max_connection_time();
+        let has_stopped =
+            |one: &Raft| matches!(one.status().stop_reason, Some(StopReason::DataLoss(_)));
+        if !self.until(within, |_| has_stopped(&old) || has_stopped(&real)) && have_split() {
+            self.violated(
+                Invariant::LossNoticed,
+                "two leaders of one term do not notice each other",
+            );
+        }
+    }
+}
+
+fn voters(members: &Membership) -> BTreeSet<NodeId> {
+    members.voters().map(|voter| voter.id).collect()
+}

@@ -1,0 +1,103 @@
+//! An operator stops the cluster, and forms a new one from its last backup.
+
+use std::sync::Arc;
+
+use futures::io::Cursor;
+use kontiki::recovery::OldWitness;
+use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
+use kontiki::transport::Bound;
+use kontiki::{BoxError, Raft};
+
+use super::Run;
+use crate::checker::Invariant;
+use crate::cluster::{Cluster, State};
+use crate::machine::{Registers, Write, with_number};
+
+/// A backup, and the state that it must contain.
+pub(super) struct Backup {
+    bytes: Vec<u8>,
+    state: Registers,
+    server: u64,
+}
+
+impl Run {
+    /// Writes a backup of the idle cluster.
+    pub(super) fn back_up(&self) -> Option<Backup> {
+        let server = self.cluster.leader().filter(|_| self.cluster.workload.is_none())?;
+        let (raft, state) = (self.cluster.raft(server)?, self.cluster.registers(server));
+        let writing = async move {
+            let mut bytes = Vec::new();
+            raft.backup(&mut bytes).await.map(|_| bytes)
+        };
+        let within = 100 * self.cluster.options.election_timeout();
+        let bytes = self.cluster.sim.run_until(within, writing).ok()?.ok()?;
+        Some(Backup { bytes, state, server })
+    }
+
+    /// Restores a backup on an empty server. The old servers are off, and may start again.
+    pub(super) fn restore_offline(&self, backup: Backup) {
+        let cluster = Arc::clone(&self.cluster);
+        cluster
+            .numbers(|state| state == State::Stopped)
+            .into_iter()
+            .for_each(|n| _ = cluster.exit(n));
+        cluster.checker.sometimes("a backup formed a new cluster");
+        let within = 400 * cluster.options.election_timeout();
+        let what = match cluster.sim.run_until(within, Arc::clone(&cluster).serve_restored(backup))
+        {
+            Ok(Ok(true)) => return self.check_retired_witness(),
+            Ok(Ok(false)) => "its state differs from that of the backup".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        self.violated(Invariant::StateMachineSafety, &format!("a backup was restored: {what}"));
+    }
+
+    /// Checks that the witness elects no server of the old cluster.
+    pub(super) fn check_retired_witness(&self) {
+        let record = self.cluster.objects().record();
+        if record.is_some_and(|record| record.server != 0)
+            && self.cluster.checker.membership().has_witness()
+        {
+            self.violated(
+                Invariant::RecordKept,
+                "the witness of the old cluster has no final record",
+            );
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns whether the new server has the state of the backup.
+    async fn serve_restored(self: Arc<Self>, backup: Backup) -> Result<bool, BoxError> {
+        let Backup { bytes, state, server: n } = backup;
+        let (process, bytes) = (self.sim.process(n), Box::pin(Cursor::new(bytes)));
+        let (log, snapshots) = (MemoryLogStore::new(), Arc::new(MemorySnapshotStore::new()));
+        let empty_log = Box::new(log.clone());
+        match self.read_stopped(n).await?.witness_object() {
+            Some(object) => {
+                let names = self.objects().names();
+                let old = OldWitness::new(process.clone(), Arc::new(self.witness_of(n)));
+                let old = old.with_object(object).with_listing(names);
+                old.restore(bytes, empty_log, snapshots.clone()).await?;
+            }
+            None => {
+                kontiki::recovery::restore(bytes, &*process, empty_log, snapshots.clone()).await?
+            }
+        }
+        let (machine, registers) = self.empty_unwatched_machine();
+        let transport = Bound::new(self.transport(n, &process).await?, self.address(n));
+        let raft = Raft::builder(process, Box::new(machine))
+            .configure(|config| *config = self.options.config())
+            .configure(|config| config.application_version = self.release(n))
+            .transport(transport)
+            .log_store(Box::new(log))
+            .snapshot_store(snapshots)
+            .start()
+            .await?;
+        raft.ensure_linearizable().await?;
+        let is_same = registers.is_equal(&state);
+        raft.propose(with_number(0, &Write::Put { key: 0, value: 0 }.encode(), 0)).await?;
+        Ok(is_same)
+    }
+}
