@@ -195,7 +195,7 @@ impl Cluster {
         network.set_faults(Faults {
             loss: rate(self.options.loss_ppm),
             duplication: rate(self.options.duplication_ppm),
-            delay: micros(200)..micros(self.options.delay_us),
+            delay: micros(self.options.min_delay_us)..micros(self.options.delay_us),
         });
     }
 

@@ -336,7 +336,9 @@ impl Cluster {
     fn can_spare_a_voter(&self) -> bool {
         let membership = self.checker.membership();
         let lost = self.lost_members();
-        let lost = membership.voters().filter(|voter| lost.contains(&voter.id)).count();
+        let may_vote =
+            |id| membership.is_staging(id) || membership.voters().any(|one| one.id == id);
+        let lost = lost.into_iter().filter(|&id| may_vote(id)).count();
         let rest = membership.voters().count().saturating_sub(1);
         if self.options.bytes_per_second > 0 && rest < 2 {
             // A single voter would accept more commands than its slow links can send to learners.

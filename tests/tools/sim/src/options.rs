@@ -147,6 +147,8 @@ pub struct Options {
     pub unknown_host_ms: u64,
     /// The probability that a chunk of a connection has a flipped bit, in millionths.
     pub flips_ppm: u32,
+    /// The minimum delay of a message, in microseconds.
+    pub min_delay_us: u64,
     /// The maximum delay of a message, in microseconds.
     pub delay_us: u64,
     /// `true` if the name of each server has two addresses, of which the first receives no packets.
@@ -241,6 +243,7 @@ impl Default for Options {
             stranger_ppm: 0,
             unknown_host_ms: 0,
             flips_ppm: 0,
+            min_delay_us: 200,
             delay_us: 5_000,
             has_lost_addresses: false,
             lookup_ms: 0,
@@ -569,7 +572,9 @@ impl Options {
     /// Returns the properties of the simulated connections between two servers.
     pub(crate) fn link(&self, faulty: bool) -> Link {
         let flips_ppm = if faulty { self.flips_ppm } else { 0 };
-        Link { bytes_per_second: self.bytes_per_second, flips_ppm, ..Link::default() }
+        let min = Duration::from_micros(self.min_delay_us);
+        let latency = min..min + Duration::from_micros(800);
+        Link { latency, bytes_per_second: self.bytes_per_second, flips_ppm, ..Link::default() }
     }
 
     pub(crate) fn has(&self, kind: Kind) -> bool {

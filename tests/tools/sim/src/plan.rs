@@ -177,6 +177,9 @@ pub enum Fault {
     Demote { server: u64 },
     /// Makes the disk of a server full.
     DiskFull { server: u64, ms: u64 },
+    /// Ends all other faults, and switches a server off at once if the others have a quorum. They
+    /// must then commit commands.
+    FailForGood { server: u64 },
     /// Makes the next command fail on every server, until a corrected release starts.
     FailingCommand { panics: bool, ms: u64 },
     /// Makes the state machine of a server hang in its next command.
@@ -322,10 +325,11 @@ fn draw_lasting_outages(options: &Options) -> Vec<Timed> {
         // A change takes a few round trips and writes.
         let replaces = (old, rng.u64(..8 * options.delay_us + 5_000));
         let replaces = Some(replaces).filter(|_| options.has(Kind::Membership) && rng.u8(..4) > 0);
-        Timed {
-            at_ms: rng.u64(..options.faults_ms.max(1)),
-            fault: Fault::StayOff { target, replaces },
-        }
+        let fault = match rng.u8(..3) {
+            0 if !options.witness => Fault::FailForGood { server: any_server(options, &mut rng) },
+            _ => Fault::StayOff { target, replaces },
+        };
+        Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault }
     };
     (0..count).map(draw_one).collect()
 }

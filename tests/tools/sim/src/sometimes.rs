@@ -251,7 +251,7 @@ const SOMETIMES: [Sometimes; 158] = [
     one("a server lost its data", Kinds(&[Wipe])),
     one("a server moved to another address", Kinds(&[Membership])),
     one("a server ran out of file descriptors", Descriptors),
-    one("a server stayed off after its check", Kinds(&[Crash])),
+    one("a server stayed off in the middle of a run", Kinds(&[Crash])),
     one("a server stayed off during a replacement", Kinds(&[Membership])),
     one("a server that lost its data joined under a new id", LOST),
     one("a server was overloaded", Load),

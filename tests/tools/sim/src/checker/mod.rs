@@ -172,8 +172,8 @@ pub enum Invariant {
     /// The record of a witness never returns to an earlier term or content, is never created again,
     /// and is not kept in a store that ignores conditions. It is final after a removal.
     RecordKept = 45,
-    /// The cluster commits commands without a server for which `may_stop` has just succeeded, also
-    /// if a replacement has begun since.
+    /// The cluster commits commands while one server stays off, if the others have a quorum or
+    /// `may_stop` has just succeeded, also during a replacement.
     Available = 46,
 }
 

@@ -25,12 +25,18 @@ impl Checker {
         let knows = |id| state.disks.get(&id).is_some_and(|disk| disk.commit >= changed_at);
         let target = members.target();
         let stays = |voter: &Member| target.voters().any(|one| one.id == voter.id);
+        let is_lost = |member: &&Member| lost.contains(&member.id);
+        let (voters, lost_voters) =
+            (members.voters().count(), members.voters().filter(is_lost).count());
+        // The leader may promote a learner that has just been lost.
+        let promoted =
+            members.members().filter(is_lost).filter(|one| members.is_staging(one.id)).count();
         !has_change
             && !members.is_joint()
             && members
                 .voters()
                 .all(|voter| stays(voter) && (lost.contains(&voter.id) || knows(voter.id)))
-            && is_quorum(members, |id| !lost.contains(&id))
+            && 2 * (voters - lost_voters) > voters + promoted
     }
 }
 

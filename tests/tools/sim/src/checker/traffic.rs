@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kontiki::NodeId;
+use kontiki::transport::MessageSummary;
 
 use super::{Checker, Invariant, State};
 use crate::requests::Request;
@@ -14,10 +15,24 @@ pub(super) struct Traffic {
     /// For each follower: the term of the leader, and the number of snapshots since the follower
     /// last acknowledged a later entry.
     snapshots: BTreeMap<NodeId, (u64, u32)>,
+    /// For each follower: the term of the leader, and the last entry of the last snapshot.
+    transfers: BTreeMap<NodeId, (u64, u64)>,
+    rejections: BTreeMap<NodeId, Rejections>,
     /// The numbers of the requests with commands that each server has sent.
     proposals: BTreeMap<NodeId, BTreeSet<u64>>,
     /// Servers whose commands are rejected because the leader is overloaded.
     overloaded: BTreeMap<NodeId, Overloaded>,
+}
+
+/// The appends that a follower has rejected in a term.
+#[derive(Default)]
+struct Rejections {
+    term: u64,
+    /// The index of the last rejected append, and that of the highest acknowledged entry.
+    last: u64,
+    matched: u64,
+    /// The number of rejections that no acknowledgement has made up for.
+    excess: u64,
 }
 
 /// A leader that has rejected commands and has accepted none since.
@@ -43,6 +58,18 @@ impl Checker {
         let count = arrived.1;
         state.check(Invariant::Progress, count <= MAX_SNAPSHOTS, || {
             format!("server {to} has received {count} snapshots in term {term}, but no entry")
+        });
+    }
+
+    /// Records a transfer of the state up to the entry `last`. A second one is needless while the log
+    /// of the leader continues the first one.
+    pub(crate) fn transfer_ended(&self, from: NodeId, to: NodeId, term: u64, last: u64) {
+        let mut state = self.lock();
+        let earlier = state.traffic.transfers.insert(to, (term, last));
+        let base = state.disks.get(&from).map_or(0, |disk| disk.newest_base());
+        let is_needless = earlier.is_some_and(|earlier| earlier.0 == term && earlier.1 >= base);
+        state.check(Invariant::Bounded, !is_needless, || {
+            format!("server {to} gets the state at {last} after {earlier:?}, but the log begins at {base}")
         });
     }
 
@@ -103,9 +130,31 @@ impl State {
         }
     }
 
+    /// Checks that a leader does not keep sending many appends that its follower rejects.
+    pub(super) fn check_rejections(&mut self, id: NodeId, response: &MessageSummary) {
+        let (term, index) = (response.term, response.log_id.index);
+        let known = self.traffic.rejections.entry(id).or_default();
+        if known.term != term {
+            *known = Rejections { term, ..Rejections::default() };
+        }
+        if response.reject {
+            // A probe is repeated with the same index.
+            known.excess += u64::from(std::mem::replace(&mut known.last, index) != index);
+        } else if index > known.matched {
+            (known.matched, known.excess) =
+                (index, known.excess.saturating_sub(REJECTIONS_PER_STEP));
+        }
+        let excess = known.excess;
+        self.check(Invariant::Bounded, excess <= MAX_REJECTIONS, || {
+            format!("server {id} has rejected {excess} appends more than its progress explains")
+        });
+    }
+
     /// Removes the records of a server whose process has ended.
     pub(super) fn forget_traffic(&mut self, id: NodeId) {
         self.traffic.snapshots.remove(&id);
+        self.traffic.transfers.remove(&id);
+        self.traffic.rejections.remove(&id);
         self.traffic.overloaded.remove(&id);
         self.traffic.proposals.remove(&id);
     }
@@ -114,6 +163,10 @@ impl State {
 /// The maximum number of consecutive snapshots without a later entry. The second one is necessary
 /// if the log was compacted before the first one was sent.
 const MAX_SNAPSHOTS: u32 = 2;
+/// The rejections that are normal for each acknowledgement on a link that reorders messages.
+const REJECTIONS_PER_STEP: u64 = 8;
+/// The maximum number of further rejections: four full windows of appends.
+const MAX_REJECTIONS: u64 = 1_024;
 /// The maximum number of attempts to send commands to an overloaded leader, in addition to one per
 /// election timeout. The pauses double from one tick to one second.
 const MAX_ATTEMPTS: u32 = 12;

@@ -35,6 +35,9 @@ impl Checker {
             // A heartbeat contains a lower commit index if its receiver is behind.
             state.commit_announced(from, summary.term, summary.commit);
         }
+        if summary.kind == RaftKind::AppendResponse {
+            state.check_rejections(from, summary);
+        }
         match summary.kind {
             RaftKind::Append | RaftKind::Heartbeat => state.check_leader(from, summary),
             RaftKind::AppendResponse if !summary.reject => {

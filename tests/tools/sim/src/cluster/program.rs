@@ -34,8 +34,11 @@ impl Cluster {
             Ok(raft) => raft,
             Err(error) => return self.failed_to_start(n, &error),
         };
+        // A removed server starts with any database, because it does not use it.
+        let is_removed = raft.status().removed.is_some();
         self.with(n, |server| {
-            (server.raft, server.has_changed_database) = (Some(raft.clone()), false)
+            server.raft = Some(raft.clone());
+            server.has_changed_database &= is_removed;
         });
         let _server = self.serve_http(n, &process, &raft).await;
         let is_founder = !self.options.has_list && n <= self.options.voters && self.wipes(n) == 0;

@@ -2,7 +2,7 @@
 
 use super::Plugin;
 use crate::options::{Kind, Options};
-use crate::plan::{Fault, Timed};
+use crate::plan::{Fault, Target, Timed};
 use crate::random::{Stream, stream};
 
 pub(super) const PLUGIN: Plugin = Plugin {
@@ -14,8 +14,8 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::PLAIN
 };
 
-/// Draws one restore, and a membership change while it is in progress. Random faults rarely meet
-/// this short time.
+/// Draws one restore, and a membership change and a failure while it is in progress. Random faults
+/// rarely meet this short time.
 fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Restores);
     let [from, to, server] = [(); 3].map(|()| rng.u64(options.servers()));
@@ -26,6 +26,18 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
         let fault =
             if server > options.voters { Fault::Add { server } } else { Fault::Demote { server } };
         faults.push(Timed { at_ms, fault });
+    }
+    if options.has(Kind::Crash) && rng.bool() {
+        // One server misses entries, and is needed when another one fails.
+        let (down_ms, late_ms) =
+            (rng.u64(..=at_ms.min(10 * options.election_ms())), options.election_ms());
+        let [behind, server] = [(); 2].map(|()| rng.u64(1..=options.voters));
+        let crash = Fault::Crash { target: Target::Server(behind), down_ms: down_ms + late_ms };
+        faults.push(Timed { at_ms: at_ms - down_ms, fault: crash });
+        faults.push(Timed {
+            at_ms: at_ms + rng.u64(..late_ms),
+            fault: Fault::FailForGood { server },
+        });
     }
     faults
 }

@@ -12,13 +12,16 @@ use super::{Run, spawn};
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
 use crate::features::witness::is_changing;
-use crate::plan::Target;
+use crate::plan::{Fault, Target};
 
 impl Run {
     /// Switches a server off for as long as the check takes. With `replaces`, this happens that
     /// many microseconds after an operator has begun to replace a voter with a learner.
     pub(super) fn stay_off(&mut self, target: Target, replaces: Option<(Target, u64)>) {
         let cluster = Arc::clone(&self.cluster);
+        if replaces.is_some() && cluster.options.groups == 0 {
+            self.add_learner();
+        }
         // Corrupt data is a fault that is still to come.
         if cluster.lost_members().into_iter().any(|id| cluster.checker.is_damaged(id)) {
             return;
@@ -48,14 +51,44 @@ impl Run {
         cluster.holds_changes.store(false, Ordering::Relaxed);
     }
 
+    /// Switches a server off at once, if the others have a quorum. They may have to catch up first.
+    pub(super) fn fail_for_good(&mut self, n: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        let is_idle = cluster.requested_changes.load(Ordering::Relaxed) == 0;
+        // A pair and a group need more than a quorum of running servers, which `may_stop` checks.
+        let is_plain = !cluster.options.witness && cluster.options.groups == 0;
+        if is_idle && is_plain && !self.has_loss() && self.can_lose(&[n]) && cluster.kill(n) {
+            cluster.holds_changes.store(true, Ordering::Relaxed);
+            self.check_without(n);
+            cluster.holds_changes.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Lets a spare server join, and keeps it a learner.
+    fn add_learner(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        let (members, timeout) = (cluster.running_members(), cluster.options.election_timeout());
+        let has_learner = members.len() > cluster.running_voters().len();
+        let Some(server) = cluster.options.servers().find(|n| !members.contains(n) && !has_learner)
+        else {
+            return;
+        };
+        self.fault(Fault::Add { server }, self.now_ms());
+        self.until(20 * timeout, |run| run.cluster.has_settled_members());
+        if !cluster.checker.membership().has_witness() {
+            self.fault(Fault::Demote { server }, self.now_ms());
+            self.until(20 * timeout, |run| run.cluster.has_settled_members());
+        }
+    }
+
     fn check_without(&mut self, n: u64) {
-        self.cluster.checker.sometimes("a server stayed off after its check");
+        self.cluster.checker.sometimes("a server stayed off in the middle of a run");
         // The first command could be committed before the others have noticed anything.
         self.until(2 * self.cluster.options.election_timeout(), |_| false);
         if self.cluster.options.groups > 0 {
             self.check_that_all_serve(4 * self.cluster.time_to_serve());
         } else if !self.commits() {
-            let what = format!("server {n} was allowed to stop, but the others commit nothing");
+            let what = format!("server {n} stays off, and the others commit nothing");
             self.violated(Invariant::Available, &what);
         }
         self.cluster.start(n);

@@ -104,6 +104,9 @@ impl Run {
             Fault::RestoreImage { server } => {
                 self.without_other_faults(|run| run.restore_image(server))
             }
+            Fault::FailForGood { server } => {
+                self.without_other_faults(|run| run.fail_for_good(server))
+            }
             Fault::StayOff { target, replaces } => {
                 self.without_other_faults(|run| run.stay_off(target, replaces));
             }

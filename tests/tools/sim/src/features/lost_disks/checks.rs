@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki::host::GroupStatus;
 use kontiki::{EventKind, Member, Membership, NodeId, Raft, Role};
 
-use crate::checker::Invariant;
+use crate::checker::{Invariant, is_quorum};
 use crate::cluster::{Cluster, State};
 use crate::options::Kind;
 use crate::run::spawn;
@@ -66,7 +67,7 @@ impl Cluster {
             // The checker judges the removals of autopilot by the silence of the server.
             _ if members.autopilot().cleanup_dead_servers => return,
             Role::Voter => self.reason_to_stay(n, elected_at, old, &members),
-            _ => self.is_needed(n, id).then_some("a group has no quorum without it"),
+            _ => self.is_needed(n, id).then_some("a group moves, or has no quorum without it"),
         };
         self.checker.sometimes("a server without data took the place of a member");
         self.checker.lock().check(Invariant::PlaceKept, reason.is_none(), || {
@@ -97,7 +98,7 @@ impl Cluster {
             (started_at > began, "the new server has not waited"),
             (members.vacant_place().is_some() || !has_all, "another place is vacant"),
             (members.is_joint() || !members.voters().all(stays), "an operator has set a target"),
-            (self.is_needed(n, old.id), "a group has no quorum without it"),
+            (self.is_needed(n, old.id), "a group moves, or has no quorum without it"),
         ];
         reasons.into_iter().find_map(|(is_true, reason)| is_true.then_some(reason))
     }
@@ -117,7 +118,19 @@ impl Cluster {
 
     fn is_needed(&self, leader: u64, server: NodeId) -> bool {
         let groups = self.groups.host(leader).map(|host| host.groups()).unwrap_or_default();
-        groups.iter().any(|group| group.servers.contains(&server) && group.servers.len() == 2)
+        let needs_it = |status: &GroupStatus| {
+            // The servers of the status are those to which the group moves.
+            let members = self.groups.of_status(status).map(|one| one.cluster.checker.membership());
+            let is_elsewhere = |members: &Membership, id| {
+                members.member(id).is_some_and(|one| one.address != server.to_string())
+            };
+            let votes =
+                |members: &Membership| members.voters().any(|one| !is_elsewhere(members, one.id));
+            members.is_some_and(|one| {
+                votes(&one) && (!status.is_settled || !is_quorum(&one, |id| is_elsewhere(&one, id)))
+            })
+        };
+        groups.iter().any(needs_it)
     }
 
     /// Returns whether the members may differ from the founders for another reason than a loss.

@@ -142,8 +142,10 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         let is_permitted = match self.may_exceed_budget() {
             true => servers.iter().all(|&n| matches!(cluster.state(n), State::Up | State::Down)),
-            // The leader keeps the place of a server that a small group needs.
-            false if cluster.options.has_small_groups => self.can_lose_catalog(servers),
+            // The leader keeps the place of a server that a group needs.
+            false if cluster.options.groups > 0 => {
+                !self.has_loss() && self.can_lose_catalog(servers)
+            }
             false => self.wait_for_budget(servers),
         };
         if !is_permitted {

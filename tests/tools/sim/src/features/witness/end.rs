@@ -34,7 +34,7 @@ impl Run {
         }
         self.check_quiet_store();
         let Some((leader, follower)) = self.expect_pair("after its check") else { return };
-        let (choice, any) = (rng.u8(..7), if rng.bool() { leader } else { follower });
+        let (choice, any) = (rng.u8(..8), if rng.bool() { leader } else { follower });
         match choice {
             0 | 1 => self.crash(any, u64::MAX),
             2 => self.witness_fault(leader, WitnessFault::CutLink, LONG_MS),
@@ -44,6 +44,7 @@ impl Run {
                 cluster.start(any);
             }
             5 => self.remove_failed(follower),
+            6 => self.lose_store_while_alone(follower, rng.bool()),
             _ => self.wait_for_failed(leader, follower),
         }
         if !self.commits() {
@@ -150,6 +151,22 @@ impl Run {
         if !self.until(40 * timeout + self.cluster.options.max_start_time(), has_left) {
             self.violated(Invariant::Progress, "a failed server cannot leave with the witness");
         }
+    }
+
+    /// The disk of the follower stalls, and then the store fails. The leader that already works
+    /// alone must continue.
+    fn lose_store_while_alone(&mut self, follower: u64, loses_object: bool) {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        self.witness_fault(follower, WitnessFault::Stall, LONG_MS);
+        if !self.commits() || !cluster.works_alone() {
+            return;
+        }
+        match loses_object {
+            true => cluster.objects().lose_newest(),
+            false => cluster.objects().cut.extend(cluster.options.servers()),
+        }
+        self.until(2 * CHECK * timeout, |_| false);
     }
 
     /// The server that has worked alone fails, and the other one returns first.

@@ -24,7 +24,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
     switch_on: |options, rng| {
         (options.witness, options.voters, options.batches) = (true, 2, true);
         options.min_quorum = options.min_quorum.map(|min| min.min(2));
-        options.draw_witness_store(rng);
+        options.draw_pair(rng);
     },
     is_on: |options| options.witness,
     evidence: &["the witness was ready"],

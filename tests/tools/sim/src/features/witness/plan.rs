@@ -72,7 +72,7 @@ impl Options {
             is_short: true,
             ..Self::default()
         };
-        options.draw_witness_store(&mut rng);
+        options.draw_pair(&mut rng);
         options.draw_features(&Feature::OF_STATE);
         if rng.u8(..3) == 0 {
             (options.spares, options.fault_every_ms) = (1, 2_000);
@@ -81,7 +81,14 @@ impl Options {
         options
     }
 
-    pub(super) fn draw_witness_store(&mut self, rng: &mut Rng) {
+    /// Draws the store, and puts some pairs into distant regions, with enough clients to fill the
+    /// link between them.
+    pub(super) fn draw_pair(&mut self, rng: &mut Rng) {
+        if rng.u8(..8) == 0 && self.is_fast() {
+            self.min_delay_us = self.election_ms() * rng.u64(130..200);
+            self.delay_us = self.min_delay_us + 1_000;
+            (self.clients, self.think_ms) = (8, self.tick_ms / 4);
+        }
         self.store_ignores_conditions = rng.u8(..40) == 0;
         let percent = rng.choice([0, 10, 30]).filter(|_| !self.store_ignores_conditions);
         self.store_fault_percent = percent.unwrap_or_default();
