@@ -53,7 +53,7 @@ impl Engine {
     }
 
     pub(super) fn send_to_witness(&mut self, message: RaftMessage) {
-        let view = self.view();
+        let view = View { is_transfer: message.context == raft::CAMPAIGN_TRANSFER, ..self.view() };
         if let Some(witness) = &mut self.witness {
             witness.deputy.handle_message(message, &view);
         }

@@ -59,6 +59,8 @@ pub(crate) struct View {
     pub(crate) term: u64,
     pub(crate) leads: bool,
     pub(crate) campaigns: bool,
+    /// Whether the message is part of a campaign that the previous leader has requested.
+    pub(crate) is_transfer: bool,
     pub(crate) knows_leader: bool,
     /// Exists if this server votes in neither half of its newest committed membership.
     pub(crate) non_voter: Option<NonVoter>,
@@ -145,6 +147,13 @@ impl Deputy {
             // D18: after a power failure of both servers, this disk may have lost writes. The other
             // server gets a whole round to start, connect and object.
             RaftKind::PreVote if self.is_starting => self.is_starting = false,
+            // The vote of the witness opens the record, so the failure of the new leader would stop
+            // the pair until it is closed. In a transfer, the other server has just asked for this
+            // election, and its vote only needs a round trip, which may be many ticks.
+            RaftKind::Vote if view.is_transfer => {
+                let ticks = WAIT_FOR_OTHER.max(self.election_ticks * 7 / 10);
+                self.request = Some((message, ticks));
+            }
             RaftKind::PreVote | RaftKind::Vote => self.request = Some((message, WAIT_FOR_OTHER)),
             // D8: while the record is closed, the other server may have been elected.
             RaftKind::Heartbeat if self.is_open(view) => {

@@ -157,6 +157,19 @@ fn record_is_closed_again_on_a_distant_link_under_load() {
 }
 
 #[test]
+fn new_leader_may_fail_directly_after_a_transfer_on_a_distant_link() {
+    run(|machines| async move {
+        let (_store, [(_, first), (b, second)]) = machines.pair().await;
+        machines.network.set_faults(delay(150));
+        machines.pause(3 * SECOND).await;
+        second.raft().transfer_leadership(second.raft().id()).await.unwrap();
+        machines.sim.kill(b);
+        assert!(!statuses(&second).contains(&WitnessStatus::Alone));
+        until(&first, WitnessStatus::Alone).await;
+    });
+}
+
+#[test]
 fn read_only_store_gives_a_steady_status_and_raises_no_terms() {
     run(|machines| async move {
         let (store, [(a, _), (_, second)]) = machines.pair().await;
