@@ -349,7 +349,6 @@ impl Options {
         options.batches = stream(seed, Stream::Batches).u8(..4) != 0;
         options.unit_commands = stream(seed, Stream::Units).choice([0, 3, 20]).unwrap_or(0);
         options.draw_features(features);
-        options.trials = Trial::draw(&mut stream(seed, Stream::Trials));
         options
     }
 

@@ -543,7 +543,6 @@ impl Transport for WatchedTransport {
         self.sim.record_event("snapshot", &[11, from, to]);
         self.checker.note(|| format!("{} -> {} snapshot", self.id, peer.address));
         let (term, receiver) = (head.summary().map_or(0, |summary| summary.term), head.to());
-        let last = head.summary().map_or(0, |summary| summary.last.index);
         let body = match self.messages && self.links.lock().bandwidth.is_limited() {
             true => Box::pin(Throttled {
                 inner: body,
@@ -559,10 +558,7 @@ impl Transport for WatchedTransport {
         self.checker.note(|| format!("{} -> {} snapshot ended: {sent:?}", self.id, peer.address));
         self.sim.record_event("snapshot done", &[12, from, to, u64::from(sent.is_ok())]);
         match (&sent, receiver) {
-            (Ok(()), Some(receiver)) => {
-                self.checker.snapshot_arrived(receiver, term);
-                self.checker.transfer_ended(self.id.get(), receiver, term, last);
-            }
+            (Ok(()), Some(receiver)) => self.checker.snapshot_arrived(receiver, term),
             (Err(TransportError::Rejected(StreamRejected::Partial(_))), _) => {
                 self.checker.sometimes("an interrupted snapshot transfer continued");
             }

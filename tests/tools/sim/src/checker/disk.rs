@@ -50,13 +50,6 @@ impl Disk {
         self.entries.get(usize::try_from(at).ok()?).map(|slot| slot.term)
     }
 
-    /// Returns the index at which the log begins once all pending writes are done.
-    pub(super) fn newest_base(&self) -> u64 {
-        let pending = self.unsynced.iter().chain(&self.in_flight);
-        let bases = pending.filter_map(|batch| Some(batch.compact_to.as_ref()?.log_id.index));
-        bases.fold(self.base.index, u64::max)
-    }
-
     pub(super) fn has_change_at(&self, index: u64) -> bool {
         let at = index.checked_sub(self.base.index + 1).and_then(|at| usize::try_from(at).ok());
         at.and_then(|at| self.entries.get(at)).is_some_and(|slot| slot.is_change)

@@ -20,8 +20,16 @@ impl Checker {
     pub(crate) fn keeps_quorum_without(&self, lost: &[NodeId]) -> bool {
         let has_change = self.has_uncommitted_change();
         let state = self.lock();
-        let Some((&changed_at, members)) = state.memberships.last_key_value() else { return false };
-        // A voter with an older membership might wait for the vote of a lost server.
+        let Some(members) = state.memberships.values().next_back() else { return false };
+        // A voter that still knows other voters might wait for the vote of a lost server.
+        let ids = |one: &Membership| one.voters().map(|voter| voter.id).collect::<Vec<_>>();
+        let is_same = |one: &Membership| {
+            !one.is_joint()
+                && ids(one) == ids(members)
+                && one.has_witness() == members.has_witness()
+        };
+        let same = state.memberships.iter().rev().take_while(|(_, one)| is_same(one));
+        let changed_at = same.last().map_or(u64::MAX, |(&index, _)| index);
         let knows = |id| state.disks.get(&id).is_some_and(|disk| disk.commit >= changed_at);
         let target = members.target();
         let stays = |voter: &Member| target.voters().any(|one| one.id == voter.id);

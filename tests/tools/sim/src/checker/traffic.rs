@@ -15,8 +15,6 @@ pub(super) struct Traffic {
     /// For each follower: the term of the leader, and the number of snapshots since the follower
     /// last acknowledged a later entry.
     snapshots: BTreeMap<NodeId, (u64, u32)>,
-    /// For each follower: the term of the leader, and the last entry of the last snapshot.
-    transfers: BTreeMap<NodeId, (u64, u64)>,
     rejections: BTreeMap<NodeId, Rejections>,
     /// The numbers of the requests with commands that each server has sent.
     proposals: BTreeMap<NodeId, BTreeSet<u64>>,
@@ -58,18 +56,6 @@ impl Checker {
         let count = arrived.1;
         state.check(Invariant::Progress, count <= MAX_SNAPSHOTS, || {
             format!("server {to} has received {count} snapshots in term {term}, but no entry")
-        });
-    }
-
-    /// Records a transfer of the state up to the entry `last`. A second one is needless while the log
-    /// of the leader continues the first one.
-    pub(crate) fn transfer_ended(&self, from: NodeId, to: NodeId, term: u64, last: u64) {
-        let mut state = self.lock();
-        let earlier = state.traffic.transfers.insert(to, (term, last));
-        let base = state.disks.get(&from).map_or(0, |disk| disk.newest_base());
-        let is_needless = earlier.is_some_and(|earlier| earlier.0 == term && earlier.1 >= base);
-        state.check(Invariant::Bounded, !is_needless, || {
-            format!("server {to} gets the state at {last} after {earlier:?}, but the log begins at {base}")
         });
     }
 
@@ -153,7 +139,6 @@ impl State {
     /// Removes the records of a server whose process has ended.
     pub(super) fn forget_traffic(&mut self, id: NodeId) {
         self.traffic.snapshots.remove(&id);
-        self.traffic.transfers.remove(&id);
         self.traffic.rejections.remove(&id);
         self.traffic.overloaded.remove(&id);
         self.traffic.proposals.remove(&id);

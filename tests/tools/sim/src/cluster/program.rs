@@ -133,7 +133,10 @@ impl Cluster {
     }
 
     fn identified(&self, n: u64, id: NodeId) {
-        if self.with(n, |server| std::mem::replace(&mut server.id, id)) != id {
+        let previous = self.with(n, |server| std::mem::replace(&mut server.id, id));
+        if previous != id {
+            // An operator may have added the machine while it had no id.
+            self.checker.place_claimed(previous);
             self.checker.started(id);
         }
         self.note_start(n, id);

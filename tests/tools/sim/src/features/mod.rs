@@ -14,10 +14,11 @@ pub(crate) mod witness;
 use fastrand::Rng;
 
 pub use self::combinations::Combination;
-use crate::options::Options;
+use crate::options::{DiskKind, Options};
 use crate::plan::Timed;
 use crate::random::{Stream, stream};
 use crate::run::Run;
+use crate::trials::Trial;
 
 /// A feature of the library that a run can have. The order is that in which they are switched on:
 /// the first ones determine the servers.
@@ -127,7 +128,7 @@ impl Plugin {
 }
 
 impl Options {
-    /// Switches each of these features on in its share of the seeds.
+    /// Switches each of these features on in its share of the seeds, and draws the trials.
     pub(crate) fn draw_features(&mut self, features: &[Feature]) {
         for &feature in features {
             let mut rng = stream(self.seed ^ ((feature as u64) << 48), Stream::Features);
@@ -137,12 +138,13 @@ impl Options {
                 (feature.plugin().switch_on)(self, &mut rng);
             }
         }
+        self.trials = Trial::draw(&mut stream(self.seed, Stream::Trials));
     }
 
     /// Switches off the features that other options rule out, after a user has changed those.
     #[doc(hidden)]
     pub fn drop_impossible_features(&mut self) {
-        let has_files = self.disk == crate::options::DiskKind::Bytes;
+        let has_files = self.disk == DiskKind::Bytes;
         if !has_files {
             self.groups = 0;
         }

@@ -22,10 +22,15 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
     let at_ms = rng.u64(..options.faults_ms.max(1));
     let mut faults = vec![Timed { at_ms, fault: Fault::Restore { from, to, after_ms: 0 } }];
     if options.has(Kind::Membership) {
-        let at_ms = at_ms + rng.u64(..options.election_ms() + options.snapshot_ms);
-        let fault =
-            if server > options.voters { Fault::Add { server } } else { Fault::Demote { server } };
-        faults.push(Timed { at_ms, fault });
+        let at_ms = at_ms + rng.u64(..options.election_ms() / 2 + options.snapshot_ms);
+        let changes = match rng.bool() {
+            true if server > options.voters => vec![Fault::Add { server }],
+            true => vec![Fault::Demote { server }],
+            // This changes the membership, but not the quorum.
+            false => [true, false].map(|held| Fault::HoldVersion { held }).into(),
+        };
+        let times = [at_ms, at_ms + 5 * options.election_ms()];
+        faults.extend(times.into_iter().zip(changes).map(|(at_ms, fault)| Timed { at_ms, fault }));
     }
     if options.has(Kind::Crash) && rng.bool() {
         // One server misses entries, and is needed when another one fails.

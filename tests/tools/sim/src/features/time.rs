@@ -25,7 +25,9 @@ pub(super) const PLUGIN: Plugin = Plugin {
 fn change_leaders(run: &mut Run) {
     let cluster = Arc::clone(&run.cluster);
     let options = &cluster.options;
-    if !run.has_trial(Trial::ChangingLeaders) || options.groups > 0 || !options.is_fast() {
+    // On a distant link, the transfers would take most of the time, which does not count.
+    let is_fast = options.is_fast() && options.delay_us <= 20_000;
+    if !run.has_trial(Trial::ChangingLeaders) || options.groups > 0 || !is_fast {
         return;
     }
     run.stop_clients();

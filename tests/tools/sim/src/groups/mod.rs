@@ -65,7 +65,7 @@ impl Group {
         GroupId(self.number)
     }
 
-    pub(crate) fn is_ending(&self) -> bool {
+    fn is_ending(&self) -> bool {
         self.is_ending.load(Ordering::Relaxed)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::FutureExt as _;
 use kontiki::NodeId;
@@ -35,6 +36,22 @@ impl Cluster {
         let hosts = self.groups.hosts();
         let statuses = hosts.first().map(|(_, host)| host.groups()).unwrap_or_default();
         statuses.iter().filter_map(|status| self.groups.of_status(status)).collect()
+    }
+
+    /// Returns the groups that exist or may come to exist. A removal may have failed.
+    pub(crate) fn possible_groups(&self) -> Vec<Group> {
+        let hosts = self.groups.hosts();
+        let statuses: Vec<GroupStatus> = hosts.iter().flat_map(|(_, host)| host.groups()).collect();
+        let listed: Vec<Group> =
+            statuses.iter().filter_map(|one| self.groups.of_status(one)).collect();
+        let is_known = hosts.len() == self.numbers(|state| state != State::Absent).len();
+        let may_begin = self.operators.load(Ordering::Relaxed) > 0;
+        let mut all = self.groups.all();
+        all.retain(|group| {
+            let is_listed = listed.iter().any(|one| Arc::ptr_eq(&one.cluster, &group.cluster));
+            is_listed || !is_known || may_begin && !group.is_ending()
+        });
+        all
     }
 
     /// Returns a random group, or this cluster if the servers have no others.

@@ -10,9 +10,11 @@ impl Run {
     /// Returns whether the cluster and all its groups survive if these servers lose their data, in
     /// addition to those that are lost already.
     pub(crate) fn can_lose(&self, servers: &[u64]) -> bool {
-        let groups = self.cluster.groups.all().into_iter().filter(|group| !group.is_ending());
+        let groups = self.cluster.possible_groups().into_iter();
         // The replicas of a server are known to be lost only at its next start.
         let is_known = self.cluster.options.groups == 0 || !self.has_loss();
+        // A new group with two replicas could be placed on the lost server, and would never form.
+        let is_known = is_known && !self.cluster.options.has_small_groups;
         self.can_lose_catalog(servers)
             && is_known
             && groups.map(|group| group.cluster).all(|one| one.has_quorum_without(servers))

@@ -9,6 +9,7 @@ use kontiki::{Membership, NodeId, Raft, RaftRole, StopReason};
 use super::{Action, Run};
 use crate::checker::Invariant;
 use crate::cluster::{Image, State};
+use crate::options::Kind;
 use crate::plan::Fault;
 
 impl Run {
@@ -29,6 +30,12 @@ impl Run {
             return;
         };
         let timeout = cluster.options.election_timeout();
+        if voters(&image.members).len() == 1 && cluster.options.has(Kind::Membership) {
+            // An image of a single server matters only after the cluster has grown.
+            for server in cluster.options.servers() {
+                self.fault(Fault::Add { server }, self.now_ms());
+            }
+        }
         let is_settled = |run: &Self| run.cluster.has_settled_members() && !run.has_loss();
         if !self.until(10 * timeout, |run| is_settled(run) && run.can_lose(&[n]))
             || image.id != cluster.id(n)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fastrand::Rng;
 use kontiki::runtime::Runtime as _;
 use kontiki::{Change, LostDiskStep, Member, NodeId, Role};
 
@@ -33,7 +34,10 @@ impl Aim {
         };
         let waits = |share| {
             let max = cluster.options.replace_lost_after() / share;
-            is_in(&|step| matches!(step, LostDiskStep::Waiting { remaining } if remaining <= max))
+            is_in(&|step| match step {
+                LostDiskStep::Waiting { remaining } => remaining <= max,
+                step => step == LostDiskStep::GroupsNeedIt,
+            })
         };
         let exists = |name| cluster.sim.exists(n, &format!("{}/{name}", cluster.data_dir(n)));
         match self.step {
@@ -116,6 +120,13 @@ impl Run {
                 cluster.checker.sometimes("an operator set a target while a disk was lost");
                 cluster.note_operator();
                 cluster.operate(Arc::clone(&cluster).set_unreachable_target(follower));
+            }
+            (Disturbance::SetTarget, ..) => {
+                let mut rng = Rng::with_seed(random);
+                for group in 1..=cluster.options.groups {
+                    let servers = rng.choose_multiple(cluster.running_members(), 3);
+                    self.fault(Fault::PlaceGroup { group, servers }, now);
+                }
             }
             (Disturbance::Transfer, Some(via), Some(to)) => {
                 cluster.checker.sometimes("the leader changed while a disk was lost");

@@ -75,7 +75,8 @@ pub enum Disturbance {
     DamageSnapshot,
     /// All other servers restart with empty directories.
     HideOthers,
-    /// An operator sets a target that cannot be reached, and cancels it later.
+    /// An operator sets a target that cannot be reached, and cancels it later. With groups,
+    /// the operator moves them.
     SetTarget,
     /// Another server becomes the leader.
     Transfer,
@@ -128,7 +129,7 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
         let step = rng.choice(if returns { &STEPS[2..] } else { &STEPS[..4] }).copied();
         let others: &[_] = match limit {
             LossLimit::OnlyHidden => &[Disturbance::HideOthers],
-            _ if options.groups > 0 => &OTHERS[..3],
+            _ if options.groups > 0 => &OTHERS[1..],
             _ => &OTHERS,
         };
         let disturbance = match rng.choice(others) {
@@ -172,11 +173,11 @@ const STEPS: [LossStep; 7] = [
     LossStep::KeepsOldData,
     LossStep::Deleting,
 ];
-/// Runs with groups use only the first three.
+/// Runs with groups omit the first one.
 const OTHERS: [Disturbance; 5] = [
+    Disturbance::DamageSnapshot,
     Disturbance::CrashFollower,
     Disturbance::CrashLeader,
     Disturbance::Transfer,
-    Disturbance::DamageSnapshot,
     Disturbance::SetTarget,
 ];
