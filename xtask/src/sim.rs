@@ -12,9 +12,9 @@ pub(crate) fn run_command(arguments: &[&str]) -> Result<(), String> {
     if arguments.is_empty() { check() } else { run(simulator().args(arguments)) }
 }
 
-/// Runs fixed seeds with both kinds of disk and network and with many groups
-/// on each server, and 1 % of them again in another process. Also checks that a failure is
-/// reported. Only [`nightly`] uses new seeds, so that the result of CI is deterministic.
+/// Runs fixed seeds, in which all pairs of features must occur, and 1 % of the long ones again in
+/// another process. Also checks that a failure is reported.
+/// Only [`nightly`] uses new seeds, so that the result of CI is deterministic.
 ///
 /// To save a build of several minutes, this uses the simulator with the planted defects, none of
 /// which is active.
@@ -22,16 +22,18 @@ fn check() -> Result<(), String> {
     patches::build()?;
     let simulator = || patches::simulator("");
     canary()?;
-    for (kind, count) in [("objects", "200"), ("bytes", "100"), ("groups", "100")] {
-        let report = format!("target/sim-{kind}.json");
-        let option = format!("--{kind}");
-        run(simulator()?.args(["seeds", &option, "--count", count, "--report", &report]))?;
+    // Each preset with its count. The first one lets the seed select everything.
+    for (preset, count) in [("", "300"), ("--bytes", "100"), ("--groups", "100")] {
+        let report = format!("target/sim{preset}.json");
+        let preset = Some(preset).filter(|preset| !preset.is_empty());
+        run(simulator()?.arg("seeds").args(preset).args(["--count", count, "--report", &report]))?;
         let report = read(&report)?;
-        if kind == "objects" {
+        if preset.is_none() {
             check_pairs(&report)?;
         }
-        check_in_other_process(kind, &report)?;
+        check_in_other_process(preset, &report)?;
     }
+    run(simulator()?.args(["seeds", "--quick", "--count", "1500", "--pairs", "1"]))?;
     for kind in ["AimedCrash", "Membership", "Partition"] {
         run(simulator()?.args(["seeds", "--short", kind, "--count", "50"]))?;
     }
@@ -56,6 +58,7 @@ pub(crate) fn nightly() -> Result<(), String> {
     // In the first run, each seed selects its environment. All situations must occur there.
     for (name, flags, count) in [
         ("sim", &["--must-see"][..], "4000"),
+        ("sim-quick", &["--quick", "--pairs", "200"], "20000"),
         ("sim-objects", &["--objects"], "5000"),
         ("sim-bytes", &["--bytes"], "3000"),
         ("sim-groups", &["--groups", "--must-see"], "3000"),
@@ -82,7 +85,7 @@ pub(crate) fn first_seed_of_today() -> String {
 /// Makes 1 % of the seeds fail intentionally. The failure must be reported and saved to a file.
 fn canary() -> Result<(), String> {
     let folder = "target/sim-canary";
-    let arguments = ["--count", "1000", "--jobs", "1", "--objects", "--canary"];
+    let arguments = ["--count", "1000", "--jobs", "1", "--quick", "--canary"];
     let output = patches::simulator("")?
         .args(["seeds", "--failures", folder])
         .args(arguments)
@@ -114,12 +117,12 @@ fn check_pairs(report: &Value) -> Result<(), String> {
 }
 
 /// Runs 1 % of the seeds again in another process, environment and directory.
-fn check_in_other_process(kind: &str, report: &Value) -> Result<(), String> {
+fn check_in_other_process(preset: Option<&str>, report: &Value) -> Result<(), String> {
     let hashes = report["hashes"].as_object().filter(|all| !all.is_empty());
     let hashes = hashes.ok_or("the report has no hashes")?;
     let mut other_process = patches::simulator("")?;
     other_process.env_clear().env("LANG", "C").current_dir(std::env::temp_dir());
-    other_process.args(["hashes", &format!("--{kind}")]).args(hashes.keys());
+    other_process.arg("hashes").args(preset).args(hashes.keys());
     let again = output(&mut other_process)?;
     let expected: Vec<String> = hashes
         .iter()
