@@ -310,6 +310,12 @@ impl Cluster {
         self.forget_id(n);
     }
 
+    /// Takes a machine that is down out of the cluster, with its disk.
+    pub(crate) fn discard(&self, n: u64) {
+        self.wipe(n);
+        self.with(n, |server| server.state = State::Absent);
+    }
+
     /// Records that the directory of a server that is down no longer contains its last id.
     pub(crate) fn forget_id(&self, n: u64) {
         // A learner is replaced even if the replacement of voters is switched off.

@@ -198,6 +198,9 @@ pub enum Fault {
     Isolate { target: Target, ms: u64 },
     /// Isolates a server from all others at the next such moment.
     IsolateAfter { server: u64, moment: Moment, ms: u64 },
+    /// Ends all other faults, and switches a host off for good. An operator, who has not noticed
+    /// this yet, moves the groups, and then removes it.
+    LoseHost { server: u64 },
     /// Drops one kind of message from a server.
     Mute { server: u64, speech: MessageKind, ms: u64 },
     /// Drops all messages from `from` to `to`.

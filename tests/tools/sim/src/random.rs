@@ -48,6 +48,7 @@ pub(crate) enum Stream {
     LastingOutages = 55,
     DiskImages = 56,
     Restores = 57,
+    Hosts = 58,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

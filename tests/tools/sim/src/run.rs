@@ -40,6 +40,7 @@ mod scenario;
 mod trials;
 
 pub(crate) use self::faults::spawn;
+pub(crate) use self::groups::MAX_SETTLE_TIME;
 
 /// The result of a run.
 #[derive(Clone, Debug, Serialize)]

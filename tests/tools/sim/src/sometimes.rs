@@ -320,9 +320,10 @@ const SOMETIMES: [Sometimes; 158] = [
 ];
 
 #[rustfmt::skip]
-const OF_GROUPS: [Sometimes; 7] = [
+const OF_GROUPS: [Sometimes; 8] = [
     one("a change of groups failed", Load),
     one("a group had to serve between faults", Load),
+    one("a group was placed on a host that was then removed", Kinds(&[Wipe])),
     one("a group was created", Load),
     one("a group was moved", Load),
     one("a group was removed", Load),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use kontiki::storage::StorageError;
-use kontiki::{LogId, Membership, NodeId, RaftRole, Role, Status, StopReason, Version};
+use kontiki::{LogId, Member, Membership, NodeId, RaftRole, Role, Status, StopReason, Version};
 
 use super::disk::Disk;
 use super::trace::difference;
@@ -360,10 +360,15 @@ impl State {
 
     /// Returns whether the newest entry of a server contains a version. If the server does not
     /// support this version any more, it has returned to an old release, and the version rose
-    /// before it could announce that.
+    /// before it could announce that. An operator may also add a server whose version is unknown.
     fn has_announced(&self, id: NodeId, version: Version) -> bool {
         let newest = self.memberships.values().rev().find_map(|membership| membership.member(id));
-        newest.is_some_and(|member| member.version.includes(version))
+        let first = self.memberships.values().find_map(|membership| membership.member(id));
+        let is_unchecked = |first: &Member| first.version.is_unknown() && first.role != Role::Voter;
+        newest.is_some_and(|member| {
+            member.version.includes(version)
+                || member.role != Role::Voter && first.is_some_and(is_unchecked)
+        })
     }
 
     fn stopped(&mut self, id: NodeId, fatal: &StopReason, disk_failed: bool) {

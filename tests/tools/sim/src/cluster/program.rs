@@ -3,10 +3,11 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki::http::{Server as HttpServer, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
-use kontiki::recovery::join_again_on;
+use kontiki::recovery::{RecoveryError, join_again_on};
 use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::SimProcess;
 use kontiki::storage::StorageError;
@@ -199,11 +200,19 @@ impl Cluster {
         self.change_directory(n);
         // The library replaces a database, but does not know other durable states.
         self.with(n, |server| server.stored = Arc::default());
-        if let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await
-            && !self.disk_failed(n)
-        {
-            let what = format!("server {n} cannot join again: {}", Chain(&error));
-            self.checker.violated(Invariant::NoPanic, what);
+        // A snapshot that takes longer than the shutdown still uses the stores.
+        let deadline = process.now() + 4 * self.options.max_start_time() + MAX_HANGING;
+        while let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await {
+            let is_busy = matches!(error, RecoveryError::Storage(StorageError::Busy { .. }));
+            if is_busy && process.now() < deadline {
+                process.timer(process.now() + Duration::from_secs(1)).await;
+                continue;
+            }
+            if !self.disk_failed(n) {
+                let what = format!("server {n} cannot join again: {}", Chain(&error));
+                self.checker.violated(Invariant::NoPanic, what);
+            }
+            return;
         }
     }
 
@@ -271,3 +280,6 @@ impl Cluster {
         self.with(n, |server| server.state = state);
     }
 }
+
+/// Longer than any fault lets a state machine or a disk hang.
+const MAX_HANGING: Duration = Duration::from_secs(60);

@@ -1,18 +1,25 @@
 //! Hosts with several groups. `crate::groups` has their servers, clients and operators.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use fastrand::Rng;
 
 use super::Plugin;
+use crate::checker::Invariant;
+use crate::cluster::Cluster;
 use crate::groups::draw_operations;
-use crate::options::Options;
-use crate::run::Run;
+use crate::options::{Kind, Options};
+use crate::plan::{Fault, Timed};
+use crate::random::{Stream, stream};
+use crate::run::{MAX_SETTLE_TIME, Run};
 
 pub(super) const PLUGIN: Plugin = Plugin {
     percent: 15,
     switch_on,
     is_on: |options| options.groups > 0,
     evidence: &["a group was created"],
-    draw_faults: draw_operations,
+    draw_faults,
     check: |run| {
         run.cluster.observe_groups();
         run.restart_failed_replicas();
@@ -25,4 +32,74 @@ pub(super) const PLUGIN: Plugin = Plugin {
 fn switch_on(options: &mut Options, rng: &mut Rng) {
     let (kinds, groups) = (std::mem::take(&mut options.kinds), rng.u64(2..=4));
     *options = Options { groups, ..Options::of_hosts(options.seed, kinds) };
+}
+
+fn draw_faults(options: &Options) -> Vec<Timed> {
+    let (mut faults, mut rng) = (draw_operations(options), stream(options.seed, Stream::Hosts));
+    // In a large cluster, not every host votes.
+    if options.has(Kind::Membership) && rng.bool() {
+        let server = rng.u64(1..=options.voters);
+        faults.push(Timed { at_ms: 0, fault: Fault::Demote { server } });
+    }
+    if options.has(Kind::Wipe) && rng.u8(..4) == 0 {
+        let (at_ms, server) = (rng.u64(..options.faults_ms.max(1)), rng.u64(1..=options.voters));
+        faults.push(Timed { at_ms, fault: Fault::LoseHost { server } });
+    }
+    faults
+}
+
+impl Run {
+    /// Removes a host that has failed, and to which groups may be moving. They must settle on the
+    /// other hosts. A new host then takes its place.
+    pub(crate) fn lose_host(&mut self, n: u64) {
+        let cluster = Arc::clone(&self.cluster);
+        let is_calm = |run: &Self| {
+            run.has_idle_operators() && run.cluster.agrees() && run.cluster.agreed_groups().is_ok()
+        };
+        let (id, timeout) = (cluster.id(n), cluster.options.election_timeout());
+        if cluster.options.groups == 0 || !self.until(20 * timeout, is_calm) {
+            return;
+        }
+        let (servers, mut rng) = (cluster.running_members(), stream(self.now_ms(), Stream::Hosts));
+        if !servers.contains(&n) || !self.can_lose(&[n]) || !cluster.kill(n) {
+            return;
+        }
+        cluster.set_faulty(true);
+        for group in 1..=cluster.options.groups {
+            let count = rng.usize(1..=3);
+            let servers = rng.choose_multiple(servers.iter().copied(), count);
+            if servers.contains(&n) {
+                cluster.checker.sometimes("a group was placed on a host that was then removed");
+            }
+            self.fault(Fault::PlaceGroup { group, servers }, self.now_ms());
+        }
+        self.until(rng.u32(..8) * timeout, |_| false);
+        cluster.discard(n);
+        cluster.note_operator();
+        self.wait_for_operator(|cluster| async move { cluster.remove_lost_member(id).await });
+        self.wait_for_groups();
+        self.wait_for_operator(|cluster| cluster.replace_lost_server(n, id));
+        self.wait_for_groups();
+        // The other faults expect that each group tolerates a failure.
+        for group in 1..=cluster.options.groups {
+            let servers = rng.choose_multiple(servers.iter().copied(), 3);
+            self.fault(Fault::PlaceGroup { group, servers }, self.now_ms());
+        }
+        self.until(MAX_SETTLE_TIME, Self::has_idle_operators);
+        self.wait_for_groups();
+    }
+
+    fn wait_for_operator<F>(&mut self, work: impl FnOnce(Arc<Cluster>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.cluster.operate(work(Arc::clone(&self.cluster)));
+        if !self.until(MAX_SETTLE_TIME, Self::has_idle_operators) {
+            self.violated(Invariant::Progress, "a host that has failed cannot be replaced");
+        }
+    }
+
+    fn has_idle_operators(&self) -> bool {
+        self.cluster.operators.load(Ordering::Relaxed) == 0
+    }
 }

@@ -14,6 +14,7 @@ pub(crate) mod witness;
 use fastrand::Rng;
 
 pub use self::combinations::Combination;
+use self::lost_disks::LossLimit;
 use crate::options::{DiskKind, Options};
 use crate::plan::Timed;
 use crate::random::{Stream, stream};
@@ -150,6 +151,9 @@ impl Options {
         }
         self.witness &= self.voters == 2 && self.groups == 0 && self.batches;
         self.lost_disks.take_if(|_| !has_files || !self.has_list || !self.batches);
+        if self.groups > 0 && self.lost_disks.is_some() {
+            self.lost_disks = Some(LossLimit::Minority);
+        }
         self.database &= self.batches;
     }
 }

@@ -107,6 +107,7 @@ impl Run {
             Fault::FailForGood { server } => {
                 self.without_other_faults(|run| run.fail_for_good(server))
             }
+            Fault::LoseHost { server } => self.without_other_faults(|run| run.lose_host(server)),
             Fault::StayOff { target, replaces } => {
                 self.without_other_faults(|run| run.stay_off(target, replaces));
             }

@@ -62,7 +62,7 @@ impl Run {
     }
 
     /// Returns whether the operator of hosts makes this change. Hosts join and change their roles.
-    /// Their removal needs the steps of the guide for groups, which only lost servers take here.
+    /// Their removal needs the steps of the guide for groups, which only lost hosts take here.
     pub(super) fn fits_hosts(&self, fault: &Fault) -> bool {
         match fault {
             // The checks at the end stop one server.
@@ -118,7 +118,7 @@ impl Run {
     }
 
     /// Waits until all servers have the same groups, and the members of each group agree.
-    fn wait_for_groups(&mut self) {
+    pub(crate) fn wait_for_groups(&mut self) {
         let agree = |run: &Self| run.cluster.agrees() && run.cluster.agreed_groups().is_ok();
         if self.until(MAX_SETTLE_TIME, agree) {
             return;
@@ -299,7 +299,7 @@ impl Run {
 
 /// The maximum time until the servers agree after all faults have ended. An operation may still
 /// wait for a minute.
-const MAX_SETTLE_TIME: Duration = Duration::from_secs(150);
+pub(crate) const MAX_SETTLE_TIME: Duration = Duration::from_secs(150);
 /// The maximum time until an unused group falls asleep, in addition to some election timeouts.
 const MAX_TIME_AWAKE: Duration = Duration::from_secs(10);
 /// The maximum size of a log without groups, in segments, in addition to the entries of the

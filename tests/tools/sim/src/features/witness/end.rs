@@ -1,6 +1,7 @@
 //! Checks that the healed pair is quiet, and continues whenever the rules permit it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki::{Change, WitnessStatus};
@@ -21,6 +22,7 @@ impl Run {
         // A follower that is slower than the clients never lets the leader close the record.
         if cluster.options.is_fast() {
             self.expect_pair("under load");
+            self.check_return_under_load();
         }
         self.stop_clients();
         self.reaches_agreement();
@@ -85,6 +87,29 @@ impl Run {
             );
         }
         pair
+    }
+
+    /// Cuts the link for a while. The record must be closed again, although the leader always has
+    /// entries that are still on their way to the other server.
+    fn check_return_under_load(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        let is_due = cluster.options.min_delay_us > 0
+            || stream(cluster.options.seed, Stream::Minority).u8(..8) == 0;
+        let Some((leader, _)) = cluster.ready_pair().filter(|_| is_due) else { return };
+        let is_done = Arc::new(AtomicBool::new(false));
+        let (stop, mut client) = (Arc::clone(&is_done), cluster.new_old_client());
+        self.witness_fault(leader, WitnessFault::CutLink, 2 * cluster.options.election_ms());
+        self.cluster.operate(async move {
+            while !stop.load(Ordering::Relaxed) {
+                if let Some(raft) = cluster.leader().and_then(|n| cluster.raft(n)) {
+                    client.write(&raft).await;
+                }
+                client.pause(cluster.options.tick_ms / 2).await;
+            }
+        });
+        self.until(2 * self.cluster.options.election_timeout(), |_| false);
+        self.expect_pair("after an outage under load");
+        is_done.store(true, Ordering::Relaxed);
     }
 
     /// Checks that all members report the witness, that the object is rarely used, and that the

@@ -81,13 +81,11 @@ impl Options {
         options
     }
 
-    /// Draws the store, and puts some pairs into distant regions, with enough clients to fill the
-    /// link between them.
+    /// Draws the store, and puts some pairs into distant regions.
     pub(super) fn draw_pair(&mut self, rng: &mut Rng) {
         if rng.u8(..8) == 0 && self.is_fast() {
-            self.min_delay_us = self.election_ms() * rng.u64(130..200);
+            self.min_delay_us = self.election_ms() * rng.u64(130..260);
             self.delay_us = self.min_delay_us + 1_000;
-            (self.clients, self.think_ms) = (8, self.tick_ms / 4);
         }
         self.store_ignores_conditions = rng.u8(..40) == 0;
         let percent = rng.choice([0, 10, 30]).filter(|_| !self.store_ignores_conditions);
