@@ -107,6 +107,11 @@ pub(crate) fn with_number(number: u64, command: &[u8], zeros: usize) -> Bytes {
 }
 
 impl WatchedMachine {
+    /// Returns the size of what a snapshot contains before the inner state.
+    pub(crate) fn head_bytes(&self) -> usize {
+        HEAD_BYTES + self.leases.as_ref().map_or(0, |_| Leases::BYTES) + self.watch.state_bytes
+    }
+
     /// Applies commands and reports them to the checker. Returns their responses, or none if
     /// `responds` is `false`.
     async fn apply_watched(
@@ -317,7 +322,7 @@ impl StateMachine for WatchedMachine {
         let (at, chain, watch) = (self.at, self.chain, self.watch.clone());
         let leases = self.leases.as_ref().map(Leases::encode).unwrap_or_default();
         let sized = self.durable.as_ref().filter(|durable| durable.has_size);
-        let head = HEAD_BYTES + leases.len() + watch.state_bytes;
+        let head = self.head_bytes();
         let size =
             sized.map(|durable| (head + 8 + 16 * durable.registers.lock().values.len()) as u64);
         Ok(Box::new(WatchedSnapshot { inner, at, chain, leases, is_readable, size, watch }))

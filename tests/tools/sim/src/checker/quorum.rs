@@ -105,7 +105,10 @@ impl State {
             self.postponed.push(first);
             return;
         }
-        self.check(Invariant::CommittedOnQuorum, false, || {
+        // A status shows only the last of several changes that follow each other quickly.
+        let previous = candidates.get(1).map_or(newest, |one| self.entry(one.index()));
+        let is_missed = self.changes.range(previous..newest).any(|&change| change > previous);
+        self.check(Invariant::CommittedOnQuorum, is_missed && newest == index, || {
             let FirstApply { by, at, holders } = &first;
             format!(
                 "server {by} committed {at}, which only {holders:?} of {candidates:?} had on disk"

@@ -61,13 +61,19 @@ impl Run {
             return;
         }
         let (servers, mut rng) = (cluster.running_members(), stream(self.now_ms(), Stream::Hosts));
+        let groups = cluster.current_groups();
         if !servers.contains(&n) || !self.can_lose(&[n]) || !cluster.kill(n) {
             return;
         }
         cluster.set_faulty(true);
+        let has_replica =
+            |group: &Cluster| group.checker.membership().member(group.id(n)).is_some();
         for group in 1..=cluster.options.groups {
+            // Fewer than three replicas survive no loss of a voter.
+            let votes = groups.iter().any(|one| one.number == group && has_replica(&one.cluster));
             let count = rng.usize(1..=3);
-            let servers = rng.choose_multiple(servers.iter().copied(), count);
+            let permitted = servers.iter().copied().filter(|&one| one != n || !votes || count == 3);
+            let servers = rng.choose_multiple(permitted, count);
             if servers.contains(&n) {
                 cluster.checker.sometimes("a group was placed on a host that was then removed");
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::io::{AsyncReadExt as _, Cursor};
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxError, Command, Snapshot, StateMachine};
@@ -33,7 +34,9 @@ impl StateMachine for Numbered {
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
-        self.0.restore(meta, from).await
+        // The host itself writes the catalog with which it cancels a move, so that has no head.
+        let head = vec![0; if meta.system.is_empty() { self.0.head_bytes() } else { 0 }];
+        self.0.restore(meta, Box::pin(Cursor::new(head).chain(from))).await
     }
 }
 

@@ -118,6 +118,10 @@ impl Cluster {
             let (operator, clock) = (Arc::clone(&self), self.sim.process(0));
             self.operate(async move { drop(operator.request_change(change).await) });
             clock.timer(clock.now() + Duration::from_micros(us)).await;
+            // A new partner that is too slow for the leader counts as failed, as the status says.
+            if !self.options.is_fast() && self.works_alone() {
+                return false;
+            }
         }
         self.checker.note(|| format!("server {n} stays off"));
         self.kill(n)
@@ -125,14 +129,13 @@ impl Cluster {
 
     async fn may_stop(&self, n: u64) -> bool {
         let wait = 4 * self.options.election_timeout();
-        match (self.groups.host(n), self.raft(n)) {
-            (Some(host), _) => host.may_stop(wait).await.is_ok(),
-            // A node that has stopped, or is no member, passes without a check.
-            (None, Some(raft)) => {
-                raft.may_stop(wait).await.is_ok() && raft.status().health() == Health::Ready
-            }
-            (None, None) => false,
-        }
+        let Some(raft) = self.raft(n) else { return false };
+        let result = match self.groups.host(n) {
+            Some(host) => host.may_stop(wait).await,
+            None => raft.may_stop(wait).await,
+        };
+        // A node that has stopped, or is no member, passes without a check.
+        result.is_ok() && raft.status().health() == Health::Ready
     }
 
     /// Returns whether all running members have this membership, and no other change is planned.

@@ -94,6 +94,8 @@ impl Run {
         ];
         let full: &[fn(&mut Self)] = &[
             Self::wait_for_groups,
+            Self::replace_damaged_hosts,
+            Self::wait_for_groups,
             Self::work_without_a_server,
             Self::wait_for_groups,
             Self::check_group_states,
@@ -115,6 +117,18 @@ impl Run {
     fn heal_disks(&self) {
         let cluster = &self.cluster;
         cluster.options.servers().for_each(|n| cluster.set_free_bytes(n, None));
+    }
+
+    /// Replaces the hosts whose corrupt data nobody has read yet. They could stop at any time, and
+    /// the next checks need a cluster without faults.
+    fn replace_damaged_hosts(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
+        for n in cluster.running_members() {
+            if cluster.checker.is_damaged(cluster.id(n)) && cluster.kill(n) {
+                self.replace(n);
+                self.wait_for_groups();
+            }
+        }
     }
 
     /// Waits until all servers have the same groups, and the members of each group agree.

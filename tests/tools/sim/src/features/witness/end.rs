@@ -218,7 +218,7 @@ impl Run {
 }
 
 impl Cluster {
-    pub(super) fn works_alone(&self) -> bool {
+    pub(crate) fn works_alone(&self) -> bool {
         self.objects().record().is_some_and(|record| record.is_open)
     }
 
