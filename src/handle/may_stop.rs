@@ -77,6 +77,12 @@ impl Raft {
         if is_outside(&status) { Ok(()) } else { self.check_members(&status.membership) }
     }
 
+    /// Returns whether the node runs, and is a member as far as it knows.
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) fn is_in_cluster(&self) -> bool {
+        !is_outside(&self.status())
+    }
+
     /// Makes one attempt.
     pub(crate) async fn check_stop(&self) -> Result<(), MayStopError> {
         self.check_redundancy()?;

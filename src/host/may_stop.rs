@@ -1,5 +1,7 @@
 //! Checks whether the catalog and all groups keep their quorums without this server.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -41,6 +43,8 @@ impl Host {
     /// Makes one attempt. `suspect` has failed the last one, and is checked first, so that the
     /// other groups can sleep meanwhile. They are all checked again, because their results are old.
     async fn check_stop(&self, suspect: Option<GroupId>) -> Result<(), MayStopError> {
+        // Before the groups. After a start, their list is an old one, which may be empty.
+        let knows_groups = self.shared().is_current.load(Ordering::Acquire);
         let groups = self.groups();
         let running: Vec<(&GroupStatus, Raft)> =
             groups.iter().filter_map(|one| Some((one, self.group(one.id).ok()?))).collect();
@@ -65,7 +69,17 @@ impl Host {
         }
         stream::iter(0..running.len()).map(Ok).try_for_each_concurrent(MAX_CHECKS, check).await?;
         // Last, so that it notices a server that has failed while the groups were checked.
-        self.raft().check_stop().await
+        self.raft().check_stop().await?;
+        if !knows_groups && self.raft().is_in_cluster() {
+            return Err(MayStopError::Opening);
+        }
+        // A replica that was placed here during the attempt may already vote.
+        let known: BTreeSet<GroupId> =
+            groups.iter().filter(|one| has_replica(one)).map(|one| one.id).collect();
+        match self.groups().iter().find(|one| has_replica(one) && !known.contains(&one.id)) {
+            Some(one) => self.in_group(one, Err(MayStopError::Opening)),
+            None => Ok(()),
+        }
     }
 
     /// Adds the group to its error, and replaces the ids of servers by their names.
@@ -92,6 +106,10 @@ impl Host {
         }
         Err(MayStopError::Group { group: group.id, source: Box::new(error) })
     }
+}
+
+fn has_replica(group: &GroupStatus) -> bool {
+    group.replica != ReplicaState::Elsewhere
 }
 
 /// The maximum number of groups that are checked at the same time.

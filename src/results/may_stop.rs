@@ -42,7 +42,7 @@ pub enum MayStopError {
         /// The number of voters: 1 or 2.
         voters: usize,
     },
-    /// This server is still opening its replica of a group.
+    /// This server is still opening its replica of a group, or does not know its groups yet.
     #[error("the replica is being opened")]
     Opening,
     /// The quorum needs voters that do not respond to the leader.

@@ -283,6 +283,12 @@ fn pair_survives_each_stop_that_the_check_permits() {
 }
 
 async fn start_host(machines: &Machines, n: u64) -> Host {
+    let host = start_without_waiting(machines, n).await;
+    host.ready(LIMIT).await.unwrap();
+    host
+}
+
+async fn start_without_waiting(machines: &Machines, n: u64) -> Host {
     let builder = Host::builder(machines.sim.process(n))
         .data_dir("data")
         .name(format!("n{n}"))
@@ -290,9 +296,25 @@ async fn start_host(machines: &Machines, n: u64) -> Host {
         .transport(Bound::new(machines.network.endpoint(address(n)), address(n)))
         .cluster((1..=5).map(address))
         .kind(Kind::new("journal", |_| Journal::default()));
-    let host = builder.start().await.unwrap();
-    host.ready(LIMIT).await.unwrap();
-    host
+    builder.start().await.unwrap()
+}
+
+#[test]
+fn host_that_has_just_started_checks_the_groups_that_it_does_not_know_yet() {
+    run(|machines| async move {
+        let mut hosts = join_all((1..=5).map(|n| start_host(&machines, n))).await;
+        machines.pause(10 * SECOND).await;
+        let ids: Vec<_> = hosts.iter().map(|host| host.raft().id()).collect();
+        hosts[0].create_on(GroupId(7), "journal", &ids[..3]).await.unwrap();
+        machines.pause(10 * SECOND).await;
+        machines.sim.kill(3);
+        hosts.remove(0).shutdown().await.unwrap();
+
+        let host = start_without_waiting(&machines, 1).await;
+        assert_eq!(host.groups(), [], "the catalog has no snapshot");
+        let error = host.may_stop(10 * SECOND).await.unwrap_err();
+        assert!(matches!(error, MayStopError::Group { group: GroupId(7), .. }), "{error:?}");
+    });
 }
 
 #[test]
