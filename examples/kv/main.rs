@@ -48,8 +48,9 @@ use clap::{ArgGroup, Args, Parser, ValueEnum};
 use futures::future::select;
 use kontiki::http::{HttpWitness, Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, Authorizer, OperatorApi, TokenList};
+use kontiki::recovery::RecoveryError;
 use kontiki::runtime::{AsyncStd, Net, Runtime, Smol, Tokio};
-use kontiki::storage::FileStoreConfig;
+use kontiki::storage::{FileStoreConfig, StorageError};
 use kontiki::tls::Tls;
 use kontiki::transport::Bind;
 use kontiki::witness::SharedFolder;
@@ -195,7 +196,13 @@ async fn run<R: Runtime + Net + Clone>(runtime: R, options: Options) -> Result<(
     let mut shutdown = Shutdown::new()?;
     let metrics = PrometheusBuilder::new().install_recorder()?;
     while serve(&runtime, &options, metrics.clone(), &mut shutdown).await? {
-        recovery::join_again(&options.data).await?;
+        while let Err(error) = recovery::join_again(&options.data).await {
+            // A snapshot that takes longer than the shutdown still uses the stores.
+            let RecoveryError::Storage(StorageError::Busy { .. }) = error else {
+                return Err(error.into());
+            };
+            runtime.timer(runtime.now() + Duration::from_secs(1)).await;
+        }
     }
     Ok(())
 }

@@ -231,8 +231,9 @@ impl Raft {
     /// A leader first transfers its leadership to another voter, which takes at most
     /// [`Config::election_timeout`]. Then pending calls return an error. The remaining steps take
     /// at most [`Config::request_timeout`], even if the disk, the state machine or the transport
-    /// hangs. A leader that has just been removed first releases its
-    /// [witness](crate::guide::witness), which takes at most half as long.
+    /// hangs. Work that takes longer keeps the stores locked until it ends. A leader that has just
+    /// been removed first releases its [witness](crate::guide::witness), which takes at most half
+    /// as long.
     ///
     /// # Errors
     ///

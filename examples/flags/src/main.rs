@@ -18,8 +18,9 @@ use std::io::{IsTerminal as _, stderr};
 use std::time::Duration;
 
 use axum::Router;
-use kontiki::{BoxError, Error, JoinPolicy, Node, Status, recovery, runtime::Tokio, tls::Tls};
-use kontiki::{http::HttpWitness, witness::SharedFolder};
+use kontiki::recovery::{RecoveryError, join_again};
+use kontiki::{BoxError, Error, JoinPolicy, Node, Status, runtime::Tokio, tls::Tls};
+use kontiki::{http::HttpWitness, storage::StorageError, witness::SharedFolder};
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::{net::TcpListener, sync::oneshot, time};
@@ -38,7 +39,13 @@ async fn main() -> Result<(), Error> {
     let metrics = collect_metrics()?;
     while run(&settings, &mut signals, metrics.clone()).await? {
         // Keeps the old data until this server votes again.
-        recovery::join_again(&settings.data).await?;
+        while let Err(error) = join_again(&settings.data).await {
+            // A snapshot that takes longer than the shutdown still uses the stores.
+            let RecoveryError::Storage(StorageError::Busy { .. }) = error else {
+                return Err(error.into());
+            };
+            time::sleep(Duration::from_secs(1)).await;
+        }
     }
     Ok(())
 }
