@@ -296,7 +296,8 @@ impl Cluster {
     pub(crate) async fn remove_failed_servers(&self, min_quorum: u64) {
         let config = AutopilotConfig {
             cleanup_dead_servers: true,
-            dead_server_timeout: Duration::from_secs(5),
+            // Otherwise, each new server would be removed before the leader has found it.
+            dead_server_timeout: Duration::from_millis(5_000 + 2 * self.options.lookup_ms),
             min_quorum,
             ..AutopilotConfig::default()
         };
@@ -416,6 +417,8 @@ impl Cluster {
             // A server without free descriptors accepts no connection, and a flipped bit can make
             // it wait for the rest of a request.
             let accepts = self.options.spare_descriptors == 0 && self.options.flips_ppm == 0;
+            // If a server is off, the client waits for its other address, which never responds.
+            let accepts = accepts && (response.is_ok() || !self.options.has_lost_addresses);
             // The client looks up the name of the server first.
             let limit = MAX_HTTP_TIME + 2 * Duration::from_millis(self.options.lookup_ms);
             if accepts && took > limit && !self.checker.was_paused(server, since) {

@@ -15,6 +15,8 @@ use crate::random::{Stream, stream};
 pub(crate) struct Volume {
     stored: Arc<Mutex<Stored>>,
     database: Arc<Mutex<Database>>,
+    /// A fault has changed the database since the last start.
+    is_changed: bool,
 }
 
 impl Cluster {
@@ -82,6 +84,7 @@ impl Cluster {
         self.with(n, |server| Volume {
             stored: std::mem::replace(&mut server.stored, volume.stored),
             database: std::mem::replace(&mut server.database, volume.database),
+            is_changed: std::mem::replace(&mut server.has_changed_database, volume.is_changed),
         })
     }
 
@@ -89,7 +92,8 @@ impl Cluster {
     pub(super) fn copy_volume(&self, n: u64) -> Volume {
         let stored = self.with(n, |server| Arc::clone(&server.stored));
         let stored = stored.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        Volume { stored: Arc::new(stored.into()), database: Arc::new(self.database(n).into()) }
+        let (stored, database) = (Arc::new(stored.into()), Arc::new(self.database(n).into()));
+        Volume { stored, database, is_changed: self.with(n, |server| server.has_changed_database) }
     }
 
     /// Hides the database of a server that is down, and returns it.
@@ -105,7 +109,8 @@ impl Cluster {
         let has_run = self.database(n).current().owner.is_some();
         self.replace_volume(n, volume);
         self.with(n, |server| {
-            (server.has_hidden_database, server.has_changed_database) = (false, has_run)
+            server.has_hidden_database = false;
+            server.has_changed_database |= has_run;
         });
     }
 

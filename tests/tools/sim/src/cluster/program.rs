@@ -35,11 +35,11 @@ impl Cluster {
             Ok(raft) => raft,
             Err(error) => return self.failed_to_start(n, &error),
         };
-        // A removed server starts with any database, because it does not use it.
-        let is_removed = raft.status().removed.is_some();
+        // A server outside of a cluster starts with any database, because it does not use it.
+        let is_outside = raft.status().removed.is_some() || raft.status().cluster.is_nil();
         self.with(n, |server| {
             server.raft = Some(raft.clone());
-            server.has_changed_database &= is_removed;
+            server.has_changed_database &= is_outside;
         });
         let _server = self.serve_http(n, &process, &raft).await;
         let is_founder = !self.options.has_list && n <= self.options.voters && self.wipes(n) == 0;

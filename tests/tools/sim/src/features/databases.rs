@@ -45,11 +45,12 @@ impl Run {
         self.crash(n, self.now_ms() + 1);
         let (id, volume) = (cluster.id(n), cluster.unmount_database(n));
         self.until(Duration::from_millis(ms), |_| false);
-        if cluster.id(n) == id {
+        // A server that has joined with the new database may be needed by now.
+        if cluster.id(n) == id && (cluster.raft(n).is_none() || self.can_lose(&[n])) {
             self.crash(n, self.now_ms() + 1);
             cluster.mount_database(n, volume);
         } else {
-            // The server was removed in the meantime, and continues with the new database.
+            // The server continues with the new database.
             cluster.keep_database(n);
         }
     }

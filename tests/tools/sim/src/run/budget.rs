@@ -1,6 +1,8 @@
 //! The budget for faults that destroy data. No cluster survives if a quorum loses its disks, so
 //! each such fault first asks whether the other servers keep everything that was committed.
 
+use std::collections::BTreeSet;
+
 use kontiki::NodeId;
 
 use super::Run;
@@ -42,11 +44,12 @@ impl Cluster {
     /// Returns the members whose data is gone, hidden or corrupt.
     pub(crate) fn lost_members(&self) -> Vec<NodeId> {
         let members = self.checker.membership();
-        let ids = members.members().map(|member| member.id);
-        ids.filter(|&id| !self.has_data_of(id) || self.checker.is_damaged(id)).collect()
+        let all = members.members().chain(members.outgoing_voters());
+        let ids: BTreeSet<NodeId> = all.map(|member| member.id).collect();
+        ids.into_iter().filter(|&id| !self.has_data_of(id) || self.checker.is_damaged(id)).collect()
     }
 
-    /// Like [`lost_members`](Self::lost_members), without those whose corruption nobody has noticed.
+    /// Like [`lost_members`](Self::lost_members), without those with unnoticed corruption.
     pub(crate) fn absent_members(&self) -> Vec<NodeId> {
         self.lost_members().into_iter().filter(|&id| !self.has_data_of(id)).collect()
     }

@@ -121,7 +121,7 @@ impl Run {
                 cluster.note_operator();
                 cluster.operate(Arc::clone(&cluster).set_unreachable_target(follower));
             }
-            (Disturbance::SetTarget, ..) => {
+            (Disturbance::SetTarget, ..) if cluster.running_members().len() >= 3 => {
                 let mut rng = Rng::with_seed(random);
                 for group in 1..=cluster.options.groups {
                     let servers = rng.choose_multiple(cluster.running_members(), 3);

@@ -47,6 +47,10 @@ impl Run {
             Loss::ExchangedAddresses | Loss::Stranger | Loss::Twin => {
                 self.without_other_faults(steps)
             }
+            // Until it notices the loss, a leader could work alone, and write only to that disk.
+            Loss::ErasedWhileRunning if self.cluster.options.witness => {
+                self.without_other_faults(steps);
+            }
             _ => self.with_other_faults(steps),
         }
     }

@@ -135,8 +135,10 @@ impl Run {
         if cluster.checker.newest_term() != term || cluster.options.compare_states {
             return;
         }
-        // Two checks, each with a replacement and a read of each server, and the regular reads.
-        let max = 5 + servers.len() as u64 * (1 + time.as_secs() / READ_INTERVAL.as_secs()) + 2;
+        // Two checks, each with a replacement and a read of each server, and the regular reads. The
+        // leader also looks for the object of a removed witness.
+        let max =
+            5 + (servers.len() as u64 + 1) * (1 + time.as_secs() / READ_INTERVAL.as_secs()) + 2;
         if count > operations + max {
             self.violated(Invariant::Quiet, &format!("{} operations", count - operations));
         }
