@@ -94,6 +94,8 @@ struct Server {
     database: Arc<Mutex<Database>>,
     /// A fault has changed the database since the last start.
     has_changed_database: bool,
+    /// A fault has changed a database of this machine at some time.
+    had_database_fault: bool,
     /// Another id may have replaced the database while the data directory was hidden.
     has_shared_database: bool,
     /// The disk of the database is not mounted, so the server finds an empty one.
@@ -527,6 +529,7 @@ impl Server {
             stored: Arc::default(),
             database: Arc::default(),
             has_changed_database: false,
+            had_database_fault: false,
             has_shared_database: false,
             has_hidden_database: false,
             has_damaged_mark: false,

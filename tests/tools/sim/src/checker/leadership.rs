@@ -287,11 +287,11 @@ impl State {
         });
     }
 
-    /// Checks that a leader had a reason to step down: no contact to a quorum, a transfer, or a
-    /// membership change.
+    /// Checks that a leader had a reason to step down: no contact to a quorum, a transfer, a
+    /// membership change, or the loss of its directory.
     fn check_lost_role(&mut self, status: &Status, leader: Leader) {
         let id = status.id;
-        if self.leadership.late_messages {
+        if self.leadership.late_messages || self.places.replaced.contains(&id) {
             return;
         }
         let Some((&index, membership)) = self.memberships.last_key_value() else { return };

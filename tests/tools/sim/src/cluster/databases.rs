@@ -66,7 +66,9 @@ impl Cluster {
         };
         self.checker.sometimes(situation);
         self.set_database(n, database);
-        self.with(n, |server| server.has_changed_database = true);
+        self.with(n, |server| {
+            (server.has_changed_database, server.had_database_fault) = (true, true)
+        });
     }
 
     pub(crate) fn set_database(&self, n: u64, database: Database) {

@@ -35,11 +35,11 @@ impl Cluster {
             Ok(raft) => raft,
             Err(error) => return self.failed_to_start(n, &error),
         };
-        // A server outside of a cluster starts with any database, because it does not use it.
-        let is_outside = raft.status().removed.is_some() || raft.status().cluster.is_nil();
+        // A removed server starts with any database, because it does not use it.
+        let is_removed = raft.status().removed.is_some();
         self.with(n, |server| {
             server.raft = Some(raft.clone());
-            server.has_changed_database &= is_outside;
+            server.has_changed_database &= is_removed;
         });
         let _server = self.serve_http(n, &process, &raft).await;
         let is_founder = !self.options.has_list && n <= self.options.voters && self.wipes(n) == 0;
@@ -241,7 +241,12 @@ impl Cluster {
             return self.with(n, |server| server.state = State::Stopped);
         }
         if matches!(error, StartError::Database(_)) {
-            if self.with(n, |server| server.has_changed_database) {
+            // Another directory of this machine may have started with the changed database.
+            let is_changed = self.with(n, |server| {
+                server.has_changed_database
+                    || server.has_shared_database && server.had_database_fault
+            });
+            if is_changed {
                 self.checker.sometimes("a server did not start with a wrong database");
                 return self.with(n, |server| server.state = State::Lost);
             }

@@ -52,7 +52,11 @@ impl Cluster {
             let keeper = self.losses().old_data.get(&n).copied();
             if let Some(id) = keeper.filter(|_| !self.has_old_data(n)) {
                 self.release_old_data(n);
-                if !self.checker.has_caught_up(id) {
+                // The third server of a pair stays a learner, also until the witness returns.
+                let members = self.checker.membership();
+                let is_pair = self.options.witness && members.voters().count() == 2;
+                let is_standby = is_pair && members.member(id).is_some();
+                if !self.checker.has_caught_up(id) && !is_standby {
                     let what = format!("server {n} has deleted its old data before it votes");
                     self.checker.violated(Invariant::OldDataKept, what);
                 }
