@@ -37,6 +37,7 @@ struct Retirement {
     id: u64,
     /// The tick of the next attempt, or `None` after a success.
     due_at: Option<u64>,
+    failures: u32,
 }
 
 impl Exchange {
@@ -124,7 +125,7 @@ impl Exchange {
         if let Some(id) = members.newest_witness().filter(|_| members.witness().is_none())
             && self.retirement.is_none_or(|known| known.id != id)
         {
-            self.retirement = Some(Retirement { id, due_at: Some(0) });
+            self.retirement = Some(Retirement { id, due_at: Some(0), failures: 0 });
         }
     }
 
@@ -144,7 +145,10 @@ impl Exchange {
     /// Handles the result of [`retire`](Self::retire).
     pub(super) fn retired(&mut self, turn: &Turn, id: u64, is_done: bool) {
         if let Some(old) = self.retirement.as_mut().filter(|old| old.id == id) {
-            old.due_at = (!is_done).then(|| turn.core.ticks() + watch_ticks(turn));
+            // An object that is really lost never returns, so the attempts become rare.
+            let pause = watch_ticks(turn) << old.failures.min(MAX_DOUBLINGS);
+            old.due_at = (!is_done).then(|| turn.core.ticks() + pause);
+            old.failures = old.failures.saturating_add(1);
         }
     }
 }
@@ -167,3 +171,5 @@ fn change(turn: &Turn, change: Change, options: ChangeOptions) -> Next {
 
 /// The election timeouts after which the leader looks for an object that the other server misses.
 const CREATION_TIMEOUTS: u64 = 5;
+/// How often the pause between two attempts to write a final record doubles.
+const MAX_DOUBLINGS: u32 = 6;

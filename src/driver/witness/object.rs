@@ -84,6 +84,8 @@ impl Store {
     /// Writes the final record of a removed witness. Returns whether the object grants no votes.
     pub(super) async fn retire(&self, id: ObjectId) -> Result<bool, Problem> {
         let (old, _, tag) = match self.read(id).await {
+            // The real object may return with the mount of its share.
+            Err(Problem::Missing | Problem::Outdated) => return Ok(false),
             Err(problem) if problem.is_lost() => return Ok(true),
             read => read?,
         };

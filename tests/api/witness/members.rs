@@ -171,6 +171,24 @@ fn removed_witness_is_retired_only_when_all_voters_know() {
     });
 }
 
+#[test]
+fn removed_witness_is_retired_when_its_share_is_mounted_again() {
+    run(|machines| async move {
+        let (store, [(_, first), _second]) = machines.pair().await;
+        let (name, share) = (store.names().remove(0), Store::default());
+        let before = store.read(&name).await.unwrap();
+        share.mount(&store);
+        store.erase();
+        first.raft().change_membership(Change::RemoveWitness).await.unwrap();
+        machines.pause(5 * SECOND).await;
+        assert_eq!(share.read(&name).await.unwrap(), before);
+
+        store.mount(&share);
+        machines.pause(LIMIT).await;
+        assert_ne!(share.read(&name).await.unwrap(), before);
+    });
+}
+
 /// The witness has acknowledged the most entries, but cannot lead.
 #[test]
 fn leadership_goes_to_the_other_server() {
