@@ -96,6 +96,8 @@ struct Server {
     has_changed_database: bool,
     /// A fault has changed a database of this machine at some time.
     had_database_fault: bool,
+    /// The machine has got a directory back whose data is corrupt.
+    has_damaged_directory: bool,
     /// Another id may have replaced the database while the data directory was hidden.
     has_shared_database: bool,
     /// The disk of the database is not mounted, so the server finds an empty one.
@@ -305,7 +307,9 @@ impl Cluster {
             let Server { lost_ids, moves, release, .. } = *server;
             let (wipes, address) = (server.wipes + 1, server.address.clone());
             let new = Server { lost_ids, address, wipes, moves, release, ..Server::new(n) };
-            let new = Server { id: server.id, ..new };
+            // The free space is that of the machine.
+            let (id, disk_is_full) = (server.id, server.disk_is_full);
+            let new = Server { id, disk_is_full, disk_failed: disk_is_full, ..new };
             std::mem::replace(server, Server { state: State::Down, ..new })
         });
         drop(old);
@@ -530,6 +534,7 @@ impl Server {
             database: Arc::default(),
             has_changed_database: false,
             had_database_fault: false,
+            has_damaged_directory: false,
             has_shared_database: false,
             has_hidden_database: false,
             has_damaged_mark: false,

@@ -514,7 +514,8 @@ impl Transport for WatchedTransport {
         let (from, to) =
             (self.process.id(), self.links.directory.machine_at(&peer.address).unwrap_or_default());
         self.checker.note(|| shorten(format!("{effect:?}, {from} -> {to}: {message:?}")));
-        if effect == Effect::CrashReceiver {
+        // An address without a machine has the number of the operators' process.
+        if effect == Effect::CrashReceiver && to != 0 {
             self.sim.kill(to);
         }
         let sent = self.send_running(peer, message, Some(effect));

@@ -365,7 +365,8 @@ impl State {
         let newest = self.memberships.values().rev().find_map(|membership| membership.member(id));
         let first = self.memberships.values().find_map(|membership| membership.member(id));
         let is_unchecked = |first: &Member| first.version.is_unknown() && first.role != Role::Voter;
-        newest.is_some_and(|member| {
+        // The members of a group are known only with a delay.
+        newest.is_none_or(|member| {
             member.version.includes(version)
                 || member.role != Role::Voter && first.is_some_and(is_unchecked)
         })

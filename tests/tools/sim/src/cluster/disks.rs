@@ -78,6 +78,11 @@ impl Cluster {
         self.with(n, |server| server.disk_failed)
     }
 
+    /// Records that a machine gets a directory with corrupt data. Its id may be unreadable.
+    pub(crate) fn note_damaged_directory(&self, n: u64) {
+        self.with(n, |server| server.has_damaged_directory = true);
+    }
+
     /// Ends the faults of a data directory that is about to be hidden.
     pub(crate) fn repair_directory(&self, n: u64) {
         self.set_slowness(n, 1);

@@ -235,6 +235,9 @@ impl Cluster {
 
     fn failed_to_start(&self, n: u64, error: &StartError) {
         let id = self.id(n);
+        if self.with(n, |server| server.has_damaged_directory) {
+            self.checker.damaged(id);
+        }
         if matches!(error, StartError::UnsupportedVersion(_)) {
             self.checker.sometimes("a server with an old release did not start");
             self.set_release(n, NEWEST_RELEASE);

@@ -56,7 +56,8 @@ impl Run {
                 self.set_back_follower(n, image)
             }
             None if voters(&image.members) == [image.id].into() && self.responds_at_once() => {
-                match cluster.options.has_list && cluster.sim.process(0).random() % 2 == 0 {
+                match cluster.options.has_list && cluster.sim.process(0).random().is_multiple_of(2)
+                {
                     true => self.set_back_follower(n, image),
                     false => self.split_brain(n, image),
                 }
@@ -95,7 +96,7 @@ impl Run {
     /// Starts a server from an image, and waits until it has caught up or is replaced.
     fn set_back(&mut self, n: u64, image: Image) {
         let (cluster, id) = (Arc::clone(&self.cluster), image.id);
-        cluster.restore_image(n, image, cluster.sim.process(0).random() % 2 == 0);
+        cluster.restore_image(n, image, cluster.sim.process(0).random().is_multiple_of(2));
         cluster.start(n);
         let committed = cluster.checker.committed();
         let is_back = |run: &Self| {

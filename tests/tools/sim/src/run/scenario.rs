@@ -1,6 +1,8 @@
 //! Sequences of steps in the middle of a run, such as a procedure of an operator. The clients
 //! continue.
 
+use std::collections::BTreeMap;
+
 use super::{Action, Run};
 
 impl Run {
@@ -26,8 +28,10 @@ impl Run {
             return;
         }
         let began = self.now_ms();
-        let is_planned = |_: &_, action: &mut Action| matches!(action, Action::Fault(_));
-        let planned: Vec<_> = self.schedule.extract_if(.., is_planned).collect();
+        let is_planned = |(_, action): &(_, Action)| matches!(action, Action::Fault(_));
+        let (planned, others): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.schedule).into_iter().partition(is_planned);
+        self.schedule = others;
         self.end_faults();
         steps(self);
         self.end_faults();

@@ -16,6 +16,7 @@ pub(super) struct Unmounted {
     directory: String,
     /// The durable state, unless it is on another disk.
     volume: Option<Volume>,
+    is_damaged: bool,
 }
 
 impl Run {
@@ -66,8 +67,9 @@ impl Run {
         cluster.kill(n);
         let directory = self.hide(n);
         let volume = (!keeps_database).then(|| cluster.replace_volume(n, Volume::default()));
+        let is_damaged = cluster.checker.is_damaged(cluster.id(n));
         cluster.forget_id(n);
-        Unmounted { directory, volume }
+        Unmounted { directory, volume, is_damaged }
     }
 
     fn lose(&mut self, n: u64, loss: Loss, aim: &mut Option<Aim>) {
@@ -156,7 +158,8 @@ impl Run {
             return;
         }
         cluster.checker.count(|counts| counts.disk_faults += 1);
-        let keeps_database = cluster.options.database && cluster.sim.process(0).random() % 2 == 0;
+        let keeps_database =
+            cluster.options.database && cluster.sim.process(0).random().is_multiple_of(2);
         let data_dirs: Vec<String> = servers.iter().map(|&n| cluster.data_dir(n)).collect();
         let disks: Vec<Unmounted> =
             servers.iter().map(|&n| self.unmount(n, keeps_database)).collect();
@@ -184,6 +187,9 @@ impl Run {
         cluster.checker.sometimes("a disk was mounted late");
         self.hide(n);
         cluster.sim.move_directory(n, &disk.directory, &cluster.data_dir(n));
+        if disk.is_damaged {
+            cluster.note_damaged_directory(n);
+        }
         match disk.volume {
             Some(volume) => drop(cluster.replace_volume(n, volume)),
             None => cluster.share_database(n),
