@@ -179,7 +179,8 @@ impl Machine {
     /// state. But the restoration cannot end if the majority needs this receiver. It then gets the
     /// position before the first part, because no command was applied since.
     pub(super) fn export_position(&self, turn: &Turn) -> Option<LogId> {
-        if !self.replacement.blocks_snapshots() {
+        // The marks of a removed server pass the upload, so an earlier state would serve no backup.
+        if self.allows_snapshot(turn) {
             return Some(turn.core.applied());
         }
         let first = self.replacement.export_before(turn.now, turn.env.config.request_timeout)?;

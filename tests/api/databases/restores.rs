@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all, select};
+use futures::future::{Either, join, join_all, select};
 use futures::io::Cursor;
 use futures::stream::pending;
 use futures::{AsyncReadExt as _, TryStreamExt as _};
@@ -172,5 +172,32 @@ fn reads_wait_for_a_membership_change_during_the_check_of_a_backup() {
             assert_eq!(too_late, Err(ReadError::TimedOut));
         };
         join(nodes[0].restore(Box::pin(Cursor::new(backup))), reads).await.0.unwrap();
+    });
+}
+
+#[test]
+fn backup_ends_if_its_server_is_removed_during_a_restore() {
+    run(|machines| async move {
+        let databases = [(); 3].map(|()| Database::default());
+        // Without a size, the state is written to a file first.
+        databases.iter().for_each(|one| one.disk().hides_size = true);
+        let ([leader, second], stalled) = machines.lagging_third(&databases).await;
+        let _third = machines.with(3, &databases[2]).start().await.unwrap();
+        machines.pause(LIMIT).await;
+        let remove = async {
+            machines.pause(SECOND).await;
+            leader.change_membership(Change::Remove(second.id())).await.unwrap();
+        };
+        let back_up = async {
+            machines.pause(SECOND / 2).await;
+            second.backup(&mut Vec::new()).await.map(drop)
+        };
+        let (both, limit) = (pin!(join(back_up, remove)), pin!(machines.pause(LIMIT)));
+        let (restore, work) = (pin!(leader.restore(stalled)), select(both, limit));
+        let Either::Right((Either::Left(((result, ()), _)), _)) = select(restore, work).await
+        else {
+            panic!("the backup does not end");
+        };
+        result.unwrap();
     });
 }
