@@ -81,6 +81,21 @@ impl Host {
     pub async fn place(&self, group: GroupId, servers: &[NodeId]) -> Result<(), GroupError> {
         let shared = self.shared();
         shared.check_servers(servers)?;
+        for _ in 0..MAX_PLACEMENTS {
+            if self.place_once(group, servers).await? {
+                return Ok(());
+            }
+        }
+        Err(GroupError::Pending { group })
+    }
+
+    /// Returns `false` if the leader of the catalog has undone the move.
+    ///
+    /// It selects the preferred leaders with the same command, which names all replicas. If it has
+    /// planned that command just before this one, a group that only grows loses its new replicas.
+    /// For any other move, the catalog rejects the late command, which names a leaving replica.
+    async fn place_once(&self, group: GroupId, servers: &[NodeId]) -> Result<bool, GroupError> {
+        let shared = self.shared();
         // The local catalog may lack the group.
         shared.catalog.raft().ensure_linearizable().await?;
         let known = shared.find(group).ok_or(GroupError::NotFound { group })?;
@@ -97,7 +112,15 @@ impl Host {
             size: if servers.len() == known.replicas.len() { known.size } else { servers.len() },
         };
         shared.propose(group, command).await?;
-        shared.reached(group, Goal::Settled).await
+        let began = shared.runtime.now();
+        shared.reached(group, Goal::Settled).await?;
+        // A later return to the old servers is the decision of another caller.
+        let is_recent = shared.runtime.now() < began + shared.config.request_timeout;
+        let is_undone = shared.find(group).is_some_and(|now| {
+            let has_old_members = now.replicas.iter().all(|one| known.replicas.contains(one));
+            has_old_members && (now.size, now.replicas.len()) == (known.size, known.replicas.len())
+        });
+        Ok(!(is_recent && is_undone && known.size < servers.len()))
     }
 
     /// Removes a group, and deletes its data on all servers. A server that is off does so when it
@@ -187,3 +210,6 @@ fn size(shared: &SharedHost, kind: &str) -> Result<usize, GroupError> {
     let known = shared.kinds.get(kind).map(|kind| kind.size);
     known.ok_or_else(|| GroupError::UnknownKind { kind: kind.to_owned() })
 }
+
+/// The number of attempts of a move that is undone.
+const MAX_PLACEMENTS: usize = 8;

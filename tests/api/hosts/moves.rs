@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use futures::future::select;
+use futures::future::{join_all, select};
 use kontiki::host::{Host, StoppedHost};
 use kontiki::runtime::Runtime as _;
 use kontiki::{ClusterId, GroupId, NodeId};
@@ -92,4 +92,28 @@ fn backup_at_a_lagging_server_reports_new_groups() {
         let missing: Vec<GroupId> = saved.missing.iter().map(|(group, _)| *group).collect();
         assert_eq!(missing, [GROUP]);
     });
+}
+
+/// While groups grow, the leader of the catalog selects other preferred leaders for the rest.
+#[test]
+fn groups_grow_while_their_leaders_are_spread() {
+    for millis in 0..12 {
+        run(|machines| async move {
+            let hosts = machines.start_all(3).await;
+            let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
+            for group in 1..=6 {
+                let servers = [ids[group as usize % 2], ids[1 - group as usize % 2]];
+                hosts[0].create_on(GroupId(group), "journal", &servers).await.unwrap();
+            }
+            let grow = async |group: u64| {
+                machines.pause(Duration::from_millis(millis * group)).await;
+                hosts[group as usize % 3].place(GroupId(group), &ids).await.unwrap();
+            };
+            join_all((1..=6).map(grow)).await;
+            machines.pause(LIMIT).await;
+            for group in 1..=6 {
+                assert_eq!(status(&hosts[0], group).servers.len(), 3, "{millis} ms, group {group}");
+            }
+        });
+    }
 }
