@@ -46,8 +46,8 @@ use crate::storage::{
 /// member. The data is unchanged in these cases, and if a log is damaged.
 ///
 /// A state machine that is still writing or reading a snapshot keeps the directory busy after the
-/// [shutdown](crate::Raft::shutdown). Repeat the call then, as [the guide](crate::guide::lost_disks)
-/// does.
+/// [shutdown](crate::Raft::shutdown). Repeat the call then, as in
+/// [the guide](crate::guide::lost_disks).
 pub async fn join_again(data_dir: impl AsRef<Path>) -> Result<(), RecoveryError> {
     let open = |path: &Path| Ok(Arc::new(OsFiles::new(path)?.keep_owner()?) as Arc<dyn Files>);
     prepare(&DataDir::new(data_dir.as_ref(), open)?).await

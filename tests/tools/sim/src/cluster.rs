@@ -325,9 +325,7 @@ impl Cluster {
     /// Records that the directory of a server that is down no longer contains its last id.
     pub(crate) fn forget_id(&self, n: u64) {
         // A learner is replaced even if the replacement of voters is switched off.
-        if self.options.has_list {
-            self.checker.place_claimed(self.id(n));
-        }
+        self.checker.place_claimed(self.id(n));
         self.release_old_data(n);
         self.with(n, |server| {
             (server.lost_ids, server.has_other_directory) = (server.lost_ids + 1, false);

@@ -13,10 +13,11 @@
 // stores, the transport and the state machine report to a checker what is written, sent and
 // applied. It checks each `Invariant` at each event, not only the final result.
 //
-// The faults never destroy synced data on a quorum, because no cluster survives that; only
-// `Trial::OldImages` checks that it is noticed. Servers run different releases of the application,
-// but the same release of kontiki, which can support an earlier version of its data. Clients call
-// the library directly, so there are no faults between clients and servers.
+// The faults never destroy synced data on a quorum, because no cluster survives that
+// (`run/budget.rs`); only `Trial::OldImages` checks that it is noticed. Servers run different
+// releases of the application, but the same release of kontiki, which can support an earlier
+// version of its data. Clients call the library directly, so there are no faults between clients
+// and servers.
 //
 // A plan is data. It can be printed as JSON, edited and run again, and `shrink` makes it smaller.
 //

@@ -54,12 +54,14 @@ impl Cluster {
             let result = result.as_ref().map(Membership::index);
             format!("operator receives the result of {change:?}: {result:?}")
         });
-        if let Change::Remove(id) | Change::RemoveWithWitness(id) | Change::Replace { old: id, .. } =
-            &change
-            && result
-                .as_ref()
-                .err()
-                .is_none_or(|error| *error == MembershipError::NotFound { id: *id })
+        let leaving = match &change {
+            Change::Remove(id) | Change::RemoveWithWitness(id) => Some(id),
+            Change::Replace { old, .. } => Some(old),
+            _ => None,
+        };
+        let error = result.as_ref().err();
+        if let Some(id) = leaving
+            && error.is_none_or(|error| *error == MembershipError::NotFound { id: *id })
         {
             self.checker.removal_reported(*id);
         }

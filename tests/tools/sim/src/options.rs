@@ -186,11 +186,8 @@ impl Default for Options {
     #[rustfmt::skip]
     fn default() -> Self {
         Self {
-            seed: 0,
-            voters: 3,
-            spares: 0,
-            groups: 0,
-            has_small_groups: false,
+            seed: 0, voters: 3, spares: 0,
+            groups: 0, has_small_groups: false,
             has_list: false,
             clients: 4,
             keys: 4,

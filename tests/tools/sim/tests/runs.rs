@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki_sim::kit;
-use kontiki_sim::{Case, DiskKind, Invariant, Kind, NetworkKind, Options, Plan, run};
+use kontiki_sim::{Case, DiskKind, Invariant, Kind, LossLimit, NetworkKind, Options, Plan, run};
 
 /// Returns a shortened run, so that the tests are fast without optimization.
 fn short(seed: u64, disk: DiskKind, network: NetworkKind) -> Case {
@@ -52,6 +52,20 @@ fn runs_with_many_groups_succeed() {
         let report = run(&options, &Plan::from_options(&options));
         assert_eq!(report.violation, None, "{network:?}");
         assert!(report.sometimes.contains_key("all groups slept"), "{network:?}");
+    }
+}
+
+#[test]
+fn runs_with_a_witness_and_lost_disks_have_checked_histories() {
+    let both = |options: &Options| options.witness && options.lost_disks.is_some();
+    let together = (1..).map(Options::quick).find(both).unwrap();
+    let presets = [Options::for_witness(1), Options::for_lost_disks(1, LossLimit::Minority)];
+    for options in presets.into_iter().chain([together]) {
+        let plan = Plan::from_options(&options);
+        let report = run(&options, &plan);
+        assert_eq!(report.violation, None, "{options:?}");
+        assert!(report.counts.operations > 0, "{options:?}");
+        assert_eq!(run(&options, &plan).trace, report.trace, "{options:?}");
     }
 }
 

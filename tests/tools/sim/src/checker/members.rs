@@ -228,52 +228,57 @@ impl State {
         self.check_effects(&before, membership);
         self.check_removed_stay_removed(membership);
         self.check_version(&before, membership);
-        let voters = |m: &Membership| m.voters().map(|one| one.id).collect::<BTreeSet<NodeId>>();
         if let Some((&at, before)) = self.memberships.range(..index).next_back()
             && self.changes.range(at + 1..index).next().is_none()
         {
             let before = before.clone();
-            let (old, new) = (voters(&before), voters(membership));
-            let step = old.symmetric_difference(&new).count();
-            let joint = before.is_joint() || membership.is_joint();
-            self.check(Invariant::MembershipSafety, joint || step <= 1, || {
-                format!("more than one voter in one step: {}", difference(&before, membership))
-            });
-            if membership.is_joint() {
-                let outgoing: BTreeSet<_> = membership.outgoing_voters().map(|m| m.id).collect();
-                self.check(Invariant::MembershipSafety, outgoing == old, || {
-                    format!(
-                        "the joint configuration leaves {outgoing:?}, the voters were {old:?}: {}",
-                        difference(&before, membership)
-                    )
-                });
-                self.sometimes("a joint configuration was entered");
-            } else if before.is_joint() {
-                self.check(Invariant::MembershipSafety, old == new, || {
-                    format!(
-                        "the final membership differs from the joint configuration: {}",
-                        difference(&before, membership)
-                    )
-                });
-                self.sometimes("a joint configuration was left");
-            }
-            let leaves = |m: &Membership| m.target().members().count() < m.members().count();
-            if leaves(&before) && !leaves(membership) {
-                self.sometimes("a target was reached");
-            }
-            if new.len() > old.len() {
-                self.sometimes("a learner was promoted");
-            }
-            if new.len() < old.len() {
-                self.sometimes("a voter was removed");
-            }
-            let leader = self.leaders.last_key_value().map(|(_, leader)| *leader);
-            if leader.is_some_and(|leader| old.contains(&leader) && !new.contains(&leader)) {
-                self.sometimes("a leader was removed");
-            }
+            self.check_step(&before, membership);
         }
         self.memberships.insert(index, membership.clone());
         self.check_postponed();
+    }
+
+    /// Checks two memberships that directly follow each other.
+    fn check_step(&mut self, before: &Membership, membership: &Membership) {
+        let voters = |m: &Membership| m.voters().map(|one| one.id).collect::<BTreeSet<NodeId>>();
+        let (old, new) = (voters(before), voters(membership));
+        let step = old.symmetric_difference(&new).count();
+        let joint = before.is_joint() || membership.is_joint();
+        self.check(Invariant::MembershipSafety, joint || step <= 1, || {
+            format!("more than one voter in one step: {}", difference(before, membership))
+        });
+        if membership.is_joint() {
+            let outgoing: BTreeSet<_> = membership.outgoing_voters().map(|m| m.id).collect();
+            self.check(Invariant::MembershipSafety, outgoing == old, || {
+                format!(
+                    "the joint configuration leaves {outgoing:?}, the voters were {old:?}: {}",
+                    difference(before, membership)
+                )
+            });
+            self.sometimes("a joint configuration was entered");
+        } else if before.is_joint() {
+            self.check(Invariant::MembershipSafety, old == new, || {
+                format!(
+                    "the final membership differs from the joint configuration: {}",
+                    difference(before, membership)
+                )
+            });
+            self.sometimes("a joint configuration was left");
+        }
+        let leaves = |m: &Membership| m.target().members().count() < m.members().count();
+        if leaves(before) && !leaves(membership) {
+            self.sometimes("a target was reached");
+        }
+        if new.len() > old.len() {
+            self.sometimes("a learner was promoted");
+        }
+        if new.len() < old.len() {
+            self.sometimes("a voter was removed");
+        }
+        let leader = self.leaders.last_key_value().map(|(_, leader)| *leader);
+        if leader.is_some_and(|leader| old.contains(&leader) && !new.contains(&leader)) {
+            self.sometimes("a leader was removed");
+        }
     }
 
     /// Checks that a server reports only committed memberships. The end of the run checks that it

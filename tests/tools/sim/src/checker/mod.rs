@@ -313,8 +313,10 @@ impl Counts {
 
 impl Checker {
     pub(crate) fn new(sim: Sim, options: &Options) -> Self {
-        // A server with one thread does nothing else while it takes a snapshot.
-        let busy_ms = if options.threads == 1 { options.snapshot_ms } else { 0 };
+        // A server with one thread does nothing else while it takes a snapshot. Each backup of a
+        // database takes a thread, too.
+        let may_block = options.threads == 1 || options.threads > 1 && options.database;
+        let busy_ms = if may_block { options.snapshot_ms } else { 0 };
         Self(Arc::new(Mutex::new(State {
             sim,
             election_timeout: options.election_timeout(),

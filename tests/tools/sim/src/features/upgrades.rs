@@ -20,8 +20,8 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::PLAIN
 };
 
-/// Upgrades empty servers whose release is too old for the cluster. With a list, no call returns the
-/// error to the program, so an operator reads it in the status.
+/// Upgrades empty servers whose release is too old for the cluster. With a list, no call returns
+/// the error to the program, so an operator reads it in the status.
 fn upgrade_new_servers(run: &mut Run) {
     let cluster = Arc::clone(&run.cluster);
     for n in cluster.numbers(|state| state == State::Up && cluster.options.has_list) {
@@ -29,8 +29,7 @@ fn upgrade_new_servers(run: &mut Run) {
         if status.is_some_and(|status| status.cluster.is_nil() && status.join_error.is_some())
             && cluster.release(n) < cluster.checker.membership().version().application
         {
-            cluster.set_release(n, NEWEST_RELEASE);
-            run.crash(n, run.now_ms() + 50);
+            run.install_release(n, NEWEST_RELEASE);
         }
     }
 }

@@ -60,6 +60,10 @@ impl Run {
         }
         self.cluster.sim.record(&format!("{fault:?}"));
         self.cluster.checker.note(|| format!("fault {fault:?}"));
+        self.inject(fault, now);
+    }
+
+    fn inject(&mut self, fault: Fault, now: u64) {
         match fault {
             Fault::Crash { .. }
             | Fault::CrashAfter { .. }
@@ -101,20 +105,11 @@ impl Run {
             }
             Fault::Witness { server, fault, for_ms } => self.witness_fault(server, fault, for_ms),
             Fault::Image { server, after_ms } => self.take_image(server, after_ms),
-            Fault::RestoreImage { server } => {
-                self.without_other_faults(|run| run.restore_image(server))
-            }
-            Fault::FailForGood { server } => {
-                self.without_other_faults(|run| run.fail_for_good(server))
-            }
-            Fault::LoseHost { server } => self.without_other_faults(|run| run.lose_host(server)),
-            Fault::StayOff { target, replaces } => {
-                self.without_other_faults(|run| run.stay_off(target, replaces));
-            }
-            Fault::Upgrade { server, release } => {
-                self.cluster.set_release(server, release);
-                self.crash(server, now + 50);
-            }
+            Fault::FailForGood { .. }
+            | Fault::LoseHost { .. }
+            | Fault::RestoreImage { .. }
+            | Fault::StayOff { .. } => self.without_other_faults(|run| run.only_fault(&fault)),
+            Fault::Upgrade { server, release } => self.install_release(server, release),
             Fault::Add { .. }
             | Fault::Demote { .. }
             | Fault::HoldVersion { .. }
@@ -132,6 +127,17 @@ impl Run {
             | Fault::TransferGroup { .. } => {
                 self.cluster.operate(Arc::clone(&self.cluster).operate_on_group(fault));
             }
+        }
+    }
+
+    /// Runs a fault whose checks hold only while there is no other one.
+    fn only_fault(&mut self, fault: &Fault) {
+        match *fault {
+            Fault::FailForGood { server } => self.fail_for_good(server),
+            Fault::LoseHost { server } => self.lose_host(server),
+            Fault::RestoreImage { server } => self.restore_image(server),
+            Fault::StayOff { target, replaces } => self.stay_off(target, replaces),
+            _ => {}
         }
     }
 
@@ -154,6 +160,11 @@ impl Run {
             }
             _ => {}
         }
+    }
+
+    pub(crate) fn install_release(&mut self, n: u64, release: u32) {
+        self.cluster.set_release(n, release);
+        self.crash(n, self.now_ms() + 50);
     }
 
     /// Restarts all servers with a corrected release, if the application has errors.

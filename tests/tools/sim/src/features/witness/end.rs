@@ -58,7 +58,7 @@ impl Run {
         }
     }
 
-    /// Returns the leader and the other voter once the witness is ready. The faults must have ended.
+    /// Returns the leader and the other voter once the witness is ready. No fault may be active.
     pub(crate) fn wait_for_pair(&mut self) -> Option<(u64, u64)> {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
