@@ -216,7 +216,7 @@ impl Cluster {
         if !is_off || !self.options.servers().contains(&n) {
             return;
         }
-        if self.with(n, |server| server.has_other_directory) {
+        if self.has_other_directory(n) {
             self.forget_id(n);
         }
         self.with(n, |server| (server.state, server.disk_failures) = (State::Up, Arc::default()));
@@ -346,6 +346,11 @@ impl Cluster {
         self.with(n, |server| {
             server.state == State::Up && (server.raft.is_none() || server.has_other_directory)
         })
+    }
+
+    /// Returns whether the directory of a machine is no longer that of its last id.
+    pub(crate) fn has_other_directory(&self, n: u64) -> bool {
+        self.with(n, |server| server.has_other_directory)
     }
 
     /// Returns whether some machine would start with this id and its data.

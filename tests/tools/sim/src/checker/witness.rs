@@ -31,12 +31,15 @@ impl Checker {
             !members.is_joint() || members.outgoing_voters().any(|voter| voter.id == *id)
         };
         let voters: Vec<NodeId> = members.voters().map(|voter| voter.id).filter(in_both).collect();
+        let has_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
         let committed = state.entry_id(state.last_command());
         for id in voters.into_iter().filter(|id| !state.damaged.contains(id)).collect::<Vec<_>>() {
             let Some(disk) = state.disks.get(&id) else { continue };
             let (is_own, term) = (record.server == id.raft_id(), disk.term);
             // A new voter does not campaign before it has the entry that promotes it.
             let is_permitted = (is_own || !record.is_open) && disk.last() >= changed_at;
+            // A leader that leaves closes the record at its own last entry, which this voter needs.
+            let is_permitted = is_permitted && !(has_left && disk.last() < record.end);
             let is_safe = !is_permitted || disk.holds(committed);
             state.check(Invariant::WitnessTruthful, is_safe, || {
                 format!("{record:?} permits server {id}, which lacks {committed}")

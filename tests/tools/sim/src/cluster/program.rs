@@ -31,6 +31,9 @@ impl Cluster {
             0 => self.start_node(n, &process, id).await,
             _ => self.start_host(n, &process, id).await,
         };
+        if self.with(n, |server| std::mem::take(&mut server.has_damaged_directory)) {
+            self.checker.damaged(self.id(n));
+        }
         let raft = match started {
             Ok(raft) => raft,
             Err(error) => return self.failed_to_start(n, &error),
@@ -235,9 +238,6 @@ impl Cluster {
 
     fn failed_to_start(&self, n: u64, error: &StartError) {
         let id = self.id(n);
-        if self.with(n, |server| server.has_damaged_directory) {
-            self.checker.damaged(id);
-        }
         if matches!(error, StartError::UnsupportedVersion(_)) {
             self.checker.sometimes("a server with an old release did not start");
             self.set_release(n, NEWEST_RELEASE);

@@ -401,6 +401,9 @@ impl Run {
             cluster.note_disk_failure(server);
             cluster.checker.damaged(cluster.id(server));
             cluster.groups.damaged(server);
+            if cluster.has_other_directory(server) {
+                cluster.note_damaged_directory(server);
+            }
         }
         self.schedule_at(now + 100, Action::Start(server));
     }

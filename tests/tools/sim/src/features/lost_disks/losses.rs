@@ -116,7 +116,9 @@ impl Run {
 
     fn erase_running(&mut self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
-        if cluster.uses_path(n) {
+        // Before a new server notices the loss, it may be promoted. The budget counts only members.
+        let is_member = cluster.checker.membership().member(cluster.id(n)).is_some();
+        if cluster.uses_path(n) || !is_member && self.has_loss() {
             return;
         }
         cluster.checker.sometimes("the directory of a running server was deleted");

@@ -119,10 +119,15 @@ impl Run {
         if self.expect_pair("after a transfer").is_none() {
             return;
         }
-        let (before, term) = (cluster.objects().record(), cluster.checker.newest_term());
-        if before.is_none_or(|record| record.term != term) {
+        // A new leader is ready with the closed record of its predecessor.
+        let is_own = |run: &Self| {
+            let term = run.cluster.checker.newest_term();
+            run.cluster.objects().record().is_some_and(|record| record.term == term)
+        };
+        if !self.until((MAX_DELAY + 2) * cluster.options.election_timeout(), is_own) {
             self.violated(Invariant::Quiet, "the leader has not closed the record in its term");
         }
+        let (before, term) = (cluster.objects().record(), cluster.checker.newest_term());
         self.commits();
         self.expect_pair("after some commands");
         let (servers, time) =
