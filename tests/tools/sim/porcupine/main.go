@@ -4,6 +4,7 @@
 package main
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"log"
 	"math"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/anishathalye/porcupine"
@@ -44,6 +46,7 @@ type variant struct {
 	name     string
 	At       moment
 	Expected *uint64
+	Index    *uint64
 	Response *variant
 	Value    *uint64
 }
@@ -106,9 +109,59 @@ func byKey(operations []operation) map[uint64][]porcupine.Operation {
 		}
 		keys[one.Request.Key] = append(keys[one.Request.Key], porcupine.Operation{
 			Input: call, Call: one.Invoked.Step, Output: one.Outcome.Response, Return: end,
+			Metadata: position(one),
 		})
 	}
 	return keys
+}
+
+// position returns where the servers claim that an operation belongs in the order of all. A read
+// follows the write at its index.
+func position(one operation) uint64 {
+	switch {
+	case one.Outcome.Index == nil:
+		return math.MaxUint64
+	case one.Request.Call.name == "Read":
+		return 2**one.Outcome.Index + 1
+	default:
+		return 2 * *one.Outcome.Index
+	}
+}
+
+// delayCalls lets the operations begin in the order of their positions. Porcupine tries this order
+// first, and could not search all orders of a hundred concurrent writes.
+//
+// The positions are only a hint. Each operation still begins after its real call and ends at its
+// real return, so the original history is linearizable if the result is. Returns nil if an
+// operation would begin after its return.
+func delayCalls(original []porcupine.Operation) []porcupine.Operation {
+	delayed := slices.Clone(original)
+	slices.SortStableFunc(delayed, func(a, b porcupine.Operation) int {
+		return cmp.Compare(a.Metadata.(uint64), b.Metadata.(uint64))
+	})
+	// Each step is divided, so that all calls have different times.
+	parts, last := int64(len(delayed)), int64(-1)
+	for at := range delayed {
+		one := &delayed[at]
+		last = max(last+1, one.Call*parts)
+		one.Call = last
+		if one.Return < math.MaxInt64 {
+			one.Return *= parts
+		}
+		if one.Call > one.Return {
+			return nil
+		}
+	}
+	return delayed
+}
+
+// check searches the original history if the hint does not lead to a result.
+func check(model porcupine.Model, operations []porcupine.Operation) porcupine.CheckResult {
+	delayed := delayCalls(operations)
+	if delayed != nil && porcupine.CheckOperationsTimeout(model, delayed, timeoutPerKey) == porcupine.Ok {
+		return porcupine.Ok
+	}
+	return porcupine.CheckOperationsTimeout(model, operations, timeoutPerKey)
 }
 
 func main() {
@@ -123,7 +176,7 @@ func main() {
 			log.Fatal(err)
 		}
 		for key, operations := range byKey(next.Operations) {
-			result := porcupine.CheckOperationsTimeout(model, operations, timeoutPerKey)
+			result := check(model, operations)
 			counts[result] += len(operations)
 			if result == porcupine.Illegal {
 				fmt.Printf("%s: key %d is not linearizable\n", next.Name, key)
