@@ -242,7 +242,7 @@ impl Sessions {
     /// or if the session does not accept it.
     pub fn apply(&mut self, id: CommandId, response: &[u8]) -> Result<Bytes, ProposeError> {
         let response = match self.0.accept(id) {
-            true => self.0.store(id, Bytes::copy_from_slice(response)),
+            true => self.0.store(id, response),
             false => self.0.response_to(id),
         };
         Outcome::decode(&response).result()

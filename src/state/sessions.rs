@@ -81,9 +81,12 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
+    /// Precedes the response of the state machine in an encoded outcome.
+    pub(crate) const RESPONSE_HEAD: [u8; 1] = [RESPONSE];
+
     pub(crate) fn encode(&self) -> Bytes {
         match self {
-            Self::Response(response) => [&[RESPONSE][..], response].concat().into(),
+            Self::Response(response) => [&Self::RESPONSE_HEAD[..], response].concat().into(),
             Self::AlreadyApplied => Bytes::from_static(&[ALREADY_APPLIED]),
             Self::Expired => Bytes::from_static(&[EXPIRED]),
         }

@@ -382,7 +382,7 @@ impl Applier {
         let responses = self.call_machine(commands, &log_ids, needs_responses).await?;
         let Some(mut responses) = responses else { return Ok(()) };
         for (at, id) in ids {
-            responses[at] = self.sessions.store(id, std::mem::take(&mut responses[at]));
+            responses[at] = self.sessions.store(id, &responses[at]);
         }
         self.respond(&log_ids, responses, kept);
         Ok(())

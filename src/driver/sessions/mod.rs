@@ -3,4 +3,5 @@
 //! stores the sessions, so they work with every state machine. Snapshots begin with them, so new
 //! members and restored backups know them.
 
+mod responses;
 pub(super) mod table;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::responses::Responses;
 use crate::common::codec::{Encoder, Field, fields, read};
 use crate::common::id::SessionId;
 use crate::error::DecodeError;
@@ -70,9 +71,8 @@ impl SessionTable {
 
     /// Stores the response to an applied command. Returns it encoded for
     /// [`Outcome::decode`].
-    pub(crate) fn store(&mut self, id: CommandId, response: Bytes) -> Bytes {
-        let response = Outcome::Response(response).encode();
-        self.responses.push(id, response.clone());
+    pub(crate) fn store(&mut self, id: CommandId, response: &[u8]) -> Bytes {
+        let response = self.responses.push(id, &Outcome::RESPONSE_HEAD, response);
         self.responses.limit(self.limits.max_response_bytes);
         response
     }
@@ -83,7 +83,7 @@ impl SessionTable {
         if session.is_none_or(|session| !session.applied.contains(id.number)) {
             return Outcome::Expired.encode();
         }
-        let stored = self.responses.by_id.get(&id);
+        let stored = self.responses.get(id);
         stored.cloned().unwrap_or_else(|| Outcome::AlreadyApplied.encode())
     }
 
@@ -99,10 +99,8 @@ impl SessionTable {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = self.encode_sessions();
-        for id in self.responses.order.iter().filter(|_| !self.sessions.is_empty()) {
-            if let Some(response) = self.responses.by_id.get(id) {
-                out.put(id).put(&response.len()).raw(response);
-            }
+        for (id, response) in self.responses.iter().filter(|_| !self.sessions.is_empty()) {
+            out.put(id).put(&response.len()).raw(response);
         }
         out.into_bytes()
     }
@@ -157,7 +155,7 @@ impl SessionTable {
             if len > bytes.len() {
                 return Err(DecodeError::Truncated);
             }
-            table.responses.push(id, Bytes::copy_from_slice(&bytes.split_to(len)));
+            table.responses.push(id, &[], &bytes.split_to(len));
         }
         Ok(table)
     }
@@ -178,35 +176,6 @@ impl SessionTable {
         }
         if self.sessions.is_empty() {
             self.clear_responses();
-        }
-    }
-}
-
-/// The stored responses of all sessions. Those of expired sessions are dropped like the others.
-#[derive(Debug, Default)]
-struct Responses {
-    by_id: BTreeMap<CommandId, Bytes>,
-    /// Oldest first.
-    order: VecDeque<CommandId>,
-    bytes: u64,
-}
-
-impl Responses {
-    fn push(&mut self, id: CommandId, response: Bytes) {
-        self.bytes += RESPONSE_OVERHEAD_BYTES + response.len() as u64;
-        match self.by_id.insert(id, response) {
-            // The session had expired, and was registered again.
-            Some(old) => self.bytes -= RESPONSE_OVERHEAD_BYTES + old.len() as u64,
-            None => self.order.push_back(id),
-        }
-    }
-
-    fn limit(&mut self, max_bytes: u64) {
-        while self.bytes > max_bytes
-            && let Some(id) = self.order.pop_front()
-        {
-            let len = self.by_id.remove(&id).map_or(0, |response| response.len() as u64);
-            self.bytes -= RESPONSE_OVERHEAD_BYTES + len;
         }
     }
 }
@@ -276,8 +245,6 @@ impl Field for AppliedNumbers {
 
 /// Precedes the time of the state. Sessions begin with their timeout instead, which is never zero.
 const HAS_TIME: [u8; 8] = [0; 8];
-/// The memory of a stored response in addition to its bytes.
-const RESPONSE_OVERHEAD_BYTES: u64 = 128;
 /// A session remembers the numbers of this many times 64 commands after its first unapplied one.
 const MAX_WORDS: usize = 1_024;
 
@@ -305,15 +272,15 @@ mod tests {
         assert_eq!(Outcome::decode(&table.response_to(a)), Outcome::Expired);
         table.register(a.session, limits(10, 2 * 128 + 5));
         assert!(table.accept(b) && table.accept(a), "commands may be applied in any order");
-        let response = table.store(b, Bytes::from_static(b"b"));
+        let response = table.store(b, b"b");
         assert_eq!(Outcome::decode(&response), Outcome::Response("b".into()));
-        table.store(a, Bytes::from_static(b"a"));
+        table.store(a, b"a");
         assert!(!table.accept(a) && !table.accept(b));
         assert_eq!(Outcome::decode(&table.response_to(a)), Outcome::Response("a".into()));
         // The limit is reached, so the oldest response is dropped.
         let c = command(session(1), 3);
         assert!(table.accept(c));
-        table.store(c, Bytes::from_static(b"c"));
+        table.store(c, b"c");
         assert_eq!(Outcome::decode(&table.response_to(b)), Outcome::AlreadyApplied);
         assert_eq!(Outcome::decode(&table.response_to(c)), Outcome::Response("c".into()));
     }
@@ -394,7 +361,7 @@ mod tests {
         table.advance(Duration::from_secs(7));
         for number in [1, 2, 70] {
             assert!(table.accept(command(session(2), number)));
-            table.store(command(session(2), number), Bytes::from_static(b"response"));
+            table.store(command(session(2), number), b"response");
         }
         let bytes = table.encode();
         let decoded = SessionTable::decode(bytes.clone()).unwrap();
