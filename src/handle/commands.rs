@@ -1,10 +1,10 @@
 //! Commands.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 
 use super::Raft;
-use super::sessions::Detached;
-use super::units::only;
 use crate::common::oneshot::Receiver;
 use crate::common::version::Version;
 use crate::config::COMMAND_OVERHEAD_BYTES;
@@ -30,9 +30,8 @@ impl Raft {
         let command = command.into();
         let kind = self.command_kind();
         self.check_command(kind, &command)?;
-        if kind == EntryKind::Session {
-            let proposing = self.clone().propose_parts(vec![command]);
-            return only(Detached::new(&self.handle.runtime, proposing).await);
+        if let Some(own) = &self.handle.own_session {
+            return self.propose_exactly_once(own, command).await;
         }
         let response = self.send_entry(kind, command, false)?;
         self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
@@ -81,13 +80,24 @@ impl Raft {
         command: Bytes,
         may_take_long: bool,
     ) -> Result<Receiver<Result<Applied, ProposeError>>, ProposeError> {
+        self.send_entry_until(kind, command, may_take_long, None)
+    }
+
+    /// Like [`send_entry`](Self::send_entry), with a deadline instead of the request timeout.
+    pub(super) fn send_entry_until(
+        &self,
+        kind: EntryKind,
+        command: Bytes,
+        may_take_long: bool,
+        deadline: Option<Instant>,
+    ) -> Result<Receiver<Result<Applied, ProposeError>>, ProposeError> {
         self.check_size(command.len())?;
         let permit = self.shared().budget.take(command.len() + COMMAND_OVERHEAD_BYTES);
         let permit = permit.map_err(|limit| ProposeError::Overloaded { limit })?;
         let (responder, response) = Responder::local();
         let caller = ProposeCaller {
             responder,
-            deadline: None,
+            deadline,
             permit,
             kind,
             may_take_long,

@@ -9,6 +9,7 @@ mod backup;
 pub(crate) mod builder;
 mod client_session;
 mod commands;
+mod first_attempt;
 mod leadership;
 mod lifecycle;
 mod may_stop;

@@ -38,7 +38,8 @@ impl Raft {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());
         let entry = InternalEntry::RegisterSession { session, limits: self.handle.session_limits };
-        let attempts = self.retry(EntryKind::System, &[entry.encode()], self.deadline()).await;
+        let attempts =
+            self.retry(EntryKind::System, &[entry.encode()], self.deadline(), None).await;
         only(attempts.results).map(|_| session)
     }
 
@@ -75,34 +76,39 @@ impl Raft {
         command: &Bytes,
     ) -> Result<Applied, ProposeError> {
         let entry = encode_command(id, command);
-        only(self.retry(EntryKind::Session, &[entry], self.deadline()).await.outcomes())
+        only(self.retry(EntryKind::Session, &[entry], self.deadline(), None).await.outcomes())
     }
 
     /// Applies the commands of a unit once, in the session of this node.
-    pub(super) async fn propose_in(&self, own: &OwnSession, commands: &[Bytes]) -> Results {
-        let deadline = self.deadline();
+    ///
+    /// A single command may have had its `first` attempt already.
+    pub(super) async fn propose_in(
+        &self,
+        own: &OwnSession,
+        commands: &[Bytes],
+        mut first: Option<(Numbered, Result<Applied, ProposeError>)>,
+    ) -> Results {
+        let deadline = first.as_ref().map_or_else(|| self.deadline(), |(it, _)| it.deadline);
         let mut results = Results::new();
         loop {
-            let session = match self.until(deadline, own.get(self)).await {
-                // Only the outcome of the registration is unknown. The commands were not proposed.
-                None | Some(Err(ProposeError::Unknown)) => {
-                    self.advise(Err(NoLeader::default().into()))
-                }
-                Some(session) => session,
-            };
-            let session = match session {
-                Ok(session) => session,
-                Err(error) => {
-                    results.resize(commands.len(), Err(error));
-                    return results;
-                }
-            };
             let rest = &commands[results.len()..];
-            let numbers = session.take_numbers(rest.len());
+            let (session, numbers, attempt) = match first.take() {
+                Some((it, result)) => (it.session, vec![it.number], Some(vec![result])),
+                None => match self.registered(own, deadline).await {
+                    Ok(session) => {
+                        let numbers = session.take_numbers(rest.len());
+                        (session, numbers, None)
+                    }
+                    Err(error) => {
+                        results.resize(commands.len(), Err(error));
+                        return results;
+                    }
+                },
+            };
             let ids = numbers.iter().map(|&number| CommandId { session: session.id, number });
             let entries = ids.zip(rest).map(|(id, command)| encode_command(id, command));
             let entries: Vec<Bytes> = entries.collect();
-            let attempts = self.retry(EntryKind::Session, &entries, deadline).await;
+            let attempts = self.retry(EntryKind::Session, &entries, deadline, attempt).await;
             lock(&session.unused).extend(&numbers[attempts.count_proposed()..]);
             results.extend(attempts.outcomes());
             let applied = count_applied(&results);
@@ -116,16 +122,39 @@ impl Raft {
         }
     }
 
+    /// Returns the session of this node, which it may have to register first.
+    async fn registered(
+        &self,
+        own: &OwnSession,
+        deadline: Instant,
+    ) -> Result<Arc<Registered>, ProposeError> {
+        match self.until(deadline, own.get(self)).await {
+            // Only the outcome of the registration is unknown. The commands were not proposed.
+            None | Some(Err(ProposeError::Unknown)) => self.advise(Err(NoLeader::default().into())),
+            Some(session) => session,
+        }
+    }
+
     /// Proposes entries as one unit until their outcome is known or `deadline` has passed. They
-    /// must have no further effect if they are repeated.
-    async fn retry(&self, kind: EntryKind, entries: &[Bytes], deadline: Instant) -> UnitAttempts {
+    /// must have no further effect if they are repeated. `first` has the results of an attempt that
+    /// the caller has made.
+    async fn retry(
+        &self,
+        kind: EntryKind,
+        entries: &[Bytes],
+        deadline: Instant,
+        mut first: Option<Results>,
+    ) -> UnitAttempts {
         let (mut results, mut may_be_applied) = (Results::new(), false);
         let mut pause = self.handle.tick;
         loop {
             // The node ends the attempt at the deadline, because it knows whether the entries were
             // sent or appended.
-            let rest = entries[results.len()..].to_vec();
-            let attempt = self.propose_unit(kind, rest, Some(deadline)).await;
+            let rest = &entries[results.len()..];
+            let attempt = match first.take() {
+                Some(attempt) => attempt,
+                None => self.propose_unit(kind, rest.to_vec(), Some(deadline)).await,
+            };
             results.extend(attempt.into_iter().map(|result| outcome_of(kind, result)));
             let applied = count_applied(&results);
             let Some(Err(error)) = results.get(applied) else {
@@ -237,7 +266,28 @@ impl Registered {
     }
 }
 
+/// A command that has a number in the session of its node.
+pub(super) struct Numbered {
+    session: Arc<Registered>,
+    number: u64,
+    pub(super) deadline: Instant,
+}
+
+impl Numbered {
+    pub(super) fn id(&self) -> CommandId {
+        CommandId { session: self.session.id, number: self.number }
+    }
+}
+
 impl OwnSession {
+    /// Numbers the next command, if that is possible without waiting for the session.
+    pub(super) fn try_number(&self, deadline: Instant) -> Option<Numbered> {
+        let session = self.0.try_lock()?.clone()?;
+        let unused = lock(&session.unused).pop_first();
+        let number = unused.unwrap_or_else(|| session.next.fetch_add(1, Ordering::Relaxed));
+        Some(Numbered { session, number, deadline })
+    }
+
     async fn get(&self, raft: &Raft) -> Result<Arc<Registered>, ProposeError> {
         let mut session = self.0.lock().await;
         if let Some(session) = &*session {

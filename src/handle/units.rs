@@ -77,7 +77,7 @@ impl Raft {
             let rest = &commands[results.len()..];
             let part = rest[..self.handle.unit_limits.first_part(rest)].to_vec();
             let proposed = match &self.handle.own_session {
-                Some(session) => self.propose_in(session, &part).await,
+                Some(session) => self.propose_in(session, &part, None).await,
                 None => self.propose_unit(EntryKind::Application, part, None).await,
             };
             results.extend(proposed);

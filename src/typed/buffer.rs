@@ -32,8 +32,10 @@ pub(super) fn encode<S: State>(
         return Ok(buffer.into());
     }
     let bytes = match &buffer[..] {
-        // Many commands have no response, which is `()`.
+        // Many commands have no response, which is `()`, or only report a success.
         b"null" => Bytes::from_static(b"null"),
+        b"true" => Bytes::from_static(b"true"),
+        b"false" => Bytes::from_static(b"false"),
         NIL => Bytes::from_static(NIL),
         short => Bytes::copy_from_slice(short),
     };
