@@ -20,6 +20,7 @@ use crate::state::applying;
 use crate::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
 use crate::state::offload;
 pub use crate::state::offload::block_on;
+use crate::state::threads::Threads;
 use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
@@ -252,7 +253,12 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
             captured.unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
         };
         let (write, size) = self.call(capture).await?;
-        Ok(Box::new(Captured { write, size, runtime: self.runtime.clone() }))
+        Ok(Box::new(Captured {
+            write,
+            size,
+            runtime: self.runtime.clone(),
+            threads: Threads::default(),
+        }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
@@ -263,7 +269,7 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
             let checked = catch_unwind(AssertUnwindSafe(|| machine.check_backup(from)));
             checked.unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
         };
-        offload::read(self.runtime.as_deref(), from, check).await
+        offload::read(self.runtime.as_deref(), &Threads::default(), from, check).await
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
@@ -273,7 +279,8 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
             machine.restore(&meta, from)?;
             machine.next_deadline()
         };
-        self.deadline = offload::read(self.runtime.as_deref(), from, restore).await?;
+        self.deadline =
+            offload::read(self.runtime.as_deref(), &Threads::default(), from, restore).await?;
         Ok(())
     }
 }
@@ -283,6 +290,7 @@ pub(crate) struct Captured {
     pub(crate) write: WriteSnapshot,
     pub(crate) size: Option<u64>,
     pub(crate) runtime: Option<Arc<dyn Runtime>>,
+    pub(crate) threads: Threads,
 }
 
 #[async_trait]
@@ -295,8 +303,8 @@ impl Snapshot for Captured {
         self: Box<Self>,
         sink: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<(), BoxError> {
-        let Self { write, runtime, .. } = *self;
-        offload::write(runtime.as_deref(), sink, write).await
+        let Self { write, runtime, threads, .. } = *self;
+        offload::write(runtime.as_deref(), &threads, sink, write).await
     }
 }
 

@@ -6,4 +6,5 @@ pub mod blocking;
 pub(crate) mod machine;
 pub(crate) mod offload;
 pub(crate) mod sessions;
+pub(crate) mod threads;
 pub(crate) mod time;

@@ -4,7 +4,7 @@
 
 use std::any::Any;
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake};
@@ -15,11 +15,57 @@ use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use futures::{SinkExt as _, StreamExt as _};
 
 use crate::runtime::{BoxFuture, ByteReader, Runtime};
+#[cfg(feature = "typed")]
+use crate::state::blocking::WriteSnapshot;
 use crate::state::machine::BoxError;
+use crate::state::threads::Threads;
+
+/// Captures states on another thread. On a thread of the executor, the copy of a large state would
+/// delay heartbeats and the tasks of the application.
+#[cfg(feature = "typed")]
+#[derive(Default)]
+pub(crate) struct Capturer {
+    probe: Option<oneshot::Receiver<bool>>,
+    has_threads: bool,
+}
+
+#[cfg(feature = "typed")]
+impl Capturer {
+    /// Probes the runtime once, before the node has callers. Commands wait for a capture, so it
+    /// must not need the threads for blocking work: all of them may be waiting for commands.
+    pub(crate) fn new(runtime: &dyn Runtime) -> Self {
+        Self { probe: Some(probe_threads(runtime)), has_threads: false }
+    }
+
+    /// Calls `capture`. Its panic continues in the caller.
+    pub(crate) fn run(
+        &mut self,
+        threads: Threads,
+        capture: Capture,
+    ) -> BoxFuture<'_, Result<WriteSnapshot, BoxError>> {
+        Box::pin(async move {
+            if let Some(probe) = &mut self.probe {
+                self.has_threads = probe.await == Ok(true);
+                self.probe = None;
+            }
+            if !self.has_threads {
+                return Ok(capture());
+            }
+            match threads.spawn(capture, |capture| Ok(capture())) {
+                Ok(thread) => join(thread).await,
+                Err(capture) => Ok(capture()),
+            }
+        })
+    }
+}
+
+#[cfg(feature = "typed")]
+type Capture = Box<dyn FnOnce() -> WriteSnapshot + Send>;
 
 /// Calls `write` on a thread, and copies everything that it writes to `sink`.
 pub(crate) async fn write<W>(
     runtime: Option<&dyn Runtime>,
+    threads: &Threads,
     sink: &mut (dyn AsyncWrite + Send + Unpin),
     write: W,
 ) -> Result<(), BoxError>
@@ -32,10 +78,13 @@ where
         write(&mut writer)?;
         Ok(writer.flush()?)
     };
-    match on_thread(runtime, write, run).await {
+    match on_thread(runtime, threads, write, run).await {
         Ok(thread) => {
             // The chunks also end if the thread fails. It then returns the reason.
+            let mut bytes = 0_usize;
             while let Some(chunk) = chunks.next().await {
+                bytes = bytes.saturating_add(chunk.len());
+                threads.note_size(bytes);
                 sink.write_all(&chunk).await?;
             }
             join(thread).await
@@ -51,6 +100,7 @@ where
 /// Calls `read` on a thread with the content of `from`, and returns its result.
 pub(crate) async fn read<R, T>(
     runtime: Option<&dyn Runtime>,
+    threads: &Threads,
     from: ByteReader,
     read: R,
 ) -> Result<T, BoxError>
@@ -59,7 +109,7 @@ where
     T: Send + 'static,
 {
     let erased: ErasedRead = Box::new(move |from| Ok(Box::new(read(from)?)));
-    let value = read_boxed(runtime, from, erased).await?;
+    let value = read_boxed(runtime, threads, from, erased).await?;
     Ok(*value.downcast().expect("the closure above returns this type"))
 }
 
@@ -67,16 +117,18 @@ type ErasedRead = Box<dyn FnOnce(&mut dyn Read) -> Result<ErasedValue, BoxError>
 type ErasedValue = Box<dyn Any + Send>;
 
 /// Is neither generic nor async, so that it is not compiled again for each type of state.
-fn read_boxed(
-    runtime: Option<&dyn Runtime>,
+fn read_boxed<'a>(
+    runtime: Option<&'a dyn Runtime>,
+    threads: &'a Threads,
     from: ByteReader,
     read: ErasedRead,
-) -> BoxFuture<'_, Result<ErasedValue, BoxError>> {
-    Box::pin(read_erased(runtime, from, read))
+) -> BoxFuture<'a, Result<ErasedValue, BoxError>> {
+    Box::pin(read_erased(runtime, threads, from, read))
 }
 
 async fn read_erased(
     runtime: Option<&dyn Runtime>,
+    threads: &Threads,
     mut from: ByteReader,
     read: ErasedRead,
 ) -> Result<ErasedValue, BoxError> {
@@ -85,7 +137,7 @@ async fn read_erased(
         let reader = ChunkReader { chunks, chunk: io::Cursor::default(), has_ended: false };
         read(&mut BufReader::with_capacity(CHUNK_BYTES, reader))
     };
-    match on_thread(runtime, read, run).await {
+    match on_thread(runtime, threads, read, run).await {
         Ok(thread) => {
             send_all(&mut from, sender).await?;
             join(thread).await
@@ -113,40 +165,31 @@ async fn send_all(from: &mut ByteReader, mut to: mpsc::Sender<Vec<u8>>) -> io::R
 
 type ThreadResult<T> = oneshot::Receiver<thread::Result<Result<T, BoxError>>>;
 
-/// Moves `work`, which may take minutes, to a new thread and runs it there. Returns `work` if the
+/// Moves `work`, which may take minutes, to another thread and runs it there. Returns `work` if the
 /// runtime has only this thread, as in a simulation, or if the system cannot create a thread.
 async fn on_thread<W: Send + 'static, T: Send + 'static>(
     runtime: Option<&dyn Runtime>,
+    threads: &Threads,
     work: W,
     run: impl FnOnce(W) -> Result<T, BoxError> + Send + 'static,
 ) -> Result<ThreadResult<T>, W> {
     let Some(runtime) = runtime else { return Err(work) };
+    if probe_threads(runtime).await != Ok(true) {
+        return Err(work);
+    }
+    threads.spawn(work, run)
+}
+
+/// Finds out whether the runtime has other threads. Only this short check uses `spawn_blocking`,
+/// because the runtime has few threads for blocking work.
+fn probe_threads(runtime: &dyn Runtime) -> oneshot::Receiver<bool> {
     let (sender, on_other_thread) = oneshot::channel();
     let this_thread = thread::current().id();
-    // Only this short check uses `spawn_blocking`, because the runtime has few threads for blocking
-    // work.
     drop(runtime.spawn_blocking(Box::new(move || {
-        // This future may have been dropped.
+        // The receiver may have been dropped.
         let _ = sender.send(thread::current().id() != this_thread);
     })));
-    if on_other_thread.await != Ok(true) {
-        return Err(work);
-    }
-    let (to_thread, received) = oneshot::channel();
-    let (sender, ended) = oneshot::channel();
-    let body = move || {
-        if let Ok(work) = block_on(received) {
-            // The caller may have been cancelled.
-            let _ = sender.send(catch_unwind(AssertUnwindSafe(|| run(work))));
-        }
-    };
-    let thread = thread::Builder::new().name("kontiki-state".to_owned());
-    if thread.stack_size(STACK_BYTES).spawn(body).is_err() {
-        return Err(work);
-    }
-    // The thread waits for the work.
-    let _ = to_thread.send(work);
-    Ok(ended)
+    on_other_thread
 }
 
 async fn join<T>(thread: ThreadResult<T>) -> Result<T, BoxError> {
@@ -186,6 +229,7 @@ impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // A `BufWriter` does not split long writes.
         let len = bytes.len().min(CHUNK_BYTES);
+        leave_room();
         let sent = block_on(self.0.send(bytes[..len].to_vec()));
         sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(len)
@@ -210,6 +254,7 @@ impl Read for ChunkReader {
         if read > 0 || into.is_empty() || self.has_ended {
             return Ok(read);
         }
+        leave_room();
         let chunk = block_on(self.chunks.next()).ok_or(io::ErrorKind::BrokenPipe)?;
         self.has_ended = chunk.is_empty();
         self.chunk = io::Cursor::new(chunk);
@@ -217,13 +262,16 @@ impl Read for ChunkReader {
     }
 }
 
+/// Lets the threads that execute commands run first, if they wait for a core. Each of them would
+/// otherwise wait for the end of a time slice, and a command needs several in turn.
+fn leave_room() {
+    thread::yield_now();
+}
+
 /// Maximum size of one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks between a task and a thread. The sender then waits.
 const MAX_CHUNKS: usize = 16;
-/// The size of the stack. Decoding needs up to 2 KiB for each level of a nested state. The system
-/// provides only the memory that is used.
-const STACK_BYTES: usize = 64 << 20;
 
 #[cfg(test)]
 mod tests {

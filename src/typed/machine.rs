@@ -20,9 +20,10 @@ use crate::error::panic_text;
 use crate::membership::Membership;
 use crate::results::operations::ProposeError;
 use crate::runtime::{ByteReader, Runtime, yield_now};
-use crate::state::blocking::Captured;
+use crate::state::blocking::{Captured, WriteSnapshot};
 use crate::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
-use crate::state::offload;
+use crate::state::offload::{self, Capturer};
+use crate::state::threads::{KeptThread, Threads};
 use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
@@ -36,8 +37,16 @@ pub fn machine<S: State>(initial: S) -> (Box<dyn StateMachine>, Shared<S>) {
     json::warn_about_features();
     let shared = Shared::new(initial);
     let state = shared.clone();
-    let format = S::FORMAT;
-    let machine = Machine { state, format, checked: None, runtime: None, has_panicked: false };
+    let (format, capturer) = (S::FORMAT, Capturer::default());
+    let machine = Machine {
+        state,
+        format,
+        checked: None,
+        runtime: None,
+        capturer,
+        thread: Arc::default(),
+        has_panicked: false,
+    };
     (Box::new(machine), shared)
 }
 
@@ -48,11 +57,17 @@ struct Machine<S> {
     /// The state that `check` has accepted last, until the next command.
     checked: Option<S>,
     runtime: Option<Arc<dyn Runtime>>,
+    capturer: Capturer,
+    thread: Arc<KeptThread>,
     /// A command has panicked, so the state may be incomplete. Only readers use it.
     has_panicked: bool,
 }
 
 impl<S: State> Machine<S> {
+    fn threads(&self) -> Threads {
+        Threads::of(&self.thread)
+    }
+
     /// Applies all commands, and passes their responses to `respond`.
     async fn apply_all(
         &mut self,
@@ -125,13 +140,15 @@ impl<S: State> Machine<S> {
 #[async_trait]
 impl<S: State> StateMachine for Machine<S> {
     fn attach(&mut self, runtime: Arc<dyn Runtime>) {
+        self.capturer = Capturer::new(&*runtime);
         self.runtime = Some(runtime);
         // A cluster begins with the first version.
         self.format = Format::Json;
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
-        Some(Arc::new(TypedDecoder::<S> { runtime: self.runtime.clone(), state: PhantomData }))
+        let (runtime, threads) = (self.runtime.clone(), self.threads());
+        Some(Arc::new(TypedDecoder::<S> { runtime, threads, state: PhantomData }))
     }
 
     fn keeps_commands(&self) -> bool {
@@ -166,23 +183,27 @@ impl<S: State> StateMachine for Machine<S> {
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
-        let (state, format) = (self.state.read(S::clone), self.format);
-        let runtime = self.runtime.clone();
-        // The thread also drops the state, because that may take long.
-        let write = Box::new(move |to: &mut dyn Write| {
-            let mut to = BufWriter::new(to);
-            format
-                .encode::<S>(&state, &mut to)
-                .map_err(|error| format!("the state cannot be encoded: {error}"))?;
-            Ok(to.flush()?)
-        });
-        Ok(Box::new(Captured { write, size: None, runtime }))
+        let (shared, format, threads) = (self.state.clone(), self.format, self.threads());
+        // Other readers can continue, because only this state machine changes the state.
+        let capture = move || -> WriteSnapshot {
+            let state = shared.read(S::clone);
+            // The thread also drops the state, because that may take long.
+            Box::new(move |to: &mut dyn Write| {
+                let mut to = BufWriter::new(to);
+                format
+                    .encode::<S>(&state, &mut to)
+                    .map_err(|error| format!("the state cannot be encoded: {error}"))?;
+                Ok(to.flush()?)
+            })
+        };
+        let write = self.capturer.run(threads.clone(), Box::new(capture)).await?;
+        Ok(Box::new(Captured { write, size: None, runtime: self.runtime.clone(), threads }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
         self.checked = None;
-        let runtime = self.runtime.as_deref();
-        let state = decode_state::<S, S>(runtime, from, Origin::Stored, |state| state).await?;
+        let (runtime, threads) = (self.runtime.as_deref(), self.threads());
+        let state = decode_state::<S, S>(runtime, &threads, from, Origin::Stored, |it| it).await?;
         self.checked = Some(state);
         Ok(())
     }
@@ -195,7 +216,8 @@ impl<S: State> StateMachine for Machine<S> {
             replace(&state, checked, at);
             Ok(())
         };
-        offload::read(self.runtime.as_deref(), Box::pin(futures::io::empty()), replace).await?;
+        let nothing = Box::pin(futures::io::empty());
+        offload::read(self.runtime.as_deref(), &self.threads(), nothing, replace).await?;
         Ok(true)
     }
 
@@ -207,7 +229,7 @@ impl<S: State> StateMachine for Machine<S> {
             replace(&state, restored.map_err(with_position)?, at);
             Ok(())
         };
-        offload::read(self.runtime.as_deref(), from, decode).await?;
+        offload::read(self.runtime.as_deref(), &self.threads(), from, decode).await?;
         // A backup does not change the version of the cluster.
         if !meta.system.is_empty() {
             let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
@@ -220,6 +242,7 @@ impl<S: State> StateMachine for Machine<S> {
 
 struct TypedDecoder<S> {
     runtime: Option<Arc<dyn Runtime>>,
+    threads: Threads,
     state: PhantomData<fn() -> S>,
 }
 
@@ -234,7 +257,8 @@ impl<S: State> Decoder for TypedDecoder<S> {
     }
 
     async fn check_snapshot(&self, from: ByteReader) -> Result<(), BoxError> {
-        decode_state::<S, ()>(self.runtime.as_deref(), from, Origin::ThisProgram, drop).await
+        let runtime = self.runtime.as_deref();
+        decode_state::<S, ()>(runtime, &self.threads, from, Origin::ThisProgram, drop).await
     }
 }
 
@@ -247,12 +271,13 @@ impl<S> fmt::Debug for TypedDecoder<S> {
 /// Decodes a state on another thread, which also calls `then` with it.
 async fn decode_state<S: State, T: Send + 'static>(
     runtime: Option<&dyn Runtime>,
+    threads: &Threads,
     from: ByteReader,
     origin: Origin,
     then: impl FnOnce(S) -> T + Send + 'static,
 ) -> Result<T, BoxError> {
     let decode = move |from: &mut dyn Read| json::with_paths(|| read_state(from, origin)).map(then);
-    offload::read(runtime, from, decode).await
+    offload::read(runtime, threads, from, decode).await
 }
 
 fn read_state<S: State>(from: &mut dyn Read, origin: Origin) -> Result<S, BoxError> {

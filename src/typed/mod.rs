@@ -73,8 +73,11 @@ use crate::state::time::LogTime;
 /// A replicated state that typed commands change.
 ///
 /// `apply` must be deterministic; see [`StateMachine`]. `Clone` captures the state for a snapshot.
-/// Make it cheap for a large state, for example with `Arc` or persistent collections. A separate
-/// thread encodes and decodes the state, so that this does not block other tasks.
+/// Commands and linearizable reads wait for it, so make it cheap for a large state, for example
+/// with a [persistent map](crate::guide::state_machines#large-states). Separate threads clone,
+/// encode and decode the state, so that this does not block other tasks. These threads have no
+/// context of the async runtime, which only `apply` and the other methods that change the state
+/// may use.
 ///
 /// Some values can be encoded, but not decoded. In JSON, this applies to NaN and infinity, to more
 /// than 127 nested levels, and to a few combinations of enums and maps. A command with such a value

@@ -39,7 +39,8 @@ pub trait Replicate: Send + Sync + 'static {
     /// Makes a call. Every server does so, and again when it applies its log after a restart.
     fn apply(&self, at: LogId, command: Self::Command) -> Self::Response;
 
-    /// Returns a copy of the content. No command is applied during the call.
+    /// Returns a copy of the content. No command is applied during the call. It runs on a
+    /// separate thread, without the context of the async runtime.
     fn snapshot(&self) -> Self::Snapshot;
 
     /// Replaces the whole content.

@@ -76,6 +76,49 @@ fn slow_encoding_does_not_block_the_executor() {
     assert_eq!(bytes, b"7");
 }
 
+/// Channels between `Clone` and the test, like those of the encoder.
+static CLONER: Mutex<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>> = Mutex::new(None);
+
+#[derive(Deserialize, Serialize)]
+struct SlowClone(u64);
+
+impl Clone for SlowClone {
+    fn clone(&self) -> Self {
+        let (begun, released) = crate::common::lock::lock(&CLONER).take().expect("one clone");
+        begun.send(()).expect("the test waits");
+        released.recv_timeout(Duration::from_secs(300)).expect("the executor continues");
+        Self(self.0)
+    }
+}
+
+impl State for SlowClone {
+    type Command = ();
+    type Response = ();
+    fn apply(&mut self, _: LogId, (): ()) {}
+}
+
+/// Commands wait for the clone, and the only thread for blocking work may be waiting for a command.
+#[cfg(feature = "runtime-tokio")]
+#[test]
+fn slow_clone_blocks_neither_the_executor_nor_readers_and_needs_no_blocking_thread() {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let executor = builder.max_blocking_threads(1).build().unwrap();
+    let ((begun, begins), (release, released)) = (oneshot::channel(), mpsc::channel());
+    *CLONER.lock().unwrap() = Some((begun, released));
+    let (mut machine, state) = machine(SlowClone(7));
+    machine.attach(Arc::new(crate::runtime::Tokio::new(executor.handle().clone())));
+    let (end, ended) = mpsc::channel::<()>();
+    let caller = executor.spawn_blocking(move || ended.recv_timeout(Duration::from_secs(300)));
+    let read_and_release = async {
+        begins.await.unwrap();
+        assert_eq!(state.read(|state| state.0), 7);
+        release.send(()).unwrap();
+    };
+    executor.block_on(futures::future::join(machine.snapshot(), read_and_release)).0.unwrap();
+    end.send(()).expect("the blocking thread is still occupied");
+    executor.block_on(caller).unwrap().unwrap();
+}
+
 #[test]
 fn large_state_is_the_same_after_a_restore() {
     let numbers = Numbers((0..500_000).collect());

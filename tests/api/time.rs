@@ -236,6 +236,8 @@ fn suspended_leader_adds_two_intervals_at_most() {
     run(|machines| async move {
         let node = machines.single(Keys::default()).await;
         let first = set(&node, "key", 10 * SECOND).await;
+        // The clock starts when the event loop learns of the deadline, which follows the response.
+        machines.pause(Duration::from_millis(1)).await;
         machines.sim.pause(1);
         machines.pause(LIMIT).await;
         machines.sim.resume(1);

@@ -269,7 +269,8 @@ mod tests {
 
     fn live(len: usize, size: usize) -> LiveState {
         let write = Box::new(move |to: &mut dyn io::Write| Ok(to.write_all(&content(len))?));
-        let state = Box::new(Captured { write, size: None, runtime: None });
+        let (runtime, threads) = Default::default();
+        let state = Box::new(Captured { write, size: None, runtime, threads });
         let mut limits = Limits::default();
         limits.max_resent_bytes.set_max(2 * CHUNK_BYTES);
         LiveState::new(read_captured(Bytes::new(), state, size as u64, None), Arc::new(limits))
