@@ -283,6 +283,18 @@ pub trait SnapshotStore: Debug + Send + Sync + 'static {
 pub trait SnapshotSink: AsyncWrite + Send + Unpin {
     /// Makes the snapshot durable and visible. Returns its metadata with the real size.
     async fn commit(self: Box<Self>) -> Result<SnapshotMeta, StorageError>;
+
+    /// Returns a reader of what was written so far, from byte `from` on. The snapshot stays
+    /// invisible. The default implementation returns `None`, which means that the store cannot do
+    /// this; a sink must return `None` either always or never.
+    ///
+    /// With a reader, the node [checks a snapshot](crate::Config::check_snapshots) after it has
+    /// dropped the captured state. Otherwise, it decodes the state while it writes it, and needs
+    /// memory for one more copy. The node drops the reader before it writes or commits.
+    async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
+        let _ = from;
+        Ok(None)
+    }
 }
 
 /// Metadata of a snapshot.

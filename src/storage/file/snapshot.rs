@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -11,8 +12,8 @@ use std::task::{Context, Poll, ready};
 use async_trait::async_trait;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures::TryStreamExt as _;
-use futures::io::{AsyncWrite, AsyncWriteExt as _};
-use futures::stream;
+use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Cursor};
+use futures::stream::{self, Stream};
 
 use super::lock_directory;
 use super::reserve::Reserve;
@@ -217,7 +218,7 @@ impl SnapshotStore for FileSnapshotStore {
         }
         let id = id.map_err(StorageError::io("creating a snapshot"))?;
         let unfinished = self.unfinished.add(tmp, id);
-        let file = OpenFile { files: Arc::clone(&self.files), id };
+        let file = Arc::new(OpenFile { files: Arc::clone(&self.files), id });
         Ok(Box::new(FileSink {
             file,
             meta,
@@ -252,22 +253,8 @@ impl SnapshotStore for FileSnapshotStore {
             let missing = io::Error::from(io::ErrorKind::NotFound);
             return Err(StorageError::io("opening a snapshot")(missing));
         };
-        let log_id = meta.log_id;
-        let chunk = from / CHUNK_BYTES as u64;
-        let skip = usize::try_from(from % CHUNK_BYTES as u64).expect("less than a chunk");
-        let size = meta.size_bytes;
-        let chunks =
-            stream::try_unfold((file, chunk, skip), move |(file, chunk, skip)| async move {
-                let start = chunk * CHUNK_BYTES as u64;
-                if start >= size {
-                    return Ok(None);
-                }
-                let len = (size - start).min(CHUNK_BYTES as u64);
-                let bytes = read_chunk(&file, log_id, chunk, len).await?;
-                let bytes = bytes.slice(skip.min(bytes.len())..);
-                Ok::<_, io::Error>(Some((bytes, (file, chunk + 1, 0))))
-            });
-        Ok(Box::pin(Box::pin(chunks).into_async_read()))
+        let chunks = read_chunks(Arc::new(file), meta.log_id, from..meta.size_bytes);
+        Ok(Box::pin(chunks.into_async_read()))
     }
 
     async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
@@ -297,6 +284,28 @@ impl Drop for OpenFile {
     }
 }
 
+/// Reads a range of the state in a file. The range must end where a chunk ends.
+fn read_chunks(
+    file: Arc<OpenFile>,
+    log_id: LogId,
+    range: Range<u64>,
+) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin {
+    let Range { start: from, end: size } = range;
+    let chunk = from / CHUNK_BYTES as u64;
+    let skip = usize::try_from(from % CHUNK_BYTES as u64).expect("less than a chunk");
+    let chunks = stream::try_unfold((file, chunk, skip), move |(file, chunk, skip)| async move {
+        let start = chunk * CHUNK_BYTES as u64;
+        if start >= size {
+            return Ok(None);
+        }
+        let len = (size - start).min(CHUNK_BYTES as u64);
+        let bytes = read_chunk(&file, log_id, chunk, len).await?;
+        let bytes = bytes.slice(skip.min(bytes.len())..);
+        Ok::<_, io::Error>(Some((bytes, (file, chunk + 1, 0))))
+    });
+    Box::pin(chunks)
+}
+
 async fn read_chunk(file: &OpenFile, log_id: LogId, chunk: u64, len: u64) -> io::Result<Bytes> {
     let at = chunk * (CHUNK_HEAD + CHUNK_BYTES) as u64;
     let expected_len = CHUNK_HEAD + usize::try_from(len).expect("at most a chunk");
@@ -318,7 +327,7 @@ fn checksum(log_id: LogId, chunk: u64, bytes: &[u8]) -> u32 {
 }
 
 struct FileSink {
-    file: OpenFile,
+    file: Arc<OpenFile>,
     meta: SnapshotMeta,
     unfinished: Arc<UnfinishedFile>,
     buffer: BytesMut,
@@ -339,12 +348,15 @@ impl FileSink {
         let checksum = Bytes::copy_from_slice(&checksum);
         let (file, at) = (self.file.id, self.at);
         self.at += (CHUNK_HEAD + data.len()) as u64;
-        let write = FileOp::Write { file, at, parts: vec![checksum, data] };
+        let mut ops = vec![FileOp::Write { file, at, parts: vec![checksum, data] }];
+        if (chunk + 1).is_multiple_of(CHUNKS_PER_SYNC) {
+            ops.push(FileOp::SyncData { file });
+        }
         let files = Arc::clone(&self.file.files);
         let unfinished = Arc::clone(&self.unfinished);
         self.writing = Some(Box::pin(async move {
             unfinished.check()?;
-            let written = files.run(vec![write]).await;
+            let written = files.run(ops).await;
             if written.is_err() {
                 // The disk may be full, and the state machine may notice the error much later.
                 let _ = files.run(vec![FileOp::SetLen { file, len: 0 }]).await;
@@ -417,6 +429,19 @@ impl SnapshotSink for FileSink {
         self.unfinished.committed();
         Ok(meta)
     }
+
+    async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
+        self.flush().await.map_err(StorageError::io("writing a snapshot"))?;
+        let (file, written) = (Arc::clone(&self.file), self.size_bytes);
+        let chunks = read_chunks(file, self.meta.log_id, from.min(written)..written);
+        // A file whose space the log has taken would otherwise seem corrupt.
+        let unfinished = Arc::clone(&self.unfinished);
+        let chunks = chunks.map_err(move |error| unfinished.check().err().unwrap_or(error));
+        // The last chunk is written by the commit.
+        let mut last = Cursor::new(self.buffer.to_vec());
+        last.set_position(from.saturating_sub(written));
+        Ok(Some(Box::pin(chunks.into_async_read().chain(last))))
+    }
 }
 
 fn name(at: LogId) -> String {
@@ -442,3 +467,6 @@ const MAGIC: &[u8; 7] = b"kontiki";
 const TAIL_LEN: usize = 16;
 const CHUNK_HEAD: usize = 4;
 const CHUNK_BYTES: usize = 64 << 10;
+/// A snapshot is fsynced in steps. An fsync of the log on the same disk waits for the data that the
+/// disk is writing, which would otherwise be the whole state.
+const CHUNKS_PER_SYNC: u64 = 32;

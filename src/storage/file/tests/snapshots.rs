@@ -51,6 +51,21 @@ async fn snapshot(
     write(store, index, bytes).await?.commit().await
 }
 
+/// The log may be on the same disk, and its fsync would wait for the whole state.
+#[test]
+fn large_snapshot_is_fsynced_in_steps() {
+    let sim = Sim::new(1);
+    let files = sim.process(1).files("snapshots");
+    in_sim(&sim, async move {
+        let store = store(&files).await;
+        let mut sink = write(&store, 9, &vec![0; 1 << 20]).await.unwrap();
+        sink.flush().await.unwrap();
+        files.fail_next_sync();
+        let written = sink.write_all(&vec![0; 2 << 20]).await;
+        written.expect_err("nothing is fsynced before the commit");
+    });
+}
+
 async fn read(
     store: &FileSnapshotStore,
     meta: &SnapshotMeta,

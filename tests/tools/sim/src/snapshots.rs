@@ -113,6 +113,10 @@ impl SnapshotSink for WatchedSink {
         }
         Ok(meta)
     }
+
+    async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
+        self.inner.read_back(from).await
+    }
 }
 
 impl AsyncWrite for WatchedSink {

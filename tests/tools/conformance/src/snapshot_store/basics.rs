@@ -194,6 +194,28 @@ pub(super) async fn reading_starts_at_any_offset(fixture: Fixture) -> CaseResult
     PASSED
 }
 
+pub(super) async fn reading_back_has_no_effect(fixture: Fixture) -> CaseResult {
+    let store = open(&fixture).await?;
+    let bytes = pattern(1, 200_000);
+    let mut sink = begin(&*store, meta(1, 1), &[]).await?;
+    let is_supported = sink.read_back(0).await.required("reading back")?.is_some();
+    for (before, len) in [(0, 10), (10, 131_072), (131_072, 200_000)] {
+        sink.write_all(&bytes[before..len]).await.required("writing after reading back")?;
+        for from in [0, 8, len / 2, len - 1, len] {
+            let reader = sink.read_back(from as u64).await.required("reading back")?;
+            ensure!(reader.is_some() == is_supported, "`read_back` returns `None` only sometimes");
+            let Some(mut reader) = reader else { continue };
+            let mut back = Vec::new();
+            crate::read_all(&mut reader, &mut back).await.required("reading back")?;
+            ensure!(back == bytes[from..len], "reading back from byte {from} of {len} differs");
+        }
+    }
+    ensure!(list(&*store).await?.is_empty(), "a snapshot is listed before its commit");
+    let meta = sink.commit().await.required("committing after reading back")?;
+    ensure!(read(&*store, &meta, 0).await? == bytes, "reading back has changed the snapshot");
+    PASSED
+}
+
 pub(super) async fn concurrent_readers_are_supported(fixture: Fixture) -> CaseResult {
     let store = open(&fixture).await?;
     let bytes = pattern(1, 200_000);

@@ -61,6 +61,9 @@ suite! {
         concurrent_snapshots_are_isolated,
         /// A snapshot can be read from any offset.
         reading_starts_at_any_offset,
+        /// If a sink can read back, it returns what was written so far, from any offset. The
+        /// snapshot stays invisible, and can be continued and committed.
+        reading_back_has_no_effect,
         /// Several readers can read a snapshot at the same time.
         concurrent_readers_are_supported,
         /// A reader continues to work if its snapshot is removed or replaced.
