@@ -162,6 +162,11 @@ limits! {
     /// transfer can continue. It must exceed what a connection loses: with a proxy, Linux buffers
     /// up to 36 MiB.
     max_resent_bytes: 1..=40 << 20,
+    /// The number of commands after which a small state gets a snapshot, with the default of
+    /// `Config::snapshot_after_entries`.
+    max_commands_after_snapshot: 1..=8_192,
+    /// Maximum size of a state whose snapshots do not wait until the log is as expensive.
+    max_small_state_bytes: 1..=1 << 20,
 }
 
 #[cfg(test)]

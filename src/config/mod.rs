@@ -183,21 +183,33 @@ pub struct Config {
     pub max_log_cache_bytes: u64,
     /// The number of applied commands after which a snapshot is taken. Default: 8,192. With 0, the
     /// number and the size of the commands cause no snapshots.
+    ///
+    /// The default is only a minimum, because each snapshot writes the whole state. A state of more
+    /// than 1 MiB also waits until the commands since its last snapshot
+    ///
+    /// - have as many bytes as that snapshot, or
+    /// - took twice as long to apply as that snapshot took to write or to restore, or
+    /// - fill half of [`max_log_bytes`](Self::max_log_bytes).
+    ///
+    /// Any other value is obeyed, whatever a snapshot costs.
     pub snapshot_after_entries: u64,
     /// The size of applied entries after which a snapshot is taken. Default: 256 MiB. Each entry
     /// counts 128 bytes more than its commands. With 0, only
     /// [`snapshot_after_entries`](Self::snapshot_after_entries) applies.
+    ///
+    /// As there, a large state may wait longer than the default. Any other value is obeyed.
     pub snapshot_after_bytes: u64,
     /// The time after which a snapshot is taken if entries were applied. Default: zero, which
     /// switches this off.
     pub snapshot_after_time: Duration,
-    /// Whether a snapshot is decoded while it is written, and dropped if that fails. Default:
+    /// Whether a snapshot is decoded before it is stored, and dropped if that fails. Default:
     /// `true`.
     ///
     /// Otherwise, an error in the application could make the state unreadable on all servers. The
-    /// check needs memory for one more copy of the state. Switch it off for states that do not fit
-    /// twice into memory. It applies to state machines with a
-    /// [decoder](crate::StateMachine::decoder), such as typed ones.
+    /// check needs memory for a copy of the state. The captured state is dropped before, if the
+    /// store can [read back](crate::storage::SnapshotSink::read_back), as files can. The setting
+    /// applies to state machines with a [decoder](crate::StateMachine::decoder), such as typed
+    /// ones.
     pub check_snapshots: bool,
     /// The maximum size of the log since the last snapshot while snapshots fail. Default: 4 GiB.
     /// Entries count as for [`snapshot_after_bytes`](Self::snapshot_after_bytes).
@@ -205,7 +217,8 @@ pub struct Config {
     /// The leader then rejects further commands with
     /// [`ProposeError::LogFull`](crate::ProposeError::LogFull), before the disks are full.
     /// [`Status::snapshot_error`](crate::Status::snapshot_error) shows the reason. There is no
-    /// limit if [`snapshot_after_entries`](Self::snapshot_after_entries) is 0.
+    /// limit if [`snapshot_after_entries`](Self::snapshot_after_entries) is 0. A large state
+    /// postpones its snapshot until half of this size at most.
     pub max_log_bytes: u64,
     /// The time after which a command that the state machine still applies is reported, in
     /// [`Status::health`](crate::Status::health) and as an event. Default: 60 s.
@@ -293,8 +306,8 @@ impl Default for Config {
             max_pending_requests: 65_536,
             max_inbound_messages: 4_096,
             max_log_cache_bytes: 64 << 20,
-            snapshot_after_entries: 8_192,
-            snapshot_after_bytes: 256 << 20,
+            snapshot_after_entries: DEFAULT_SNAPSHOT_ENTRIES,
+            snapshot_after_bytes: DEFAULT_SNAPSHOT_BYTES,
             snapshot_after_time: Duration::ZERO,
             check_snapshots: true,
             max_log_bytes: 4 << 30,
@@ -311,6 +324,10 @@ impl Default for Config {
         }
     }
 }
+
+/// The defaults of the two thresholds for snapshots. Exactly these values let a large state wait.
+pub(crate) const DEFAULT_SNAPSHOT_ENTRIES: u64 = 8_192;
+pub(crate) const DEFAULT_SNAPSHOT_BYTES: u64 = 256 << 20;
 
 /// The memory of a pending command in addition to its bytes, as counted by
 /// [`max_pending_bytes`](Config::max_pending_bytes). Without it, the number of small commands would

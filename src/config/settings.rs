@@ -36,7 +36,7 @@ macro_rules! settings {
 settings! {
     /// The time after which a command that the state machine still applies is reported.
     apply_stall_timeout: Duration,
-    /// Whether a snapshot is decoded while it is written.
+    /// Whether a snapshot is decoded before it is stored.
     check_snapshots: bool,
     /// The interval at which the leader lets all servers compare their states.
     compare_states_every: Duration,

@@ -90,6 +90,7 @@ impl Driver {
             JobDone::Applied(entries) => {
                 machine.applied(turn, &entries);
                 log_time.applied(turn, &entries);
+                snapshots.applied(entries.cost);
                 commands.own.applied(turn.core.applied().index, entries.responses, &turn.shared);
                 self.send_confirmed();
             }
@@ -112,17 +113,18 @@ impl Driver {
             }
             JobDone::NotSynced { synced, needs } => snapshots.not_synced(turn, synced, needs),
             JobDone::OldDataDeleted(result) => self.directory.old_data_deleted(turn, result),
-            JobDone::Restored { log_id, is_database } => {
+            JobDone::Restored { log_id, is_database, cost } => {
                 machine.restored(turn, log_id);
                 // Responses to commands in the snapshot are not available.
                 commands.own.skip_to(log_id.index, log_id.index);
-                snapshots.restored(turn, log_id, is_database);
+                snapshots.restored(turn, log_id, is_database, cost);
                 self.send_confirmed();
             }
             JobDone::SnapshotSent { peer, number, arrived } => {
                 snapshots.sent(turn, peer, number, arrived)
             }
             JobDone::SnapshotTaken(result) if forming.is_founding() => {
+                result.iter().for_each(|taken| snapshots.first_taken(taken));
                 write_first(forming.first_snapshot_taken(turn, result), log, machine);
             }
             JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(turn, error),

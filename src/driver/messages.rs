@@ -518,6 +518,7 @@ pub(super) enum JobDone {
     Restored {
         log_id: LogId,
         is_database: bool,
+        cost: Cost,
     },
     SnapshotSent {
         peer: u64,
@@ -544,6 +545,7 @@ pub(super) struct AppliedEntries {
     pub(super) last: LogId,
     /// The number of commands and other entries.
     pub(super) count: u64,
+    pub(super) cost: Cost,
     pub(super) responses: Option<RecentResponses>,
     /// The upload whose parts the state machine has received, if it is not in force yet, and its
     /// first entry.
@@ -556,6 +558,25 @@ pub(super) struct AppliedEntries {
     pub(super) time_to_deadline: Option<Duration>,
 }
 
+/// The size of commands or of a state, and the time in which this server has processed them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Cost {
+    pub(super) bytes: u64,
+    pub(super) time: Duration,
+}
+
+impl Cost {
+    pub(super) fn add(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.time += other.time;
+    }
+
+    pub(super) fn subtract(&mut self, other: Self) {
+        self.bytes = self.bytes.saturating_sub(other.bytes);
+        self.time = self.time.saturating_sub(other.time);
+    }
+}
+
 /// A snapshot that this server has taken.
 #[derive(Debug)]
 pub(super) struct TakenSnapshot {
@@ -563,6 +584,8 @@ pub(super) struct TakenSnapshot {
     /// The position of the oldest snapshot that the store still has.
     pub(super) oldest: LogId,
     pub(super) kind: SnapshotKind,
+    /// The size of the state without the sessions, and the time to capture, write and check it.
+    pub(super) cost: Cost,
 }
 
 /// What a file of the snapshot store contains.

@@ -11,13 +11,14 @@ use tracing::Instrument as _;
 use super::env::Env;
 use super::foreign_database::{find_removal, spawn_removed};
 use super::machine::applier::{Applier, Database, Notices};
+use super::machine::call_times::CallTimes;
 use super::machine::queue::ApplyQueue;
 use super::machine::state_test::StateTests;
 use super::mailbox::Mailbox;
-use super::messages::{ApplyTask, Budget, Call, SnapshotKind};
+use super::messages::{ApplyTask, Budget, Call, Cost, SnapshotKind};
 use super::peers::network::Network;
 use super::peers::pending_requests::PendingRequests;
-use super::report::metrics::{Metrics, Timer};
+use super::report::metrics::Metrics;
 use super::report::reporter::Reporter;
 use super::sessions::table::SessionTable;
 use super::snapshots::restore::{Restored, restore, usable_snapshots};
@@ -311,7 +312,7 @@ async fn spawn(
     let witness = Witnessing::new(record_numbers(&env, log_directory.clone()).await?);
     let mut applier = new_applier(machine, reader, tasks, restored.sessions, &core, &env, shared);
     let (snapshot, state) = (restored.replayed.first - 1, restored.replayed.last.index);
-    let first = First { state, kind: restored.kind, orphan: restored.orphan };
+    let first = First { state, kind: restored.kind, cost: restored.cost, orphan: restored.orphan };
     let count = applier.restore_sessions(restored.replayed).await?;
     core.count_commands(snapshot, core.applied().index, count);
     parts.transport.attach(Arc::clone(shared) as _);
@@ -355,6 +356,7 @@ async fn record_numbers(
 struct First {
     state: u64,
     kind: SnapshotKind,
+    cost: Cost,
     orphan: Option<LogId>,
 }
 
@@ -379,7 +381,7 @@ fn new_driver(
         members: Members::new(&turn),
         reads: Reads::new(),
         sleep: Sleep::new(env.incarnation),
-        snapshots: Snapshots::new(&turn, first.state, first.kind),
+        snapshots: Snapshots::new(&turn, first.state, first.kind, first.cost),
         witness,
         event_loop: EventLoop {
             clock: Clock::new(&*env.runtime, *now, env.config.tick),
@@ -421,11 +423,12 @@ fn new_applier(
         applied: entry_at(core.applied().index),
         range: 0..u64::MAX,
         count: 0,
+        cost: Cost::default(),
         sessions,
         notices: Notices::default(),
         database: Database::default(),
         is_digesting: Arc::default(),
-        apply_time: Timer::for_apply(env),
+        call_times: CallTimes::new(env),
         last_at_start: entry_at(core.last().index),
         state_tests: StateTests::new(core.snapshot().map_or(0, |meta| meta.size_bytes)),
     }

@@ -164,6 +164,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Captures the current state. This must be fast, because no command is applied in the
     /// meantime. The node writes the captured state later, concurrently with `apply`.
+    ///
+    /// The node logs a warning after the first call that takes 100 ms or more.
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError>;
 
     /// Returns an error if [`restore`](Self::restore) would not accept this state, and keeps the
@@ -206,7 +208,7 @@ pub trait Decoder: Debug + Send + Sync {
     /// Returns an error if [`restore`](StateMachine::restore) could not decode this snapshot. It is
     /// then not stored, and the log keeps all commands.
     ///
-    /// The node calls this method while the snapshot is being written, unless
+    /// The node calls this method before the snapshot is committed, unless
     /// [`Config::check_snapshots`](crate::Config::check_snapshots) is off.
     async fn check_snapshot(&self, snapshot: ByteReader) -> Result<(), BoxError>;
 }

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::io;
 use std::iter::{self, Peekable};
 use std::ops::Range;
+use std::pin::pin;
 use std::slice;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
@@ -13,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::lock;
 
+use super::call_times::{CallTimes, timed};
 use super::disk_failure::{disk_failed, is_disk_failure};
 use super::state_test::StateTests;
 use crate::common::error_chain::Chain;
@@ -24,13 +26,12 @@ use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
 use crate::driver::jobs::{call_application, caught, spawn_job};
 use crate::driver::mailbox::Mailbox;
 use crate::driver::messages::{
-    AppliedEntries, ApplyTask, JobDone, Responder, SaveError, SnapshotKind,
+    AppliedEntries, ApplyTask, Cost, JobDone, Responder, SaveError, SnapshotKind, TakenSnapshot,
 };
 use crate::driver::recent_responses::RecentResponses;
-use crate::driver::report::metrics::Timer;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
-use crate::driver::snapshots::save::{Mark, prune, read_sessions, write_snapshot};
+use crate::driver::snapshots::save::{Mark, prune, read_sessions, restore_cost, write_snapshot};
 use crate::error::StopReason;
 use crate::membership::Membership;
 use crate::results::operations::{Applied, ProposeError};
@@ -66,6 +67,8 @@ pub(crate) struct Applier {
     pub(crate) range: Range<u64>,
     /// The number of commands and other entries that the current job has applied.
     pub(crate) count: u64,
+    /// What they have cost, and would cost again after a restart.
+    pub(in crate::driver) cost: Cost,
     pub(crate) sessions: SessionTable,
     pub(crate) notices: Notices,
     pub(crate) database: Database,
@@ -76,7 +79,7 @@ pub(crate) struct Applier {
     /// The last entry of the log when the node started. This server may already have compared its
     /// state at these entries.
     pub(crate) last_at_start: EntryIndex,
-    pub(crate) apply_time: Timer,
+    pub(crate) call_times: CallTimes,
     pub(crate) state_tests: StateTests,
 }
 
@@ -225,6 +228,7 @@ impl Applier {
         Ok(AppliedEntries {
             last: job.last,
             count: std::mem::take(&mut self.count),
+            cost: std::mem::take(&mut self.cost),
             responses: kept,
             upload: self.current_upload(),
             has_upload_ended: std::mem::take(&mut self.upload_ended),
@@ -256,7 +260,11 @@ impl Applier {
                     }
                     None => {
                         self.apply_group(std::mem::take(&mut group), kept).await?;
+                        let began = self.runtime.now();
                         let response = self.apply_internal(&entry, log_id).await?;
+                        // These entries contain whole backups, and let deadlines expire.
+                        let time = self.runtime.now().saturating_duration_since(began);
+                        self.cost.add(Cost { bytes: entry.data.len() as u64, time });
                         self.respond(&[log_id], vec![response], kept);
                     }
                 },
@@ -363,7 +371,7 @@ impl Applier {
         group: Group,
         kept: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        let Group { commands, ids, .. } = group;
+        let Group { commands, ids, bytes } = group;
         if commands.is_empty() {
             return Ok(());
         }
@@ -373,6 +381,7 @@ impl Applier {
             self.report_changes().await?;
         }
         self.state_tests.applied(commands.len());
+        self.cost.bytes += bytes as u64;
         let log_ids: Vec<LogId> = commands.iter().map(|command| command.log_id).collect();
         self.database.last_command = log_ids[log_ids.len() - 1];
         // All callers of these commands are known, unless the responses are kept for later ones.
@@ -469,7 +478,6 @@ impl Applier {
     ) -> Result<Option<Vec<Bytes>>, StopReason> {
         let mut machine = self.machine.lock().await;
         let (runtime, applying) = (&self.runtime, &self.shared.applying);
-        let began = runtime.now();
         let first = log_ids.first().copied().unwrap_or_default();
         let apply = async {
             match needs_responses {
@@ -478,10 +486,11 @@ impl Applier {
             }
         };
         applying.set_time(Some(self.sessions.state_time));
-        let result = caught(applying.run(first, apply)).await;
+        let (result, time) = timed(&**runtime, pin!(caught(applying.run(first, apply)))).await;
         drop(machine);
         let (last_started, is_exact) = applying.end();
-        self.apply_time.record(runtime.now().saturating_duration_since(began));
+        self.cost.time += time.total;
+        self.call_times.applied(time, log_ids, &self.shared);
         let is_exact = is_exact || log_ids.len() == 1;
         let failed = if is_exact { slice::from_ref(&last_started) } else { log_ids };
         let problem = match result {
@@ -551,6 +560,7 @@ impl Applier {
 
     /// Starts to write a snapshot.
     pub(super) async fn capture(&mut self, meta: SnapshotMeta) -> JobDone {
+        let began = self.runtime.now();
         let state = match self.capture_machine().await {
             Ok(state) => state,
             Err(reason) => {
@@ -564,7 +574,10 @@ impl Applier {
             let written =
                 write_snapshot(&*snapshots, &shared, meta, sessions, state, SnapshotKind::State)
                     .await;
-            JobDone::SnapshotTaken(written)
+            let time = shared.now().saturating_duration_since(began);
+            let with_time =
+                |it: TakenSnapshot| TakenSnapshot { cost: Cost { time, ..it.cost }, ..it };
+            JobDone::SnapshotTaken(written.map(with_time))
         });
         JobDone::Spawned
     }
@@ -584,12 +597,16 @@ impl Applier {
 
     /// Captures the state of the state machine. Returns the reason if this fails.
     pub(super) async fn capture_machine(&mut self) -> Result<Box<dyn Snapshot>, String> {
-        let captured = caught(self.machine.lock().await.snapshot()).await;
+        let mut machine = self.machine.lock().await;
+        let (captured, time) = timed(&*self.runtime, pin!(caught(machine.snapshot()))).await;
+        drop(machine);
+        self.call_times.captured(time.total, &self.shared);
         let captured = captured.map_err(|panic| format!("capturing it panicked: {panic}"))?;
         captured.map_err(|error| Chain(&*error).to_string())
     }
 
     async fn restore(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
+        let began = self.runtime.now();
         let mut reader = match self.snapshots.open(&meta, 0).await {
             Err(error) if is_transient(&error) => return Ok(JobDone::NotRestored(meta, error)),
             opened => opened?,
@@ -606,10 +623,12 @@ impl Applier {
                 false => StopReason::StateMachine(problem.into()),
             }
         })?;
+        let time = self.runtime.now().saturating_duration_since(began);
+        let cost = restore_cost(&meta, &self.sessions, time);
         let is_database = self.adopt_restored().await?;
         // The log begins here now, so older snapshots are useless.
         prune(&*self.snapshots, &self.shared, meta.log_id, 1).await;
-        Ok(JobDone::Restored { log_id: meta.log_id, is_database })
+        Ok(JobDone::Restored { log_id: meta.log_id, is_database, cost })
     }
 }
 

@@ -5,13 +5,14 @@
 //! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start,
 //! and `stalled.rs` watches the task. `disk_failure.rs` classifies its errors. `notices.rs` informs
 //! the state machine of deadlines and membership changes. `database.rs` syncs a state in a
-//! database.
+//! database. `call_times.rs` reports slow calls.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 pub(super) mod applier;
+pub(super) mod call_times;
 mod database;
 mod disk_failure;
 mod notices;

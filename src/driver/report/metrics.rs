@@ -51,6 +51,11 @@ impl Timer {
         Self { name: "raft.fsm.applyBatch", labels: labels(env) }
     }
 
+    /// Creates a timer for the calls that capture the state.
+    pub(crate) fn for_capture(env: &Env) -> Self {
+        Self { name: "raft.fsm.snapshot", labels: labels(env) }
+    }
+
     pub(crate) fn record(&self, duration: Duration) {
         self.record_many(duration, 1);
     }

@@ -21,6 +21,10 @@ impl Timer {
         Self
     }
 
+    pub(crate) fn for_capture(_: &Env) -> Self {
+        Self
+    }
+
     pub(crate) fn record(&self, _: Duration) {}
 
     pub(crate) fn record_many(&self, _: Duration, _: u64) {}

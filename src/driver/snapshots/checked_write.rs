@@ -16,6 +16,7 @@ use futures::io::AsyncWrite;
 
 use crate::common::error_chain::Chain;
 use crate::driver::jobs::call_application;
+use crate::runtime::ByteReader;
 use crate::state::machine::{Decoder, Snapshot};
 
 /// Writes `state` to `sink`. Returns the reason if this fails, or if `decoder` does not accept what
@@ -35,12 +36,13 @@ pub(crate) async fn write_checked(
         let written = call_application(state.write_to(&mut tee)).await;
         written.map_err(|error| Chain(&*error).to_string())
     };
-    let bytes = Box::pin(bytes.into_async_read());
-    let check = async move {
-        let checked = call_application(decoder.check_snapshot(bytes)).await;
-        checked.map_err(|error| format!("the state cannot be read back: {}", Chain(&*error)))
-    };
-    try_join(write, check).await.map(|_| ())
+    try_join(write, check(&*decoder, Box::pin(bytes.into_async_read()))).await.map(|_| ())
+}
+
+/// Returns the reason if `decoder` does not accept this state.
+pub(super) async fn check(decoder: &dyn Decoder, state: ByteReader) -> Result<(), String> {
+    let checked = call_application(decoder.check_snapshot(state)).await;
+    checked.map_err(|error| format!("the state cannot be read back: {}", Chain(&*error)))
 }
 
 /// Copies everything that is written to a sink.

@@ -1,8 +1,9 @@
 //! Snapshots of this server, and those that the leader sends to others. At the end of a turn,
-//! `schedule.rs` decides whether one is due. The task of the state machine captures the state, and
-//! a job writes it (`save.rs`, `checked_write.rs`). `send.rs` and `receive.rs` transfer it to a
-//! server that lags behind. `interrupted.rs` keeps the received part if the connection is lost. The
-//! task of the state machine restores a received snapshot. `restore.rs` does so when a node starts.
+//! `schedule.rs` decides whether one is due, with the comparison in `cost.rs`. The task of the
+//! state machine captures the state, and a job writes it (`save.rs`) and checks it
+//! (`read_back.rs`, or else `checked_write.rs`). `send.rs` and `receive.rs` transfer it to a server
+//! that lags behind. `interrupted.rs` keeps the received part if the connection is lost. The task
+//! of the state machine restores a received snapshot. `restore.rs` does so when a node starts.
 //!
 //! For a state in a database, the snapshots of this server are only marks. `exports.rs` then
 //! provides the state for transfers and backups.
@@ -11,25 +12,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) mod checked_write;
+mod cost;
 mod exports;
 pub(super) mod interrupted;
 mod live;
 mod pending_exports;
+mod read_back;
 mod receive;
 pub(super) mod restore;
 pub(super) mod save;
 mod schedule;
 pub(super) mod send;
 
+use self::cost::Costs;
 use self::pending_exports::Exports;
 use self::schedule::{SnapshotNeed, SnapshotSchedule};
 use self::send::{SnapshotTransfers, Source, send_snapshot};
 use super::jobs::spawn_job;
-use super::messages::{JobDone, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot};
+use super::messages::{
+    Cost, JobDone, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot,
+};
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::version::Version;
+use crate::config::DEFAULT_SNAPSHOT_ENTRIES;
 use crate::results::event::EventKind;
 use crate::results::operations::SnapshotError;
 use crate::results::status::Progress;
@@ -53,8 +60,9 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     /// `first` is the position of the state with which the node starts, and `kind` that of its
-    /// snapshot.
-    pub(super) fn new(turn: &Turn, first: u64, kind: SnapshotKind) -> Self {
+    /// snapshot, whose restore had this `cost`.
+    pub(super) fn new(turn: &Turn, first: u64, kind: SnapshotKind, cost: Cost) -> Self {
+        let seed = turn.env.seed ^ turn.core.raft_id();
         Self {
             exports: Exports::default(),
             last: (turn.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id), kind),
@@ -62,7 +70,7 @@ impl Snapshots {
             marks_due: marks_after(kind).max(u8::from(kind == SnapshotKind::Mark)),
             problem: None,
             callers: Vec::new(),
-            schedule: SnapshotSchedule::new(turn.now, turn.env.seed ^ turn.core.raft_id(), first),
+            schedule: SnapshotSchedule::new(turn.now, seed, first, Costs::new(cost_of(kind, cost))),
             transfers: SnapshotTransfers::new(turn.env.config.max_snapshot_rate, turn.now),
         }
     }
@@ -70,6 +78,15 @@ impl Snapshots {
     pub(super) fn settings_changed(&mut self, turn: &Turn) {
         self.transfers.set_max_rate(turn.env.config.max_snapshot_rate);
         self.schedule.settings_changed(turn.now);
+    }
+
+    pub(super) fn applied(&mut self, commands: Cost) {
+        self.schedule.costs.applied(commands);
+    }
+
+    /// Records the cost of the snapshot with which a new cluster begins.
+    pub(super) fn first_taken(&mut self, taken: &TakenSnapshot) {
+        self.schedule.costs = Costs::new(taken.cost);
     }
 
     pub(super) fn fail_all(&mut self, error: &SnapshotError) {
@@ -101,7 +118,8 @@ impl Snapshots {
             let is_copy = self.last.1 == SnapshotKind::Copy;
             let max_log_bytes = if is_copy { config.max_log_bytes } else { 0 };
             SnapshotNeed::Postponed(config.max_trailing_bytes.max(max_log_bytes))
-        } else if will_sleep && must_shorten_log(turn) || self.marks_due > 0 && has_marks(turn) {
+        } else if will_sleep && self.must_shorten_log(turn) || self.marks_due > 0 && has_marks(turn)
+        {
             SnapshotNeed::Due
         } else {
             SnapshotNeed::Scheduled
@@ -123,7 +141,7 @@ impl Snapshots {
             || self.schedule.must_replace()
             || !self.transfers.is_empty()
             || !self.exports.is_empty()
-            || will_sleep && must_shorten_log(turn)
+            || will_sleep && self.must_shorten_log(turn)
             || self.time_to_snapshot(turn) == Some(Duration::ZERO)
     }
 
@@ -131,6 +149,17 @@ impl Snapshots {
     /// that needs a snapshot receives the whole database.
     pub(super) fn is_database(&self) -> bool {
         self.last.1 != SnapshotKind::State
+    }
+
+    /// Returns whether the entries since the last snapshot are worth another one before a sleep.
+    fn must_shorten_log(&self, Turn { core, env, .. }: &Turn) -> bool {
+        let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
+        let (config, entries) = (&env.config, env.config.snapshot_after_entries);
+        entries > 0
+            && core.commands_since_snapshot() > 0
+            && core.bytes_since_snapshot() > MAX_LOG_BYTES.max(snapshot_bytes / MAX_LOG_PART)
+            // A large group would otherwise write its whole state after each burst of commands.
+            && !(entries == DEFAULT_SNAPSHOT_ENTRIES && self.schedule.is_log_cheap(core, config))
     }
 
     /// Returns whether the newest snapshot contains no state.
@@ -155,7 +184,7 @@ impl Snapshots {
     }
 
     pub(super) fn taken(&mut self, turn: &mut Turn, taken: TakenSnapshot) {
-        let TakenSnapshot { meta, oldest, kind } = taken;
+        let TakenSnapshot { meta, oldest, kind, cost } = taken;
         self.schedule.taken(turn.now, &turn.core, &turn.env.config);
         self.snapshots_succeed(turn);
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
@@ -172,6 +201,7 @@ impl Snapshots {
         let newest = turn.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
             self.last = (log_id, kind);
+            self.schedule.costs.taken(cost_of(kind, cost));
             self.marks_due = match kind {
                 SnapshotKind::Mark => self.marks_due.saturating_sub(1),
                 _ => marks_after(kind),
@@ -334,9 +364,10 @@ impl Snapshots {
     }
 
     /// Handles a snapshot of the leader that the state machine has restored.
-    pub(super) fn restored(&mut self, turn: &Turn, at: LogId, is_database: bool) {
+    pub(super) fn restored(&mut self, turn: &Turn, at: LogId, is_database: bool, cost: Cost) {
         let kind = if is_database { SnapshotKind::Copy } else { SnapshotKind::State };
         (self.last, self.marks_due) = ((at, kind), marks_after(kind));
+        self.schedule.costs = Costs::new(cost_of(kind, cost));
         self.schedule.store_succeeded();
         self.complete_requests(turn);
     }
@@ -395,12 +426,10 @@ fn has_marks(Turn { core, env, .. }: &Turn) -> bool {
         && core.membership_at(core.applied().index).version().kontiki >= Version::MARKS
 }
 
-/// Returns whether the entries since the last snapshot are worth another one before a sleep.
-fn must_shorten_log(Turn { core, env, .. }: &Turn) -> bool {
-    let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
-    env.config.snapshot_after_entries > 0
-        && core.commands_since_snapshot() > 0
-        && core.bytes_since_snapshot() > MAX_LOG_BYTES.max(snapshot_bytes / MAX_LOG_PART)
+/// Returns the expected cost of the snapshot after one of this kind. A database continues with
+/// checkpoints, which are cheap.
+fn cost_of(kind: SnapshotKind, cost: Cost) -> Cost {
+    if kind == SnapshotKind::State { cost } else { Cost::default() }
 }
 
 /// The size of the log up to which a node sleeps without a new snapshot.

@@ -8,14 +8,14 @@ use std::task::{Context, Poll};
 
 use futures::io::AsyncRead;
 
-use super::save::read_head;
+use super::save::{read_head, restore_cost};
 use crate::Parts;
 use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::position::Positions;
 use crate::core::{ApplyJob, membership_at};
 use crate::driver::jobs::call_application;
-use crate::driver::messages::SnapshotKind;
+use crate::driver::messages::{Cost, SnapshotKind};
 use crate::driver::sessions::table::SessionTable;
 use crate::membership::Membership;
 use crate::results::database::{DatabaseMismatch, RESET};
@@ -32,6 +32,8 @@ pub(crate) struct Restored {
     pub(crate) replayed: ApplyJob,
     /// The kind of that snapshot.
     pub(in crate::driver) kind: SnapshotKind,
+    /// The size of the state in that snapshot, and the time to restore it.
+    pub(in crate::driver) cost: Cost,
     /// The position of a database that is not used, because the log has no state of a cluster.
     pub(crate) orphan: Option<LogId>,
 }
@@ -150,6 +152,7 @@ impl Start<'_> {
         meta: &SnapshotMeta,
         failure: &ReadFailure,
     ) -> Result<Restored, StartError> {
+        let began = self.parts.runtime.now();
         let opened = self.parts.snapshots.open(meta, 0).await;
         let reader = opened.inspect_err(|error| {
             let _ =
@@ -181,7 +184,9 @@ impl Start<'_> {
             None if self.is_database => SnapshotKind::Copy,
             None => SnapshotKind::State,
         };
-        Ok(Restored { kind, ..restored(self.applied, meta.log_id, sessions, self.positions) })
+        let time = self.parts.runtime.now().saturating_duration_since(began);
+        let cost = restore_cost(meta, &sessions, time);
+        Ok(Restored { kind, cost, ..restored(self.applied, meta.log_id, sessions, self.positions) })
     }
 
     /// Returns whether the database is still that of an earlier server, although this one has got
@@ -230,7 +235,7 @@ fn restored(
     let missing = positions.entry(snapshot.index).next()..positions.entry(last.index).next();
     let (entries, memberships) = Default::default();
     let replayed = ApplyJob { missing, entries, memberships, positions, first, last };
-    Restored { sessions, replayed, kind: SnapshotKind::State, orphan: None }
+    Restored { sessions, replayed, kind: SnapshotKind::State, cost: Cost::default(), orphan: None }
 }
 
 /// Set if a snapshot could not be read, which the error of the state machine does not show. It

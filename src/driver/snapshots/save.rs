@@ -7,17 +7,19 @@ use std::cmp::Reverse;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::checked_write::write_checked;
 use super::live::read_captured;
+use super::read_back::check_written;
 use crate::common::codec::{Encoder, read, read_version};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::driver::jobs::call_application;
-use crate::driver::messages::{Captures, JobDone, SaveError, SnapshotKind, TakenSnapshot};
+use crate::driver::messages::{Captures, Cost, JobDone, SaveError, SnapshotKind, TakenSnapshot};
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
 use crate::runtime::ByteReader;
@@ -104,15 +106,13 @@ async fn write_file(
     let created = store.create(meta).await;
     shared.note_store_call(false);
     let mut sink = WatchedSink { sink: created?, shared, failure: None };
+    let head_bytes = head.iter().map(|part| part.len() as u64).sum();
     // A failure is recorded in the sink.
     for part in head {
         let _ = sink.write_all(&part).await;
     }
     if let Some(state) = state.filter(|_| sink.failure.is_none()) {
-        let written = write_checked(state, &mut sink, shared.snapshot_decoder()).await;
-        if sink.failure.is_none() {
-            written.map_err(SaveError::State)?;
-        }
+        sink.write_state(state, head_bytes).await?;
         let _ = sink.flush().await;
     }
     if let Some(error) = sink.failure {
@@ -124,7 +124,8 @@ async fn write_file(
     let meta = committed?;
     let keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
     let oldest = prune(store, shared, meta.log_id, keep).await;
-    Ok(TakenSnapshot { meta, oldest, kind })
+    let cost = Cost { bytes: meta.size_bytes.saturating_sub(head_bytes), ..Cost::default() };
+    Ok(TakenSnapshot { meta, oldest, kind, cost })
 }
 
 /// Reads the sessions at the beginning of a snapshot. The state of the state machine follows.
@@ -156,6 +157,15 @@ pub(super) async fn read_head(
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok((SessionTable::decode(sessions.into()).map_err(invalid)?, needs))
+}
+
+/// Returns the cost of a snapshot that contained these sessions, and was restored in `time`.
+pub(in crate::driver) fn restore_cost(
+    meta: &SnapshotMeta,
+    sessions: &SessionTable,
+    time: Duration,
+) -> Cost {
+    Cost { bytes: meta.size_bytes.saturating_sub(sessions.encode().len() as u64), time }
 }
 
 fn invalid(error: impl Into<BoxError>) -> io::Error {
@@ -205,6 +215,31 @@ struct WatchedSink<'a> {
 }
 
 impl WatchedSink<'_> {
+    /// Writes and checks the state, which begins at byte `from`. A failed write is only recorded.
+    async fn write_state(&mut self, state: Box<dyn Snapshot>, from: u64) -> Result<(), SaveError> {
+        // A check during the write needs a third copy of the state, and a second core.
+        let (during, afterwards) = match self.shared.snapshot_decoder() {
+            Some(decoder) if self.read_back(from).await?.is_some() => (None, Some(decoder)),
+            decoder => (decoder, None),
+        };
+        let written = write_checked(state, self, during).await;
+        if self.failure.is_some() {
+            return Ok(());
+        }
+        written.map_err(SaveError::State)?;
+        let Some(decoder) = afterwards else { return Ok(()) };
+        let lost = || StorageError::io("checking a snapshot")(io::ErrorKind::Unsupported.into());
+        let state = self.read_back(from).await?.ok_or_else(lost)?;
+        check_written(state, &*decoder, self.shared).await
+    }
+
+    async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
+        self.shared.note_store_call(true);
+        let reader = self.sink.read_back(from).await;
+        self.shared.note_store_call(false);
+        reader
+    }
+
     fn watch<T>(&mut self, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         self.shared.note_store_call(result.is_pending());
         result.map_err(|error| {

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use super::cost::Costs;
 use crate::common::id::LogId;
-use crate::config::Config;
+use crate::config::{Config, DEFAULT_SNAPSHOT_BYTES, DEFAULT_SNAPSHOT_ENTRIES};
 use crate::core::Core;
 use crate::driver::host_share::SnapshotPermit;
 use crate::driver::turn::Turn;
@@ -50,10 +51,11 @@ pub(crate) struct SnapshotSchedule {
     exporting: bool,
     /// The time since which the database has not synced what the next mark needs.
     unsynced_since: Option<Instant>,
+    pub(super) costs: Costs,
 }
 
 impl SnapshotSchedule {
-    pub(crate) fn new(now: Instant, seed: u64, first: u64) -> Self {
+    pub(super) fn new(now: Instant, seed: u64, first: u64, costs: Costs) -> Self {
         Self {
             capturing: false,
             permit: None,
@@ -67,6 +69,7 @@ impl SnapshotSchedule {
             unreadable: 0,
             exporting: false,
             unsynced_since: None,
+            costs,
         }
     }
 
@@ -86,7 +89,7 @@ impl SnapshotSchedule {
         let is_old = !config.snapshot_after_time.is_zero()
             && now.saturating_duration_since(self.taken_at) >= config.snapshot_after_time;
         let due = behind > 0 && (is_old || need == SnapshotNeed::Due)
-            || is_threshold_reached(behind, core, config);
+            || self.is_threshold_reached(behind, core, config);
         if !due {
             // All servers reach the threshold together, so the jitter starts at that time.
             self.not_before = self.not_before.max(now + self.jitter(core, config));
@@ -98,6 +101,7 @@ impl SnapshotSchedule {
         }
         self.capturing = true;
         let system = core.membership_at(applied.index).encode();
+        self.costs.capture_started();
         Some(SnapshotMeta { log_id: applied, system, size_bytes: 0 })
     }
 
@@ -207,6 +211,34 @@ impl SnapshotSchedule {
         self.retry_at.is_some_and(|at| now < at)
     }
 
+    /// Returns whether the state is large, and the log since its snapshot cheap in comparison.
+    pub(super) fn is_log_cheap(&self, core: &Core, config: &Config) -> bool {
+        let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
+        self.costs.is_log_cheap(snapshot_bytes, core.bytes_since_snapshot(), config)
+    }
+
+    /// Returns whether `behind` commands since the newest snapshot are enough for another one. The
+    /// default of each threshold is only a minimum, while any other value is obeyed.
+    fn is_threshold_reached(&self, behind: u64, core: &Core, config: &Config) -> bool {
+        let has_enough_entries = match config.snapshot_after_entries {
+            0 => return false,
+            DEFAULT_SNAPSHOT_ENTRIES => {
+                config.limits.max_commands_after_snapshot.is_exceeded(behind + 1)
+                    && !self.is_log_cheap(core, config)
+            }
+            entries => behind >= entries,
+        };
+        has_enough_entries
+            || match config.snapshot_after_bytes {
+                0 => false,
+                DEFAULT_SNAPSHOT_BYTES => {
+                    core.bytes_since_snapshot() >= DEFAULT_SNAPSHOT_BYTES
+                        && !self.is_log_cheap(core, config)
+                }
+                bytes => core.bytes_since_snapshot() >= bytes,
+            }
+    }
+
     fn end_capture(&mut self) {
         (self.capturing, self.exporting, self.permit) = (false, false, None);
     }
@@ -216,14 +248,6 @@ impl SnapshotSchedule {
         let jitter = fastrand::Rng::with_seed(self.seed ^ taken).f64();
         config.min_snapshot_interval.mul_f64(jitter)
     }
-}
-
-/// Returns whether `behind` commands since the newest snapshot are enough for another one.
-fn is_threshold_reached(behind: u64, core: &Core, config: &Config) -> bool {
-    let every = config.snapshot_after_entries;
-    let bytes = config.snapshot_after_bytes;
-    let enough = || bytes > 0 && core.bytes_since_snapshot() >= bytes;
-    every > 0 && (behind >= every || enough())
 }
 
 /// Returns the delay before the next attempt after `failures` consecutive failures: one second,

@@ -83,7 +83,12 @@ fn expect(texts: &[&str]) {
     }
 }
 
-fn install() {
+/// Returns the lines that were logged since the last call.
+pub(super) fn take_lines() -> Vec<String> {
+    LINES.take()
+}
+
+pub(super) fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| tracing::subscriber::set_global_default(Logs).unwrap());
 }

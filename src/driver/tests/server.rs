@@ -146,7 +146,7 @@ impl TestServer {
 
     /// Like [`new`](Self::new), for a server that runs in a host.
     pub(super) fn in_host(host: &Arc<HostShare>, prepare: impl FnOnce(&mut Parts)) -> Self {
-        Self::try_start_with(prepare, Some(Arc::clone(host))).unwrap().formed()
+        Self::try_start_with(Sim::new(1), prepare, Some(Arc::clone(host))).unwrap().formed()
     }
 
     fn formed(self) -> Self {
@@ -176,14 +176,19 @@ impl TestServer {
     }
 
     pub(super) fn try_start(prepare: impl FnOnce(&mut Parts)) -> Result<Self, StartError> {
-        Self::try_start_with(prepare, None)
+        Self::try_start_with(Sim::new(1), prepare, None)
+    }
+
+    /// Returns an uninitialized server that can use the files of this simulation.
+    pub(super) fn in_sim(sim: Sim, prepare: impl FnOnce(&mut Parts)) -> Self {
+        Self::try_start_with(sim, prepare, None).unwrap()
     }
 
     fn try_start_with(
+        sim: Sim,
         prepare: impl FnOnce(&mut Parts),
         host: Option<Arc<HostShare>>,
     ) -> Result<Self, StartError> {
-        let sim = Sim::new(1);
         let (log, transport) = (MemoryLogStore::new(), Arc::new(FakeTransport::default()));
         let (disk, reads, fault) = (Gate::default(), Gate::default(), Faults::default());
         let (state_machine, snapshot_writes) = (Gate::default(), Gate::default());

@@ -1,0 +1,95 @@
+//! Measures the calls of the state machine, and warns of the first slow one of each kind. Without
+//! the warning, the only symptoms are latency and elections, which do not name their cause.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::Duration;
+
+use crate::common::id::LogId;
+use crate::driver::env::Env;
+use crate::driver::report::metrics::Timer;
+use crate::driver::shared::SharedNode;
+use crate::runtime::Runtime;
+
+pub(crate) struct CallTimes {
+    apply: Timer,
+    capture: Timer,
+    has_warned_of_apply: bool,
+    has_warned_of_capture: bool,
+}
+
+/// The duration of one call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CallTime {
+    pub(super) total: Duration,
+    /// The longest time for which the call has blocked a thread of the executor.
+    blocked: Duration,
+}
+
+impl CallTimes {
+    pub(crate) fn new(env: &Env) -> Self {
+        let (apply, capture) = (Timer::for_apply(env), Timer::for_capture(env));
+        Self { apply, capture, has_warned_of_apply: false, has_warned_of_capture: false }
+    }
+
+    /// Records a call that has applied these commands.
+    pub(super) fn applied(&mut self, time: CallTime, commands: &[LogId], shared: &SharedNode) {
+        self.apply.record(time.total);
+        if time.total < SLOW || self.has_warned_of_apply {
+            return;
+        }
+        // Thousands of fast commands also take long, for example after a restart.
+        let average = time.total / u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
+        let (duration, advice) = match time.blocked {
+            blocked if blocked >= SLOW => (blocked, BLOCKING_APPLY),
+            _ if average >= SLOW => (average, SLOW_APPLY),
+            _ => return,
+        };
+        self.has_warned_of_apply = true;
+        let first = commands.first().copied().unwrap_or_default();
+        let (ms, commands) = (duration.as_millis(), commands.len());
+        tracing::warn!(parent: &shared.span, %first, commands, "`apply` took {ms} ms{advice}");
+    }
+
+    /// Records a call that has captured the state.
+    pub(super) fn captured(&mut self, time: Duration, shared: &SharedNode) {
+        self.capture.record(time);
+        if time >= SLOW && !std::mem::replace(&mut self.has_warned_of_capture, true) {
+            tracing::warn!(
+                parent: &shared.span,
+                "capturing the state for a snapshot (`Clone`) took {} ms, while commands and \
+                 linearizable reads waited; a state that shares its data, such as a persistent \
+                 map, needs no pause; the metric raft_fsm_snapshot shows later captures",
+                time.as_millis()
+            );
+        }
+    }
+}
+
+/// Awaits a call of the state machine, and also returns how long it took.
+pub(super) async fn timed<T>(
+    runtime: &dyn Runtime,
+    mut call: Pin<&mut impl Future<Output = T>>,
+) -> (T, CallTime) {
+    let (mut began, mut time) = (None, CallTime::default());
+    let result = poll_fn(|cx| {
+        let polled = runtime.now();
+        let result = call.as_mut().poll(cx);
+        let now = runtime.now();
+        time.blocked = time.blocked.max(now.saturating_duration_since(polled));
+        time.total = now.saturating_duration_since(*began.get_or_insert(polled));
+        result
+    });
+    (result.await, time)
+}
+
+/// The duration from which on a call is reported. It is the default interval of heartbeats.
+const SLOW: Duration = Duration::from_millis(100);
+
+const BLOCKING_APPLY: &str = " and blocked a thread of the executor, which can delay heartbeats \
+    and cause elections; do slow work before proposing the command, use a `BlockingStateMachine`, \
+    or give the executor more threads (SMOL_THREADS on smol); the metric raft_fsm_applyBatch \
+    shows later calls";
+const SLOW_APPLY: &str = " for each command, while later commands and linearizable reads waited; \
+    do slow work before proposing the command, or split the command; the metric \
+    raft_fsm_applyBatch shows later calls";

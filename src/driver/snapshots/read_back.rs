@@ -1,0 +1,62 @@
+//! Decodes a snapshot that is written, but not yet committed.
+//!
+//! A snapshot that cannot be read back would be the only copy of the state after the log is
+//! compacted. The check precedes the commit, so that no restart can find such a snapshot.
+
+use std::io;
+use std::pin::pin;
+
+use futures::channel::mpsc;
+use futures::future::{Either, select};
+use futures::io::AsyncReadExt as _;
+use futures::{SinkExt as _, TryStreamExt as _};
+
+use super::checked_write::check;
+use crate::driver::messages::SaveError;
+use crate::driver::shared::SharedNode;
+use crate::runtime::ByteReader;
+use crate::state::machine::Decoder;
+use crate::storage::StorageError;
+
+/// Returns an error if `state` cannot be read, or if `decoder` does not accept it.
+pub(super) async fn check_written(
+    state: ByteReader,
+    decoder: &dyn Decoder,
+    shared: &SharedNode,
+) -> Result<(), SaveError> {
+    // The decoder never sees an error of the store, which it would report as a fault of the state.
+    // Such a fault stops all commands when the log is full, and that of one disk does not.
+    let (mut chunks, received) = mpsc::channel(0);
+    let checking = pin!(check(decoder, Box::pin(received.into_async_read())));
+    let checked = match select(pin!(copy(state, &mut chunks, shared)), checking).await {
+        Either::Left((copied, checking)) => {
+            copied.map_err(StorageError::io("checking a snapshot"))?;
+            checking.await
+        }
+        Either::Right((checked, _)) => checked,
+    };
+    checked.map_err(SaveError::State)
+}
+
+/// Sends the state in chunks until it ends, or until the decoder stops reading.
+async fn copy(
+    mut state: ByteReader,
+    to: &mut mpsc::Sender<io::Result<Vec<u8>>>,
+    shared: &SharedNode,
+) -> io::Result<()> {
+    // A shutdown does not wait for the check of a large state.
+    while shared.stop_reason().is_none() {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        shared.note_store_call(true);
+        let read = state.read(&mut chunk).await;
+        shared.note_store_call(false);
+        chunk.truncate(read?);
+        if chunk.is_empty() || to.send(Ok(chunk)).await.is_err() {
+            to.close_channel();
+            return Ok(());
+        }
+    }
+    Err(io::Error::other("the node is shutting down"))
+}
+
+const CHUNK_BYTES: usize = 64 << 10;
