@@ -66,6 +66,9 @@ pub struct Options {
     pub election_ticks: u64,
     /// The number of entries after which a snapshot is taken.
     pub snapshot_after: u64,
+    /// `true` if that number is only a minimum, and a snapshot also waits until the log is as
+    /// expensive. This is the library's default schedule, with every state counting as large.
+    pub snapshot_by_cost: bool,
     /// The age at which a snapshot is replaced, in milliseconds, or 0 for no limit.
     pub snapshot_after_ms: u64,
     /// The number of entries that stay in the log after a compaction.
@@ -202,6 +205,7 @@ impl Default for Options {
             tick_ms: 50,
             election_ticks: 10,
             snapshot_after: 100,
+            snapshot_by_cost: false,
             snapshot_after_ms: 0,
             trailing: 10,
             snapshot_ms: 0,
@@ -317,6 +321,7 @@ impl Options {
         let mut rng = stream(seed, Stream::Snapshots);
         options.snapshots_to_keep = rng.usize(1..=3);
         options.snapshot_after_ms = *rng.choice([0, 0, 0, 1_000, 10_000].iter()).unwrap_or(&0);
+        options.snapshot_by_cost = rng.u8(..3) == 0;
         let mut rng = stream(seed, Stream::Resources);
         options.draw_resources(&mut rng);
         if rng.u8(..6) == 0 {
@@ -590,6 +595,10 @@ impl Options {
                 limit.set_max(max);
             }
         }
+        if self.snapshot_by_cost {
+            limits.max_commands_after_snapshot.set_max(self.snapshot_after as usize);
+            limits.max_small_state_bytes.set_max(1);
+        }
         limits
     }
 
@@ -612,7 +621,9 @@ impl Options {
             config.tick * u32::try_from(self.election_ticks / 10).unwrap_or(1).max(1);
         config.election_timeout = self.election_timeout();
         config.request_timeout = 5 * self.election_timeout();
-        config.snapshot_after_entries = self.snapshot_after;
+        if !self.snapshot_by_cost || self.snapshot_after == 0 {
+            config.snapshot_after_entries = self.snapshot_after;
+        }
         config.snapshot_after_time = Duration::from_millis(self.snapshot_after_ms);
         config.trailing_entries = self.trailing;
         config.min_snapshot_interval = Duration::ZERO;

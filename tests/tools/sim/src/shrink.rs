@@ -157,7 +157,7 @@ impl Search {
     }
 
     fn simplify_options(&mut self) {
-        let simpler: [fn(&mut Options); 16] = [
+        let simpler: [fn(&mut Options); 17] = [
             |o| o.database = false,
             |o| o.lease_every = 0,
             |o| o.lease_reads = false,
@@ -169,6 +169,7 @@ impl Search {
             |o| o.http = false,
             |o| o.clients = 1,
             |o| o.keys = 1,
+            |o| o.snapshot_by_cost = false,
             |o| (o.snapshot_after, o.snapshot_after_ms) = (0, 0),
             |o| o.appends_in_flight = 256,
             |o| o.append_bytes = 1 << 20,

@@ -23,7 +23,11 @@ impl Sometimes {
     pub fn all() -> Vec<Self> {
         let limits = Limits::default();
         let limits = limits.all().into_iter().map(|(name, _)| {
-            let cause = if COMMON_LIMITS.contains(&name) { Load } else { Cause::Limits };
+            let cause = match name {
+                "max_commands_after_snapshot" | "max_small_state_bytes" => Snapshots,
+                _ if COMMON_LIMITS.contains(&name) => Load,
+                _ => Cause::Limits,
+            };
             one(name, cause)
         });
         SOMETIMES.into_iter().chain(limits).collect()

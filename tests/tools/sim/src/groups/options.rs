@@ -46,6 +46,7 @@ impl Options {
             tick_ms: pick(&[20, 50]),
             // With few snapshots, the common log has to copy the old entries of the groups.
             snapshot_after: pick(&[5, 20, 100, 10_000]),
+            snapshot_by_cost: stream(seed, Stream::Snapshots).u8(..3) == 0,
             trailing: pick(&[0, 1, 10]),
             segment_bytes: pick(&[4 << 10, 16 << 10]),
             append_bytes: pick(&[200, 1 << 20]),
