@@ -1,17 +1,19 @@
 //! The replicated map that `kv` and `three_nodes` serve.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki::LogId;
 use kontiki::typed::State;
 use serde::{Deserialize, Serialize};
 
+// Each program selects an ordered map. All of them have the same encoding.
+use super::Map;
+
 /// A map from bytes to bytes. Commands and snapshots contain them as base-16 text, because JSON
 /// cannot represent bytes compactly.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Store {
-    entries: BTreeMap<Hex, Stored>,
+    entries: Map<Hex, Stored>,
     /// The log index of the last command, even if it changed nothing.
     #[serde(default)]
     applied: u64,

@@ -69,6 +69,10 @@ use self::service::{MAX_COMMAND_BYTES, Service};
 use self::signals::Shutdown;
 use self::store::Store;
 
+/// The map of the store. Commands wait while the state is cloned for a snapshot. A persistent map
+/// shares its data with its clones, so that takes no time, however many keys it has.
+type Map<K, V> = imbl::OrdMap<K, V>;
+
 /// A replicated key-value server.
 #[derive(Parser)]
 #[command(group(ArgGroup::new("first").args(["bootstrap", "cluster", "join"])))]

@@ -35,6 +35,7 @@ mod options;
 #[cfg(not(feature = "encryption"))]
 mod recompile;
 
+use std::collections::BTreeMap as Map;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -16,6 +16,7 @@ mod released_groups;
 mod released_witness;
 mod table;
 
+use std::collections::BTreeMap as Map;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Everything that a log can contain has the same effect as on a server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeMap as Map};
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;

@@ -35,6 +35,7 @@ mod tools;
 mod upgrade;
 mod wall;
 
+use std::collections::BTreeMap as Map;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
