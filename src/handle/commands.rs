@@ -46,6 +46,7 @@ impl Raft {
     }
 
     /// Returns an error if no server could apply this command.
+    #[inline]
     pub(super) fn check_command(
         &self,
         kind: EntryKind,

@@ -4,6 +4,9 @@
 //! a session. The retries in `sessions.rs`, which allocate a future and several lists, take over
 //! after any other result, or when the caller drops the future.
 
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
 use bytes::Bytes;
 
 use super::Raft;
@@ -16,40 +19,41 @@ use crate::storage::EntryKind;
 
 type ProposeResult = Result<Applied, ProposeError>;
 
+/// A command in the session of its node. It is no `async fn`, whose future would be several times
+/// as large, also for callers without `exactly_once`.
+pub(super) struct ExactlyOnce<'a> {
+    raft: &'a Raft,
+    stage: Stage,
+}
+
+enum Stage {
+    Done,
+    FirstAttempt(Attempt),
+    Retries(Detached<ProposeResult>),
+}
+
+/// A command that the node has received.
+struct Attempt {
+    command: Bytes,
+    numbered: Numbered,
+    response: Receiver<ProposeResult>,
+}
+
 impl Raft {
     /// Applies a valid command once, in the session of this node.
-    pub(super) async fn propose_exactly_once(
-        &self,
-        own: &OwnSession,
-        command: Bytes,
-    ) -> ProposeResult {
+    pub(super) fn propose_exactly_once(&self, own: &OwnSession, command: Bytes) -> ExactlyOnce<'_> {
         let Some(numbered) = own.try_number(self.deadline()) else {
-            return self.with_retries(command, None).await;
+            return ExactlyOnce { raft: self, stage: Stage::Retries(self.retries(command, None)) };
         };
         let (entry, deadline) = (encode_command(numbered.id(), &command), numbered.deadline);
-        let response = match self.send_entry_until(EntryKind::Session, entry, false, Some(deadline))
-        {
-            Ok(response) => response,
-            Err(error) => return self.with_retries(command, Some((numbered, Err(error)))).await,
+        let stage = match self.send_entry_until(EntryKind::Session, entry, false, Some(deadline)) {
+            Ok(response) => Stage::FirstAttempt(Attempt { command, numbered, response }),
+            Err(error) => Stage::Retries(self.retries(command, Some((numbered, Err(error))))),
         };
-        let mut pending = Pending { raft: self, attempt: None };
-        let attempt = pending.attempt.insert(Attempt { command, numbered, response });
-        let result = self.response_to(attempt).await;
-        let Attempt { command, numbered, .. } = pending.attempt.take().expect("it was inserted");
-        if let Ok(Applied { log_id, response }) = &result
-            && let Outcome::Response(response) = Outcome::decode(response)
-        {
-            return Ok(Applied { log_id: *log_id, response });
-        }
-        self.with_retries(command, Some((numbered, result))).await
+        ExactlyOnce { raft: self, stage }
     }
 
-    async fn response_to(&self, attempt: &mut Attempt) -> ProposeResult {
-        // A runtime that shuts down drops the node's task, so the outcome is unknown.
-        self.advise((&mut attempt.response).await.unwrap_or(Err(ProposeError::Unknown)))
-    }
-
-    fn with_retries(
+    fn retries(
         &self,
         command: Bytes,
         first: Option<(Numbered, ProposeResult)>,
@@ -62,28 +66,48 @@ impl Raft {
     }
 }
 
-/// A command that the node has received.
-struct Attempt {
-    command: Bytes,
-    numbered: Numbered,
-    response: Receiver<ProposeResult>,
+impl Future for ExactlyOnce<'_> {
+    type Output = ProposeResult;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<ProposeResult> {
+        let response = match &mut self.stage {
+            Stage::Done => return Poll::Pending,
+            Stage::FirstAttempt(attempt) => ready!(Pin::new(&mut attempt.response).poll(cx)),
+            Stage::Retries(retries) => return Pin::new(retries).poll(cx),
+        };
+        // A runtime that shuts down drops the node's task, so the outcome is unknown.
+        let result = self.raft.advise(response.unwrap_or(Err(ProposeError::Unknown)));
+        let attempt = self.take_attempt().expect("it has just ended");
+        if let Ok(Applied { log_id, response }) = &result
+            && let Outcome::Response(response) = Outcome::decode(response)
+        {
+            return Poll::Ready(Ok(Applied { log_id: *log_id, response }));
+        }
+        let first = Some((attempt.numbered, result));
+        self.stage = Stage::Retries(self.raft.retries(attempt.command, first));
+        self.poll(cx)
+    }
 }
 
-/// Continues an attempt in the background if its caller is dropped. The number of a command that
-/// fails would otherwise stay unapplied, which ends the session.
-struct Pending<'a> {
-    raft: &'a Raft,
-    attempt: Option<Attempt>,
+impl ExactlyOnce<'_> {
+    fn take_attempt(&mut self) -> Option<Attempt> {
+        match std::mem::replace(&mut self.stage, Stage::Done) {
+            Stage::FirstAttempt(attempt) => Some(attempt),
+            Stage::Done | Stage::Retries(_) => None,
+        }
+    }
 }
 
-impl Drop for Pending<'_> {
+/// Continues in the background, as the retries do. The number of a command that fails would
+/// otherwise stay unapplied, which ends the session.
+impl Drop for ExactlyOnce<'_> {
     fn drop(&mut self) {
-        let Some(mut attempt) = self.attempt.take() else { return };
+        let Some(Attempt { command, numbered, response }) = self.take_attempt() else { return };
         let raft = self.raft.clone();
         self.raft.runtime().spawn(Box::pin(async move {
-            let result = raft.response_to(&mut attempt).await;
+            let result = response.await.unwrap_or(Err(ProposeError::Unknown));
             // Nobody waits for the result.
-            let _ = raft.with_retries(attempt.command, Some((attempt.numbered, result))).await;
+            let _ = raft.retries(command, Some((numbered, result))).await;
         }));
     }
 }

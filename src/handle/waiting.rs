@@ -108,15 +108,20 @@ impl Raft {
 
     /// Adds advice to an error if this server has known no leader for long, or is not part of a
     /// cluster.
-    pub(super) fn advise<T, E: MayLackLeader>(&self, mut result: Result<T, E>) -> Result<T, E> {
-        if let Err(error) = &mut result
-            && let Some(error) = error.no_leader()
+    #[inline]
+    pub(super) fn advise<T, E: MayLackLeader>(&self, result: Result<T, E>) -> Result<T, E> {
+        result.map_err(|error| self.with_advice(error))
+    }
+
+    #[cold]
+    fn with_advice<E: MayLackLeader>(&self, mut error: E) -> E {
+        if let Some(error) = error.no_leader()
             && let Status { cluster, no_leader_since: Some(since), join_error, .. } = self.status()
         {
             error.is_uninitialized = cluster.is_nil() && join_error.is_none();
             error.is_lasting = !cluster.is_nil() && self.runtime().now() >= since + LASTING_AFTER;
         }
-        result
+        error
     }
 
     /// Returns the result of `work`, or `None` if it does not end before `deadline`.

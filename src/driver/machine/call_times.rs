@@ -76,8 +76,11 @@ pub(super) async fn timed<T>(
         let polled = runtime.now();
         let result = call.as_mut().poll(cx);
         let now = runtime.now();
-        time.blocked = time.blocked.max(now.saturating_duration_since(polled));
-        time.total = now.saturating_duration_since(*began.get_or_insert(polled));
+        let blocked = now.saturating_duration_since(polled);
+        time.blocked = time.blocked.max(blocked);
+        // Most calls end in their first poll.
+        time.total = began.map_or(blocked, |began| now.saturating_duration_since(began));
+        began.get_or_insert(polled);
         result
     });
     (result.await, time)

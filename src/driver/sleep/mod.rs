@@ -54,7 +54,10 @@ impl Driver {
 
     /// Records that the node is in use, and wakes it.
     pub(super) fn note_use(&mut self) {
-        self.wake_up();
+        // Each command passes here.
+        if self.sleep.is_active() {
+            self.wake_up();
+        }
         self.sleep.used();
     }
 

@@ -40,6 +40,9 @@ pub(crate) struct SnapshotSchedule {
     not_before: Instant,
     /// Differs between servers, so that they do not write their snapshots at the same moment.
     seed: u64,
+    /// The snapshot and the minimum interval for which the jitter was drawn, and the jitter. Each
+    /// turn needs it.
+    jitter: ((u64, Duration), Duration),
     /// The position of the state with which the node started. If it is in the middle of an entry,
     /// this entry must be applied completely before a snapshot is taken.
     first: u64,
@@ -64,6 +67,7 @@ impl SnapshotSchedule {
             taken_at: now,
             not_before: now,
             seed,
+            jitter: Default::default(),
             first,
             replace_at: None,
             unreadable: 0,
@@ -92,7 +96,8 @@ impl SnapshotSchedule {
             || self.is_threshold_reached(behind, core, config);
         if !due {
             // All servers reach the threshold together, so the jitter starts at that time.
-            self.not_before = self.not_before.max(now + self.jitter(core, config));
+            let jitter = self.jitter(core, config);
+            self.not_before = self.not_before.max(now + jitter);
         }
         let is_postponed =
             matches!(need, SnapshotNeed::Postponed(max) if core.bytes_since_snapshot() < max);
@@ -232,7 +237,9 @@ impl SnapshotSchedule {
             || match config.snapshot_after_bytes {
                 0 => false,
                 DEFAULT_SNAPSHOT_BYTES => {
-                    core.bytes_since_snapshot() >= DEFAULT_SNAPSHOT_BYTES
+                    // Each turn passes here, and the size of the whole log needs no search.
+                    core.log_bytes() >= DEFAULT_SNAPSHOT_BYTES
+                        && core.bytes_since_snapshot() >= DEFAULT_SNAPSHOT_BYTES
                         && !self.is_log_cheap(core, config)
                 }
                 bytes => core.bytes_since_snapshot() >= bytes,
@@ -243,10 +250,14 @@ impl SnapshotSchedule {
         (self.capturing, self.exporting, self.permit) = (false, false, None);
     }
 
-    fn jitter(&self, core: &Core, config: &Config) -> Duration {
+    fn jitter(&mut self, core: &Core, config: &Config) -> Duration {
         let taken = core.snapshot().map_or(0, |meta| meta.log_id.index);
-        let jitter = fastrand::Rng::with_seed(self.seed ^ taken).f64();
-        config.min_snapshot_interval.mul_f64(jitter)
+        let interval = config.min_snapshot_interval;
+        if self.jitter.0 != (taken, interval) {
+            let part = fastrand::Rng::with_seed(self.seed ^ taken).f64();
+            self.jitter = ((taken, interval), interval.mul_f64(part));
+        }
+        self.jitter.1
     }
 }
 
