@@ -56,10 +56,12 @@ impl Run {
         let is_calm = |run: &Self| {
             run.has_idle_operators() && run.cluster.agrees() && run.cluster.agreed_groups().is_ok()
         };
-        let (id, timeout) = (cluster.id(n), cluster.options.election_timeout());
+        let timeout = cluster.options.election_timeout();
         if cluster.options.groups == 0 || !self.until(20 * timeout, is_calm) {
             return;
         }
+        // A host that was being replaced has chosen its id only now.
+        let id = cluster.id(n);
         let (servers, mut rng) = (cluster.running_members(), stream(self.now_ms(), Stream::Hosts));
         let groups = cluster.current_groups();
         if !servers.contains(&n) || !self.can_lose(&[n]) || !cluster.kill(n) {

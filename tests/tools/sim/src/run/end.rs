@@ -135,7 +135,12 @@ impl Run {
     /// Waits until all servers agree. On slow links a follower may need a long time, but it must
     /// make progress.
     pub(crate) fn reaches_agreement(&mut self) -> bool {
-        self.until_progress_ends(100 * self.cluster.options.election_timeout(), Self::agrees)
+        let options = &self.cluster.options;
+        // A new server shows no progress while it connects, and while its snapshot is written and
+        // waits for another connection.
+        let joining = Duration::from_millis(4 * options.lookup_ms + 2 * options.snapshot_ms);
+        self.until_progress_ends(100 * options.election_timeout(), Self::agrees)
+            || self.until(joining, Self::agrees)
     }
 
     /// Waits for a condition, up to ten times as long if the servers store or apply entries.
@@ -224,6 +229,8 @@ impl Run {
             cluster.set_full(n, false);
             cluster.set_free_bytes(n, None);
             cluster.set_disk_stalled(n, false);
+            // A server that is still joining has not met this fault yet.
+            cluster.disk_failures(n).is_state_full.store(false, Ordering::Relaxed);
         }
         self.correct_application();
         let schedule = std::mem::take(&mut self.schedule);
@@ -309,6 +316,8 @@ impl Run {
             let pause = options.max_message_delay().max(10 * timeout).max(IDLE_TIMEOUT);
             self.until(pause + comparison, |_| false);
         }
+        // A command that was still pending may have got a lease.
+        self.end_leases(&[Arc::clone(&self.cluster)]);
         if let Some(sessions) = self.cluster.options.sessions {
             // The log time advances until the last session has expired.
             self.until(2 * Duration::from_millis(sessions.timeout_ms), |_| false);

@@ -133,6 +133,9 @@ impl Run {
         let (servers, time) =
             (cluster.running_members(), (CHECK + 2) * cluster.options.election_timeout());
         let operations = cluster.objects().operations_of(&servers);
+        // A restarted server reads the object in each election timeout until it is connected.
+        let has_leader = |&n: &u64| cluster.raft(n).is_some_and(|it| it.status().leader.is_some());
+        let all_have_leader = servers.iter().all(has_leader);
         self.until(time, |_| false);
         let after = cluster.objects().record();
         let count = cluster.objects().operations_of(&servers);
@@ -144,7 +147,7 @@ impl Run {
         // leader also looks for the object of a removed witness.
         let max =
             5 + (servers.len() as u64 + 1) * (1 + time.as_secs() / READ_INTERVAL.as_secs()) + 2;
-        if count > operations + max {
+        if all_have_leader && count > operations + max {
             self.violated(Invariant::Quiet, &format!("{} operations", count - operations));
         }
         if after.map(|record| record.end) <= before.map(|record| record.end) {
