@@ -184,7 +184,10 @@ const PERFORMANCE: &[Command] = &[
     (
         "bench",
         "Compares throughput and latency with other libraries, or draws the charts.",
-        Options("[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts", steps::bench),
+        Options(
+            "[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts | large-state",
+            steps::bench,
+        ),
     ),
     (
         "instructions",

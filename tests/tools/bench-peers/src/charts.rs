@@ -1,6 +1,6 @@
 //! Draws the charts of `docs/performance.md` and of the README.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plotters::prelude::*;
@@ -88,9 +88,11 @@ fn lines(
 }
 
 fn chart(name: &str, title: &str, x_label: &str, lines: &[Line]) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/charts");
-    let path = directory.join(format!("{name}.svg"));
-    draw_chart(&path, title, x_label, lines).expect("the chart can be written");
+    draw_chart(&chart_path(name), title, x_label, lines).expect("the chart can be written");
+}
+
+pub(crate) fn chart_path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../../docs/charts/{name}.svg"))
 }
 
 fn draw_chart(
@@ -141,4 +143,5 @@ const RUNS: usize = 3;
 const CLIENTS: [usize; 5] = [1, 16, 64, 256, 1_024];
 const SIZES: [usize; 4] = [256, 4 << 10, 16 << 10, 64 << 10];
 /// Distinguishable with all common kinds of color blindness.
-const COLORS: [RGBColor; 3] = [RGBColor(0, 114, 178), RGBColor(213, 94, 0), RGBColor(0, 158, 115)];
+pub(crate) const COLORS: [RGBColor; 3] =
+    [RGBColor(0, 114, 178), RGBColor(213, 94, 0), RGBColor(0, 158, 115)];

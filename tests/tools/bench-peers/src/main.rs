@@ -23,6 +23,7 @@ mod groups;
 mod idle_memory;
 mod in_memory;
 mod key_values;
+mod large_state;
 mod links;
 mod load;
 #[path = "../../memory_cluster.rs"]
@@ -63,7 +64,7 @@ impl Options {
         };
         let mut options = Self {
             rounds: 7,
-            time: Duration::from_millis(500),
+            time: Duration::from_secs(2),
             row: value_of("--row").unwrap_or_default(),
             tmpfs: value_of("--tmpfs").map_or_else(|| "/dev/shm".into(), PathBuf::from),
         };
@@ -92,6 +93,9 @@ fn main() {
     match words.first().map(String::as_str) {
         Some(groups::server::ARGUMENT) => return groups::server::run(&words[1..]),
         Some(idle_memory::ARGUMENT) => return idle_memory::run(),
+        Some(large_state::ARGUMENT) => {
+            return large_state::main(&words[1..]).expect("the benchmark completes");
+        }
         Some(network::ARGUMENT) => return network::serve(&words[1..]),
         Some("charts") => return charts::draw(),
         _ => {}

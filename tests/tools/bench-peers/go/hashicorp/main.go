@@ -19,16 +19,20 @@ import (
 
 func main() {
 	flag.Parse()
+	if *keys > 0 {
+		measureLargeState(flag.Arg(0))
+		return
+	}
 	directory, err := os.MkdirTemp("", "bench-hashicorp")
 	load.Check(err)
 	defer os.RemoveAll(directory)
-	leader, shutDown := startCluster(directory)
+	leader, shutDown := startCluster(directory, func() raft.FSM { return stateless{} })
 	defer shutDown()
 	load.Measure(func(_ int, command []byte) error { return leader.Apply(command, 0).Error() })
 }
 
 // startCluster returns the leader, and a function that stops all servers.
-func startCluster(directory string) (*raft.Raft, func()) {
+func startCluster(directory string, newState func() raft.FSM) (*raft.Raft, func()) {
 	var members raft.Configuration
 	var servers []*raft.Raft
 	var transports []*raft.NetworkTransport
@@ -58,7 +62,7 @@ func startCluster(directory string) (*raft.Raft, func()) {
 		config.MaxAppendEntries = 1024
 		config.BatchApplyCh = true
 		load.Check(raft.BootstrapCluster(config, cache, store, snapshots, transport, members))
-		server, err := raft.NewRaft(config, stateless{}, cache, store, snapshots, transport)
+		server, err := raft.NewRaft(config, newState(), cache, store, snapshots, transport)
 		load.Check(err)
 		servers = append(servers, server)
 	}

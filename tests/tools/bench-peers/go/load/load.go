@@ -18,7 +18,8 @@ import (
 )
 
 var (
-	clients  = flag.Int("clients", 64, "the number of clients")
+	// Clients is the number of clients in a closed loop.
+	Clients  = flag.Int("clients", 64, "the number of clients")
 	size     = flag.Int("bytes", 256, "the size of a command")
 	duration = flag.Duration("time", time.Second, "the duration of the measurement")
 )
@@ -57,8 +58,8 @@ func run(propose Propose, duration time.Duration) []time.Duration {
 	var stop atomic.Bool
 	var group sync.WaitGroup
 	command := make([]byte, *size)
-	latencies := make([][]time.Duration, *clients)
-	for client := range *clients {
+	latencies := make([][]time.Duration, *Clients)
+	for client := range *Clients {
 		group.Add(1)
 		go func() {
 			defer group.Done()
