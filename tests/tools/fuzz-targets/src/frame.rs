@@ -23,10 +23,10 @@ fn run(bytes: &[u8]) {
     let steps: Vec<u8> = input.bytes(16).to_vec();
     let stream = stream(input);
     let expected = read_again(&stream, max_bytes);
-    let mut reader = Splitter { rest: &stream, steps: &steps, step: 0, ready: false };
     // Twice the length: one payload, and its copy in the frames that are encoded again below.
     let allowed = 2 * max_bytes as usize + 8 * stream.len() + 4_096;
-    let read = meter::within(allowed, || {
+    let read = meter::repeat_within(allowed, || {
+        let mut reader = Splitter { rest: &stream, steps: &steps, step: 0, ready: false };
         let mut frames = Vec::new();
         loop {
             match block_on(read_frame(&mut reader, max_bytes)) {

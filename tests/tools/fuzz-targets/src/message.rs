@@ -28,7 +28,7 @@ fn run(bytes: &[u8]) {
         _ => (false, Bytes::copy_from_slice(rest)),
     };
     let allowed = 32 * bytes.len() + 4_096;
-    let encoded_again = meter::within(allowed, || match kind % 12 {
+    let encoded_again = meter::repeat_within(allowed, || match kind % 12 {
         0 | 1 | 6 | 7 => message(&bytes),
         2 | 8 => fuzzing::decode_membership(bytes.clone())
             .ok()
