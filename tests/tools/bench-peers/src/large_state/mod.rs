@@ -1,6 +1,7 @@
 //! The README's program with a state of real size, beside hashicorp/raft. `docs/performance.md`
 //! explains the workloads.
 
+use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -92,13 +93,33 @@ fn measure(case: Case, rate: u32) -> Result<Measured, BoxError> {
         command.args([ARGUMENT, RUN, &case.to_string(), &rate.to_string()]);
         command
     };
+    let before = cpu_ticks();
     let output = command.arg(directory.path()).stderr(Stdio::inherit()).output()?;
     if !output.status.success() {
         return Err(format!("`{case}` has failed").into());
     }
     // A restart has no latencies.
     let latencies = fs::read(directory.path().join("latencies")).unwrap_or_default();
-    Ok(Measured::new(&String::from_utf8(output.stdout)?, &latencies, rate))
+    let mut values = String::from_utf8(output.stdout)?;
+    if let Some((before, after)) = before.zip(cpu_ticks()) {
+        let percent = 100.0 * (after.stolen - before.stolen) / (after.all - before.all);
+        writeln!(values, "steal_percent {percent}")?;
+    }
+    Ok(Measured::new(&values, &latencies, rate))
+}
+
+struct CpuTicks {
+    all: f64,
+    /// The time in which the hypervisor ran other virtual machines. It shows that a run was
+    /// disturbed although this machine was idle.
+    stolen: f64,
+}
+
+/// Returns the time of all cores since the machine has started, or `None` except on Linux.
+fn cpu_ticks() -> Option<CpuTicks> {
+    let text = fs::read_to_string("/proc/stat").ok()?;
+    let ticks: Vec<f64> = text.split_whitespace().skip(1).take(8).flat_map(str::parse).collect();
+    Some(CpuTicks { all: ticks.iter().sum(), stolen: *ticks.get(7)? })
 }
 
 pub(crate) const ARGUMENT: &str = "large-state";

@@ -7,7 +7,7 @@ use super::results::Measured;
 
 pub(super) fn print(directory: &Path) {
     let latencies = ["p50", "p99", "p999", "max", "throughput", "cpu_us"];
-    let others = ["seconds", "snapshots", "elections", "peak_kib"];
+    let others = ["seconds", "snapshots", "elections", "peak_kib", "steal_percent"];
     print_table(directory, &[&latencies[..], &others].concat());
     print_table(directory, &["load_seconds", "restart_seconds", "join_seconds", "log_commands"]);
     println!("| ratio | lowest to highest | goal |\n|---|---|---|");
