@@ -140,8 +140,8 @@ impl FileLogStore {
     /// Lets the log use the space of unfinished snapshots if the disk is full. These snapshots then
     /// fail, and the node takes others later. Call this if the snapshots are on the same disk.
     ///
-    /// After writes of 512 KiB or more, the log then also keeps up to 16 compacted segments, which
-    /// are faster than new ones. It removes the rest of them when the next snapshot begins.
+    /// The log then also keeps up to 16 compacted segments, because reusing a file is faster than
+    /// replacing it. It removes those that are still unused when the next snapshot begins.
     #[must_use]
     pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
         self.writer.snapshots().add(snapshots);

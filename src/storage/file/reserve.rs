@@ -1,7 +1,8 @@
 //! Keeps the segments that one snapshot frees, until the log needs them or the next one begins.
 //!
-//! The log does not fill new segments with zeros while its batches are large. Each sync of such a
-//! segment also writes the location of new data, which a used one has already.
+//! The log will need about as many segments again before the next snapshot. Deleting them, and
+//! filling new ones with zeros, would delay commands twice. While batches are large, new segments
+//! get no zeros, but then each fsync also writes the location of new data.
 
 use std::sync::{Arc, Mutex};
 

@@ -57,7 +57,8 @@ pub(super) async fn discard(files: &dyn Files, spare: SpareSegment) {
     let _ = files.run(vec![FileOp::Remove { name: spare.name }]).await;
 }
 
-/// Fills a spare file of `len` bytes with up to `max_bytes` of zeros, and syncs it when it is full.
+/// Fills a spare file of `len` bytes with up to `max_bytes` of zeros. Fsyncs it after each
+/// [`FSYNC_STEP_BYTES`], and when it is full.
 ///
 /// Without `zeros`, nothing is written. Each later sync then also has to write the location of new
 /// data, which matters only for small batches.
@@ -72,6 +73,7 @@ pub(super) async fn fill(
         return Ok(());
     }
     let end = len.min(spare.filled.saturating_add(max_bytes));
+    let completes_step = zeros && end / FSYNC_STEP_BYTES > spare.filled / FSYNC_STEP_BYTES;
     let mut ops = Vec::new();
     if !zeros {
         spare.filled = end;
@@ -83,7 +85,7 @@ pub(super) async fn fill(
         ops.push(FileOp::Write { file: spare.file, at: spare.filled, parts });
         spare.filled += bytes;
     }
-    if spare.filled >= len {
+    if completes_step || spare.filled >= len {
         ops.push(FileOp::SyncData { file: spare.file });
     }
     files.run(ops).await.map_err(StorageError::io("filling a segment"))
@@ -191,4 +193,6 @@ pub(super) fn read_header(segment: &Bytes, number: u64, format: Format) -> Heade
 
 pub(crate) const HEADER_LEN: usize = 40;
 const MAGIC: &[u8; 8] = b"kontiki\0";
+/// Commands wait for each fsync of a spare file, and one for a whole segment can take over 100 ms.
+const FSYNC_STEP_BYTES: u64 = 512 << 10;
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];

@@ -187,7 +187,7 @@ impl SegmentWriter {
     }
 
     /// Removes segments that nothing needs any more, after those that earlier calls have left. One
-    /// of them becomes the next spare segment, and after large batches others join the [`Reserve`].
+    /// of them becomes the next spare segment, and others may join the [`Reserve`].
     ///
     /// A file that cannot be removed endangers no data. It stays for the next call, and so do all
     /// later ones, because recovery would report a gap between the segments as damage.
@@ -271,7 +271,8 @@ impl SegmentWriter {
             }
             self.files.close(file);
         }
-        if let Some(reserve) = self.reserved.as_ref().filter(|_| self.has_large_batches)
+        let is_worth_keeping = self.has_large_batches || unused.len >= MIN_REUSED_BYTES;
+        if let Some(reserve) = self.reserved.as_ref().filter(|_| is_worth_keeping)
             && unused.len == self.segment_bytes
             && !self.is_full
             && reserve.keep(&name).await
@@ -393,5 +394,8 @@ const FILL_BYTES_PER_WRITE: u64 = 256 << 10;
 /// would otherwise write twice the bytes of the log. With 64 clients and commands of 64 KiB, this
 /// raises the rate by 20 %, and the 99th percentile of the latency falls from 100 ms to 32 ms.
 const MIN_UNFILLED_BYTES: u64 = 512 << 10;
+/// Segments of this length are reused whatever the size of the batches. Commands wait while a file
+/// is deleted, which can take 40 ms for 64 MiB, and the snapshot of a large state frees many.
+const MIN_REUSED_BYTES: u64 = 1 << 20;
 /// The number of bytes by which the current segment grows if no other one can be created.
 const EXTEND_BYTES: u64 = 1 << 20;

@@ -11,6 +11,7 @@ use super::{SMALL, base, contents, entries, entry, in_sim, open};
 use crate::common::id::LogId;
 use crate::runtime::sim::{Sim, SimProcess};
 use crate::runtime::{Files as _, OsFiles};
+use crate::storage::file::segment;
 use crate::storage::{
     Entry, FileLogStore, FileSnapshotStore, FileStoreConfig, LogStore as _, SnapshotMeta,
     SnapshotStore as _, StorageError, WriteBatch,
@@ -95,9 +96,51 @@ fn large_batches_reuse_freed_segments() {
         assert_eq!(count_files(&log, "spare").await, 0);
         write(&mut log, 12..100).await.unwrap();
         log.write(WriteBatch { compact_to: base(1, 99), ..entries(vec![]) }).await.unwrap();
-        assert_eq!(count_files(&log, "spare-log").await, 0, "small batches need no reserve");
+        assert_eq!(count_files(&log, "spare-log").await, 0, "short segments are quick to delete");
         free_segments(&mut log, 100..130).await;
         assert_eq!(count_files(&log, "spare-log").await, 16, "the reserve has a limit");
+    });
+}
+
+/// Commands would wait for the deletion of all segments, whose number grows with the state.
+#[test]
+fn small_batches_reuse_long_segments() {
+    let sim = Sim::new(1);
+    let process = sim.process(1);
+    let (config, small) = (FileStoreConfig { segment_bytes: 1 << 20 }, |at| entry(1, at, 50_000));
+    in_sim(&sim, async move {
+        let snapshots = FileSnapshotStore::open(process.files("snapshots")).await.unwrap();
+        let log = FileLogStore::open(process.files("log"), config).await.unwrap();
+        let mut log = log.with_snapshots(&snapshots);
+        for index in 1..=100 {
+            log.write(entries(vec![small(index)])).await.unwrap();
+        }
+        let before = count_files(&log, "").await;
+        log.write(WriteBatch { compact_to: base(1, 100), ..entries(vec![]) }).await.unwrap();
+        assert_eq!((count_files(&log, "").await, count_files(&log, "log").await), (before, 1));
+        for index in 101..=150 {
+            log.write(entries(vec![small(index)])).await.unwrap();
+        }
+        assert_eq!(count_files(&log, "").await, before);
+        drop(log);
+        let mut log = FileLogStore::open(process.files("log"), config).await.unwrap();
+        assert!(contents(&mut log).await.1.into_iter().eq((101..=150).map(small)));
+    });
+}
+
+/// Commands would wait for the fsync of a whole segment.
+#[test]
+fn next_segment_is_fsynced_in_steps() {
+    let sim = Sim::new(1);
+    let files = sim.process(1).files("log");
+    in_sim(&sim, async move {
+        files.lock().await.unwrap();
+        let (len, part) = (4 << 20, 300 << 10);
+        let mut spare = segment::new_spare(&*files, 1, len).await.unwrap();
+        files.fail_next_sync();
+        segment::fill(&*files, &mut spare, len, part, true).await.unwrap();
+        let filled = segment::fill(&*files, &mut spare, len, part, true).await;
+        filled.expect_err("nothing is fsynced before the segment is full");
     });
 }
 
