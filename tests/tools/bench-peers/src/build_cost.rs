@@ -6,6 +6,7 @@ use std::process::Command;
 
 use crate::goals::{Goal, Limit};
 use crate::process::children_seconds;
+use crate::rows::Spread;
 
 /// Builds the library with tokio, TCP and files, and openraft with its default features. Returns
 /// nothing if that fails, for example without a network.
@@ -25,7 +26,7 @@ pub(crate) fn measure() -> Vec<Goal> {
     };
     let goal = |name: &str, measured| Goal {
         name: name.to_owned(),
-        values: [Vec::new(), vec![(measured, Limit::AtMost(1.0))]],
+        values: [Vec::new(), vec![(Spread::of([measured]), Limit::AtMost(1.0))]],
     };
     vec![
         goal(

@@ -67,7 +67,7 @@ struct Point {
 }
 
 fn load(clients: usize, bytes: usize) -> Load {
-    Load { clients, bytes, time: Duration::from_millis(400) }
+    Load { clients, bytes, time: Duration::from_secs(2) }
 }
 
 fn measured(run: impl Fn() -> Option<Run>) -> Point {

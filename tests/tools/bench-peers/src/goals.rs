@@ -1,7 +1,7 @@
 //! The performance goals, and whether the measurements meet them.
 
 use self::Limit::{AtLeast, AtMost, NoGoal};
-use crate::rows::{Quantity, Rows, number};
+use crate::rows::{Quantity, Rows, Spread};
 use crate::{durable, groups, in_memory, network, released};
 
 /// A row of the table of goals.
@@ -9,7 +9,7 @@ pub(crate) struct Goal {
     pub(crate) name: String,
     /// The measured values with their limits, on smol and on tokio. There are several values if the
     /// row is about several numbers of clients.
-    pub(crate) values: [Vec<(f64, Limit)>; 2],
+    pub(crate) values: [Vec<(Spread, Limit)>; 2],
 }
 
 /// The goal for a value, unless the value is only information.
@@ -54,7 +54,7 @@ fn connections(rows: &Rows) -> Goal {
 }
 
 fn reads(rows: &Rows) -> Goal {
-    let millions = |system| rows.median(system, 64, durable::COMMAND_BYTES, |run| run.rate) / 1e6;
+    let millions = |system| rows.spread(system, 64, durable::COMMAND_BYTES, |run| run.rate / 1e6);
     Goal {
         name: "linearizable reads, 64 clients: million reads/s".to_owned(),
         values: durable::READS.map(|system| vec![(millions(system), AtLeast(1.0))]),
@@ -74,12 +74,12 @@ impl Comparison {
 
 impl Goal {
     pub(crate) fn on_smol(name: &str, measured: f64, limit: Limit) -> Self {
-        Self { name: name.to_owned(), values: [vec![(measured, limit)], Vec::new()] }
+        Self { name: name.to_owned(), values: [vec![(Spread::of([measured]), limit)], Vec::new()] }
     }
 
     /// Formats the row, unless nothing was measured.
     fn line(&self) -> Option<String> {
-        if self.values.iter().flatten().all(|(measured, _)| measured.is_nan()) {
+        if self.values.iter().flatten().all(|(measured, _)| measured.median.is_nan()) {
             return None;
         }
         let [smol, tokio] = &self.values;
@@ -93,7 +93,7 @@ impl Goal {
 }
 
 /// Formats the limits of some values, for example `≥ 10 / 10 / 8`. Equal limits appear once.
-fn limits(values: &[(f64, Limit)]) -> String {
+fn limits(values: &[(Spread, Limit)]) -> String {
     let (mut relation, mut numbers) = ("", Vec::new());
     for (_, limit) in values {
         let (sign, number) = match limit {
@@ -110,11 +110,11 @@ fn limits(values: &[(f64, Limit)]) -> String {
     relation.to_owned() + &numbers.join(" / ")
 }
 
-fn cell(values: &[(f64, Limit)]) -> String {
-    let numbers: Vec<String> = values.iter().map(|(measured, _)| number(*measured, 2)).collect();
+fn cell(values: &[(Spread, Limit)]) -> String {
+    let numbers: Vec<String> = values.iter().map(|(measured, _)| measured.format()).collect();
     let is_missed = values.iter().any(|(measured, limit)| match limit {
-        AtLeast(limit) => measured < limit,
-        AtMost(limit) => measured > limit,
+        AtLeast(limit) => measured.median < *limit,
+        AtMost(limit) => measured.median > *limit,
         NoGoal => false,
     });
     numbers.join(" / ") + if is_missed { ", **miss**" } else { "" }

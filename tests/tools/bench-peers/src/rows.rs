@@ -6,6 +6,30 @@ use crate::load::{Load, Run};
 /// A measured quantity, such as the rate.
 pub(crate) type Quantity = fn(&Run) -> f64;
 
+/// The median and the range of a value over all rounds. All are NaN if it was not measured.
+#[derive(Clone, Copy)]
+pub(crate) struct Spread {
+    pub(crate) median: f64,
+    lowest: f64,
+    highest: f64,
+}
+
+impl Spread {
+    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Self {
+        let values: Vec<f64> = values.into_iter().collect();
+        let lowest = values.iter().copied().fold(f64::NAN, f64::min);
+        let highest = values.iter().copied().fold(f64::NAN, f64::max);
+        Self { median: median(values), lowest, highest }
+    }
+
+    /// Formats the value as `2.14 (1.90–2.31)`, or without the range if there is none.
+    pub(crate) fn format(self) -> String {
+        let [median, lowest, highest] =
+            [self.median, self.lowest, self.highest].map(|value| number(value, 2));
+        if lowest == highest { median } else { format!("{median} ({lowest}–{highest})") }
+    }
+}
+
 /// All measurements of one system under one load, with one run per round.
 struct Row {
     system: &'static str,
@@ -37,29 +61,28 @@ impl Rows {
         }
     }
 
-    /// Returns the median of a quantity, or NaN if the system was not measured.
-    pub(crate) fn median(
+    /// Returns a quantity of a system.
+    pub(crate) fn spread(
         &self,
         system: &str,
         clients: usize,
         bytes: usize,
         quantity: Quantity,
-    ) -> f64 {
-        median(self.runs(system, clients, bytes).map(quantity).collect())
+    ) -> Spread {
+        Spread::of(self.runs(system, clients, bytes).map(quantity))
     }
 
-    /// Returns the median of the ratios of two systems in the same rounds, or NaN if one of them
-    /// was not measured.
+    /// Returns the ratio of two systems in the same rounds.
     pub(crate) fn ratio(
         &self,
         [system, other]: [&str; 2],
         clients: usize,
         bytes: usize,
         quantity: Quantity,
-    ) -> f64 {
+    ) -> Spread {
         let others = self.runs(other, clients, bytes);
         let pairs = self.runs(system, clients, bytes).zip(others);
-        median(pairs.map(|(run, other)| quantity(run) / quantity(other)).collect())
+        Spread::of(pairs.map(|(run, other)| quantity(run) / quantity(other)))
     }
 
     fn runs(&self, system: &str, clients: usize, bytes: usize) -> impl Iterator<Item = &Run> {
@@ -74,9 +97,8 @@ impl Rows {
         for Row { system, load, runs } in &self.0 {
             let of = |quantity: Quantity| median(runs.iter().map(quantity).collect());
             let range = |quantity: Quantity, digits| {
-                let min = runs.iter().map(quantity).fold(f64::INFINITY, f64::min);
-                let max = runs.iter().map(quantity).fold(0.0, f64::max);
-                format!("{}–{}", number(min, digits), number(max, digits))
+                let Spread { lowest, highest, .. } = Spread::of(runs.iter().map(quantity));
+                format!("{}–{}", number(lowest, digits), number(highest, digits))
             };
             let cells = [
                 (*system).to_owned(),

@@ -23,25 +23,34 @@ pub(crate) fn run(peer: &str) -> BoxResult<()> {
             let alone = alone(&root.path().join("alone.db"), group)?;
             if servers == 3 {
                 let rate = hiqlite(peer, &root.path().join("hiqlite"))?;
-                peers.push((replicated.rate / rate, rate));
+                peers.push([replicated.rate / rate, rate]);
             }
             let (rate, cost) = (replicated.rate / alone.rate, replicated.micros / alone.micros);
             rounds.push([replicated.rate, alone.rate, rate, group as f64, replicated.micros, cost]);
         }
-        let [replicated, alone, ratio, group, micros, cost] = std::array::from_fn(|column| {
-            rounds.sort_by(|one, two| one[column].total_cmp(&two[column]));
-            rounds[ROUNDS / 2][column]
-        });
+        let [replicated, alone, ratio, group, micros, cost] =
+            summarize(&rounds, [0, 0, 2, 0, 1, 1]);
         println!(
-            "{servers} servers: {replicated:.0} inserts/s; SQLite alone, {group} in each commit: \
-             {alone:.0}; ratio {ratio:.2}; processor time {micros:.1} µs, ratio {cost:.1}"
+            "{servers} servers: {replicated} inserts/s; SQLite alone, {group} in each commit: \
+             {alone}; ratio {ratio}; CPU time {micros} µs, ratio {cost}"
         );
-        peers.sort_by(|one, two| one.0.total_cmp(&two.0));
-        if let Some((ratio, rate)) = peers.get(ROUNDS / 2) {
-            println!("hiqlite: {rate:.0} inserts/s; ratio {ratio:.2}");
+        if !peers.is_empty() {
+            let [ratio, rate] = summarize(&peers, [2, 0]);
+            println!("hiqlite: {rate} inserts/s; ratio {ratio}");
         }
     }
     Ok(())
+}
+
+/// Formats the median and the range of each column, with the given number of decimal places.
+fn summarize<const N: usize>(rounds: &[[f64; N]], places: [usize; N]) -> [String; N] {
+    std::array::from_fn(|column| {
+        let mut values: Vec<f64> = rounds.iter().map(|round| round[column]).collect();
+        values.sort_by(f64::total_cmp);
+        let [lowest, median, highest] = [0, values.len() / 2, values.len() - 1]
+            .map(|at| format!("{:.*}", places[column], values[at]));
+        format!("{median} ({lowest}–{highest})")
+    })
 }
 
 fn hiqlite(program: &str, directory: &Path) -> BoxResult<f64> {

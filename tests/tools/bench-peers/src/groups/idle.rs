@@ -8,7 +8,7 @@ use super::server::Server;
 use crate::goals::{Goal, Limit};
 use crate::load::Stopwatch;
 use crate::ports;
-use crate::rows::median;
+use crate::rows::{Spread, median};
 
 /// Measures three servers with a thousand groups, and three others with one group.
 pub(crate) fn measure() -> Vec<Goal> {
@@ -36,7 +36,8 @@ pub(crate) fn measure() -> Vec<Goal> {
     cluster.create(1);
     let (one, _) = cluster.fail_repeatedly();
     report(&format!("until all groups have a leader: {many:.2} s, one group: {one:.2} s"));
-    let percent = [idle, idle_without_server].map(|percent| (percent, Limit::AtMost(1.0)));
+    let percent =
+        [idle, idle_without_server].map(|percent| (Spread::of([percent]), Limit::AtMost(1.0)));
     let name = "1,000 idle groups, each after 10,000 commands: processor time of a server / while \
                 another one is off, in percent of a core";
     vec![

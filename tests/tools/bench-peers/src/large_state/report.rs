@@ -4,28 +4,35 @@ use std::path::Path;
 
 use super::case::{Case, Load, MILLION, StateKind, System};
 use super::results::Measured;
+use crate::rows::Spread;
 
 pub(super) fn print(directory: &Path) {
     let latencies = ["p50", "p99", "p999", "max", "throughput", "cpu_us"];
     let others = ["seconds", "snapshots", "elections", "peak_kib", "steal_percent"];
     print_table(directory, &[&latencies[..], &others].concat());
     print_table(directory, &["load_seconds", "restart_seconds", "join_seconds", "log_commands"]);
-    println!("| ratio | lowest to highest | goal |\n|---|---|---|");
+    println!("| ratio | median (range) | goal |\n|---|---|---|");
     for system in [System::Tokio, System::Smol] {
         for (measured, base, goal) in ratios(system) {
             let values = |(case, name): Value| -> Vec<f64> {
                 Measured::load(directory, case).iter().map(|run| run.value(name)).collect()
             };
-            // Every run with every other one, because long workloads have fewer rounds.
-            let bases = values(base);
-            let divide = |value: f64| bases.iter().map(move |base| value / base);
-            let ratios: Vec<f64> = values(measured).into_iter().flat_map(divide).collect();
+            let ratios = divide(&values(measured), &values(base));
             if !ratios.is_empty() {
                 let name = format!("{} of {} ÷ {} of {}", measured.1, measured.0, base.1, base.0);
-                println!("| {name} | {} | {goal} |", range(&ratios));
+                println!("| {name} | {} | {goal} |", Spread::of(ratios).format());
             }
         }
     }
+}
+
+/// Divides the runs of the same round, between which the speed of the machine changes least. If a
+/// long workload has fewer rounds, divides each value by each base.
+fn divide(values: &[f64], bases: &[f64]) -> Vec<f64> {
+    if values.len() == bases.len() {
+        return values.iter().zip(bases).map(|(value, base)| value / base).collect();
+    }
+    values.iter().flat_map(|value| bases.iter().map(move |base| value / base)).collect()
 }
 
 /// Prints the workloads that have the first of these values. Latencies are in milliseconds.
