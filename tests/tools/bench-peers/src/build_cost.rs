@@ -30,7 +30,7 @@ pub(crate) fn measure() -> Vec<Goal> {
     };
     vec![
         goal(
-            "build with tokio, TCP and files (`--row build`): processor time ÷ openraft",
+            "build with tokio, TCP and files (`--row build`): CPU time ÷ openraft",
             kontiki.seconds / openraft.seconds,
         ),
         goal("the same build: number of crates ÷ openraft", kontiki.crates / openraft.crates),

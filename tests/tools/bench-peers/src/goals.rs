@@ -48,7 +48,7 @@ fn connections(rows: &Rows) -> Goal {
     let [tcp, _] = durable::KONTIKI;
     let ratio = |system| rows.ratio([system, tcp], 256, durable::COMMAND_BYTES, |run| run.cpu_us);
     Goal {
-        name: "durable, 256 clients: processor time with TLS / QUIC / HTTP ÷ TCP".to_owned(),
+        name: "durable, 256 clients: CPU time with TLS / QUIC / HTTP ÷ TCP".to_owned(),
         values: [durable::LINKS.map(|(system, _)| (ratio(system), NoGoal)).to_vec(), Vec::new()],
     }
 }
@@ -123,7 +123,7 @@ fn cell(values: &[(Spread, Limit)]) -> String {
 /// `failover.rs`, `idle_memory.rs`, `groups/idle.rs` and `build_cost.rs` contain the other goals.
 const COMPARISONS: [Comparison; 16] = [
     Comparison {
-        name: "in memory, 1 client: rate ÷ openraft",
+        name: "in memory, 1 client: throughput ÷ openraft",
         quantity: |run| run.rate,
         systems: in_memory::KONTIKI,
         others: [in_memory::OPENRAFT; 2],
@@ -131,7 +131,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(1, AtLeast(2.0))]; 2],
     },
     Comparison {
-        name: "in memory, 64 / 256 / 1,024 / 4,096 clients: rate ÷ openraft",
+        name: "in memory, 64 / 256 / 1,024 / 4,096 clients: throughput ÷ openraft",
         quantity: |run| run.rate,
         systems: in_memory::KONTIKI,
         others: [in_memory::OPENRAFT; 2],
@@ -152,7 +152,7 @@ const COMPARISONS: [Comparison; 16] = [
         ],
     },
     Comparison {
-        name: "in memory, 256 clients: processor time ÷ bare engine",
+        name: "in memory, 256 clients: CPU time ÷ bare engine",
         quantity: |run| run.cpu_us,
         systems: in_memory::KONTIKI,
         others: [in_memory::ENGINE; 2],
@@ -160,7 +160,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(256, AtMost(2.0))], &[(256, AtMost(3.0))]],
     },
     Comparison {
-        name: "durable, 64 / 256 / 1,024 clients: rate ÷ hashicorp/raft",
+        name: "durable, 64 / 256 / 1,024 clients: throughput ÷ hashicorp/raft",
         quantity: |run| run.rate,
         systems: durable::KONTIKI,
         others: [durable::HASHICORP; 2],
@@ -168,7 +168,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(64, AtLeast(10.0)), (256, AtLeast(10.0)), (1_024, AtLeast(8.0))]; 2],
     },
     Comparison {
-        name: "durable, 64 / 256 clients over the network: rate ÷ etcd",
+        name: "durable, 64 / 256 clients over the network: throughput ÷ etcd",
         quantity: |run| run.rate,
         systems: [network::KONTIKI; 2],
         others: [network::ETCD; 2],
@@ -200,7 +200,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(64, AtLeast(0.85))]; 2],
     },
     Comparison {
-        name: "typed state in JSON, 256 clients, in memory: processor time ÷ the same by hand",
+        name: "typed state in JSON, 256 clients, in memory: CPU time ÷ the same by hand",
         quantity: |run| run.cpu_us,
         systems: in_memory::TYPED,
         others: in_memory::BY_HAND,
@@ -216,7 +216,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(256, AtMost(1.3))]; 2],
     },
     Comparison {
-        name: "the state in JSON with 10,000 waiting callers: processor time ÷ without them",
+        name: "the state in JSON with 10,000 waiting callers: CPU time ÷ without them",
         quantity: |run| run.cpu_us,
         systems: in_memory::WATCHED,
         others: in_memory::TYPED,
@@ -224,7 +224,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(256, NoGoal)]; 2],
     },
     Comparison {
-        name: "typed state, 256 clients, durable: processor time ÷ the same without types",
+        name: "typed state, 256 clients, durable: CPU time ÷ the same without types",
         quantity: |run| run.cpu_us,
         systems: durable::TYPED,
         others: durable::KONTIKI,
@@ -232,7 +232,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(256, AtMost(1.3))]; 2],
     },
     Comparison {
-        name: "writes to 64 groups, 256 clients: rate ÷ dragonboat",
+        name: "writes to 64 groups, 256 clients: throughput ÷ dragonboat",
         quantity: |run| run.rate,
         systems: [groups::MANY, groups::MANY_ON_TOKIO],
         others: [groups::DRAGONBOAT; 2],
@@ -240,7 +240,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(groups::CLIENTS, AtLeast(5.0))]; 2],
     },
     Comparison {
-        name: "writes to 64 groups, 4,096 clients: processor time ÷ one group",
+        name: "writes to 64 groups, 4,096 clients: CPU time ÷ one group",
         quantity: |run| run.cpu_us,
         systems: [groups::MANY; 2],
         others: [groups::ONE; 2],
@@ -248,7 +248,7 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(groups::MANY_CLIENTS, AtMost(3.0))], &[]],
     },
     Comparison {
-        name: "writes to 64 groups, 256 clients: rate ÷ one group of 96d5771",
+        name: "writes to 64 groups, 256 clients: throughput ÷ one group of 96d5771",
         quantity: |run| run.rate,
         systems: [groups::MANY; 2],
         others: [groups::FIRST_RELEASE; 2],

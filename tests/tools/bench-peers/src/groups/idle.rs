@@ -38,7 +38,7 @@ pub(crate) fn measure() -> Vec<Goal> {
     report(&format!("until all groups have a leader: {many:.2} s, one group: {one:.2} s"));
     let percent =
         [idle, idle_without_server].map(|percent| (Spread::of([percent]), Limit::AtMost(1.0)));
-    let name = "1,000 idle groups, each after 10,000 commands: processor time of a server / while \
+    let name = "1,000 idle groups, each after 10,000 commands: CPU time of a server / while \
                 another one is off, in percent of a core";
     vec![
         Goal { name: name.to_owned(), values: [percent.to_vec(), Vec::new()] },
