@@ -73,6 +73,7 @@ pub(super) async fn reset(directory: &Path) -> Result<(), Box<dyn Error>> {
     }
     println!("moved the data to {}", old.display());
     println!("The server joins as a new one at its next start.");
+    println!("{DATABASE_STAYS}");
     // Corrupt data is a common reason for a reset, so it is no error.
     if recovery::open(&old).await.is_ok_and(|server| server.needs_witness()) {
         eprintln!("{STILL_VOTES}");
@@ -95,6 +96,9 @@ async fn old_server(directory: &Path) -> Option<StoppedServer> {
 const CHECK_STORE: &str = "check --witness, or select another object with --witness-object";
 const NAME_OBJECT: &str = "check --witness, or set --witness-object to the name that `kontiki data \
     inspect` prints for an old server; the files of the witness have this name and a number";
+const DATABASE_STAYS: &str = "\
+If the state is in a database, such as a SQLite file, that database was not moved. The next start
+replaces its content by the state of the cluster or of a backup, so copy it first if you need it.";
 const STILL_VOTES: &str = "\
 warning: this data belongs to a cluster with a witness. A reset does not change the witness. To
 replace that cluster from a backup, pass --witness to `kontiki data restore`. Otherwise, the other
