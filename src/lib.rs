@@ -105,7 +105,9 @@ pub use self::results::status::{Counters, Health, Progress, RaftRole, Status, Wa
 #[cfg(feature = "typed")]
 pub use self::results::subscription::SubscriptionError;
 pub use self::state::blocking;
-pub use self::state::machine::{BoxError, BoxResult, Command, Decoder, Snapshot, StateMachine};
+pub use self::state::machine::{
+    BoxError, BoxResult, Command, Decoder, LocalFailure, Snapshot, StateMachine,
+};
 pub use self::state::sessions::{CommandId, SessionLimits};
 pub use self::state::time::LogTime;
 #[cfg(feature = "typed")]

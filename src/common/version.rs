@@ -27,8 +27,8 @@ pub struct Version {
 impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
-    /// The newest version of kontiki's data that this release supports.
-    pub(crate) const KONTIKI: u32 = Self::WITNESS;
+    /// The newest version of kontiki's data that this release can read.
+    pub(crate) const KONTIKI: u32 = Self::ENVELOPES;
     /// The first version of kontiki's data in which an entry can contain several commands.
     pub(crate) const BATCHES: u32 = 2;
     /// The first version in which the state has a clock and learns of membership changes, and in
@@ -41,6 +41,9 @@ impl Version {
     /// The first version in which a membership can have a witness. It has nothing else, so it
     /// becomes active only before one is added.
     pub(crate) const WITNESS: u32 = 6;
+    /// The first version in which commands can be envelopes. Only a server whose state machine has
+    /// a companion supports it, so other clusters can still be downgraded.
+    pub(crate) const ENVELOPES: u32 = 7;
 
     /// Returns the version that a cluster needs for the same data, but without a witness.
     pub(crate) fn without_witness(self) -> Self {

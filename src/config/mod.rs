@@ -239,6 +239,8 @@ pub struct Config {
     /// A server whose state differs from that of a majority stops. Each comparison costs as much as
     /// a snapshot, except for the disk. Equal states must have equal snapshots, so a state machine
     /// must not write its state in the order of a `HashMap`, for example.
+    ///
+    /// `kontiki-sqlite` compares the rows instead, and only reports a difference by default.
     pub compare_states_every: Duration,
     /// The minimum time between two snapshots. Default: 5 s.
     ///
@@ -271,8 +273,8 @@ pub struct Config {
     /// Internal limits, which only the simulator changes. Not part of the API.
     #[doc(hidden)]
     pub limits: Arc<Limits>,
-    /// The newest version of kontiki's data that this release supports. Tests change it to simulate
-    /// other releases. Not part of the API.
+    /// The newest version of kontiki's data that this server supports. A companion raises the
+    /// default. Tests change it to simulate other releases. Not part of the API.
     #[doc(hidden)]
     pub kontiki_version: u32,
 }
@@ -320,7 +322,7 @@ impl Default for Config {
             max_trailing_bytes: 512 << 20,
             seed: None,
             limits: Arc::default(),
-            kontiki_version: Version::KONTIKI,
+            kontiki_version: Version::WITNESS,
         }
     }
 }
@@ -427,6 +429,13 @@ impl Config {
     pub(crate) fn check_for_host(&self) -> Result<(), ConfigError> {
         let rule = "is not supported with many groups; use three servers";
         if self.witness.is_some() { Err(ConfigError { field: "witness", rule }) } else { Ok(()) }
+    }
+
+    /// Lets this server support envelopes, unless it simulates an older release.
+    pub(crate) fn support_envelopes(&mut self) {
+        if self.kontiki_version == Version::WITNESS {
+            self.kontiki_version = Version::ENVELOPES;
+        }
     }
 
     /// Returns the versions for the entry of this server, if `active` is that of the cluster. The

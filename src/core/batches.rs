@@ -26,6 +26,10 @@ impl Core {
     ) -> Option<Vec<Run>> {
         let count = |commands: &[Bytes]| u32::try_from(commands.len()).unwrap_or(u32::MAX);
         if self.positions == Positions::default() {
+            // Envelopes need a later version than batches, so no correct server sends one now.
+            if kind.is_envelope() {
+                return None;
+            }
             let count = count(&commands);
             return self.handle_proposal(kind, commands).map(|first| vec![Run { first, count }]);
         }
@@ -38,7 +42,7 @@ impl Core {
             let shared = Batch::first_of(&rest[..max], self.max_append_bytes);
             let (next, later) = rest.split_at(shared.max(1));
             match next {
-                [_] => entries.push(kind, command.clone()),
+                [_] if !kind.is_envelope() => entries.push(kind, command.clone()),
                 _ => entries.push(EntryKind::System, Batch::encode(kind, next.iter().map(Some))),
             }
             counts.push(count(next));

@@ -180,7 +180,7 @@ pub(super) enum Content {
 impl Content {
     fn command(kind: EntryKind, data: Bytes) -> Self {
         match kind {
-            EntryKind::Session => match decode_command(data) {
+            EntryKind::Session | EntryKind::SessionEnvelope => match decode_command(data) {
                 Ok((id, data)) => Self::Command(SkippedKind::Session(id), data),
                 Err(_) => Self::Other("invalid"),
             },
@@ -191,9 +191,6 @@ impl Content {
     /// Returns the content of an entry that is no batch.
     fn of(entry: &Entry) -> Self {
         match entry.kind {
-            EntryKind::Application | EntryKind::Session => {
-                Self::command(entry.kind, entry.data.clone())
-            }
             EntryKind::Change => Self::Other("a membership change"),
             EntryKind::Empty => Self::Other("empty"),
             EntryKind::System if entry.data == InternalEntry::skipped() => Self::Skipped,
@@ -203,6 +200,7 @@ impl Content {
                 }
                 _ => Self::Other("an internal entry"),
             },
+            kind => Self::command(kind, entry.data.clone()),
         }
     }
 }

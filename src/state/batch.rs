@@ -20,6 +20,9 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
+    /// The size that a batch adds to a single command.
+    pub(crate) const BYTES_AROUND_ONE: usize = HEAD_BYTES + LENGTH_BYTES;
+
     /// Encodes commands as the content of an internal entry. `None` takes the place of a command
     /// that a recovery has dropped, so that the others keep their positions.
     pub(crate) fn encode<'a>(

@@ -48,8 +48,8 @@ pub type BoxResult<T> = Result<T, BoxError>;
 #[async_trait]
 #[doc(alias("BatchingFSM", "IConcurrentStateMachine", "RaftStateMachine"))]
 pub trait StateMachine: Send + 'static {
-    /// Receives the runtime of the node before any other call. The default implementation ignores
-    /// it.
+    /// Receives the runtime of the node before any async method is called. The default
+    /// implementation ignores it.
     ///
     /// Run work that takes longer than a few milliseconds on another thread. It would block other
     /// tasks of the executor, such as those that send heartbeats.
@@ -87,7 +87,8 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns whether equal states have equal snapshots. The default is `true`. With `false`, the
-    /// node ignores [`Config::compare_states_every`](crate::Config::compare_states_every).
+    /// node ignores [`Config::compare_states_every`](crate::Config::compare_states_every), or
+    /// leaves it to the [`companion`](Self::companion).
     ///
     /// The node calls this method once, after [`attach`](Self::attach).
     fn has_comparable_snapshots(&self) -> bool {
@@ -124,6 +125,15 @@ pub trait StateMachine: Send + 'static {
     /// be the same as after `apply`, which the default implementation calls.
     async fn apply_without_responses(&mut self, commands: Vec<Command>) -> Result<(), BoxError> {
         self.apply(commands).await.map(drop)
+    }
+
+    /// Applies committed commands like [`apply`](Self::apply), but each [`Command::data`] is an
+    /// envelope that a [`companion`](Self::companion) has made.
+    ///
+    /// The default implementation returns an error. Without a companion, there is no such call.
+    async fn apply_envelopes(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        drop(commands);
+        Err("a state machine with a companion must implement `apply_envelopes`".into())
     }
 
     /// Returns the time at which the node should call [`expire`](Self::expire). The default is
@@ -232,6 +242,23 @@ pub trait Snapshot: Send {
         self: Box<Self>,
         sink: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<(), BoxError>;
+}
+
+/// An error of a state machine that concerns only this server, but not its disk.
+///
+/// The node stops with this reason. It adds neither the advice to drop the command, which the other
+/// servers have applied, nor that to repair the disk. So the reason must say what to do.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct LocalFailure {
+    reason: String,
+}
+
+impl LocalFailure {
+    /// Creates the error.
+    pub fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into() }
+    }
 }
 
 /// A committed command.

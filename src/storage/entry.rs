@@ -29,6 +29,11 @@ pub(crate) enum EntryKind {
     Empty = 3,
     /// An application command with its id in a session.
     Session = 4,
+    /// The envelope of a command; see [`Companion`](crate::Companion). It is always in a batch, so
+    /// that earlier releases can read the log, and find the version that they do not support.
+    Envelope = 5,
+    /// Such an envelope with its id in a session.
+    SessionEnvelope = 6,
 }
 
 impl EntryKind {
@@ -39,11 +44,27 @@ impl EntryKind {
 
     /// Decodes the kind of entries that a server proposes.
     pub(crate) fn proposed_from_byte(byte: u8) -> Option<Self> {
-        Self::from_byte(byte).filter(|kind| *kind == Self::System || kind.is_command())
+        let all =
+            [Self::Application, Self::System, Self::Session, Self::Envelope, Self::SessionEnvelope];
+        all.into_iter().find(|kind| *kind as u8 == byte)
     }
 
     pub(crate) fn is_command(self) -> bool {
-        matches!(self, Self::Application | Self::Session)
+        matches!(self, Self::Application | Self::Session) || self.is_envelope()
+    }
+
+    pub(crate) fn is_envelope(self) -> bool {
+        matches!(self, Self::Envelope | Self::SessionEnvelope)
+    }
+
+    /// Returns whether a command of this kind begins with its id in a session.
+    pub(crate) fn has_command_id(self) -> bool {
+        matches!(self, Self::Session | Self::SessionEnvelope)
+    }
+
+    /// Returns the kind for the envelope of a command of this kind.
+    pub(crate) fn as_envelope(self) -> Self {
+        if self.has_command_id() { Self::SessionEnvelope } else { Self::Envelope }
     }
 }
 

@@ -64,6 +64,7 @@ pub(super) fn entry_to_engine(entry: Entry) -> eraftpb::Entry {
             return out;
         }
         EntryKind::Empty => return out,
+        EntryKind::Envelope | EntryKind::SessionEnvelope => unreachable!("they are in batches"),
     };
     (out.data, out.context) = (entry.data, Bytes::from_static(context));
     out

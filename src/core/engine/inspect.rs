@@ -240,6 +240,7 @@ fn is_well_formed(entry: &Entry) -> bool {
             }),
         EntryKind::Application | EntryKind::Change | EntryKind::Session | EntryKind::System => true,
         EntryKind::Empty => entry.data.is_empty(),
+        EntryKind::Envelope | EntryKind::SessionEnvelope => false,
     }
 }
 

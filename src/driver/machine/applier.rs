@@ -37,7 +37,7 @@ use crate::membership::Membership;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::Runtime;
 use crate::state::batch::Batch;
-use crate::state::machine::{Command, Snapshot, StateMachine};
+use crate::state::machine::{Command, LocalFailure, Snapshot, StateMachine};
 use crate::state::sessions::{CommandId, decode_command};
 use crate::state::time::LogTime;
 use crate::storage::{
@@ -136,6 +136,16 @@ struct Group {
     /// The commands of sessions, by their place in `commands`.
     ids: Vec<(usize, CommandId)>,
     bytes: usize,
+    /// Either all commands are envelopes, or none is.
+    has_envelopes: bool,
+}
+
+/// The method of the state machine that applies a group.
+#[derive(Clone, Copy)]
+enum Method {
+    Envelopes,
+    WithResponses,
+    WithoutResponses,
 }
 
 impl Group {
@@ -274,7 +284,8 @@ impl Applier {
                         self.membership_changed(log_id, new).await?;
                     }
                 }
-                EntryKind::Empty => {}
+                // Envelopes are always in batches.
+                EntryKind::Empty | EntryKind::Envelope | EntryKind::SessionEnvelope => {}
             }
             if self.range.contains(&log_id.index) {
                 self.count += commands;
@@ -311,8 +322,12 @@ impl Applier {
         group: &mut Group,
         kept: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
+        if group.has_envelopes != kind.is_envelope() {
+            self.apply_group(std::mem::take(group), kept).await?;
+        }
         let mut commands = commands.peekable();
         while commands.peek().is_some() {
+            group.has_envelopes = kind.is_envelope();
             match self.fill(group, kind, &mut commands) {
                 Some((id, log_id)) => self.respond_again(id, log_id, group, kept).await?,
                 None if commands.peek().is_some() => {
@@ -338,7 +353,7 @@ impl Applier {
             if !self.range.contains(&log_id.index) {
                 continue;
             }
-            if kind == EntryKind::Application {
+            if !kind.has_command_id() {
                 group.push(log_id, data);
                 continue;
             }
@@ -371,7 +386,7 @@ impl Applier {
         group: Group,
         kept: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        let Group { commands, ids, bytes } = group;
+        let Group { commands, ids, bytes, has_envelopes } = group;
         if commands.is_empty() {
             return Ok(());
         }
@@ -388,7 +403,12 @@ impl Applier {
         let last = log_ids.last().map_or(0, |last| last.index);
         let needs_responses =
             kept.is_some() || !ids.is_empty() || self.shared.applying_callers.has_up_to(last);
-        let responses = self.call_machine(commands, &log_ids, needs_responses).await?;
+        let method = match (has_envelopes, needs_responses) {
+            (true, _) => Method::Envelopes,
+            (false, true) => Method::WithResponses,
+            (false, false) => Method::WithoutResponses,
+        };
+        let responses = self.call_machine(commands, &log_ids, method).await?;
         let Some(mut responses) = responses else { return Ok(()) };
         for (at, id) in ids {
             responses[at] = self.sessions.store(id, &responses[at]);
@@ -474,15 +494,18 @@ impl Applier {
         &mut self,
         commands: Vec<Command>,
         log_ids: &[LogId],
-        needs_responses: bool,
+        method: Method,
     ) -> Result<Option<Vec<Bytes>>, StopReason> {
         let mut machine = self.machine.lock().await;
         let (runtime, applying) = (&self.runtime, &self.shared.applying);
         let first = log_ids.first().copied().unwrap_or_default();
         let apply = async {
-            match needs_responses {
-                true => machine.apply(commands).await.map(Some),
-                false => machine.apply_without_responses(commands).await.map(|()| None),
+            match method {
+                Method::Envelopes => machine.apply_envelopes(commands).await.map(Some),
+                Method::WithResponses => machine.apply(commands).await.map(Some),
+                Method::WithoutResponses => {
+                    machine.apply_without_responses(commands).await.map(|()| None)
+                }
             }
         };
         applying.set_time(Some(self.sessions.state_time));
@@ -500,6 +523,12 @@ impl Applier {
                 return Err(StopReason::StateMachine(reason.into()));
             }
             Ok(Ok(responses)) => return Ok(responses),
+            Ok(Err(error)) if error.is::<LocalFailure>() => {
+                // Other servers may have applied the command, so its outcome is unknown.
+                return Err(StopReason::StateMachine(
+                    format!("{} failed: {error}", name(failed)).into(),
+                ));
+            }
             Ok(Err(error)) if is_disk_failure(&*error) => {
                 // The outcome of all commands is unknown to their callers.
                 return Err(disk_failed(&format!("{} failed: {}", name(failed), Chain(&*error))));

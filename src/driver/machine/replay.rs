@@ -54,6 +54,10 @@ impl StateMachine for AlreadyApplied {
         Ok(vec![Bytes::new(); commands.len()])
     }
 
+    async fn apply_envelopes(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        self.apply(commands).await
+    }
+
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         Err("the node has not started yet".into())
     }
