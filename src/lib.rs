@@ -87,7 +87,7 @@ pub use self::error::{NoLeader, Removed, StopReason};
 pub use self::handle::any_error::Error;
 #[cfg(feature = "storage-file")]
 pub use self::handle::builder::Builder;
-pub use self::handle::{Leadership, Parts, Raft, Session};
+pub use self::handle::{Leadership, Parts, Peers, Raft, Session};
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub use self::host::Host;
 pub use self::membership::{
@@ -105,6 +105,7 @@ pub use self::results::status::{Counters, Health, Progress, RaftRole, Status, Wa
 #[cfg(feature = "typed")]
 pub use self::results::subscription::SubscriptionError;
 pub use self::state::blocking;
+pub use self::state::companion::Companion;
 pub use self::state::machine::{
     BoxError, BoxResult, Command, Decoder, LocalFailure, Snapshot, StateMachine,
 };

@@ -66,6 +66,7 @@ impl Driver {
                     commands.own.enqueue(command, caller);
                 }
             }
+            Call::Query(query) => query.broadcast(turn),
             Call::Read(responder) => {
                 reads.complete_when_confirmed(turn, Completion::read(responder), deadline);
             }

@@ -73,7 +73,7 @@ impl InternalEntry {
     }
 
     /// Returns the beginning of an uploaded state that has no sessions.
-    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    #[cfg(any(feature = "backup", all(feature = "storage-file", feature = "typed")))]
     pub(crate) fn no_sessions() -> Vec<u8> {
         let sessions = super::sessions::table::SessionTable::default().encode();
         [&(sessions.len() as u64).to_le_bytes()[..], &sessions].concat()

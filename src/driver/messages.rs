@@ -59,6 +59,8 @@ pub(crate) enum Call {
     Propose(Bytes, ProposeCaller),
     /// A unit: commands that must be proposed together.
     ProposeMany(Vec<(Bytes, ProposeCaller)>),
+    /// Sends a query to all other members.
+    Query(super::queries::QueryMessage),
     Read(Responder<ReadResult>),
     Shutdown,
     Snapshot(Responder<SnapshotResult>),
@@ -135,6 +137,8 @@ impl Call {
             Self::ProposeMany(unit) => {
                 unit.into_iter().for_each(|(_, caller)| caller.respond(Err(reason.clone().into())));
             }
+            // Its caller watches the status.
+            Self::Query(_) => {}
             Self::Read(responder) => responder.fail(reason),
             // Its caller waits until the stores are released.
             Self::Shutdown | Self::Wake => {}

@@ -39,6 +39,7 @@ mod mailbox;
 mod members;
 mod messages;
 mod peers;
+pub(crate) mod queries;
 mod reads;
 mod recent_responses;
 mod report;

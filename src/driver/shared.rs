@@ -10,6 +10,7 @@ use tracing::Span;
 use super::commands::applying_callers::ApplyingCallers;
 use super::mailbox::Mailbox;
 use super::messages::{Budget, Call, Inbound, JobDone};
+use super::queries::PendingQueries;
 use super::report::status_cell::StatusCell;
 use super::snapshots::interrupted::InterruptedSnapshot;
 use crate::common::error_chain::Chain;
@@ -24,6 +25,7 @@ use crate::results::operations::ProposeError;
 use crate::results::status::{Counters, Status};
 use crate::runtime::Runtime;
 use crate::state::applying::Applying;
+use crate::state::companion::Companion;
 use crate::state::machine::Decoder;
 use crate::storage::{SnapshotStore, StorageError};
 use crate::transport::Local;
@@ -46,6 +48,8 @@ pub(crate) struct SharedNode {
     pub(crate) applying: Arc<Applying>,
     /// Decodes commands before they are proposed, and snapshots.
     decoder: Option<Arc<dyn Decoder>>,
+    pub(crate) companion: Option<Arc<dyn Companion>>,
+    pub(super) queries: PendingQueries,
     /// Locked while a snapshot is received, installed and restored.
     pub(super) receiving: Arc<futures::lock::Mutex<()>>,
     pub(super) interrupted_snapshot: InterruptedSnapshot,
@@ -107,6 +111,8 @@ impl SharedNode {
             applying_callers: Arc::default(),
             applying: Arc::default(),
             decoder,
+            companion: None,
+            queries: PendingQueries::default(),
             receiving: Arc::default(),
             interrupted_snapshot: InterruptedSnapshot::default(),
             config: Mutex::new((config.clone(), false)),
@@ -194,7 +200,7 @@ impl SharedNode {
     }
 
     /// Changes a counter of the status, without a notification.
-    pub(super) fn count(&self, change: impl FnOnce(&mut Counters)) {
+    pub(crate) fn count(&self, change: impl FnOnce(&mut Counters)) {
         self.update(|status| change(&mut status.counters));
     }
 
@@ -229,8 +235,13 @@ impl SharedNode {
         let _ = self.jobs.push(done);
     }
 
+    /// Lets the event loop stop the node.
+    pub(crate) fn fail(&self, reason: StopReason) {
+        self.job_done(JobDone::Failed(reason));
+    }
+
     /// Logs an event with the name of the other server in it, and keeps it for readers.
-    pub(super) fn record(&self, kind: EventKind) {
+    pub(crate) fn record(&self, kind: EventKind) {
         let name = kind.other_server().and_then(|id| {
             self.status.get(|status| Some(status.membership.member(id)?.label().to_owned()))
         });

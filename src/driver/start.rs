@@ -38,10 +38,11 @@ use crate::core::{Core, HeadStart, Start, check_split_brain, committed_membershi
 use crate::error::Removed;
 use crate::format_0;
 use crate::membership::Membership;
-use crate::results::database::RESET;
+use crate::results::database::{DatabaseMismatch, RESET};
 use crate::results::operations::StartError;
 use crate::results::status::{Counters, RaftRole, Status};
 use crate::runtime::Files;
+use crate::state::companion::Companion;
 use crate::state::machine::StateMachine;
 use crate::storage::{Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch};
 use crate::transport::Local;
@@ -53,7 +54,8 @@ pub(crate) async fn start(
     host: Option<Arc<HostShare>>,
     site: Site,
 ) -> Result<Arc<SharedNode>, StartError> {
-    let ticks = parts.config.ticks()?;
+    let (ticks, companion) = (parts.config.ticks()?, parts.state_machine.companion());
+    companion.iter().for_each(|_| parts.config.support_envelopes());
     host.iter().try_for_each(|_| parts.config.check_for_host())?;
     let (max_inflight_appends, is_in_memory) =
         (parts.config.max_inflight_appends, parts.log.is_in_memory());
@@ -66,6 +68,7 @@ pub(crate) async fn start(
     supported_membership(&parts.config, &recovered, None)?;
     let identity = identify(&mut parts, &recovered).await?;
     site.check_old_data(identity.cluster)?;
+    check_imported_state(&parts.config, identity, companion.as_deref())?;
     recovered.identity = Some(identity);
     log_dropped_write(identity.node, recovered.dropped_bytes);
     let usable = usable_snapshots(&*parts.snapshots, &recovered, identity.node).await?;
@@ -98,12 +101,14 @@ pub(crate) async fn start(
         Some(host) => host.budget.part(),
         None => Budget::new(parts.config.max_pending_bytes),
     };
-    let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
+    let mut shared =
+        SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
+    shared.companion = companion;
     let shared = Arc::new(shared);
     if host.is_none() {
         log_start(&shared, &parts.config, site.path.as_deref(), restored.replayed.last);
     }
-    shared.warn_of_ignored(&ignored_settings(&parts, max_inflight_appends));
+    shared.warn_of_ignored(&ignored_settings(&parts, &shared, max_inflight_appends));
     if !identity.cluster.is_nil() && host.is_none() {
         shared.warn_if_open(&parts.config);
     }
@@ -140,6 +145,20 @@ fn start_removed(
     let shared = Arc::new(shared);
     spawn_removed(&shared, &runtime, log, removed);
     Ok(shared)
+}
+
+/// Returns an error if this server would form a cluster with others although only its own database
+/// has content. Each founder takes its own state as the first one, so the replicas would differ.
+fn check_imported_state(
+    config: &Config,
+    identity: Identity,
+    companion: Option<&dyn Companion>,
+) -> Result<(), DatabaseMismatch> {
+    let may_found = identity.cluster.is_nil() && config.cluster.len() > 1;
+    match may_found && companion.is_some_and(Companion::has_imported_state) {
+        true => Err(DatabaseMismatch::NotEmpty),
+        false => Ok(()),
+    }
 }
 
 fn log_dropped_write(node: NodeId, bytes: u64) {
@@ -180,10 +199,14 @@ async fn own_directory(
 }
 
 /// Returns a warning for each setting without an effect.
-fn ignored_settings(parts: &Parts, max_inflight_appends: usize) -> Vec<String> {
+fn ignored_settings(
+    parts: &Parts,
+    shared: &SharedNode,
+    max_inflight_appends: usize,
+) -> Vec<String> {
     let mut ignored = parts.config.ignored(max_inflight_appends);
     let compares = !parts.config.compare_states_every.is_zero();
-    if compares && !parts.state_machine.has_comparable_snapshots() {
+    if compares && shared.companion.is_none() && !parts.state_machine.has_comparable_snapshots() {
         let reason = "equal states of this state machine have different snapshots";
         ignored.push(format!("Config::compare_states_every is ignored: {reason}"));
     }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use futures::io::AsyncWrite;
+use futures::io::{AsyncReadExt as _, AsyncWrite, Cursor};
+use futures::stream::{self, Stream, TryStreamExt as _};
 
-use super::Raft;
-use crate::backup::{BackupError, RestoreError, archive};
+use super::{Peers, Raft};
+use crate::backup::{ArchiveError, BackupError, RestoreError, archive};
 use crate::common::id::LogId;
 use crate::driver::{Call, EFFECTIVE, Export, InternalEntry, Responder};
 use crate::results::operations::{Applied, ProposeError, ReadError, SnapshotError};
@@ -92,8 +93,16 @@ impl Raft {
     pub async fn restore(&self, backup: ByteReader) -> Result<LogId, RestoreError> {
         let backup = archive::ArchiveReader::new(backup).await?;
         self.ensure_versions(backup.version()?).await?;
+        let next = |mut backup: archive::ArchiveReader| async move {
+            Ok(backup.next().await?.map(|bytes| (bytes, backup)))
+        };
+        self.upload_state(stream::try_unfold(backup, next)).await
+    }
+
+    /// Replaces the sessions and the state by the content of a snapshot.
+    async fn upload_state(&self, content: impl Content) -> Result<LogId, RestoreError> {
         let upload = self.runtime().random() | 1;
-        let replaced = self.replace_state(upload, backup).await;
+        let replaced = self.replace_state(upload, content).await;
         if replaced.is_err() {
             // If this fails, the leader ends the upload after a timeout.
             let cancel = InternalEntry::Cancel { upload: Some(upload) };
@@ -108,10 +117,11 @@ impl Raft {
     async fn replace_state(
         &self,
         upload: u64,
-        mut backup: archive::ArchiveReader,
+        content: impl Content,
     ) -> Result<LogId, RestoreError> {
+        let mut content = pin!(content);
         self.propose_long(&InternalEntry::Begin { upload }).await?;
-        while let Some(bytes) = self.keep_alive(upload, backup.next()).await?? {
+        while let Some(bytes) = self.keep_alive(upload, content.try_next()).await?? {
             for part in bytes.chunks(self.shared().max_command_bytes.div_ceil(2)) {
                 self.send_part(upload, Bytes::copy_from_slice(part)).await?;
             }
@@ -170,3 +180,29 @@ impl Raft {
         self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 }
+
+impl Peers {
+    /// Replaces the state of the running cluster by `state`, which has the format of the state
+    /// machine's snapshots. All sessions expire. Otherwise like [`Raft::restore`].
+    ///
+    /// # Errors
+    ///
+    /// See [`RestoreError`].
+    pub async fn replace_state(&self, state: ByteReader) -> Result<LogId, RestoreError> {
+        let next = |mut content: ByteReader| async move {
+            let mut bytes = Vec::new();
+            let read = (&mut content).take(PART_BYTES).read_to_end(&mut bytes).await;
+            Ok((read.map_err(ArchiveError::from)? > 0).then_some((bytes, content)))
+        };
+        let content: ByteReader = Box::pin(Cursor::new(InternalEntry::no_sessions()).chain(state));
+        self.raft.upload_state(stream::try_unfold(content, next)).await
+    }
+}
+
+/// The content of a snapshot, in parts.
+trait Content: Stream<Item = Result<Vec<u8>, RestoreError>> {}
+
+impl<T: Stream<Item = Result<Vec<u8>, RestoreError>>> Content for T {}
+
+/// The same size as the parts of a backup.
+const PART_BYTES: u64 = 512 << 10;

@@ -27,7 +27,7 @@ pub struct Builder<H> {
     runtime: Arc<dyn Runtime>,
     net: Arc<dyn Net>,
     state_machine: Box<dyn StateMachine>,
-    into_handle: Box<dyn FnOnce(Raft) -> H + Send>,
+    into_handle: IntoHandle<H>,
     config: Config,
     stores: StoreOptions,
     transport: Option<Box<dyn Bind>>,
@@ -37,6 +37,8 @@ pub struct Builder<H> {
     state_version: Option<u32>,
     wrap: Box<dyn FnOnce(Parts) -> Parts + Send>,
 }
+
+type IntoHandle<H> = Box<dyn FnOnce(Raft) -> H + Send>;
 
 impl<H> std::fmt::Debug for Builder<H> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -264,6 +266,17 @@ impl<H> Builder<H> {
         self
     }
 
+    /// Converts the handle that [`start`](Self::start) returns. With it, a library offers this
+    /// builder for its own type of handle.
+    #[must_use]
+    pub fn map<T>(self, convert: impl FnOnce(H) -> T + Send + 'static) -> Builder<T>
+    where
+        H: 'static,
+    {
+        let (builder, into_handle) = self.with_handle(Box::new(|raft| raft));
+        builder.with_handle(Box::new(|raft| convert(into_handle(raft)))).0
+    }
+
     /// Sets the configuration of the log files.
     #[must_use]
     pub fn store_config(mut self, config: FileStoreConfig) -> Self {
@@ -287,16 +300,16 @@ impl<H> Builder<H> {
     /// See [`StartError`].
     #[doc(alias("NewRaft"))]
     pub async fn start(self) -> Result<H, StartError> {
-        let (builder, into_handle) = self.without_handle();
+        let (builder, into_handle) = self.with_handle(Box::new(|raft| raft));
         builder.start_boxed().await.map(into_handle)
     }
 
-    fn without_handle(self) -> (Builder<Raft>, Box<dyn FnOnce(Raft) -> H + Send>) {
+    fn with_handle<T>(self, into_handle: IntoHandle<T>) -> (Builder<T>, IntoHandle<H>) {
         let builder = Builder {
             runtime: self.runtime,
             net: self.net,
             state_machine: self.state_machine,
-            into_handle: Box::new(|raft| raft),
+            into_handle,
             config: self.config,
             stores: self.stores,
             transport: self.transport,
@@ -340,7 +353,7 @@ impl Builder<Raft> {
         if config.name.is_empty() {
             config.name.clone_from(&config.address);
         }
-        let (name, version) = (config.name.clone(), config.announced_version(Version::FIRST));
+        let name = config.name.clone();
         let parts = Parts {
             config,
             group: GroupId::default(),
@@ -353,7 +366,7 @@ impl Builder<Raft> {
         let raft = Raft::start_with((self.wrap)(parts), None, site).await?;
         raft.shared().warn_of_ignored(&ignored);
         if forms_cluster {
-            form_cluster(&raft, name, version).await?;
+            form_cluster(&raft, name).await?;
         }
         Ok((self.into_handle)(raft))
     }
@@ -386,8 +399,9 @@ fn ignored_in(config: &Config, address: &str, state_version: Option<u32>) -> Vec
 }
 
 /// Forms a cluster of this server, unless it is part of one already.
-async fn form_cluster(raft: &Raft, name: String, version: Version) -> Result<(), BootstrapError> {
+async fn form_cluster(raft: &Raft, name: String) -> Result<(), BootstrapError> {
     if raft.status().cluster.is_nil() {
+        let version = raft.shared().with_config(|config| config.announced_version(Version::FIRST));
         let member = Member { version, ..Member::voter(raft.id(), raft.address()).with_name(name) };
         // Random, because unknown hosts must not be able to compute the id of the cluster, and
         // because a server with a fixed id needs a new token for each cluster.

@@ -28,10 +28,14 @@ impl Raft {
     /// tick.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied, ProposeError> {
         let command = command.into();
-        let kind = self.command_kind();
-        self.check_command(kind, &command)?;
+        self.check_command(self.command_kind(), &command)?;
+        if self.must_await_versions() {
+            Box::pin(self.await_versions()).await?;
+        }
+        let kind = self.current_kind(self.command_kind());
+        let command = self.wrap(kind, command)?;
         if let Some(own) = &self.handle.own_session {
-            return self.propose_exactly_once(own, command).await;
+            return self.propose_exactly_once(own, kind, command).await;
         }
         let response = self.send_entry(kind, command, false)?;
         self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
@@ -65,7 +69,7 @@ impl Raft {
         shared.check_command(command)
     }
 
-    fn check_size(&self, bytes: usize) -> Result<(), ProposeError> {
+    pub(super) fn check_size(&self, bytes: usize) -> Result<(), ProposeError> {
         let max_bytes = self.shared().max_command_bytes;
         if bytes > max_bytes { Err(ProposeError::TooLarge { bytes, max_bytes }) } else { Ok(()) }
     }
@@ -148,7 +152,7 @@ impl Raft {
 
 /// Returns whether the leader will make `needs` the active version, or may do so when all members
 /// have announced their versions.
-fn may_support(membership: &Membership, needs: Version) -> bool {
+pub(super) fn may_support(membership: &Membership, needs: Version) -> bool {
     let supports = |version: Version| version.is_unknown() || version.includes(needs);
     !membership.is_version_held() && membership.members().all(|member| supports(member.version))
 }

@@ -23,6 +23,7 @@ type ProposeResult = Result<Applied, ProposeError>;
 /// as large, also for callers without `exactly_once`.
 pub(super) struct ExactlyOnce<'a> {
     raft: &'a Raft,
+    kind: EntryKind,
     stage: Stage,
 }
 
@@ -41,27 +42,34 @@ struct Attempt {
 
 impl Raft {
     /// Applies a valid command once, in the session of this node.
-    pub(super) fn propose_exactly_once(&self, own: &OwnSession, command: Bytes) -> ExactlyOnce<'_> {
+    pub(super) fn propose_exactly_once(
+        &self,
+        own: &OwnSession,
+        kind: EntryKind,
+        command: Bytes,
+    ) -> ExactlyOnce<'_> {
         let Some(numbered) = own.try_number(self.deadline()) else {
-            return ExactlyOnce { raft: self, stage: Stage::Retries(self.retries(command, None)) };
+            let stage = Stage::Retries(self.retries(kind, command, None));
+            return ExactlyOnce { raft: self, kind, stage };
         };
         let (entry, deadline) = (encode_command(numbered.id(), &command), numbered.deadline);
-        let stage = match self.send_entry_until(EntryKind::Session, entry, false, Some(deadline)) {
+        let stage = match self.send_entry_until(kind, entry, false, Some(deadline)) {
             Ok(response) => Stage::FirstAttempt(Attempt { command, numbered, response }),
-            Err(error) => Stage::Retries(self.retries(command, Some((numbered, Err(error))))),
+            Err(error) => Stage::Retries(self.retries(kind, command, Some((numbered, Err(error))))),
         };
-        ExactlyOnce { raft: self, stage }
+        ExactlyOnce { raft: self, kind, stage }
     }
 
     fn retries(
         &self,
+        kind: EntryKind,
         command: Bytes,
         first: Option<(Numbered, ProposeResult)>,
     ) -> Detached<ProposeResult> {
         let raft = self.clone();
         Detached::new(&self.handle.runtime, async move {
             let own = raft.handle.own_session.as_ref().expect("the node has `exactly_once`");
-            only(raft.propose_in(own, &[command], first).await)
+            only(raft.propose_in(own, kind, &[command], first).await)
         })
     }
 }
@@ -84,7 +92,7 @@ impl Future for ExactlyOnce<'_> {
             return Poll::Ready(Ok(Applied { log_id: *log_id, response }));
         }
         let first = Some((attempt.numbered, result));
-        self.stage = Stage::Retries(self.raft.retries(attempt.command, first));
+        self.stage = Stage::Retries(self.raft.retries(self.kind, attempt.command, first));
         self.poll(cx)
     }
 }
@@ -103,11 +111,11 @@ impl ExactlyOnce<'_> {
 impl Drop for ExactlyOnce<'_> {
     fn drop(&mut self) {
         let Some(Attempt { command, numbered, response }) = self.take_attempt() else { return };
-        let raft = self.raft.clone();
+        let (raft, kind) = (self.raft.clone(), self.kind);
         self.raft.runtime().spawn(Box::pin(async move {
             let result = response.await.unwrap_or(Err(ProposeError::Unknown));
             // Nobody waits for the result.
-            let _ = raft.retries(command, Some((numbered, result))).await;
+            let _ = raft.retries(kind, command, Some((numbered, result))).await;
         }));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::reads::LastRead;
 use super::sessions::OwnSession;
 use super::units::UnitLimits;
-use super::{Handle, Raft};
+use super::{Handle, Peers, Raft};
 use crate::common::id::{ClusterId, GroupId};
 use crate::config::settings::Settings;
 use crate::config::{Config, ConfigError};
@@ -102,12 +102,17 @@ impl Raft {
             session_limits: config.sessions,
             unit_limits: UnitLimits::new(&config),
             last_read: LastRead::new(runtime.now()),
+            envelopes: Arc::default(),
             own_session: config.exactly_once.then(Arc::<OwnSession>::default),
             runtime,
             transport,
             is_owner: true,
         };
-        Ok(Self { handle: Arc::new(handle) })
+        let raft = Self { handle: Arc::new(handle) };
+        if let Some(companion) = &raft.shared().companion {
+            companion.start(Peers { raft: raft.for_task() });
+        }
+        Ok(raft)
     }
 
     /// Changes the settings of the running node. They take effect at the next tick. `change` may

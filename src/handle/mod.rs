@@ -9,11 +9,13 @@ mod backup;
 pub(crate) mod builder;
 mod client_session;
 mod commands;
+mod envelopes;
 mod first_attempt;
 mod leadership;
 mod lifecycle;
 mod may_stop;
 mod membership;
+mod peers;
 mod reads;
 mod sessions;
 #[cfg(feature = "storage-file")]
@@ -25,8 +27,10 @@ mod units;
 mod waiting;
 
 pub use self::client_session::Session;
+use self::envelopes::Envelopes;
 pub use self::leadership::Leadership;
 pub use self::lifecycle::Parts;
+pub use self::peers::Peers;
 use self::reads::LastRead;
 use self::sessions::OwnSession;
 use self::units::UnitLimits;
@@ -72,6 +76,7 @@ struct Handle {
     session_limits: SessionLimits,
     unit_limits: UnitLimits,
     last_read: LastRead,
+    envelopes: Arc<Envelopes>,
     /// The session of this node, if [`propose`](Raft::propose) applies every command once.
     own_session: Option<Arc<OwnSession>>,
     /// The node owns the transport until it stops.

@@ -75,8 +75,12 @@ impl Raft {
         id: CommandId,
         command: &Bytes,
     ) -> Result<Applied, ProposeError> {
-        let entry = encode_command(id, command);
-        only(self.retry(EntryKind::Session, &[entry], self.deadline(), None).await.outcomes())
+        if self.must_await_versions() {
+            Box::pin(self.await_versions()).await?;
+        }
+        let kind = self.current_kind(EntryKind::Session);
+        let entry = encode_command(id, &self.wrap(kind, command.clone())?);
+        only(self.retry(kind, &[entry], self.deadline(), None).await.outcomes())
     }
 
     /// Applies the commands of a unit once, in the session of this node.
@@ -85,6 +89,7 @@ impl Raft {
     pub(super) async fn propose_in(
         &self,
         own: &OwnSession,
+        kind: EntryKind,
         commands: &[Bytes],
         mut first: Option<(Numbered, Result<Applied, ProposeError>)>,
     ) -> Results {
@@ -108,7 +113,7 @@ impl Raft {
             let ids = numbers.iter().map(|&number| CommandId { session: session.id, number });
             let entries = ids.zip(rest).map(|(id, command)| encode_command(id, command));
             let entries: Vec<Bytes> = entries.collect();
-            let attempts = self.retry(EntryKind::Session, &entries, deadline, attempt).await;
+            let attempts = self.retry(kind, &entries, deadline, attempt).await;
             lock(&session.unused).extend(&numbers[attempts.count_proposed()..]);
             results.extend(attempts.outcomes());
             let applied = count_applied(&results);
@@ -221,7 +226,7 @@ fn outcome_of(
     result: Result<Applied, ProposeError>,
 ) -> Result<Applied, ProposeError> {
     match result {
-        Ok(Applied { log_id, response }) if kind == EntryKind::Session => {
+        Ok(Applied { log_id, response }) if kind.has_command_id() => {
             Ok(Applied { log_id, response: Outcome::decode(&response).result()? })
         }
         result => result,

@@ -70,12 +70,13 @@ impl Raft {
     }
 
     /// Returns a handle that does not keep the node running.
-    fn for_task(&self) -> Self {
+    pub(super) fn for_task(&self) -> Self {
         let handle = &*self.handle;
         let handle = Handle {
             shared: Arc::clone(&handle.shared),
             runtime: Arc::clone(&handle.runtime),
             last_read: LastRead::new(handle.runtime.now()),
+            envelopes: Arc::clone(&handle.envelopes),
             own_session: handle.own_session.clone(),
             transport: handle.transport.clone(),
             is_owner: false,

@@ -56,29 +56,42 @@ impl Raft {
         &self,
         commands: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> Vec<Result<Applied, ProposeError>> {
-        let commands: Vec<Bytes> = commands.into_iter().map(Into::into).collect();
+        let mut commands: Vec<Bytes> = commands.into_iter().map(Into::into).collect();
         let kind = self.command_kind();
         for (index, command) in commands.iter().enumerate() {
             if let Err(error) = self.check_command(kind, command) {
                 return error.reject_all(index, commands.len());
             }
         }
-        let proposing = self.clone().propose_parts(commands);
-        if kind == EntryKind::Session {
+        if self.must_await_versions()
+            && !commands.is_empty()
+            && let Err(error) = Box::pin(self.await_versions()).await
+        {
+            return vec![Err(error); commands.len()];
+        }
+        let (kind, count) = (self.current_kind(kind), commands.len());
+        for (index, command) in commands.iter_mut().enumerate().take_while(|_| kind.is_envelope()) {
+            match self.wrap(kind, std::mem::take(command)) {
+                Ok(envelope) => *command = envelope,
+                Err(error) => return error.reject_all(index, count),
+            }
+        }
+        let proposing = self.clone().propose_parts(kind, commands);
+        if kind.has_command_id() {
             return Detached::new(&self.handle.runtime, proposing).await;
         }
         proposing.await
     }
 
     /// Proposes commands in parts. Each part follows when the one before it was applied.
-    pub(super) async fn propose_parts(self, commands: Vec<Bytes>) -> Results {
+    pub(super) async fn propose_parts(self, kind: EntryKind, commands: Vec<Bytes>) -> Results {
         let mut results = Results::new();
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];
             let part = rest[..self.handle.unit_limits.first_part(rest)].to_vec();
             let proposed = match &self.handle.own_session {
-                Some(session) => self.propose_in(session, &part, None).await,
-                None => self.propose_unit(EntryKind::Application, part, None).await,
+                Some(session) => self.propose_in(session, kind, &part, None).await,
+                None => self.propose_unit(kind, part, None).await,
             };
             results.extend(proposed);
             let applied = count_applied(&results);

@@ -9,6 +9,12 @@ use crate::storage::StorageError;
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DatabaseMismatch {
+    /// A new server of a cluster with several servers has a database that already has content.
+    #[error(
+        "the database has content that the other servers lack; start a single server with it and \
+         let the others join, or give this server an empty database"
+    )]
+    NotEmpty,
     /// The log has lost its end, or the database comes from elsewhere.
     #[error(
         "the database has the command {applied}, but the log of this server does not, and ends at \

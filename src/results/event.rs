@@ -139,6 +139,12 @@ pub enum EventKind {
     },
     /// Snapshots can be taken again after failures.
     SnapshotsWork,
+    /// The [companion](crate::Companion) of the state machine has found a problem that needs an
+    /// operator, such as a corrupt database or replicas that differ. The node continues.
+    StateMachineProblem {
+        /// The problem, and what to do.
+        reason: String,
+    },
     /// The state machine has not returned from a command for
     /// [`Config::apply_stall_timeout`](crate::Config::apply_stall_timeout).
     StateMachineStalled {
@@ -266,6 +272,7 @@ impl EventKind {
             | Self::Witness(WitnessStatus::Ready) => Severity::Info,
             Self::Removed(_)
             | Self::Witness(WitnessStatus::Lost { .. } | WitnessStatus::NotConfigured)
+            | Self::StateMachineProblem { .. }
             | Self::StateMachineStalled { .. }
             | Self::StateNotSaved { .. }
             | Self::StatesDiffer { .. }
@@ -340,6 +347,7 @@ impl fmt::Display for EventKind {
                 write!(f, "the state machine does not return from the command {at}")
             }
             Self::StateMachineWorks => f.write_str("the state machine works again"),
+            Self::StateMachineProblem { reason } => f.write_str(reason),
             Self::StateNotSaved { reason } => {
                 write!(f, "no snapshot can be taken, so the log grows: {reason}")
             }

@@ -11,6 +11,7 @@ use crate::common::id::{LogId, NodeId};
 use crate::membership::Membership;
 use crate::runtime::{ByteReader, Runtime};
 use crate::state::applying;
+use crate::state::companion::Companion;
 use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
@@ -100,6 +101,14 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The node calls this method once, after [`attach`](Self::attach).
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
+        None
+    }
+
+    /// Returns the part of this state machine that prepares commands and talks to the other
+    /// servers. The default is `None`, which suits almost all state machines.
+    ///
+    /// The node calls this method once, before [`attach`](Self::attach).
+    fn companion(&self) -> Option<Arc<dyn Companion>> {
         None
     }
 

@@ -3,6 +3,7 @@
 pub(crate) mod applying;
 pub(crate) mod batch;
 pub mod blocking;
+pub(crate) mod companion;
 pub(crate) mod machine;
 pub(crate) mod offload;
 pub(crate) mod sessions;

@@ -8,6 +8,7 @@ use crate::driver::Driver;
 use crate::driver::members::places::PlaceMessage;
 use crate::driver::messages::RequestKind;
 use crate::driver::peers::probes::{APPLIED, MEMBER_SHUTDOWN, REQUEST_APPLIED, SHUTDOWN};
+use crate::driver::queries::QueryMessage;
 use crate::driver::sleep::message::SleepMessage;
 use crate::driver::witness::peer_test::TestMessage;
 use crate::driver::witness::sharing::WitnessMessage;
@@ -74,6 +75,8 @@ impl Driver {
             self.witness.handle_message(&mut self.turn, from, message);
         } else if let Some(message) = TestMessage::decode(content.clone()) {
             self.witness.peer_test.handle_message(&mut self.turn, from, message);
+        } else if let Some(message) = QueryMessage::decode(content.clone()) {
+            message.handle(&mut self.turn, from);
         } else if let Some(message) = SleepMessage::decode(content) {
             self.handle_sleep_message(from, message);
         }

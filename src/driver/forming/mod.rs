@@ -191,6 +191,11 @@ impl Forming {
             BootstrapError::Membership("the servers in Config::cluster form the cluster themselves")
         } else if let Err(reason) = check_first_members(&members, turn.env.id) {
             BootstrapError::Membership(reason)
+        } else if members.len() > 1
+            && turn.shared.companion.as_ref().is_some_and(|it| it.has_imported_state())
+        {
+            // Each founder takes its own state as the first one, so the replicas would differ.
+            BootstrapError::Membership("only a single server can begin with a non-empty database")
         } else if token.is_empty() && turn.env.config.id.is_some() {
             BootstrapError::MissingToken
         } else {

@@ -118,6 +118,7 @@ impl Machine {
     pub(super) fn compare_states(&mut self, turn: &mut Turn) {
         let interval = turn.env.config.compare_states_every;
         if turn.core.can_serve()
+            && turn.shared.companion.is_none()
             && !self.replacement.blocks_snapshots()
             && self.comparison.is_due(turn.now, interval)
         {

@@ -63,5 +63,5 @@ pub(crate) const REQUEST_APPLIED: &[u8] = &[2];
 /// The beginning of the response. The index follows.
 pub(crate) const APPLIED: &[u8] = &[3];
 /// The beginning of a probe that reports the shutdown of another member. Its id follows.
-/// `sleep/message.rs`, `members/places.rs` and `witness/sharing.rs` have the next numbers.
+/// `docs/formats.md` lists the next numbers.
 pub(crate) const MEMBER_SHUTDOWN: &[u8] = &[4];

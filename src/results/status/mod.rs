@@ -315,6 +315,7 @@ pub struct Counters {
     /// [`Config::compare_states_every`](crate::Config::compare_states_every).
     pub state_comparisons: u64,
     /// Comparisons in which the states of the servers differed, and no majority had the same one.
+    /// With `kontiki-sqlite`, each difference counts.
     pub state_differences: u64,
     /// Reads that this leader confirmed without messages, because
     /// [`Config::lease_reads`](crate::Config::lease_reads) is set.

@@ -1,0 +1,133 @@
+//! What a companion can do with its node.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::select;
+
+use super::Raft;
+use crate::common::id::NodeId;
+use crate::common::version::Version;
+use crate::driver::Call;
+use crate::driver::queries::{MAX_QUERY_BYTES, PendingQuery, QueryMessage};
+use crate::error::StopReason;
+use crate::results::operations::{Applied, ProposeError};
+
+/// Connects a [`Companion`](crate::Companion) to its node and to the other members. It does not
+/// keep the node running.
+#[derive(Clone, Debug)]
+pub struct Peers {
+    pub(super) raft: Raft,
+}
+
+impl Peers {
+    /// Returns a handle of the node, like that of a [task](Raft::spawn).
+    #[must_use]
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// Proposes an envelope that the companion has made itself. Otherwise like [`Raft::propose`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NotYet`] until the cluster uses envelopes.
+    pub async fn propose_envelope(&self, envelope: Bytes) -> Result<Applied, ProposeError> {
+        let (raft, kind) = (&self.raft, self.raft.command_kind().as_envelope());
+        raft.check_envelope(kind, &envelope)?;
+        raft.ensure_versions(Version { kontiki: Version::ENVELOPES, application: 0 }).await?;
+        match &raft.handle.own_session {
+            Some(own) => raft.propose_exactly_once(own, kind, envelope).await,
+            None => {
+                let response = raft.send_entry(kind, envelope, true)?;
+                raft.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
+            }
+        }
+    }
+
+    /// Returns whether envelopes and this version of the application are active, or will be soon,
+    /// because all members have announced them.
+    #[must_use]
+    pub fn may_use_version(&self, application: u32) -> bool {
+        let needs = Version { kontiki: Version::ENVELOPES, application };
+        self.raft.shared().status.get(|status| {
+            let members = &status.membership;
+            let usable = if members.is_version_held() {
+                members.version()
+            } else {
+                members.supported_version()
+            };
+            status.removed.is_none() && usable.includes(needs)
+        })
+    }
+
+    /// Sends a query of at most 32 KiB to the companions of all other members. Returns the
+    /// [responses](crate::Companion::respond) that arrive within an election timeout.
+    ///
+    /// Queries do not pass through the log. They need no leader, and the state machine may wait for
+    /// them inside `apply`. The network may lose or repeat them.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the node stops. The state machine must then return from `apply`.
+    pub async fn query(&self, content: Bytes) -> Result<BTreeMap<NodeId, Bytes>, StopReason> {
+        let (shared, runtime) = (self.raft.shared(), self.raft.runtime());
+        let others = shared.status.get(|status| {
+            status.membership.members().filter(|member| member.id != status.id).count()
+        });
+        let number = runtime.random();
+        let mut pending = PendingQuery::new(shared, number, others);
+        if content.len() <= MAX_QUERY_BYTES && others > 0 {
+            // If the queue is full, the query is lost like any message.
+            let _ = shared.calls.push(Call::Query(QueryMessage::Query { number, content }));
+        }
+        let deadline = runtime.now() + shared.with_config(|config| config.election_timeout);
+        let stopped = pin!(self.raft.stopped());
+        self.raft.until(deadline, select(&mut pending.completion, stopped)).await;
+        shared.stop_reason().map_or_else(|| Ok(pending.take_responses()), Err)
+    }
+
+    /// Returns whether the members for which `includes` returns `true` are a quorum of the voters.
+    /// A witness has no state, so it counts against them.
+    pub fn is_quorum(&self, includes: impl Fn(NodeId) -> bool) -> bool {
+        let membership = self.raft.status().membership;
+        let ids = membership.all_members().map(|member| member.id).filter(|id| includes(*id));
+        let ids: Vec<u64> = ids.map(NodeId::raft_id).collect();
+        !ids.is_empty() && membership.has_majority(|id| ids.contains(&id))
+    }
+
+    /// Returns the current value of
+    /// [`Config::compare_states_every`](crate::Config::compare_states_every). The node leaves
+    /// these comparisons to the companion.
+    #[must_use]
+    pub fn compare_states_every(&self) -> Duration {
+        self.raft.shared().with_config(|config| config.compare_states_every)
+    }
+
+    /// Adds a comparison of states to the [counters](crate::Counters) and metrics.
+    pub fn count_comparison(&self, is_different: bool) {
+        self.raft.shared().count(|counters| {
+            counters.state_comparisons += 1;
+            counters.state_differences += u64::from(is_different);
+        });
+    }
+
+    /// Logs an error, and records it as the event
+    /// [`StateMachineProblem`](crate::EventKind::StateMachineProblem).
+    pub fn report(&self, reason: String) {
+        self.raft.shared().record(crate::EventKind::StateMachineProblem { reason });
+    }
+
+    /// Returns whether the node has stopped, or waits for its state machine in order to stop.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.raft.shared().stop_reason().is_some()
+    }
+
+    /// Stops the node.
+    pub fn stop(&self, reason: StopReason) {
+        self.raft.shared().fail(reason);
+    }
+}

@@ -1,0 +1,48 @@
+//! The part of a state machine that works outside of `apply`.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+
+use crate::Peers;
+use crate::state::machine::BoxError;
+
+/// The part of a [`StateMachine`](crate::StateMachine) that prepares commands and talks to the
+/// other servers. Only libraries that replicate a whole database need one, such as
+/// `kontiki-sqlite`.
+///
+/// A companion puts each proposed command into an *envelope*, for example with the current time
+/// and a random seed. The log records that the command is an envelope, so no earlier command can
+/// be mistaken for one. All servers pass envelopes to
+/// [`apply_envelopes`](crate::StateMachine::apply_envelopes).
+///
+/// Envelopes need version 7 of kontiki's data, which only servers with a companion support. Until
+/// that version is active, and while an operator has [pinned](crate::Change::HoldVersion) an older
+/// one, commands are proposed as they are. In a new cluster, the first commands wait until the
+/// servers have announced their versions, for at most four election timeouts after the election.
+///
+/// # Implementing
+///
+/// Any thread may call the methods, concurrently with the state machine, and they must not block.
+/// Handles of the node keep the companion after a shutdown. So a companion must refer only weakly
+/// to its database, and to the value in which it stores the [`Peers`].
+pub trait Companion: Debug + Send + Sync {
+    /// Receives the connection to the other servers, once the node has started. The node may
+    /// already be applying commands.
+    fn start(&self, peers: Peers);
+
+    /// Returns the envelope for a command that this server proposes.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the command is not proposed.
+    fn wrap(&self, command: &[u8]) -> Result<Bytes, BoxError>;
+
+    /// Returns the response to a [query](Peers::query) of another member, if there is one. That
+    /// member may run another release. A response of more than 32 KiB is not sent.
+    fn respond(&self, query: &[u8]) -> Option<Bytes>;
+
+    /// Returns whether the database has content that did not come from a cluster. Only a single
+    /// server may form a cluster with such content, because other founders would lack it.
+    fn has_imported_state(&self) -> bool;
+}
