@@ -1,0 +1,132 @@
+//! The settings of a database.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rusqlite::Connection;
+
+/// The path and the settings of a replicated database.
+///
+/// ```
+/// let options = kontiki_sqlite::Options::new("data/shop.db")
+///     .migrations(["CREATE TABLE users (name TEXT COLLATE folded)"])
+///     .on_connect(|db| db.create_collation("folded", |a, b| a.to_lowercase().cmp(&b.to_lowercase())));
+/// ```
+#[derive(Clone)]
+pub struct Options {
+    pub(crate) path: PathBuf,
+    pub(crate) migrations: Vec<String>,
+    pub(crate) on_connect: Arc<OnConnect>,
+    pub(crate) has_foreign_keys: bool,
+    /// 0 means no limit.
+    pub(crate) max_steps: u64,
+    pub(crate) max_wal_bytes: u64,
+    pub(crate) stops_on_divergence: bool,
+}
+
+type OnConnect = dyn Fn(&Connection) -> rusqlite::Result<()> + Send + Sync;
+
+impl Options {
+    /// Creates the default settings for the file at `path`. Each server needs its own file.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self {
+            path: path.into(),
+            migrations: Vec::new(),
+            on_connect: Arc::new(|_| Ok(())),
+            has_foreign_keys: true,
+            max_steps: 0,
+            max_wal_bytes: 1 << 30,
+            stops_on_divergence: false,
+        }
+    }
+
+    /// Sets the SQL scripts that create and change the schema. They are numbered from 1, and a new
+    /// release only appends to them. `PRAGMA user_version` has the number of the last one that has
+    /// run.
+    ///
+    /// The number of migrations is the [version of the application](kontiki::Version). Each
+    /// migration runs once for the cluster, in the background, when all servers have a release that
+    /// contains it. It runs in one transaction with foreign keys off, and fails if a foreign key is
+    /// violated at its end. That is SQLite's procedure for rebuilding a table.
+    #[must_use]
+    pub fn migrations(mut self, scripts: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.migrations = scripts.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets a function that prepares each new connection, for example with functions, collations
+    /// or `PRAGMA cache_size`. Some connections are read-only.
+    ///
+    /// It must do the same on all servers, and must not change the database. Its functions must be
+    /// deterministic.
+    #[must_use]
+    pub fn on_connect(
+        mut self,
+        prepare: impl Fn(&Connection) -> rusqlite::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        self.on_connect = Arc::new(prepare);
+        self
+    }
+
+    /// Sets whether the commands and migrations that this server proposes enforce foreign keys.
+    /// Default: `true`, unlike in plain SQLite.
+    #[must_use]
+    pub fn foreign_keys(mut self, are_enforced: bool) -> Self {
+        self.has_foreign_keys = are_enforced;
+        self
+    }
+
+    /// Limits the work of each command that this server proposes, in steps of SQLite's virtual
+    /// machine. All servers reject a command that needs more. Default: no limit. Minimum: one
+    /// million. Migrations have no limit.
+    ///
+    /// A command that needs more than half of the limit is run a second time with empty caches,
+    /// so that all servers count the same steps.
+    #[must_use]
+    pub fn max_steps(mut self, steps: u64) -> Self {
+        self.max_steps = steps.max(MIN_STEPS);
+        self
+    }
+
+    /// Sets the size of the write-ahead log (WAL) above which reads and stalled backups are
+    /// cancelled, because they prevent checkpoints. Default: 1 GiB. Minimum: 1 MiB.
+    #[must_use]
+    pub fn max_wal_bytes(mut self, bytes: u64) -> Self {
+        self.max_wal_bytes = bytes.max(1 << 20);
+        self
+    }
+
+    /// Stops this server if a quorum agrees on a state that differs from its own. By default, it
+    /// only [reports](crate::Database::divergence) the difference.
+    #[must_use]
+    pub fn stop_on_divergence(mut self) -> Self {
+        self.stops_on_divergence = true;
+        self
+    }
+
+    /// Returns the version of the schema after all migrations.
+    pub(crate) fn schema_version(&self) -> u32 {
+        u32::try_from(self.migrations.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns an error if a file uses `user_version` for another purpose. No migration would run.
+    pub(crate) fn check_imported_version(&self, version: u32) -> Result<(), String> {
+        match self.schema_version() {
+            known if known == 0 || version <= known => Ok(()),
+            known => Err(format!(
+                "its user_version is {version}, but there are only {known} migrations; set it to \
+                 the number of migrations that its schema already has"
+            )),
+        }
+    }
+}
+
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+/// Cached statements shift the count by up to 1,000 steps each. Half of this is far more.
+const MIN_STEPS: u64 = 1_000_000;

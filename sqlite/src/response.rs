@@ -1,0 +1,58 @@
+//! The response of the state machine, which says whether the command was rejected.
+
+use kontiki::Bytes;
+
+use crate::{Constraint, Error};
+
+/// Why a command has failed on all servers.
+#[derive(Debug)]
+pub(crate) struct Rejection {
+    pub(crate) reason: String,
+    /// The extended result code of SQLite, or 0.
+    pub(crate) code: i32,
+}
+
+impl Rejection {
+    pub(crate) fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), code: 0 }
+    }
+
+    /// Applications with commands in bytes expect [`Error::Rejected`] for constraints, too.
+    pub(crate) fn encode(&self, is_typed: bool) -> Bytes {
+        let reason = self.reason.as_bytes();
+        match is_typed && Constraint::of(self.code).is_some() {
+            true => [&[CONSTRAINT], &self.code.to_le_bytes()[..], reason].concat().into(),
+            false => [&[REJECTED], reason].concat().into(),
+        }
+    }
+}
+
+pub(crate) fn applied(response: &[u8]) -> Bytes {
+    [&[APPLIED], response].concat().into()
+}
+
+/// Returns the result of `apply`, given the [response](kontiki::Applied::response) of the node.
+///
+/// # Errors
+///
+/// Returns [`Error::Rejected`] if the command has failed. It has changed nothing on any server.
+pub fn response(response: Bytes) -> Result<Bytes, Error> {
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    match &response[..] {
+        [APPLIED, ..] => Ok(response.slice(1..)),
+        [REJECTED, reason @ ..] => Err(Error::Rejected(text(reason))),
+        &[CONSTRAINT, a, b, c, d, ref message @ ..] => {
+            let kind = Constraint::of(i32::from_le_bytes([a, b, c, d]));
+            Err(Error::Constraint {
+                kind: kind.unwrap_or(Constraint::Other),
+                message: text(message),
+            })
+        }
+        _ => Err(Error::rejected("the response comes from another state machine")),
+    }
+}
+
+/// The first byte of a response.
+const APPLIED: u8 = 0;
+const REJECTED: u8 = 1;
+const CONSTRAINT: u8 = 2;

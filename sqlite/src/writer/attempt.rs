@@ -1,0 +1,312 @@
+//! One transaction with one or more commands.
+
+use std::sync::Arc;
+
+use kontiki::{BoxError, Bytes, Command};
+use rusqlite::{Connection, Transaction, ffi};
+
+use super::Job;
+use super::changes::Selects;
+use super::failure::{ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT, classify, doubt};
+use super::guards::{Guards, Rules, Seen};
+use super::state::{Loaded, Settings, cookie, has_deferred};
+use crate::cluster::Server;
+use crate::envelope::{Envelope, Operation};
+use crate::hash::chain;
+use crate::response::{self, Rejection};
+use crate::schema::{self, Schema};
+use crate::{Error, position};
+
+/// How a command is executed after it has failed before.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Mode {
+    /// It has its own transaction. An envelope also gets a connection with empty caches.
+    pub(super) is_alone: bool,
+    pub(super) is_unlimited: bool,
+    pub(super) is_without_foreign_keys: bool,
+    pub(super) has_moved_temporary_files: bool,
+}
+
+pub(super) enum Outcome {
+    /// The responses to the first commands, which are committed.
+    Committed(Vec<Bytes>),
+    /// The command after this number of others has failed. Nothing was changed.
+    Failed(usize, Failure),
+}
+
+pub(super) struct Attempt<'a> {
+    job: Job<'a>,
+    mode: Mode,
+    loaded: &'a Loaded,
+    guards: &'a Arc<Guards>,
+    settings: &'a Settings,
+    server: &'a Server,
+    /// The running hash after each envelope.
+    hashes: Vec<(u64, u64)>,
+    /// The transaction must end with the current command.
+    must_commit: bool,
+    pub(super) has_schema_statement: bool,
+    /// The connection differs from a new one now.
+    pub(super) has_changed_connection: bool,
+}
+
+/// The response to a command, or why it must be undone. The outer error is one of this server.
+type Executed = Result<Result<Vec<u8>, Failure>, Error>;
+
+impl<'a> Attempt<'a> {
+    pub(super) fn new(
+        job: Job<'a>,
+        mode: Mode,
+        loaded: &'a Loaded,
+        guards: &'a Arc<Guards>,
+        settings: &'a Settings,
+        server: &'a Server,
+    ) -> Self {
+        Self {
+            job,
+            mode,
+            loaded,
+            guards,
+            settings,
+            server,
+            hashes: Vec::new(),
+            must_commit: false,
+            has_schema_statement: false,
+            has_changed_connection: false,
+        }
+    }
+
+    /// Executes at least one command, and ends the transaction.
+    pub(super) fn run(
+        &mut self,
+        connection: &Connection,
+        transaction: Transaction<'_>,
+        commands: &[Command],
+    ) -> Result<Outcome, BoxError> {
+        // The commit checks a deferred foreign key, so the next command must not repair it before.
+        self.must_commit = match self.job.has_envelopes {
+            true => self.loaded.has_deferred,
+            false => commands.len() > 1 && has_deferred(connection)?,
+        };
+        let (mut responses, mut selects) = (Vec::new(), Selects::new(connection));
+        let mut counter_reset = position::counter_reset(connection)?;
+        for command in commands {
+            command.started();
+            counter_reset.execute([])?;
+            let executed = match self.job.has_envelopes {
+                true => self.envelope(&transaction, command, &mut selects),
+                false => self.legacy(&transaction, command),
+            };
+            match executed? {
+                Ok(response) => responses.push(response::applied(&response)),
+                Err(failure) => return Ok(self.failed(responses.len(), failure)),
+            }
+            if self.must_commit || self.has_changed_connection {
+                break;
+            }
+        }
+        drop((selects, counter_reset));
+        let last = responses.len() - 1;
+        let (schema_version, has_tables) = self.store_position(connection, &commands[last])?;
+        if let Err(error) = transaction.commit() {
+            // FTS writes its index now, for all commands. A deferred key concerns only the last.
+            let failure = match classify(error.into(), &Rules::Legacy, &Seen::default())? {
+                Failure::Rejected(rejection) if is_constraint(&rejection) => {
+                    Failure::Rejected(rejection)
+                }
+                _ if last > 0 => Failure::Retry(Retry::Alone),
+                failure => failure,
+            };
+            return Ok(self.failed(last, failure));
+        }
+        let mut progress = self.server.progress();
+        progress.committed(commands[last].log_id.index, &self.hashes);
+        progress.schema_version = schema_version;
+        progress.has_tables = has_tables.unwrap_or(progress.has_tables);
+        Ok(Outcome::Committed(responses))
+    }
+
+    fn failed(&mut self, before: usize, failure: Failure) -> Outcome {
+        // The rollback restores the schema, but not the order in which the connection had it.
+        self.has_changed_connection |= self.has_schema_statement && self.job.has_envelopes;
+        Outcome::Failed(before, failure)
+    }
+
+    /// Returns the version of the schema, and whether it has tables, if that may have changed.
+    fn store_position(
+        &self,
+        db: &Connection,
+        last: &Command,
+    ) -> rusqlite::Result<(u32, Option<bool>)> {
+        position::remove_scratch_row(db)?;
+        position::set(db, last.log_id)?;
+        self.hashes.last().map_or(Ok(()), |(_, hash)| position::set_hash(db, *hash))?;
+        let has_tables = self.has_schema_statement.then(|| schema::has_tables(db)).transpose()?;
+        Ok((schema::user_version(db)?, has_tables))
+    }
+
+    /// Executes a command without an envelope, exactly as the first release does.
+    fn legacy(&mut self, db: &Transaction<'_>, command: &Command) -> Executed {
+        let apply = || (self.job.apply)(db, command.log_id, &command.data);
+        let (result, seen) = self.guards.run(Rules::Legacy, apply);
+        self.has_schema_statement |= seen.schema_statement;
+        let result = check_result(db, result, &Rules::Legacy, &seen)?;
+        self.has_changed_connection |= seen.connection_state;
+        self.must_commit |= result.is_ok() && seen.schema_statement && has_deferred(db)?;
+        Ok(result)
+    }
+
+    fn envelope(
+        &mut self,
+        db: &Transaction<'_>,
+        command: &Command,
+        selects: &mut Selects<'_>,
+    ) -> Executed {
+        let unknown = || Error::Encoding("the envelope of the command is unknown".to_owned());
+        let Envelope { operation, stamp } = Envelope::decode(&command.data).ok_or_else(unknown)?;
+        let is_migration = matches!(operation, Operation::Migrate { .. });
+        let is_checked_later = is_migration || self.mode.is_without_foreign_keys;
+        let has_foreign_keys = stamp.has_foreign_keys && !is_checked_later;
+        let rules = Rules::Envelope { stamp, is_migration, has_foreign_keys };
+        // With warm caches, a command needs a few steps more or less. Half of the limit is far enough
+        // from it that no server accepts a command which another one counts as too long.
+        let max_steps = stamp.max_steps / if self.mode.is_alone { 1 } else { 2 };
+        let is_limited = max_steps > 0 && !self.mode.is_unlimited;
+        self.settings.set_flags(db, true, has_foreign_keys)?;
+        self.guards.install_hooks(db);
+        self.guards.limit_steps(db, is_limited.then_some(max_steps));
+        let full_tables = self.loaded.full_tables(db)?;
+        let (result, seen) = self.guards.run(rules, || match operation {
+            Operation::Command(data) => (self.job.apply)(db, command.log_id, data),
+            Operation::Migrate { number, sql } => migrate(db, number, sql),
+            Operation::CompareContent | Operation::Vacuum => Ok(Vec::new()),
+        });
+        // The command may have left its own handler, which would interrupt the next statements.
+        self.guards.limit_steps(db, None);
+        self.note_effects(db, &seen, is_migration);
+        if seen.foreign_keys_off {
+            return Ok(Err(Failure::Retry(Retry::WithoutForeignKeys)));
+        } else if seen.step_limit && !self.mode.is_alone {
+            return Ok(Err(Failure::Retry(Retry::Alone)));
+        } else if seen.step_limit {
+            let reason = format!("the command has exceeded the limit of {max_steps} steps");
+            return Ok(Err(doubt(STEP_LIMIT, reason)));
+        }
+        let is_full = |table: &&String| self.guards.execution().rows.has_inserts(table);
+        if let Some(table) = full_tables.iter().find(is_full) {
+            let reason = format!("the table {table} has the largest rowid, so {RANDOM_ROWID}");
+            return Ok(Err(Failure::Rejected(Rejection::new(reason))));
+        }
+        let response = match check_result(db, result, &rules, &seen)? {
+            Ok(response) => response,
+            failed => return Ok(failed),
+        };
+        let must_check_keys = stamp.has_foreign_keys && is_checked_later;
+        match self.finish(db, command, &seen, must_check_keys, selects) {
+            Ok(()) => Ok(Ok(response)),
+            Err(error) => classify(error, &rules, &seen).map(Err),
+        }
+    }
+
+    fn note_effects(&mut self, db: &Connection, seen: &Seen, is_migration: bool) {
+        self.has_schema_statement |= seen.schema_statement;
+        // The cache would keep a statement that only a migration may use.
+        self.has_changed_connection |= seen.connection_state || is_migration;
+        if seen.current_time && self.loaded.has_samples {
+            // The plan of a cached statement would be for the time at which it was prepared.
+            db.flush_prepared_statement_cache();
+        }
+    }
+
+    /// Checks what a command has changed, and adds that to the running hash.
+    fn finish(
+        &mut self,
+        db: &Connection,
+        command: &Command,
+        seen: &Seen,
+        must_check_keys: bool,
+        selects: &mut Selects<'_>,
+    ) -> Result<(), Error> {
+        let changes = db.changes();
+        let is_new = self.has_schema_statement && cookie(db)? != self.loaded.cookie;
+        self.has_changed_connection |= is_new;
+        let new_schema = is_new.then(|| Schema::load(db)).transpose()?;
+        let schema = new_schema.as_ref().unwrap_or(&self.loaded.schema);
+        if !schema.virtual_tables.is_empty() {
+            // FTS then writes its pending changes, so the next command finds none on any server.
+            for sql in ["SAVEPOINT _kontiki", "RELEASE _kontiki"] {
+                db.prepare_cached(sql)?.execute([])?;
+            }
+        }
+        if must_check_keys {
+            check_foreign_keys(db)?;
+        }
+        // Functions lock the execution while the rows are read.
+        let mut rows = std::mem::take(&mut self.guards.execution().rows);
+        if seen.current_time
+            && let Some(call) = rows.impure_call(db, schema, is_new)?
+        {
+            let place = "an index, a CHECK constraint or a generated column";
+            return Err(Error::rejected(format!(
+                "non-deterministic use of 'now' in {place}: {call}"
+            )));
+        }
+        let (rows_hash, schema_hash) = match is_new {
+            true => (rows.hash(&mut Selects::new(db), schema)?, schema::hash(db)?),
+            false => (rows.hash(selects, schema)?, 0),
+        };
+        self.guards.execution().rows = rows;
+        let before = self.hashes.last().map_or_else(|| self.server.progress().hash(), |it| it.1);
+        let outcome = [command.log_id.index, changes, rows_hash, schema_hash].map(u64::to_le_bytes);
+        self.hashes.push((command.log_id.index, chain(before, outcome.as_flattened())));
+        Ok(())
+    }
+}
+
+/// Applies the checks that concern commands with and without an envelope.
+fn check_result(
+    db: &Connection,
+    result: Result<Vec<u8>, Error>,
+    rules: &Rules,
+    seen: &Seen,
+) -> Executed {
+    match result {
+        _ if seen.largest_rowid => {
+            let reason = format!("after the largest rowid, {RANDOM_ROWID}");
+            Ok(Err(Failure::Rejected(Rejection::new(reason))))
+        }
+        // The ignored error may be a conflict with `ON CONFLICT ROLLBACK`, or come from the disk.
+        Ok(_) if db.is_autocommit() => {
+            let reason = "`apply` has ignored an error that ended the transaction".to_owned();
+            Ok(Err(doubt(ENDED_TRANSACTION, reason)))
+        }
+        Ok(response) => Ok(Ok(response)),
+        Err(error) => classify(error, rules, seen).map(Err),
+    }
+}
+
+/// Runs a migration if it is the next one. Several servers may propose it.
+fn migrate(db: &Connection, number: u32, sql: &str) -> Result<Vec<u8>, Error> {
+    if schema::user_version(db)?.checked_add(1) == Some(number) {
+        db.execute_batch(sql)?;
+        db.pragma_update(None, "user_version", number)?;
+    }
+    Ok(Vec::new())
+}
+
+/// Ends SQLite's procedure for a change with foreign keys off.
+fn check_foreign_keys(db: &Connection) -> Result<(), Error> {
+    let mut check = db.prepare("PRAGMA main.foreign_key_check")?;
+    let mut violations = check.query([])?;
+    let Some(row) = violations.next()? else { return Ok(()) };
+    let (table, parent): (String, String) = (row.get(0)?, row.get(2)?);
+    let message = format!("FOREIGN KEY constraint failed: a row of {table} has none in {parent}");
+    let code = ffi::Error::new(ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
+    Err(rusqlite::Error::SqliteFailure(code, Some(message)).into())
+}
+
+fn is_constraint(rejection: &Rejection) -> bool {
+    crate::error::primary(rejection.code) == ffi::SQLITE_CONSTRAINT
+}
+
+const RANDOM_ROWID: &str = "the next one differs between servers";

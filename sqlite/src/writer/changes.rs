@@ -1,0 +1,229 @@
+//! The rows that a command has changed: their hash, and the checks that need them.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use rusqlite::functions::FunctionFlags;
+use rusqlite::types::Value;
+use rusqlite::{CachedStatement, Connection, Error, Result, params_from_iter};
+
+use super::functions::DIFFERS;
+use super::guards::Guards;
+use super::pure::time_calls;
+use crate::hash::{chain, chain_value, hash_rows};
+use crate::schema::{Schema, Table, quote};
+
+/// The keys of the changed rows, by table. The entries of tables stay for the next command.
+#[derive(Debug, Default)]
+pub(super) struct ChangedRows(Vec<(String, Keys)>);
+
+#[derive(Debug, Default)]
+struct Keys {
+    /// The first and the last rowid of each run.
+    rowids: Vec<[i64; 2]>,
+    primary: Vec<Vec<Value>>,
+    has_inserts: bool,
+}
+
+impl ChangedRows {
+    pub(super) fn clear(&mut self) {
+        // Most commands change the same few tables as the last one.
+        self.0.retain(|(_, keys)| !keys.is_empty() && keys.rowids.capacity() <= MAX_KEPT_RUNS);
+        for (_, keys) in &mut self.0 {
+            keys.rowids.clear();
+            (keys.primary, keys.has_inserts) = Default::default();
+        }
+    }
+
+    pub(super) fn add_rowid(&mut self, table: &str, rowid: i64, is_insert: bool) {
+        let keys = self.keys(table);
+        keys.has_inserts |= is_insert;
+        match keys.rowids.last_mut() {
+            Some([_, last]) if last.checked_add(1) == Some(rowid) => *last = rowid,
+            _ => keys.rowids.push([rowid, rowid]),
+        }
+    }
+
+    pub(super) fn has_inserts(&self, table: &str) -> bool {
+        self.0.iter().any(|(name, keys)| name == table && keys.has_inserts)
+    }
+
+    /// Returns the hash of the keys and of the rows that they have now. It does not depend on the
+    /// order of the changes, which another query plan would alter.
+    pub(super) fn hash(&mut self, selects: &mut Selects<'_>, schema: &Schema) -> Result<u64> {
+        let mut sum = 0_u64;
+        // The statistics have rows for tables that differ between servers.
+        for (name, keys) in self.0.iter_mut().filter(|(name, _)| !name.starts_with("sqlite_stat")) {
+            let Some(table) = schema.tables.get(name).filter(|_| !keys.is_empty()) else {
+                continue;
+            };
+            keys.merge_runs();
+            let (select, mut hash) = (selects.of(name, table)?, 0_u64);
+            keys.for_each(table, |key| {
+                let rows = hash_rows(select, params_from_iter(key))?;
+                let row = key.iter().fold(rows, |hash, value| chain_value(hash, value.into()));
+                hash = hash.wrapping_add(row);
+                Ok(())
+            })?;
+            sum = sum.wrapping_add(chain(hash, name.as_bytes()));
+        }
+        Ok(sum)
+    }
+
+    /// Returns the first call that has used the current time where SQLite forbids that; see
+    /// `pure.rs`. After a change of the schema, a new index or column concerns all rows.
+    pub(super) fn impure_call(
+        &self,
+        connection: &Connection,
+        schema: &Schema,
+        has_new_schema: bool,
+    ) -> Result<Option<String>> {
+        let changed = self.0.iter().filter(|(_, keys)| !keys.is_empty());
+        let tables: Vec<(&Table, Option<&Keys>)> = match has_new_schema {
+            true => schema.tables.values().map(|table| (table, None)).collect(),
+            false => changed
+                .filter_map(|(it, keys)| Some((schema.tables.get(it)?, Some(keys))))
+                .collect(),
+        };
+        for (table, keys) in tables {
+            for call in table.definitions.iter().flat_map(|sql| time_calls(sql)) {
+                let filter = keys.map(|_| key_filter(table)).unwrap_or_default();
+                let select = format!("SELECT {call} FROM {} {filter}", table.name);
+                let evaluated = connection.prepare_cached(&select).and_then(|mut select| {
+                    let mut evaluate =
+                        |key: &[Value]| hash_rows(&mut select, params_from_iter(key));
+                    match keys {
+                        Some(keys) => keys.for_each(table, |key| evaluate(key).map(drop)),
+                        None => evaluate(&[]).map(drop),
+                    }
+                });
+                match evaluated {
+                    Err(error) if error.to_string().contains(DIFFERS) => {
+                        return Ok(Some(format!("{call} in the table {}", table.name)));
+                    }
+                    // A branch that SQLite has not taken may fail for any reason.
+                    Err(error) if super::failure::is_certain(&error) => {}
+                    evaluated => evaluated?,
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn keys(&mut self, table: &str) -> &mut Keys {
+        let at = self.0.iter().position(|(name, _)| name == table).unwrap_or_else(|| {
+            self.0.push((table.to_owned(), Keys::default()));
+            self.0.len() - 1
+        });
+        &mut self.0[at].1
+    }
+}
+
+impl Keys {
+    fn merge_runs(&mut self) {
+        self.rowids.sort_unstable();
+        self.rowids.dedup_by(|[first, last], [_, end]| {
+            let continues = *first <= end.saturating_add(1);
+            *end = if continues { *last.max(end) } else { *end };
+            continues
+        });
+    }
+
+    /// Calls `visit` with the parameters of [`key_filter`] for each run or row.
+    fn for_each(&self, table: &Table, mut visit: impl FnMut(&[Value]) -> Result<()>) -> Result<()> {
+        // The command may have replaced the table by one with another key.
+        let runs = self.rowids.iter().filter(|_| table.has_rowid && !table.key.is_empty());
+        runs.map(|run| run.map(Value::Integer)).try_for_each(|run| visit(&run))?;
+        let keys = self.primary.iter();
+        keys.filter(|key| !table.has_rowid && key.len() == table.key.len())
+            .try_for_each(|it| visit(it))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.rowids.is_empty() && self.primary.is_empty()
+    }
+}
+
+/// The statements that read changed rows, for one transaction and one schema.
+pub(super) struct Selects<'a> {
+    connection: &'a Connection,
+    by_table: BTreeMap<String, CachedStatement<'a>>,
+}
+
+impl<'a> Selects<'a> {
+    pub(super) fn new(connection: &'a Connection) -> Self {
+        Self { connection, by_table: BTreeMap::new() }
+    }
+
+    fn of(&mut self, name: &str, table: &Table) -> Result<&mut CachedStatement<'a>> {
+        if !self.by_table.contains_key(name) {
+            let select =
+                format!("SELECT {} FROM {} {}", table.columns, table.name, key_filter(table));
+            self.by_table.insert(name.to_owned(), self.connection.prepare_cached(&select)?);
+        }
+        Ok(self.by_table.get_mut(name).expect("it was just inserted"))
+    }
+}
+
+fn key_filter(table: &Table) -> String {
+    match (&table.key[..], table.has_rowid) {
+        ([], _) => "WHERE 0".to_owned(),
+        ([rowid], true) => format!("WHERE {rowid} BETWEEN ? AND ?"),
+        (key, _) => format!("WHERE {} = ?", key.join(" = ? AND ")),
+    }
+}
+
+/// Adds the function with which the triggers of [`watch_tables`] report a row.
+pub(super) fn install_function(connection: &Connection, guards: &Arc<Guards>) -> Result<()> {
+    let guards = AssertUnwindSafe(Arc::clone(guards));
+    connection.create_scalar_function(FUNCTION, -1, FunctionFlags::SQLITE_UTF8, move |context| {
+        let mut execution = guards.execution();
+        if execution.stamp().is_none() || context.is_empty() {
+            return Err(Error::UserFunctionError(format!("{FUNCTION} is internal").into()));
+        }
+        let key = (1..context.len()).map(|at| match context.get_raw(at) {
+            // The conversion would panic at text that is no UTF-8.
+            rusqlite::types::ValueRef::Text(text) => {
+                String::from_utf8_lossy(text).into_owned().into()
+            }
+            other => other.into(),
+        });
+        execution.rows.keys(&context.get::<String>(0)?).primary.push(key.collect());
+        Ok(0)
+    })
+}
+
+/// Replaces the temporary triggers on tables without a rowid, for which SQLite calls no update
+/// hook. They name only the primary key, so they do not prevent `DROP COLUMN`.
+pub(super) fn watch_tables(connection: &Connection, schema: &Schema) -> Result<()> {
+    let select = "SELECT name FROM temp.sqlite_schema WHERE name GLOB '_kontiki_*'";
+    let mut select = connection.prepare(select)?;
+    let old: Vec<String> = select.query_map([], |row| row.get(0))?.collect::<Result<_>>()?;
+    for name in old {
+        connection.execute_batch(&format!("DROP TRIGGER temp.{}", quote(&name)))?;
+    }
+    // SQLite forbids triggers on the tables of a module, such as the configuration of FTS5.
+    let is_watched =
+        |(name, table): &(&String, &Table)| !table.has_rowid && !schema.is_shadow(name);
+    for (number, (name, table)) in schema.tables.iter().filter(is_watched).enumerate() {
+        let report = |row: &&str| {
+            let key = table.key.iter().map(|column| format!(", {row}.{column}"));
+            format!("{FUNCTION}('{}'{})", name.replace('\'', "''"), key.collect::<String>())
+        };
+        let events = [("DELETE", &["old"][..]), ("INSERT", &["new"]), ("UPDATE", &["old", "new"])];
+        for (event, rows) in events {
+            let calls = rows.iter().map(report).collect::<Vec<_>>().join(", ");
+            connection.execute_batch(&format!(
+                "CREATE TEMP TRIGGER _kontiki_{event}_{number} AFTER {event} ON {}
+                 BEGIN SELECT {calls}; END",
+                table.name
+            ))?;
+        }
+    }
+    Ok(())
+}
+
+const FUNCTION: &str = "_kontiki_changed";
+/// A larger list of one command is freed afterwards.
+const MAX_KEPT_RUNS: usize = 1_024;

@@ -1,0 +1,165 @@
+//! Replaces the functions of SQLite whose results would differ between servers.
+//!
+//! In an envelope, they use its time and its seed. Otherwise, they fail. The replacements also
+//! apply in triggers and in default values.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex};
+
+use rand_chacha::ChaCha20Rng;
+use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
+use rusqlite::functions::{Context, FunctionFlags};
+use rusqlite::types::{ToSqlOutput, Value, ValueRef};
+use rusqlite::{Connection, Error, Result, ffi, params_from_iter};
+
+use super::guards::Guards;
+use crate::lock::lock;
+
+pub(super) fn install(connection: &Connection, guards: &Arc<Guards>) -> Result<()> {
+    // Only another connection still has the original functions.
+    let original = Mutex::new(Connection::open_in_memory()?);
+    let functions = Arc::new(Functions { guards: Arc::clone(guards), original });
+    let add = |name, flags, call: fn(&Functions, &str, &Context<'_>) -> Result<Value>| {
+        let functions = AssertUnwindSafe(Arc::clone(&functions));
+        let flags = flags | FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
+        connection.create_scalar_function(name, -1, flags, move |it| call(&functions, name, it))
+    };
+    let varies = FunctionFlags::empty();
+    for name in ["sqlite_source_id", "sqlite_version", "total_changes"] {
+        add(name, varies, |_, name, _| Err(differs(name)))?;
+    }
+    add("random", varies, Functions::random)?;
+    add("randomblob", varies, Functions::randomblob)?;
+    for name in TIME_KEYWORDS {
+        add(name, varies, Functions::keyword)?;
+    }
+    // Indexes and generated columns need this flag. `pure.rs` keeps the current time out of them.
+    let constant = FunctionFlags::SQLITE_DETERMINISTIC;
+    TIME_FUNCTIONS.into_iter().try_for_each(|name| add(name, constant, Functions::time))
+}
+
+struct Functions {
+    guards: Arc<Guards>,
+    original: Mutex<Connection>,
+}
+
+impl Functions {
+    fn random(&self, name: &str, context: &Context<'_>) -> Result<Value> {
+        let mut bytes = [0; 8];
+        self.fill(name, &mut bytes)?;
+        check_arguments(name, context, 0)?;
+        // Like SQLite, avoid the one number that `abs` cannot convert.
+        let number = i64::from_le_bytes(bytes);
+        Ok(Value::Integer(if number < 0 { -(number & i64::MAX) } else { number }))
+    }
+
+    fn randomblob(&self, name: &str, context: &Context<'_>) -> Result<Value> {
+        self.fill(name, &mut [])?;
+        check_arguments(name, context, 1)?;
+        let len = match context.get_raw(0) {
+            ValueRef::Integer(len) => len,
+            other => {
+                let (original, other) = (lock(&self.original), ToSqlOutput::Borrowed(other));
+                let cast = "SELECT coalesce(CAST(?1 AS INTEGER), 0)";
+                original.query_row(cast, [other], |row| row.get(0))?
+            }
+        };
+        let len = usize::try_from(len.max(1)).ok().filter(|len| *len <= MAX_BLOB_BYTES);
+        let too_big = || Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_TOOBIG), None);
+        let mut bytes = vec![0; len.ok_or_else(too_big)?];
+        self.fill(name, &mut bytes).map(|()| Value::Blob(bytes))
+    }
+
+    fn fill(&self, name: &str, bytes: &mut [u8]) -> Result<()> {
+        let mut execution = self.guards.execution();
+        let seed = execution.stamp().ok_or_else(|| differs(name))?.seed;
+        let new = || Box::new(ChaCha20Rng::from_seed(seed));
+        execution.generator.get_or_insert_with(new).fill_bytes(bytes);
+        Ok(())
+    }
+
+    fn keyword(&self, name: &str, context: &Context<'_>) -> Result<Value> {
+        let now = self.now()?.ok_or_else(|| differs(name))?;
+        check_arguments(name, context, 0)?;
+        let function = name.strip_prefix("current_").filter(|it| *it != "timestamp");
+        self.call_original(function.unwrap_or("datetime"), vec![now.as_str().into()])
+    }
+
+    /// Calls a function for dates and times with the time of the envelope in the place of `'now'`.
+    fn time(&self, name: &str, context: &Context<'_>) -> Result<Value> {
+        let mut arguments: Vec<_> = (0..context.len()).map(|at| context.get_raw(at)).collect();
+        let times = match name {
+            "strftime" => 1..2,
+            "timediff" => 0..2,
+            _ => 0..1,
+        };
+        let is_now = |time: &ValueRef<'_>| is_any(time, &["now", "subsec", "subsecond"]);
+        let uses_clock = arguments.get(times.clone()).is_none_or(|it| it.iter().any(is_now));
+        let now = if uses_clock { self.now()? } else { None };
+        if let Some(now) = &now {
+            if name != "timediff" && arguments.len() == times.start {
+                arguments.push("now".into());
+            }
+            // The current time is in UTC already.
+            arguments.retain(|modifier| name == "timediff" || !is_any(modifier, &["utc"]));
+            for at in times {
+                let Some(time) = arguments.get_mut(at).filter(|time| is_now(time)) else {
+                    continue;
+                };
+                let has_fraction = !is_any(time, &["now"]) && name != "timediff";
+                *time = now.as_str().into();
+                arguments.extend(has_fraction.then_some(ValueRef::from("subsec")));
+            }
+        }
+        let uses_zone = arguments.iter().any(|modifier| is_any(modifier, &["localtime", "utc"]));
+        if uses_zone && self.guards.execution().stamp().is_some() {
+            let reason = "'localtime' and 'utc' depend on the time zone of each server";
+            return Err(Error::UserFunctionError(format!("{name} is refused: {reason}").into()));
+        }
+        if uses_zone || uses_clock && now.is_none() {
+            return Err(differs(&format!("{name} with the current time or the time zone")));
+        }
+        self.call_original(name, arguments)
+    }
+
+    /// Returns the time of the envelope as text, or `None` outside of an envelope.
+    fn now(&self) -> Result<Option<String>> {
+        let mut execution = self.guards.execution();
+        let Some(stamp) = execution.stamp() else { return Ok(None) };
+        execution.seen.current_time = true;
+        drop(execution);
+        let select = "SELECT datetime(?1 / 1000, 'unixepoch') || printf('.%03d', ?1 % 1000)";
+        let original = lock(&self.original);
+        original.prepare_cached(select)?.query_row([stamp.time], |row| row.get(0))
+    }
+
+    fn call_original(&self, name: &str, arguments: Vec<ValueRef<'_>>) -> Result<Value> {
+        let call = format!("SELECT {name}({})", vec!["?"; arguments.len()].join(", "));
+        let arguments = params_from_iter(arguments.into_iter().map(ToSqlOutput::Borrowed));
+        let original = lock(&self.original);
+        original.prepare_cached(&call)?.query_row(arguments, |row| row.get(0))
+    }
+}
+
+fn is_any(argument: &ValueRef<'_>, words: &[&str]) -> bool {
+    // SQLite reads the text up to its first zero.
+    let text = argument.as_bytes().ok().and_then(|text| text.split(|byte| *byte == 0).next());
+    words.iter().any(|word| text.is_some_and(|text| text.eq_ignore_ascii_case(word.as_bytes())))
+}
+
+fn check_arguments(name: &str, context: &Context<'_>, count: usize) -> Result<()> {
+    let wrong = || format!("wrong number of arguments to function {name}()");
+    if context.len() == count { Ok(()) } else { Err(Error::UserFunctionError(wrong().into())) }
+}
+
+fn differs(what: &str) -> Error {
+    Error::UserFunctionError(format!("{what} {DIFFERS}; put the value into the command").into())
+}
+
+/// A part of the error of each function that has no value to use.
+pub(super) const DIFFERS: &str = "differs between servers";
+pub(super) const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
+pub(super) const TIME_FUNCTIONS: [&str; 7] =
+    ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];
+/// SQLite's default limit.
+const MAX_BLOB_BYTES: usize = 1_000_000_000;

@@ -1,0 +1,83 @@
+//! Finds the time functions in indexes, `CHECK` constraints and generated columns.
+//!
+//! SQLite refuses `'now'` there: the next evaluation would have another result, and corrupt the
+//! index. A replaced function does not learn who calls it. So after a command that has used the
+//! current time, these calls are evaluated for the changed rows once more, without a current time.
+
+use std::ops::Range;
+
+use super::functions::{TIME_FUNCTIONS, TIME_KEYWORDS};
+
+/// Returns the text of each such call in a `CREATE TABLE` or `CREATE INDEX` statement.
+pub(super) fn time_calls(sql: &str) -> Vec<&str> {
+    let tokens = tokens(sql);
+    let text = |at: usize| tokens.get(at).map_or("", |range| &sql[range.clone()]);
+    let is =
+        |at, word: &str| text(at).trim_matches(['"', '`', '[', ']']).eq_ignore_ascii_case(word);
+    let closing = |opening: usize| {
+        let mut depth = 0;
+        (opening..tokens.len()).find(|at| {
+            depth += i32::from(text(*at) == "(") - i32::from(text(*at) == ")");
+            depth == 0
+        })
+    };
+    // SQLite stores the first words in this form. Elsewhere, `date(…)` may be a table or a type.
+    let is_index = !sql.starts_with("CREATE TABLE");
+    let (mut calls, mut expression_ends) = (Vec::new(), 0);
+    for at in 0..tokens.len() {
+        let has_arguments = text(at + 1) == "(";
+        if at < expression_ends {
+            if has_arguments && TIME_FUNCTIONS.iter().any(|name| is(at, name)) {
+                calls.extend(closing(at + 1).map(|last| &sql[tokens[at].start..tokens[last].end]));
+            } else if TIME_KEYWORDS.iter().any(|name| text(at).eq_ignore_ascii_case(name)) {
+                calls.push(text(at));
+            }
+        } else if has_arguments && is_index {
+            expression_ends = tokens.len();
+        } else if has_arguments
+            && ["as", "check"].iter().any(|it| text(at).eq_ignore_ascii_case(it))
+        {
+            expression_ends = closing(at + 1).unwrap_or(at);
+        }
+    }
+    calls
+}
+
+/// Splits SQL into words, quoted texts and single characters. Drops comments and white space.
+fn tokens(sql: &str) -> Vec<Range<usize>> {
+    let is_in_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$') || !c.is_ascii();
+    let (mut tokens, mut start) = (Vec::new(), 0);
+    while let Some(first) = sql[start..].chars().next() {
+        let rest = &sql[start..];
+        let until = |skip: usize, end: &str| {
+            rest[skip..].find(end).map_or(rest.len(), |at| skip + at + end.len())
+        };
+        let (len, is_token) = match first {
+            _ if rest.starts_with("--") => (until(2, "\n"), false),
+            _ if rest.starts_with("/*") => (until(2, "*/"), false),
+            // A doubled quote ends one token and begins the next, which has the same effect here.
+            '\'' | '"' | '`' => (until(1, &rest[..1]), true),
+            '[' => (until(1, "]"), true),
+            _ if is_in_word(first) => (rest.find(|c| !is_in_word(c)).unwrap_or(rest.len()), true),
+            _ => (1, !first.is_ascii_whitespace()),
+        };
+        tokens.extend(is_token.then_some(start..start + len));
+        start += len;
+    }
+    tokens
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_are_found_only_in_constraints_columns_and_indexes() {
+        let table = "CREATE TABLE date(a TIME(6) DEFAULT (date('now')) REFERENCES time(b), -- AS (date(
+            ü CHECK (ü < Date /* ) */ (a, ')')), c AS (\"time\"(date(a))), CHECK (a < current_date))";
+        let expected = ["Date /* ) */ (a, ')')", "\"time\"(date(a))", "date(a)", "current_date"];
+        assert_eq!(time_calls(table), expected);
+        let index = "CREATE UNIQUE INDEX i ON date(date(a) DESC, time) WHERE unixepoch() > a";
+        assert_eq!(time_calls(index), ["date(a)", "unixepoch()"]);
+    }
+}

@@ -1,0 +1,197 @@
+//! Decides which statements a command may prepare.
+//!
+//! A command that is in a log must have the same result in every release. So neither set of rules
+//! may ever change. New rules need a new version of kontiki's data.
+
+use rusqlite::hooks::AuthAction::{
+    AlterTable, Analyze, Attach, CreateIndex, CreateTable, CreateTrigger, CreateView, CreateVtable,
+    Delete, Detach, DropIndex, DropTable, DropTempTrigger, DropTrigger, DropView, DropVtable,
+    Function, Insert, Pragma, Read, Savepoint, Transaction, Update,
+};
+use rusqlite::hooks::{AuthContext, Authorization, TransactionOperation};
+
+use super::guards::{Rules, Seen};
+use crate::position;
+
+pub(super) fn authorize(
+    rules: &Rules,
+    context: &AuthContext<'_>,
+    seen: &mut Seen,
+) -> Authorization {
+    note_effects(context, seen);
+    let &Rules::Envelope { is_migration, has_foreign_keys, .. } = rules else {
+        return if legacy_permits(context) { Authorization::Allow } else { Authorization::Deny };
+    };
+    let decision =
+        match context.action {
+            Pragma { pragma_name, pragma_value } => {
+                let name = pragma_name.to_ascii_lowercase();
+                match (name.as_str(), pragma_value) {
+                    ("foreign_keys", Some(value)) => {
+                        seen.foreign_keys_off |= has_foreign_keys && is_off(value);
+                        // The command then runs again without foreign keys.
+                        if seen.foreign_keys_off { Ok(Authorization::Deny) } else { IGNORE }
+                    }
+                    (name, _) if is_migration && IGNORED_IN_MIGRATIONS.contains(&name) => IGNORE,
+                    (name, value) => pragma(name, value.is_some(), seen),
+                }
+            }
+            // Scripts of other tools wrap themselves in a transaction. `Unknown` is `COMMIT`.
+            Transaction {
+                operation: TransactionOperation::Begin | TransactionOperation::Unknown,
+            } if is_migration => IGNORE,
+            _ => refusal(context).map_or(Ok(Authorization::Allow), Err),
+        };
+    decision.unwrap_or_else(|refusal| {
+        seen.refusal = Some(refusal);
+        Authorization::Deny
+    })
+}
+
+/// Records what may outlast the command in the connection.
+fn note_effects(context: &AuthContext<'_>, seen: &mut Seen) {
+    match context.action {
+        AlterTable { .. }
+        | CreateIndex { .. }
+        | CreateTable { .. }
+        | CreateTrigger { .. }
+        | CreateView { .. }
+        | CreateVtable { .. }
+        | DropIndex { .. }
+        | DropTable { .. }
+        | DropTrigger { .. }
+        | DropView { .. }
+        | DropVtable { .. } => seen.schema_statement = true,
+        Analyze { .. } | DropTempTrigger { .. } => seen.connection_state = true,
+        // A connection reads the statistics only when it loads the schema.
+        Delete { table_name } | Insert { table_name } | Update { table_name, .. } => {
+            seen.connection_state |= table_name.starts_with("sqlite_stat");
+        }
+        _ => {}
+    }
+}
+
+/// The rules of the first release.
+fn legacy_permits(context: &AuthContext<'_>) -> bool {
+    match context.action {
+        Attach { .. } | Detach { .. } | Savepoint { .. } | Transaction { .. } => false,
+        Pragma { pragma_name, pragma_value } => {
+            let is = |name: &&str| name.eq_ignore_ascii_case(pragma_name);
+            LEGACY_PRAGMAS.iter().any(is) || pragma_value.is_none() && MODULE_PRAGMAS.iter().any(is)
+        }
+        _ => !is_temporary(context) && !is_own_table(context),
+    }
+}
+
+fn pragma(name: &str, has_value: bool, seen: &mut Seen) -> Result<Authorization, String> {
+    let reason = match name {
+        // It counts the commits of other programs. FTS5 also works without a result.
+        "data_version" => return IGNORE,
+        _ if LEGACY_PRAGMAS.contains(&name) || CONTENT_PRAGMAS.contains(&name) => {
+            return Ok(Authorization::Allow);
+        }
+        "encoding" | "foreign_keys" | "page_size" if !has_value => return Ok(Authorization::Allow),
+        _ if COMMAND_PRAGMAS.contains(&name) => {
+            seen.connection_state = true;
+            return Ok(Authorization::Allow);
+        }
+        "auto_vacuum" | "incremental_vacuum" => "call `Database::vacuum` to shrink the file",
+        "optimize" => "its work depends on the earlier queries of each server; use ANALYZE",
+        _ => "it concerns the file or the connection of one server; see `Options::on_connect`",
+    };
+    Err(format!("PRAGMA {name} is refused: {reason}"))
+}
+
+/// Returns why a command in an envelope must not do this.
+fn refusal(context: &AuthContext<'_>) -> Option<String> {
+    let is_local = |name: &str| LOCAL_TABLES.iter().any(|local| local.eq_ignore_ascii_case(name));
+    let (what, reason) = match context.action {
+        Attach { .. } | Detach { .. } => ("ATTACH or DETACH", "only one file is replicated"),
+        Savepoint { .. } => ("SAVEPOINT", ATOMIC),
+        Transaction { .. } => ("BEGIN, COMMIT or ROLLBACK", ATOMIC),
+        CreateVtable { module_name: name, .. } | Read { table_name: name, .. }
+            if is_local(name) =>
+        {
+            (name, LOCAL)
+        }
+        Function { function_name: name } if is_local(name) => (name, LOCAL),
+        _ if is_temporary(context) => {
+            ("a temporary table, view or trigger", "a restarted server would lack it")
+        }
+        _ if is_own_table(context) => ("the table _kontiki", "it differs between servers"),
+        _ => return None,
+    };
+    Some(format!("{what} is refused: {reason}"))
+}
+
+/// Each temporary table, view and trigger is inserted into the temporary schema.
+fn is_temporary(context: &AuthContext<'_>) -> bool {
+    matches!(context.action, Insert { .. }) && context.database_name == Some("temp")
+}
+
+fn is_own_table(context: &AuthContext<'_>) -> bool {
+    match context.action {
+        AlterTable { table_name, .. }
+        | CreateIndex { table_name, .. }
+        | CreateTrigger { table_name, .. }
+        | Delete { table_name }
+        | DropTable { table_name }
+        | Insert { table_name }
+        | Read { table_name, .. }
+        | Update { table_name, .. } => table_name.eq_ignore_ascii_case(position::TABLE),
+        _ => false,
+    }
+}
+
+/// Reads the value of a pragma as SQLite does, for which an unknown word means off.
+fn is_off(value: &str) -> bool {
+    let is_on = ["on", "true", "yes"].iter().any(|on| on.eq_ignore_ascii_case(value));
+    !is_on && !value.parse::<u64>().is_ok_and(|number| number > 0)
+}
+
+/// Turns the statement into one without an effect.
+const IGNORE: Result<Authorization, String> = Ok(Authorization::Ignore);
+const ATOMIC: &str = "each command is one transaction; return an error to undo it";
+const LOCAL: &str = "its result differs between servers";
+
+/// These concern only the content of the database. `ALTER TABLE` uses `quick_check`.
+const LEGACY_PRAGMAS: [&str; 7] = [
+    "foreign_key_list",
+    "index_info",
+    "index_list",
+    "quick_check",
+    "table_info",
+    "table_xinfo",
+    "user_version",
+];
+/// The modules for full-text search and R-trees read these.
+const MODULE_PRAGMAS: [&str; 2] = ["data_version", "page_size"];
+const CONTENT_PRAGMAS: [&str; 5] =
+    ["application_id", "foreign_key_check", "index_xinfo", "integrity_check", "table_list"];
+/// These settings last until the end of the command.
+pub(super) const COMMAND_PRAGMAS: [&str; 3] =
+    ["defer_foreign_keys", "legacy_alter_table", "recursive_triggers"];
+/// Schema files often begin with these. They do not change the content.
+const IGNORED_IN_MIGRATIONS: [&str; 8] = [
+    "busy_timeout",
+    "cache_size",
+    "journal_mode",
+    "mmap_size",
+    "optimize",
+    "synchronous",
+    "temp_store",
+    "wal_autocheckpoint",
+];
+/// The virtual tables and functions that show the file, the connection or the build of SQLite.
+const LOCAL_TABLES: [&str; 10] = [
+    "bytecode",
+    "dbstat",
+    "pragma_data_version",
+    "sqlite_compileoption_get",
+    "sqlite_compileoption_used",
+    "sqlite_dbpage",
+    "sqlite_memstat",
+    "sqlite_offset",
+    "sqlite_stmt",
+    "tables_used",
+];

@@ -1,0 +1,140 @@
+//! Keeps the writer's connection equal to one that was just opened.
+//!
+//! A connection remembers the schema, statistics, prepared statements and settings. A rollback does
+//! not undo all of that, but a restart does. If a later command depended on it, a server that has
+//! restarted or has batched its commands differently would get another result.
+
+use std::sync::Arc;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, Result, ffi};
+
+use super::changes::watch_tables;
+use super::failure::is_certain;
+use super::guards::Guards;
+use super::rules::COMMAND_PRAGMAS;
+use crate::error::has_code;
+use crate::schema::Schema;
+
+/// The values of the settings that a command can change, as they were after `on_connect`.
+pub(super) struct Settings {
+    flags: Vec<(DbConfig, bool)>,
+    pragmas: Vec<(&'static str, bool)>,
+}
+
+/// What the writer knows about the schema, while its connection is prepared for one kind of rules.
+pub(super) struct Loaded {
+    pub(super) has_envelopes: bool,
+    /// `PRAGMA schema_version`, which each change of the schema increases.
+    pub(super) cookie: i64,
+    /// It is empty for commands without an envelope.
+    pub(super) schema: Schema,
+    /// A table may have a deferred foreign key.
+    pub(super) has_deferred: bool,
+    /// The planner compares the constants in a statement with samples of the indexes.
+    pub(super) has_samples: bool,
+    /// The tables that had the largest rowid. No command can add it.
+    full_tables: Vec<String>,
+}
+
+impl Settings {
+    pub(super) fn read(connection: &Connection) -> Result<Self> {
+        // An older SQLite lacks some flags.
+        let flags = FLAGS.into_iter().filter_map(|it| Some((it, connection.db_config(it).ok()?)));
+        let pragma =
+            |name| Ok((name, connection.pragma_query_value(None, name, |row| row.get(0))?));
+        let pragmas = COMMAND_PRAGMAS.into_iter().map(pragma).collect::<Result<_>>()?;
+        Ok(Self { flags: flags.collect(), pragmas })
+    }
+
+    /// Sets the flags for the next command. Unchanged flags keep the prepared statements valid.
+    pub(super) fn set_flags(
+        &self,
+        connection: &Connection,
+        has_envelope: bool,
+        has_foreign_keys: bool,
+    ) -> Result<()> {
+        for &(flag, initial) in &self.flags {
+            let value = match flag {
+                DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY => has_foreign_keys,
+                // A module does not notice if a command changes its tables, until the next restart.
+                DbConfig::SQLITE_DBCONFIG_DEFENSIVE => initial || has_envelope,
+                _ => initial,
+            };
+            connection.set_db_config(flag, value)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the connection forget everything, and prepares it for commands with or without an
+    /// envelope. No transaction may be open.
+    pub(super) fn reload(
+        &self,
+        connection: &Connection,
+        guards: &Arc<Guards>,
+        has_envelopes: bool,
+    ) -> Result<Loaded> {
+        guards.install_authorizer(connection);
+        guards.install_hooks(connection);
+        guards.limit_steps(connection, None);
+        self.set_flags(connection, has_envelopes, true)?;
+        self.pragmas.iter().try_for_each(|(name, on)| connection.pragma_update(None, name, on))?;
+        // Another program may change the schema at any time. The writer then finds another cookie.
+        let cookie = cookie(connection)?;
+        let schema = if has_envelopes { Schema::load(connection)? } else { Schema::default() };
+        watch_tables(connection, &schema)?;
+        connection.flush_prepared_statement_cache();
+        connection.execute_batch("PRAGMA writable_schema = RESET")?;
+        let samples = "SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_stat4'";
+        let has_samples = connection.prepare(samples)?.exists([])?;
+        let (has_deferred, full_tables) =
+            (has_deferred(connection)?, schema.tables.keys().cloned());
+        let full_tables = full_tables.collect();
+        let mut loaded =
+            Loaded { has_envelopes, cookie, schema, has_deferred, has_samples, full_tables };
+        loaded.full_tables = loaded.full_tables(connection)?;
+        Ok(loaded)
+    }
+}
+
+impl Loaded {
+    /// Returns the tables that have the largest rowid now. SQLite gives their new rows random ones.
+    pub(super) fn full_tables(&self, connection: &Connection) -> Result<Vec<String>> {
+        let mut full = Vec::new();
+        for (name, table) in self.full_tables.iter().map(|name| (name, &self.schema.tables[name])) {
+            let ([rowid], true) = (&table.key[..], table.has_rowid) else { continue };
+            let select = format!("SELECT 1 FROM {} WHERE {rowid} = {}", table.name, i64::MAX);
+            match connection.prepare(&select).and_then(|mut select| select.exists([])) {
+                // Only a command that uses this table needs to fail.
+                Err(error) if has_code(&error, ffi::SQLITE_CORRUPT) || is_certain(&error) => {}
+                exists => full.extend(exists?.then(|| name.clone())),
+            }
+        }
+        Ok(full)
+    }
+}
+
+pub(super) fn cookie(connection: &Connection) -> Result<i64> {
+    connection.prepare_cached("PRAGMA main.schema_version")?.query_row([], |row| row.get(0))
+}
+
+pub(super) fn has_deferred(connection: &Connection) -> Result<bool> {
+    let select = "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND sql LIKE '%deferred%'";
+    connection.prepare_cached(select)?.exists([])
+}
+
+/// The flags that change the result of a statement.
+const FLAGS: [DbConfig; 12] = [
+    DbConfig::SQLITE_DBCONFIG_DEFENSIVE,
+    DbConfig::SQLITE_DBCONFIG_DQS_DDL,
+    DbConfig::SQLITE_DBCONFIG_DQS_DML,
+    DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY,
+    DbConfig::SQLITE_DBCONFIG_ENABLE_FTS3_TOKENIZER,
+    DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG,
+    DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER,
+    DbConfig::SQLITE_DBCONFIG_ENABLE_VIEW,
+    DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE,
+    DbConfig::SQLITE_DBCONFIG_REVERSE_SCANORDER,
+    DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA,
+    DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA,
+];
