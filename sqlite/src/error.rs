@@ -1,10 +1,11 @@
-//! Errors, and whether all servers get them for the same command.
+//! The errors of this crate.
 
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use kontiki::BoxError;
-use rusqlite::ErrorCode;
+use kontiki::backup::RestoreError;
+use kontiki::{BoxError, ProposeError, ReadError};
+use rusqlite::ffi;
 
 /// An error of the database, or of a command.
 #[derive(Debug, thiserror::Error)]
@@ -14,12 +15,48 @@ pub enum Error {
     /// reason.
     #[error("the database is closed after a failure of the disk; open it again")]
     Closed,
+    /// A typed command has violated a constraint, and has changed nothing. For commands in bytes,
+    /// [`response`](crate::response) returns [`Rejected`](Self::Rejected) instead.
+    #[error("the command was rejected: {message}")]
+    #[non_exhaustive]
+    Constraint {
+        /// The kind of the constraint.
+        kind: Constraint,
+        /// The message of SQLite, for example `UNIQUE constraint failed: users.email`.
+        message: String,
+    },
+    /// A typed command or its response cannot be encoded or decoded as JSON.
+    #[error("cannot convert a command or its response: {0}")]
+    Encoding(String),
+    /// A file cannot be imported or exported.
+    #[error("cannot copy the database from or to {}", path.display())]
+    File {
+        /// The other file.
+        path: PathBuf,
+        /// The cause.
+        source: BoxError,
+    },
     /// This process or another one has opened the database already.
     #[error("the database {} is in use", path.display())]
     InUse {
         /// The database.
         path: PathBuf,
     },
+    /// A read was cancelled, because it has let the WAL grow beyond
+    /// [its limit](crate::Options::max_wal_bytes), or because the file was replaced. Retry it.
+    #[error("the read was cancelled, because it has blocked a checkpoint or a restore too long")]
+    Interrupted,
+    /// A migration has failed on all servers, and has changed nothing. Correct it in a new release.
+    #[error("migration {number} has failed: {reason}")]
+    Migration {
+        /// The number of the migration, counted from 1.
+        number: u32,
+        /// The error of SQLite.
+        reason: String,
+    },
+    /// The call needs a node, but none was started with this database.
+    #[error("no node has been started with this database")]
+    NotStarted,
     /// The database cannot be opened.
     #[error("cannot open the database {}", path.display())]
     Open {
@@ -28,9 +65,18 @@ pub enum Error {
         /// The cause.
         source: BoxError,
     },
+    /// The cluster has not applied a command, or its outcome is unknown.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The cluster has not confirmed a linearizable read.
+    #[error(transparent)]
+    Read(#[from] ReadError),
     /// A command has failed for this reason, and has changed nothing.
     #[error("the command was rejected: {0}")]
     Rejected(String),
+    /// The cluster has not accepted an imported file, or the outcome is unknown.
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
     /// An error of SQLite.
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
@@ -43,35 +89,104 @@ impl Error {
         Self::Rejected(reason.to_string())
     }
 
-    /// Returns the reason if the command itself has caused this error. Errors of a disk, of locks
-    /// and of memory occur on one server only, and so may unknown ones.
-    pub(crate) fn into_rejection(self) -> Result<String, Self> {
-        use ErrorCode::{
-            AuthorizationForStatementDenied, ConstraintViolation, ParameterOutOfRange, TooBig,
-            TypeMismatch, Unknown,
-        };
-        let code = match &self {
-            Self::Rejected(reason) => return Ok(reason.clone()),
-            Self::Sqlite(rusqlite::Error::SqliteFailure(error, _)) => error.code,
-            // Invalid SQL, or a value of another type.
-            Self::Sqlite(error) => return Ok(error.to_string()),
-            Self::Closed | Self::InUse { .. } | Self::Open { .. } => return Err(self),
-        };
-        match code {
-            // `Unknown` is `SQLITE_ERROR`, for example for a missing table.
-            AuthorizationForStatementDenied
-            | ConstraintViolation
-            | ParameterOutOfRange
-            | TooBig
-            | TypeMismatch
-            | Unknown => Ok(self.to_string()),
-            _ => Err(self),
+    /// Returns the kind of the violated constraint, if that is the error.
+    #[must_use]
+    pub fn constraint(&self) -> Option<Constraint> {
+        match self {
+            Self::Constraint { kind, .. } => Some(*kind),
+            Self::Sqlite(error) => Constraint::of(extended_code(error)?),
+            _ => None,
         }
+    }
+
+    /// Returns whether a constraint was violated.
+    #[must_use]
+    pub fn is_constraint(&self) -> bool {
+        self.constraint().is_some()
     }
 }
 
 impl From<Error> for kontiki::Error {
     fn from(error: Error) -> Self {
-        BoxError::from(error).into()
+        match error {
+            Error::Propose(error) => error.into(),
+            Error::Read(error) => error.into(),
+            error => BoxError::from(error).into(),
+        }
     }
+}
+
+/// The kind of a violated constraint.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum Constraint {
+    /// A `CHECK` constraint.
+    Check,
+    /// A foreign key.
+    ForeignKey,
+    /// A `NOT NULL` constraint.
+    NotNull,
+    /// Any other one, such as the type of a column in a `STRICT` table.
+    Other,
+    /// A trigger has called `RAISE`.
+    Trigger,
+    /// A `UNIQUE` constraint or a primary key.
+    Unique,
+}
+
+impl Constraint {
+    /// Returns the constraint that an extended result code reports.
+    pub(crate) fn of(code: i32) -> Option<Self> {
+        match code {
+            ffi::SQLITE_CONSTRAINT_CHECK => Some(Self::Check),
+            ffi::SQLITE_CONSTRAINT_FOREIGNKEY => Some(Self::ForeignKey),
+            ffi::SQLITE_CONSTRAINT_NOTNULL => Some(Self::NotNull),
+            // rusqlite uses this code for each error of a function.
+            ffi::SQLITE_CONSTRAINT_FUNCTION => None,
+            ffi::SQLITE_CONSTRAINT_TRIGGER => Some(Self::Trigger),
+            ffi::SQLITE_CONSTRAINT_PRIMARYKEY
+            | ffi::SQLITE_CONSTRAINT_ROWID
+            | ffi::SQLITE_CONSTRAINT_UNIQUE => Some(Self::Unique),
+            _ => (primary(code) == ffi::SQLITE_CONSTRAINT).then_some(Self::Other),
+        }
+    }
+}
+
+/// Returns the extended result code, unless the error comes from rusqlite itself.
+pub(crate) fn extended_code(error: &rusqlite::Error) -> Option<i32> {
+    match error {
+        rusqlite::Error::SqlInputError { error, .. } | rusqlite::Error::SqliteFailure(error, _) => {
+            Some(error.extended_code)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the primary result code of an extended one.
+pub(crate) fn primary(code: i32) -> i32 {
+    code & 0xff
+}
+
+/// Returns whether an error has this primary result code.
+pub(crate) fn has_code(error: &rusqlite::Error, code: i32) -> bool {
+    extended_code(error).map(primary) == Some(code)
+}
+
+/// Returns whether the connection lacks a function, a collation or a module. SQLite has no result
+/// code for that.
+pub(crate) fn lacks_extension(error: &rusqlite::Error) -> bool {
+    const TEXTS: [&str; 6] = [
+        "no such collation sequence",
+        "no such function",
+        "no such module",
+        "no such tokenizer",
+        "unknown function",
+        "unknown tokenizer",
+    ];
+    let (rusqlite::Error::SqlInputError { msg, .. } | rusqlite::Error::SqliteFailure(_, Some(msg))) =
+        error
+    else {
+        return false;
+    };
+    has_code(error, ffi::SQLITE_ERROR) && TEXTS.iter().any(|text| msg.contains(text))
 }

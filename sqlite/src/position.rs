@@ -1,18 +1,40 @@
-//! The table with the position and the owner of the state. They are in its row 1.
+//! The table `_kontiki`, which travels with the state. `docs/formats.md` describes its rows.
+//!
+//! Its columns never change, because commands can read the schema, and earlier releases still open
+//! the file. Its rowids count from 1 without gaps, so `VACUUM` and SQL dumps keep them.
 
-use kontiki::{BoxError, LogId, NodeId};
-use rusqlite::{Connection, Result};
+use kontiki::{LogId, NodeId};
+use rusqlite::{CachedStatement, Connection, Result};
 
 pub(crate) const TABLE: &str = "_kontiki";
 
+/// Creates the table, or repairs it. In files of earlier releases, it begins with an empty row 0,
+/// which `VACUUM` turns into row 1.
 pub(crate) fn create(connection: &Connection) -> Result<()> {
     connection.execute_batch(
-        "BEGIN;
+        "BEGIN IMMEDIATE;
          CREATE TABLE IF NOT EXISTS _kontiki
-             (term INTEGER, position INTEGER, owner TEXT, syncs INTEGER);
-         INSERT INTO _kontiki SELECT 0, 0, NULL, 0 WHERE NOT EXISTS (SELECT * FROM _kontiki);
-         COMMIT;",
-    )
+             (term INTEGER, position INTEGER, owner TEXT, syncs INTEGER);",
+    )?;
+    let is_intact = "SELECT count(*) = 2 FROM _kontiki WHERE rowid = 1 AND term + syncs NOT NULL
+                         OR rowid = 2 AND term IS NULL AND owner = 'hash'";
+    if !connection.query_row(is_intact, [], |row| row.get(0))? {
+        let (rejections, hash) = (rejections(connection)?, hash(connection)?);
+        // If the server was running during `VACUUM`, the first row has the newer position, but only
+        // the second one has the owner.
+        let select = "WITH own AS (SELECT * FROM _kontiki WHERE term NOT NULL ORDER BY rowid)
+                      SELECT coalesce((SELECT term FROM own), 0),
+                             coalesce((SELECT position FROM own), 0), (SELECT max(owner) FROM own)";
+        let own: (i64, i64, Option<String>) =
+            connection.query_row(select, [], |row| row.try_into())?;
+        connection.execute("DELETE FROM _kontiki", [])?;
+        connection.execute("INSERT INTO _kontiki VALUES (?1, ?2, ?3, 0)", own)?;
+        let insert = "INSERT INTO _kontiki VALUES (NULL, ?1, 'hash', NULL)";
+        connection.execute(insert, [hash.cast_signed()])?;
+        set_rejections(connection, &rejections)?;
+    }
+    remove_scratch_row(connection)?;
+    connection.execute_batch("COMMIT")
 }
 
 pub(crate) fn get(connection: &Connection) -> Result<LogId> {
@@ -30,29 +52,69 @@ pub(crate) fn set(connection: &Connection, at: LogId) -> Result<()> {
 /// Sets the position, and removes the owner.
 pub(crate) fn reset(connection: &Connection, at: LogId) -> Result<()> {
     let update = "UPDATE _kontiki SET term = ?1, position = ?2, owner = NULL WHERE rowid = 1";
-    connection.execute(update, [at.term, at.index]).map(drop)
+    connection.execute(update, [at.term, at.index])?;
+    // They come from another cluster, and would be taken for later commands of this one.
+    let delete = "DELETE FROM _kontiki WHERE owner = 'rejected' AND position > ?1";
+    connection.execute(delete, [at.index]).map(drop)
 }
 
 /// A database without commands belongs to the last server that claims it. An earlier one may have
 /// had a cluster that was never used.
-pub(crate) fn claim(connection: &Connection, owner: NodeId) -> Result<NodeId, BoxError> {
+pub(crate) fn claim(connection: &Connection, owner: NodeId) -> Result<String> {
     let update =
         "UPDATE _kontiki SET owner = ?1 WHERE rowid = 1 AND (owner IS NULL OR position = 0)";
     connection.execute(update, [owner.to_string()])?;
-    let stored: String =
-        connection.query_row("SELECT owner FROM _kontiki WHERE rowid = 1", [], |row| row.get(0))?;
-    Ok(stored.parse()?)
+    connection.query_row("SELECT owner FROM _kontiki WHERE rowid = 1", [], |row| row.get(0))
 }
 
-/// Gives `last_insert_rowid()` and `changes()` the same values on all servers. Otherwise, they come
-/// from an earlier command, or from before the start of the process.
-pub(crate) fn reset_counters(connection: &Connection) -> Result<()> {
-    connection.prepare_cached("REPLACE INTO _kontiki (rowid) VALUES (0)")?.execute([]).map(drop)
+/// Returns the running hash of the outcomes. It is 0 before the first envelope.
+pub(crate) fn hash(connection: &Connection) -> Result<u64> {
+    let select = "SELECT coalesce(max(position), 0) FROM _kontiki WHERE owner = 'hash'";
+    connection.query_row(select, [], |row| row.get(0)).map(i64::cast_unsigned)
+}
+
+pub(crate) fn set_hash(connection: &Connection, hash: u64) -> Result<()> {
+    let mut update =
+        connection.prepare_cached("UPDATE _kontiki SET position = ?1 WHERE rowid = 2")?;
+    update.execute([hash.cast_signed()]).map(drop)
+}
+
+/// Returns the positions of the last commands that the servers have agreed to reject, in order.
+pub(crate) fn rejections(connection: &Connection) -> Result<Vec<u64>> {
+    let select = "SELECT position FROM _kontiki WHERE owner = 'rejected' ORDER BY position";
+    connection.prepare(select)?.query_map([], |row| row.get(0))?.collect()
+}
+
+pub(crate) fn set_rejections(connection: &Connection, positions: &[u64]) -> Result<()> {
+    connection.execute("DELETE FROM _kontiki WHERE owner = 'rejected'", [])?;
+    positions.iter().try_for_each(|index| add_rejection(connection, *index))
+}
+
+/// Adds a rejection, and removes the oldest one if there are too many.
+pub(crate) fn add_rejection(connection: &Connection, index: u64) -> Result<()> {
+    let insert = "INSERT INTO _kontiki VALUES (NULL, ?1, 'rejected', NULL)";
+    connection.prepare_cached(insert)?.execute([index])?;
+    let delete = "DELETE FROM _kontiki WHERE rowid > 2 AND rowid <= last_insert_rowid() - ?1";
+    connection.prepare_cached(delete)?.execute([MAX_REJECTIONS]).map(drop)
+}
+
+/// Returns the statement that gives `last_insert_rowid()` and `changes()` the same values on all
+/// servers. Otherwise, they come from an earlier command, or from before the start of the process.
+/// Call [`remove_scratch_row`] before the commit.
+pub(crate) fn counter_reset(connection: &Connection) -> Result<CachedStatement<'_>> {
+    connection.prepare_cached("REPLACE INTO _kontiki (rowid) VALUES (0)")
+}
+
+pub(crate) fn remove_scratch_row(connection: &Connection) -> Result<()> {
+    connection.prepare_cached("DELETE FROM _kontiki WHERE rowid = 0")?.execute([]).map(drop)
 }
 
 /// Makes all transactions durable. SQLite syncs only for a commit that changes something.
 pub(crate) fn sync(connection: &Connection) -> Result<()> {
     connection.pragma_update(None, "synchronous", "full")?;
-    connection.execute("UPDATE _kontiki SET syncs = syncs + 1 WHERE rowid = 1", [])?;
+    connection.execute("UPDATE _kontiki SET syncs = coalesce(syncs, 0) + 1 WHERE rowid = 1", [])?;
     connection.pragma_update(None, "synchronous", "normal")
 }
+
+/// The number of agreed rejections that a database remembers for servers that are behind.
+pub(crate) const MAX_REJECTIONS: usize = 1 << 16;

@@ -107,19 +107,30 @@ fn ordinary_sql_is_permitted() {
 }
 
 #[test]
-fn error_of_the_disk_stops_the_node() {
-    for code in [ffi::SQLITE_FULL, ffi::SQLITE_IOERR_WRITE, ffi::SQLITE_BUSY, ffi::SQLITE_CORRUPT] {
+fn error_of_one_server_stops_it_and_blames_the_disk_only_if_it_is_the_disk() {
+    let cases = [
+        (ffi::SQLITE_BUSY, Some("another program")),
+        (ffi::SQLITE_CANTOPEN, Some("permissions")),
+        (ffi::SQLITE_CORRUPT, Some("kontiki data reset")),
+        (ffi::SQLITE_FULL, None),
+        (ffi::SQLITE_IOERR_WRITE, None),
+        (ffi::SQLITE_NOMEM, Some("more memory")),
+        (ffi::SQLITE_NOTADB, Some("kontiki data reset")),
+        (ffi::SQLITE_READONLY, Some("permissions")),
+    ];
+    for (code, advice) in cases {
         let directory = tempdir().unwrap();
         let database = Database::open(directory.path().join("state.db"), move |db, at, sql| {
             let response = execute(db, at, sql)?;
             let error = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
-            if at.index == 3 { Err(error.into()) } else { Ok(response) }
+            if at.index == 2 { Err(error.into()) } else { Ok(response) }
         });
         let (database, insert) = (database.unwrap(), "INSERT INTO t VALUES (1)");
         let mut machine = database.machine();
         apply(&mut *machine, &["CREATE TABLE t (n)"]);
         let error = try_apply(&mut *machine, &[insert, insert]).unwrap_err();
-        assert!(error.is::<StorageError>(), "{error}");
+        assert_eq!(error.is::<StorageError>(), advice.is_none(), "{error}");
+        assert!(error.to_string().contains(advice.unwrap_or_default()), "{error}");
         assert_eq!(block_on(machine.applied()).unwrap().index, 1);
         assert_eq!(number(&database, "SELECT count(*) FROM t"), 0);
     }

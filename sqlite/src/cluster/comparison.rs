@@ -1,0 +1,115 @@
+//! The result of comparing this server with the others, and what follows from a difference.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Mutex;
+
+use kontiki::{NodeId, Peers, StopReason};
+
+use super::{REPLACE_DATABASE, Server};
+use crate::lock::lock;
+
+/// How the database of this server compares with those of the other members at one position.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Comparison {
+    /// The position in the log.
+    pub at: u64,
+    /// The members whose databases are equal to this one.
+    pub equal: Vec<NodeId>,
+    /// The members whose databases differ from this one.
+    pub different: Vec<NodeId>,
+    /// The members that have not responded, or have no result for this position.
+    pub missing: Vec<NodeId>,
+    /// The tables of this server that differ. Only a comparison of the content knows them.
+    pub tables: Vec<String>,
+    /// Whether a quorum agrees on another state, so that this server is the one to replace.
+    pub is_outvoted: bool,
+}
+
+impl Comparison {
+    /// Compares the hash of this server with those of the others.
+    pub(super) fn new(peers: &Peers, at: u64, own: u64, others: &BTreeMap<NodeId, u64>) -> Self {
+        let status = peers.raft().status();
+        let members =
+            status.membership.members().map(|member| member.id).filter(|id| *id != status.id);
+        let (responded, missing): (Vec<_>, _) = members.partition(|id| others.contains_key(id));
+        let (equal, different): (_, Vec<_>) =
+            responded.into_iter().partition(|id| others[id] == own);
+        let has_quorum = |one: &NodeId| peers.is_quorum(|id| others.get(&id) == others.get(one));
+        let is_outvoted = different.iter().any(has_quorum);
+        Self { at, equal, different, missing, tables: Vec::new(), is_outvoted }
+    }
+
+    /// Returns whether all members have responded, and are equal.
+    #[must_use]
+    pub fn is_equal(&self) -> bool {
+        self.different.is_empty() && self.missing.is_empty()
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list =
+            |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+        write!(f, "at position {}, the database of this server ", self.at)?;
+        match self.different.is_empty() {
+            true => write!(f, "is equal to {} others", self.equal.len())?,
+            false => write!(f, "differs from that of {}", list(&self.different))?,
+        }
+        if !self.tables.is_empty() {
+            write!(f, " in {}", self.tables.join(", "))?;
+        }
+        if self.missing.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ", and {} did not take part", list(&self.missing))
+        }
+    }
+}
+
+/// What is compared.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum Subject {
+    Content,
+    Outcomes,
+}
+
+/// The last comparison of each subject, and the last one whose difference is not resolved.
+#[derive(Debug, Default)]
+pub(crate) struct Findings(Mutex<BTreeMap<Subject, (Comparison, Option<Comparison>)>>);
+
+impl Findings {
+    pub(crate) fn divergence(&self) -> Option<Comparison> {
+        lock(&self.0).values().find_map(|(_, difference)| difference.clone())
+    }
+}
+
+/// Counts a comparison, and reports a new difference. Stops this server if it is outvoted and the
+/// application has asked for that.
+pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &Comparison) {
+    let mut findings = lock(&server.findings.0);
+    let (last, known) = findings.remove(&subject).unzip();
+    let (mut known, is_different) = (known.flatten(), !new.different.is_empty());
+    let is_known = known.as_ref().is_some_and(|it| {
+        new.different.iter().all(|id| it.different.contains(id))
+            && it.is_outvoted >= new.is_outvoted
+    });
+    // A server that has not responded still differs.
+    known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
+    findings.insert(subject, (new.clone(), if is_different { Some(new.clone()) } else { known }));
+    drop(findings);
+    if last.as_ref() != Some(new) && (is_different || !new.equal.is_empty()) {
+        peers.count_comparison(is_different);
+    }
+    if is_different && !is_known {
+        let advice = match new.is_outvoted {
+            true => format!("a quorum agrees against this server; {REPLACE_DATABASE}"),
+            false => "replace each server that reports a quorum against it".to_owned(),
+        };
+        peers.report(format!("replicas have diverged: {new}; {advice}"));
+    }
+    if new.is_outvoted && server.options.stops_on_divergence {
+        peers.stop(StopReason::DifferentState { at: new.at });
+    }
+}

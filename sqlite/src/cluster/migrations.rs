@@ -1,0 +1,121 @@
+//! Proposes the migrations that the schema lacks.
+//!
+//! Migration *n* needs version *n* of the application, which becomes active when all servers have a
+//! release that contains it. Its SQL is in the command, and each server may propose it: only the
+//! first one in the log has an effect.
+
+use std::convert::Infallible;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use kontiki::{Peers, ProposeError};
+
+use super::Server;
+use crate::Error;
+use crate::envelope::Operation;
+use crate::lock::lock;
+
+#[derive(Debug, Default)]
+pub(super) struct Migrations {
+    running: async_lock::Mutex<()>,
+    /// The number of the migration that the cluster has rejected, and the reason. It is not
+    /// repeated by itself, because each attempt may copy large tables.
+    failure: Mutex<Option<(u32, String)>>,
+}
+
+/// Runs all missing migrations, also one that has failed before. Returns the version of the schema.
+pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
+    forget_failure(server);
+    run(server).await
+}
+
+/// Lets a failed migration run again, because the content may have been its problem.
+pub(crate) fn forget_failure(server: &Server) {
+    *lock(&server.migrations.failure) = None;
+}
+
+/// Waits for the migrations that can run now. Returns an error if the schema is older than `needs`
+/// afterwards, or if there is no schema at all.
+pub(crate) async fn prepare(server: &Server, needs: u32) -> Result<(), Error> {
+    let (version, has_tables) = state(server);
+    if version >= server.options.schema_version().max(needs) {
+        return Ok(());
+    }
+    let (peers, must_wait) = (server.peers()?, version < needs || !has_tables);
+    let result = if must_wait || may_run(server, &peers) { run(server).await } else { Ok(version) };
+    let (version, has_tables) = state(server);
+    match result {
+        // During a rollout, the old schema serves the commands that do not need the new one.
+        Err(Error::Migration { .. } | Error::Propose(ProposeError::NotYet { .. }))
+            if version >= needs && has_tables =>
+        {
+            Ok(())
+        }
+        Ok(_) if version < needs => Err(Error::Migration {
+            number: needs,
+            reason: "this release does not contain it".to_owned(),
+        }),
+        result => result.map(drop),
+    }
+}
+
+/// Runs the migrations as soon as all servers have them, also after a restore of an older schema.
+pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Error> {
+    let peers = server.peers()?;
+    loop {
+        if may_run(server, &peers) {
+            // `run` reports a rejection. After any other error, the next round tries again.
+            let _ = run(server).await;
+        }
+        server.sleep(INTERVAL).await?;
+    }
+}
+
+/// Returns whether there is a next migration that has not failed, and that all members have.
+fn may_run(server: &Server, peers: &Peers) -> bool {
+    let next = state(server).0.saturating_add(1);
+    next <= server.options.schema_version()
+        && failure(server, next).is_none()
+        && peers.may_use_version(next)
+}
+
+async fn run(server: &Server) -> Result<u32, Error> {
+    let (peers, _only_one) = (server.peers()?, server.migrations.running.lock().await);
+    let mut is_current = false;
+    loop {
+        let version = state(server).0;
+        let Some(sql) = server.options.migrations.get(version as usize) else { return Ok(version) };
+        if !std::mem::replace(&mut is_current, true) {
+            // Another server may have run it already.
+            peers.raft().ensure_linearizable().await?;
+            continue;
+        }
+        let number = version + 1;
+        failure(server, number).map_or(Ok(()), Err)?;
+        peers.raft().ensure_version(number).await?;
+        match server.propose(Operation::Migrate { number, sql }).await {
+            Err(Error::Constraint { message: reason, .. } | Error::Rejected(reason)) => {
+                *lock(&server.migrations.failure) = Some((number, reason.clone()));
+                let error = Error::Migration { number, reason };
+                peers.report(format!(
+                    "{error}; it has changed nothing, so correct it in a new release"
+                ));
+                return Err(error);
+            }
+            result => result?,
+        };
+    }
+}
+
+fn failure(server: &Server, next: u32) -> Option<Error> {
+    let (number, reason) = lock(&server.migrations.failure).clone()?;
+    (number == next).then_some(Error::Migration { number, reason })
+}
+
+/// Returns the version of the schema, and whether there are tables.
+fn state(server: &Server) -> (u32, bool) {
+    let progress = server.progress();
+    (progress.schema_version, progress.has_tables)
+}
+
+const INTERVAL: Duration = Duration::from_millis(500);

@@ -1,0 +1,204 @@
+//! What the database does with its node and with the other servers, outside of `apply`.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
+
+use kontiki::runtime::Runtime;
+use kontiki::{Applied, BoxError, Bytes, Companion, Peers, ProposeError, Role};
+use rusqlite::ffi;
+
+pub(crate) mod comparison;
+pub(crate) mod doubts;
+pub(crate) mod migrations;
+mod outcomes;
+mod queries;
+pub(crate) mod tables;
+
+use self::comparison::Findings;
+use self::migrations::Migrations;
+use crate::content::Content;
+use crate::envelope::{Envelope, Operation, Stamp};
+use crate::error::has_code;
+use crate::lock::lock;
+use crate::progress::Progress;
+use crate::{Error, Options};
+
+/// The part of a database that is in memory. Tasks of the node keep it without locking the file.
+pub(crate) struct Server {
+    pub(crate) options: Options,
+    pub(crate) content: Content,
+    pub(crate) findings: Findings,
+    migrations: Migrations,
+    progress: Mutex<Progress>,
+    node: Mutex<Node>,
+    is_corrupt: AtomicBool,
+}
+
+/// The node that uses the database, as far as it has started.
+#[derive(Default)]
+struct Node {
+    /// A wrapper of the state machine may not pass on the companion. No peers will follow then.
+    has_companion: bool,
+    runtime: Option<Arc<dyn Runtime>>,
+    peers: Option<Peers>,
+}
+
+impl Server {
+    pub(crate) fn new(options: Options) -> Self {
+        let (content, findings, migrations, progress, node, is_corrupt) = Default::default();
+        Self { options, content, findings, migrations, progress, node, is_corrupt }
+    }
+
+    /// Forgets the last node, because another one will start.
+    pub(crate) fn disconnect(&self) {
+        *lock(&self.node) = Node::default();
+    }
+
+    pub(crate) fn companion(self: &Arc<Self>) -> Arc<dyn Companion> {
+        lock(&self.node).has_companion = true;
+        Arc::new(WeakServer(Arc::downgrade(self)))
+    }
+
+    pub(crate) fn attach(&self, runtime: Arc<dyn Runtime>) {
+        lock(&self.node).runtime = Some(runtime);
+    }
+
+    pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.progress)
+    }
+
+    pub(crate) fn peers(&self) -> Result<Peers, Error> {
+        lock(&self.node).peers.clone().ok_or(Error::NotStarted)
+    }
+
+    pub(crate) fn runtime(&self) -> Result<Arc<dyn Runtime>, Error> {
+        lock(&self.node).runtime.clone().ok_or(Error::NotStarted)
+    }
+
+    /// Proposes an operation of this crate. Returns its position.
+    pub(crate) async fn propose(&self, operation: Operation<'_>) -> Result<u64, Error> {
+        let reason = |error: BoxError| ProposeError::Encoding { reason: error.to_string() };
+        let envelope = self.envelope(operation, 0).map_err(reason)?;
+        let Applied { log_id, response, .. } = self.peers()?.propose_envelope(envelope).await?;
+        crate::response(response).map(|_| log_id.index)
+    }
+
+    /// Repeats `write` while another program has the write lock, and the node runs. Each attempt
+    /// waits for the busy timeout of the connection.
+    pub(crate) fn retry_while_locked<T>(
+        &self,
+        mut write: impl FnMut() -> rusqlite::Result<T>,
+    ) -> rusqlite::Result<T> {
+        let is_lock =
+            |error: &_| has_code(error, ffi::SQLITE_BUSY) || has_code(error, ffi::SQLITE_PROTOCOL);
+        let mut has_warned = false;
+        loop {
+            match write() {
+                Err(error) if is_lock(&error) && self.peers().is_ok_and(|it| !it.is_stopping()) => {
+                }
+                result => return result,
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                let database = self.options.path.display();
+                tracing::warn!(%database, "another program has locked the database; waiting for it");
+            }
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "SQLite waits for locks in the same way"
+            )]
+            std::thread::sleep(LOCK_RETRY_DELAY);
+        }
+    }
+
+    /// Logs a problem that needs an operator, as an event of the node if there is one.
+    pub(crate) fn report(&self, problem: String) {
+        match self.peers() {
+            Ok(peers) => peers.report(problem),
+            Err(_) => tracing::error!("{problem}"),
+        }
+    }
+
+    pub(crate) fn report_corruption(&self, fault: &str) {
+        if !self.is_corrupt.swap(true, Ordering::Relaxed) {
+            self.report(format!(
+                "the database of this server is corrupt ({fault}); {REPLACE_DATABASE}"
+            ));
+        }
+    }
+
+    /// Lets another server lead, because this one cannot send its state to a follower that needs it.
+    pub(crate) fn leave_leadership(&self) {
+        let Ok(peers) = self.peers() else { return };
+        peers.raft().spawn(|raft| async move {
+            let status = raft.status();
+            let is_voter =
+                |id| status.membership.member(id).is_some_and(|it| it.role == Role::Voter);
+            let others = status.progress.iter().filter(|it| it.id != status.id && is_voter(it.id));
+            let ready = others.filter(|it| it.recently_active && !it.snapshot);
+            if let Some(successor) = ready.max_by_key(|it| it.matched) {
+                // The next failed transfer of the state leads to another attempt.
+                let _ = raft.transfer_leadership(successor.id).await;
+            }
+        });
+    }
+
+    async fn sleep(&self, time: Duration) -> Result<(), Error> {
+        let runtime = self.runtime()?;
+        runtime.timer(runtime.now() + time).await;
+        Ok(())
+    }
+
+    fn envelope(&self, operation: Operation<'_>, max_steps: u64) -> Result<Bytes, BoxError> {
+        let now = self.runtime()?.wall_clock();
+        let stamp = Stamp::new(now, self.options.has_foreign_keys, max_steps)?;
+        Ok(Envelope { operation, stamp }.encode())
+    }
+}
+
+/// The server keeps the handle of its node, which keeps the companion.
+struct WeakServer(Weak<Server>);
+
+impl Companion for WeakServer {
+    fn start(&self, peers: Peers) {
+        let Some(server) = self.0.upgrade() else { return };
+        lock(&server.node).peers = Some(peers.clone());
+        let [one, two, three] = [(); 3].map(|()| Arc::clone(&server));
+        // The tasks fail only if the node stops.
+        peers.raft().spawn(|_| async move { drop(outcomes::compare_regularly(&one).await) });
+        peers.raft().spawn(|_| async move { drop(tables::compare_regularly(&two).await) });
+        if !server.options.migrations.is_empty() {
+            peers
+                .raft()
+                .spawn(|_| async move { drop(migrations::run_when_possible(&three).await) });
+        }
+    }
+
+    fn wrap(&self, command: &[u8]) -> Result<Bytes, BoxError> {
+        let server = self.0.upgrade().ok_or(Error::Closed)?;
+        server.envelope(Operation::Command(command), server.options.max_steps)
+    }
+
+    fn respond(&self, query: &[u8]) -> Option<Bytes> {
+        queries::respond(&*self.0.upgrade()?, query)
+    }
+
+    fn has_imported_state(&self) -> bool {
+        self.0.upgrade().is_some_and(|server| server.progress().is_imported())
+    }
+}
+
+impl fmt::Debug for WeakServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Database")
+            .field(&self.0.upgrade().map(|it| it.options.path.clone()))
+            .finish()
+    }
+}
+
+/// The advice for a server whose database is corrupt or differs.
+pub(crate) const REPLACE_DATABASE: &str = "if the other servers are healthy, stop this one, run `kontiki data reset`, and start it \
+     again; otherwise, restore a backup";
+/// `on_connect` may have set the busy timeout to zero.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);

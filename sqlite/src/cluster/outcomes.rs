@@ -1,0 +1,89 @@
+//! Compares the running hash of the outcomes, and the versions of SQLite.
+//!
+//! Each envelope adds to the hash whether it was accepted, and the rows that it has changed. Two
+//! hashes that differ once therefore differ at each later position, and any position will do.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use kontiki::{NodeId, Peers};
+
+use super::Server;
+use super::comparison::{Comparison, Subject, conclude};
+use super::queries::{self, Query, RunningHash};
+use crate::Error;
+
+/// Compares after new commands. An idle group sends nothing, so that it can sleep.
+pub(super) async fn compare_regularly(server: &Server) -> Result<Infallible, Error> {
+    let (peers, mut versions) = (server.peers()?, BTreeMap::new());
+    let (mut compared, mut attempts) = (None, 0);
+    loop {
+        server.sleep(INTERVAL).await?;
+        let applied = server.progress().applied;
+        if compared.replace(applied) != Some(applied) {
+            attempts = 0;
+        }
+        if attempts < MAX_ATTEMPTS {
+            let is_complete = compare(server, &peers, &mut versions).await?;
+            attempts = if is_complete { MAX_ATTEMPTS } else { attempts + 1 };
+        }
+    }
+}
+
+/// Returns whether all members were compared at the last position of this server.
+async fn compare(
+    server: &Server,
+    peers: &Peers,
+    versions: &mut BTreeMap<NodeId, String>,
+) -> Result<bool, Error> {
+    let applied = server.progress().applied;
+    let (mut at, mut own) = (applied, server.progress().hash_at(applied));
+    let mut others: BTreeMap<_, RunningHash> = queries::send(peers, Query::RunningHash(at)).await?;
+    report_versions(peers, &others, versions);
+    // A member that is behind lacks this position, so all use the one of that member.
+    let earlier = {
+        let progress = server.progress();
+        let behind = others.values().map(|other| other.applied).filter(|index| *index < applied);
+        behind.filter_map(|index| Some((index, progress.hash_at(index)?))).min()
+    };
+    if let Some((index, hash)) = earlier {
+        let responses: BTreeMap<_, RunningHash> =
+            queries::send(peers, Query::RunningHash(index)).await?;
+        let known =
+            |all: &BTreeMap<_, RunningHash>| all.values().filter(|it| it.hash.is_some()).count();
+        // A member that is stuck must not hide later differences between the other ones.
+        if others.values().all(|it| it.hash.is_none() || it.hash == own)
+            && known(&responses) >= known(&others)
+        {
+            (at, own, others) = (index, Some(hash), responses);
+        }
+    }
+    let Some(own) = own else { return Ok(false) };
+    let hashes = others.iter().filter_map(|(id, other)| Some((*id, other.hash?))).collect();
+    let comparison = Comparison::new(peers, at, own, &hashes);
+    conclude(server, peers, Subject::Outcomes, &comparison);
+    Ok(at == applied && comparison.missing.is_empty())
+}
+
+/// Reports each member once for each version that differs.
+fn report_versions(
+    peers: &Peers,
+    others: &BTreeMap<NodeId, RunningHash>,
+    known: &mut BTreeMap<NodeId, String>,
+) {
+    let (own, membership) = (rusqlite::version(), peers.raft().status().membership);
+    known.retain(|id, _| membership.member(*id).is_some());
+    for (id, RunningHash { sqlite, .. }) in others {
+        if known.insert(*id, sqlite.clone()).as_ref() != Some(sqlite) && sqlite != own {
+            peers.report(format!(
+                "server {id} has SQLite {sqlite}, but this server has {own}; commands may have \
+                 different results until all servers have the same version"
+            ));
+        }
+    }
+}
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A member that was missing in this many comparisons makes its own when it has caught up.
+const MAX_ATTEMPTS: u32 = 6;

@@ -1,0 +1,158 @@
+//! The queries between servers, and their responses. Both are JSON. A server ignores what it does
+//! not know, so a later release may add queries and fields.
+
+use std::collections::BTreeMap;
+
+use kontiki::{Bytes, NodeId, Peers, ProposeError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::Server;
+use crate::Error;
+use crate::content::Hashes;
+use crate::hash::chain;
+
+/// Each query has a position.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) enum Query {
+    /// Asks for the [`Content`].
+    Content(u64),
+    /// Asks for the [`Outcome`] of a command.
+    Outcome(u64),
+    /// Asks for the [`RunningHash`].
+    RunningHash(u64),
+}
+
+/// What a server has done with a command that has a doubtful error on another one.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) enum Outcome {
+    /// It has an error with this code, and waits, too.
+    Doubtful(i32),
+    /// It has passed the command too long ago.
+    Forgotten,
+    /// It has passed the command without such an error.
+    Passed,
+    /// It has not reached the command yet.
+    Pending,
+    /// It has rejected the command, after a quorum had the error.
+    Rejected,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct RunningHash {
+    /// The version of SQLite.
+    pub(super) sqlite: String,
+    pub(super) applied: u64,
+    /// The hash at the requested position, if the server knows it.
+    pub(super) hash: Option<u64>,
+}
+
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) enum Content {
+    Computing,
+    /// The hash of everything, and for the first tables a short hash of the name with the rows.
+    Done {
+        hash: u64,
+        tables: Vec<u32>,
+    },
+    /// The server has not reached the position yet.
+    Pending,
+    /// The server has passed the position without a result.
+    Skipped,
+}
+
+impl Content {
+    pub(super) fn of(server: &Server, index: u64) -> Self {
+        // The result is announced before the position is applied, so read them in the other order.
+        let is_pending = server.progress().applied < index;
+        match server.content.at(index) {
+            Some(Some(hashes)) => Self::Done {
+                hash: table_hashes(&hashes).fold(0, |sum, (_, hash)| sum.wrapping_add(hash)),
+                tables: listed_tables(&hashes).map(|(_, hash)| hash).collect(),
+            },
+            Some(None) => Self::Computing,
+            None if is_pending => Self::Pending,
+            None => Self::Skipped,
+        }
+    }
+}
+
+/// Returns the names and the short hashes of the tables in [`Content::Done`].
+pub(super) fn listed_tables(hashes: &Hashes) -> impl Iterator<Item = (&String, u32)> {
+    table_hashes(hashes).take(MAX_LISTED_TABLES).map(|(name, hash)| (name, hash as u32))
+}
+
+fn table_hashes(hashes: &Hashes) -> impl Iterator<Item = (&String, u64)> {
+    hashes.iter().map(|(name, hash)| (name, chain(*hash, name.as_bytes())))
+}
+
+/// Returns the responses of the other members. Fails if the node stops.
+pub(super) async fn send<T: DeserializeOwned>(
+    peers: &Peers,
+    query: Query,
+) -> Result<BTreeMap<NodeId, T>, Error> {
+    let query = serde_json::to_vec(&query).expect("a query contains only a number");
+    let responses = peers.query(query.into()).await.map_err(ProposeError::from)?.into_iter();
+    Ok(responses.filter_map(|(id, json)| Some((id, serde_json::from_slice(&json).ok()?))).collect())
+}
+
+pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
+    let json = match serde_json::from_slice(query).ok()? {
+        Query::Content(index) => serde_json::to_vec(&Content::of(server, index)),
+        Query::Outcome(index) => serde_json::to_vec(&outcome(server, index)),
+        Query::RunningHash(index) => {
+            let (sqlite, progress) = (rusqlite::version().to_owned(), server.progress());
+            serde_json::to_vec(&RunningHash {
+                sqlite,
+                applied: progress.applied,
+                hash: progress.hash_at(index),
+            })
+        }
+    };
+    json.ok().map(Bytes::from)
+}
+
+fn outcome(server: &Server, index: u64) -> Outcome {
+    let progress = server.progress();
+    match (progress.doubt, progress.was_rejected(index)) {
+        (Some((at, code)), _) if at == index => Outcome::Doubtful(code),
+        _ if progress.applied < index => Outcome::Pending,
+        (_, Some(true)) => Outcome::Rejected,
+        (_, Some(false)) => Outcome::Passed,
+        (_, None) => Outcome::Forgotten,
+    }
+}
+
+/// Their hashes fit into one response.
+const MAX_LISTED_TABLES: usize = 2_500;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_does_not_change() {
+        let queries = [Query::Content(1), Query::Outcome(2), Query::RunningHash(3)];
+        let outcomes = [
+            Outcome::Doubtful(267),
+            Outcome::Forgotten,
+            Outcome::Passed,
+            Outcome::Pending,
+            Outcome::Rejected,
+        ];
+        let hash = RunningHash { sqlite: "3".to_owned(), applied: 4, hash: Some(5) };
+        let contents = [
+            Content::Computing,
+            Content::Done { hash: 6, tables: vec![7] },
+            Content::Pending,
+            Content::Skipped,
+        ];
+        let expected = concat!(
+            r#"[[{"Content":1},{"Outcome":2},{"RunningHash":3}],"#,
+            r#"[{"Doubtful":267},"Forgotten","Passed","Pending","Rejected"],"#,
+            r#"{"sqlite":"3","applied":4,"hash":5},"#,
+            r#"["Computing",{"Done":{"hash":6,"tables":[7]}},"Pending","Skipped"]]"#
+        );
+        assert_eq!(serde_json::to_string(&(queries, outcomes, hash, contents)).unwrap(), expected);
+    }
+}

@@ -1,0 +1,88 @@
+//! Compares the whole content. A command fixes the position, each server hashes its tables there
+//! (`src/content.rs`), and then asks the others for their hashes.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use kontiki::NodeId;
+
+use super::Server;
+use super::comparison::{Comparison, Subject, conclude};
+use super::queries::{self, Content, Query, listed_tables};
+use crate::Error;
+use crate::envelope::Operation;
+
+/// Lets all servers compare their content now.
+pub(crate) async fn compare(server: &Server) -> Result<Comparison, Error> {
+    let index = server.propose(Operation::CompareContent).await?;
+    collect(server, index).await?.ok_or(Error::Interrupted)
+}
+
+/// Concludes the comparisons that any server has started. The leader starts the regular ones.
+pub(super) async fn compare_regularly(server: &Server) -> Result<Infallible, Error> {
+    let (peers, runtime) = (server.peers()?, server.runtime()?);
+    let (mut concluded, mut last_end) = (None, runtime.now());
+    loop {
+        server.sleep(CHECK_INTERVAL).await?;
+        let interval = peers.compare_states_every();
+        if !interval.is_zero()
+            && runtime.now() >= last_end + interval
+            && peers.raft().status().can_serve
+        {
+            // Until all servers support it, the next interval tries again.
+            let _ = server.propose(Operation::CompareContent).await;
+            last_end = runtime.now();
+        }
+        if let Some(index) = server.content.newest().filter(|index| concluded != Some(*index)) {
+            collect(server, index).await?;
+            (concluded, last_end) = (Some(index), runtime.now());
+        }
+    }
+}
+
+/// Waits for the hashes at a position. Returns `None` if this server has none.
+async fn collect(server: &Server, index: u64) -> Result<Option<Comparison>, Error> {
+    let (peers, runtime, mut pause) = (server.peers()?, server.runtime()?, FIRST_PAUSE);
+    let (mut others, deadline) =
+        (BTreeMap::<NodeId, Content>::new(), runtime.now() + MAX_WAIT_FOR_POSITION);
+    loop {
+        if Content::of(server, index) != Content::Computing {
+            // A member that has gone silent does not delay the result, and keeps what it has said.
+            others.retain(|_, content| matches!(content, Content::Done { .. }));
+            others.extend(queries::send(&peers, Query::Content(index)).await?);
+            let is_awaited = |content: &Content| match content {
+                Content::Computing => true,
+                Content::Pending => runtime.now() < deadline,
+                Content::Done { .. } | Content::Skipped => false,
+            };
+            if !others.values().any(is_awaited) {
+                break;
+            }
+        }
+        server.sleep(pause).await?;
+        pause = CHECK_INTERVAL.min(2 * pause);
+    }
+    let (Content::Done { hash, .. }, Some(Some(own))) =
+        (Content::of(server, index), server.content.at(index))
+    else {
+        return Ok(None);
+    };
+    let (mut hashes, mut lists) = (BTreeMap::new(), Vec::new());
+    for (id, content) in others {
+        if let Content::Done { hash, tables } = content {
+            hashes.insert(id, hash);
+            lists.push(tables);
+        }
+    }
+    let differs = |(_, hash): &(_, u32)| lists.iter().any(|list| !list.contains(hash));
+    let tables = listed_tables(&own).filter(differs).map(|(name, _)| name.clone()).collect();
+    let comparison = Comparison { tables, ..Comparison::new(&peers, index, hash, &hashes) };
+    conclude(server, &peers, Subject::Content, &comparison);
+    Ok(Some(comparison))
+}
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
+/// The time for which a comparison waits for a member that has not reached its position.
+const MAX_WAIT_FOR_POSITION: Duration = Duration::from_secs(30);

@@ -1,0 +1,106 @@
+//! Computes the hash of the whole content at one position, while later commands are applied.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+
+use kontiki::BoxError;
+use rusqlite::{Connection, Result};
+
+use crate::files::Files;
+use crate::files::readers::{Control, Purpose, Reader};
+use crate::hash::hash_rows;
+use crate::lock::lock;
+use crate::schema::{self, Schema};
+
+/// The hash of each table, and of the schema.
+pub(crate) type Hashes = BTreeMap<String, u64>;
+
+/// The last comparisons of this server.
+#[derive(Debug, Default)]
+pub(crate) struct Content {
+    /// The hashes by position. `None` means that they are being computed.
+    results: Mutex<BTreeMap<u64, Option<Arc<Hashes>>>>,
+    running: Mutex<Option<(Arc<Control>, JoinHandle<()>)>>,
+}
+
+impl Content {
+    /// Returns `None` if this server has no hashes for the position, and will get none.
+    pub(crate) fn at(&self, index: u64) -> Option<Option<Arc<Hashes>>> {
+        lock(&self.results).get(&index).cloned()
+    }
+
+    pub(crate) fn newest(&self) -> Option<u64> {
+        lock(&self.results).last_key_value().map(|(index, _)| *index)
+    }
+
+    /// Ends the running computation, and waits until it has released the database.
+    pub(crate) fn cancel(&self) {
+        let Some((control, thread)) = lock(&self.running).take() else { return };
+        control.cancel();
+        // A panic was reported by its thread.
+        let _ = thread.join();
+    }
+
+    /// Announces hashes for a position. Call this before the position counts as applied, because
+    /// another server would otherwise conclude that there will be none.
+    pub(crate) fn expect(&self, index: u64) {
+        let mut results = lock(&self.results);
+        results.insert(index, None);
+        if results.len() > MAX_RESULTS {
+            results.pop_first();
+        }
+    }
+
+    fn finish(&self, index: u64, hashes: Option<Hashes>) {
+        let mut results = lock(&self.results);
+        if results.remove(&index).is_some() {
+            results.extend(hashes.map(|hashes| (index, Some(Arc::new(hashes)))));
+        }
+    }
+}
+
+/// Starts to hash the current state, whose position is `index`. An earlier computation ends, because
+/// a server that catches up would otherwise miss the comparison for which the others wait.
+pub(crate) fn start_hashing(files: &Arc<Files>, index: u64) -> Result<(), BoxError> {
+    let (content, server) = (&files.server.content, Arc::clone(&files.server));
+    content.cancel();
+    let start = || {
+        let control = Arc::<Control>::default();
+        let reader = Reader::new(files, Purpose::Scan, Arc::clone(&control))?;
+        let hash = move || {
+            let hashes = reader.run(hash_content);
+            if let (Err(error), false) = (&hashes, reader.control.is_cancelled()) {
+                server.report(format!("the content of this server cannot be compared: {error}"));
+            }
+            drop(reader);
+            server.content.finish(index, hashes.ok());
+        };
+        let thread = thread::Builder::new().name("kontiki-sqlite-hash".to_owned()).spawn(hash)?;
+        *lock(&content.running) = Some((control, thread));
+        Ok(())
+    };
+    start().inspect_err(|_| content.finish(index, None))
+}
+
+fn hash_content(connection: &Connection) -> Result<Hashes> {
+    let hash = |select: &str| hash_rows(&mut connection.prepare(select)?, []);
+    let mut hashes = Hashes::new();
+    for (name, table) in Schema::load(connection)?.tables {
+        let select = match name.starts_with("sqlite_stat") {
+            // `ANALYZE` also describes the tables that differ between servers.
+            true => format!(
+                "SELECT * FROM {} WHERE tbl NOT GLOB '_kontiki' AND tbl NOT GLOB '_litestream_*'",
+                table.name
+            ),
+            false => format!("SELECT {} FROM {}", table.columns, table.name),
+        };
+        hashes.insert(name, hash(&select)?);
+    }
+    let header = hash("SELECT * FROM pragma_user_version, pragma_application_id")?;
+    hashes.insert("sqlite_schema".to_owned(), schema::hash(connection)?.wrapping_add(header));
+    Ok(hashes)
+}
+
+/// The number of comparisons for which this server still responds to slower ones.
+const MAX_RESULTS: usize = 4;

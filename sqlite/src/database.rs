@@ -1,0 +1,262 @@
+//! The handle of a database, whose commands are bytes.
+
+use std::fmt;
+use std::io::{self, Read as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::TryStreamExt as _;
+use kontiki::runtime::{Net, Runtime};
+use kontiki::{BoxError, Builder, LogId, Raft, StateMachine};
+use rusqlite::{Connection, Transaction};
+
+use crate::background::unblock;
+use crate::cluster::{migrations, tables};
+use crate::envelope::Operation;
+use crate::files::Files;
+use crate::files::plain::{self, Import};
+use crate::files::readers::{Purpose, Reader};
+use crate::machine::Machine;
+use crate::progress::Progress;
+use crate::writer::Apply;
+use crate::{Comparison, Error, Options, position, schema};
+
+/// A replicated SQLite database. Clones use the same one.
+///
+/// Its commands and responses are bytes. [`Sqlite`](crate::Sqlite) adds types and async reads.
+#[derive(Clone)]
+pub struct Database {
+    pub(crate) files: Arc<Files>,
+    pub(crate) apply: Arc<Apply>,
+    pub(crate) is_typed: bool,
+}
+
+impl Database {
+    /// Opens or creates a database, and its directory. The database gets a table `_kontiki`.
+    ///
+    /// `apply` executes one command, and returns its response. If it returns an error of SQL, such
+    /// as a violated constraint, or [`Error::Rejected`], the command changes nothing, and
+    /// [`response`](crate::response) returns the reason. An error of the disk stops the node
+    /// instead. So pass on all errors of the database with `?`.
+    ///
+    /// `apply` may run several times for one command, and must have no side effects outside the
+    /// database. `random()` and `datetime('now')` have the same result each time, on all servers.
+    ///
+    /// If the schema needs a function that SQLite lacks, this call logs a warning.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InUse`] if the database is open already, and otherwise [`Error::Open`].
+    pub fn open<F>(path: impl AsRef<Path>, apply: F) -> Result<Self, Error>
+    where
+        F: Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync + 'static,
+    {
+        let database = Self::new(Options::new(path.as_ref()), Arc::new(apply))?;
+        if let Err(error) = database.check_schema() {
+            tracing::warn!("{error}");
+        }
+        Ok(database)
+    }
+
+    /// Like [`open`](Self::open), with options. Start the node with [`builder`](Self::builder) if
+    /// they have migrations.
+    ///
+    /// # Errors
+    ///
+    /// Also returns [`Error::Open`] if the schema needs a function, a collation or a module that
+    /// the connection lacks, or if a file that no cluster has used has an unknown `user_version`.
+    pub fn open_with<F>(options: Options, apply: F) -> Result<Self, Error>
+    where
+        F: Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync + 'static,
+    {
+        let path = options.path.clone();
+        let database = Self::new(options, Arc::new(apply))?;
+        database.check_schema().map_err(|source| Error::Open { path, source })?;
+        Ok(database)
+    }
+
+    fn new(options: Options, apply: Arc<Apply>) -> Result<Self, Error> {
+        Ok(Self { files: Arc::new(Files::open(options)?), apply, is_typed: false })
+    }
+
+    /// Returns the builder of a node for this database. It sets `exactly_once`, and the number of
+    /// migrations as the version of the application.
+    #[must_use]
+    pub fn builder(&self, runtime: impl Runtime + Net) -> Builder<Raft> {
+        let version = self.files.server.options.schema_version().max(1);
+        let builder = Raft::builder(runtime, self.machine()).exactly_once();
+        builder.configure(|config| config.application_version = version)
+    }
+
+    /// Returns the state machine for a node. One that an earlier call has returned fails from now
+    /// on, because each server needs its own database.
+    #[must_use]
+    pub fn machine(&self) -> Box<dyn StateMachine> {
+        Box::new(Machine::new(self.clone()))
+    }
+
+    /// Calls `read` with a connection that sees one state, and cannot write. Commands are applied
+    /// in the meantime.
+    ///
+    /// The state has all commands that this server has responded to. Call
+    /// [`ensure_linearizable`](kontiki::Raft::ensure_linearizable) first for those of all servers.
+    ///
+    /// This call blocks, so run long queries on another thread. `read` must not wait for the node.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `read` or of the database, or [`Error::Interrupted`].
+    pub fn read<T>(
+        &self,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> Result<T, Error> {
+        Reader::new(&self.files, Purpose::Read, Arc::default())?.run(read)
+    }
+
+    /// Returns the number of the last [migration](Options::migrations) that this server has applied.
+    #[must_use]
+    pub fn schema_version(&self) -> u32 {
+        self.files.server.progress().schema_version
+    }
+
+    /// Runs the missing migrations now, also one that has failed before. Returns the version of the
+    /// schema. The node does this by itself, so call it only to wait for the result.
+    ///
+    /// Never call it before the server reports that it is ready: a rollout would then wait for a
+    /// migration that waits for the rollout.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Migration`] if a migration fails, and
+    /// [`ProposeError::NotYet`](kontiki::ProposeError::NotYet) while a server lacks it.
+    pub async fn migrate(&self) -> Result<u32, Error> {
+        migrations::migrate(&self.files.server).await
+    }
+
+    /// Returns the last comparison that has found a difference from another server, until that
+    /// server is equal again or removed.
+    ///
+    /// The servers compare a running hash of all outcomes every five seconds. A difference is also
+    /// logged, recorded as an [event](kontiki::EventKind::StateMachineProblem), and counted in the
+    /// metric `raft.states.different`.
+    #[must_use]
+    pub fn divergence(&self) -> Option<Comparison> {
+        self.files.server.findings.divergence()
+    }
+
+    /// Compares all rows with those of the other servers. Each server reads its whole database,
+    /// while it continues to apply commands.
+    ///
+    /// [`compare_states_every`](kontiki::Config::compare_states_every) does this regularly.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Propose`] if the comparison cannot start, and [`Error::Interrupted`] if a
+    /// later comparison, a restore or an error of this server has ended it.
+    pub async fn compare(&self) -> Result<Comparison, Error> {
+        tables::compare(&self.files.server).await
+    }
+
+    /// Returns the unused space of the file to the file system, on all servers. Rowids stay the
+    /// same. Commands wait in the meantime, and each server needs room for two more copies.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Rejected`] if it has failed on this server, which then keeps its file. With
+    /// a large database, the call may end with an unknown outcome while the servers continue.
+    pub async fn vacuum(&self) -> Result<(), Error> {
+        self.files.server.propose(Operation::Vacuum).await.map(drop)
+    }
+
+    /// Writes the content to a new plain SQLite file. It has all commands that were acknowledged
+    /// before this call.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::File`] if the file exists or cannot be written, or if the database is
+    /// corrupt.
+    pub async fn export(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
+        files.server.peers()?.raft().ensure_linearizable().await?;
+        let export = move |control| {
+            plain::export(&files, &path, control).map_err(|source| Error::File { path, source })
+        };
+        unblock(&*self.files.server.runtime()?, export).await
+    }
+
+    /// **Replaces the content** on all servers by that of a plain SQLite file, which stays
+    /// unchanged. The migrations after its `user_version` run afterwards.
+    ///
+    /// The file passes through the log like a [restored backup](kontiki::Raft::restore), and all
+    /// sessions expire. For a large file, start a single server with a copy of it instead.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::File`] if the file is no intact database, needs a missing function, or has a
+    /// higher `user_version` than there are migrations. Otherwise see [`Error::Restore`].
+    pub async fn import(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
+        let (peers, runtime) = (files.server.peers()?, files.server.runtime()?);
+        let copy =
+            move |_| Import::new(&files, &path).map_err(|source| Error::File { path, source });
+        let import = unblock(&*runtime, copy).await?;
+        let next_part = move |mut import: Import| {
+            let (runtime, mut part) = (Arc::clone(&runtime), Vec::new());
+            let read =
+                move |_| Ok(((&mut import).take(PART_BYTES).read_to_end(&mut part), part, import));
+            async move {
+                let (len, part, import) =
+                    unblock(&*runtime, read).await.map_err(io::Error::other)?;
+                Ok::<_, io::Error>((len? > 0).then_some((part, import)))
+            }
+        };
+        let parts = Box::pin(futures::stream::try_unfold(import, next_part));
+        peers.replace_state(Box::pin(parts.into_async_read())).await?;
+        migrations::forget_failure(&self.files.server);
+        Ok(())
+    }
+
+    /// Returns the size of the write-ahead log; see [`Options::max_wal_bytes`].
+    #[must_use]
+    pub fn wal_bytes(&self) -> u64 {
+        self.files.wal_bytes()
+    }
+
+    /// Removes the position and the owner, so that a new cluster can begin with this content. No
+    /// node may use the database during this call, and its data directory must be empty afterwards.
+    ///
+    /// Use it if the only server of a cluster has lost its log.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the database.
+    pub fn release(&self) -> Result<(), Error> {
+        self.files.with_writer(|writer| {
+            position::reset(&writer.connection, LogId::default())?;
+            position::sync(&writer.connection)?;
+            *self.files.server.progress() = Progress::load(&writer.connection)?;
+            Ok(())
+        })
+    }
+
+    /// Returns an error if commands or migrations cannot work with this file.
+    fn check_schema(&self) -> Result<(), BoxError> {
+        let server = &self.files.server;
+        if server.progress().is_imported() {
+            server.options.check_imported_version(self.schema_version())?;
+        }
+        let missing = self
+            .files
+            .with_writer(|it| Ok::<_, Error>(schema::missing_extension(&it.connection)?))?;
+        missing.map_or(Ok(()), |reason| Err(reason.into()))
+    }
+}
+
+impl fmt::Debug for Database {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Database").field(&self.files.path()).finish()
+    }
+}
+
+/// The size of the parts in which an imported file is read.
+const PART_BYTES: u64 = 512 << 10;

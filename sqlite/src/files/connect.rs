@@ -1,0 +1,59 @@
+//! Opens connections, and copies a database between two of them.
+
+use std::path::Path;
+
+use kontiki::BoxError;
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
+
+use crate::Options;
+
+/// Opens a connection that writes, and creates the file if it is missing.
+pub(super) fn open(path: &Path, options: &Options) -> Result<Connection> {
+    let connection = Connection::open(path)?;
+    (options.on_connect)(&connection)?;
+    connection.execute_batch(
+        "PRAGMA fullfsync = on; PRAGMA checkpoint_fullfsync = on; PRAGMA foreign_keys = on",
+    )?;
+    Ok(connection)
+}
+
+pub(super) fn open_read_only(path: &Path, options: &Options) -> Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags(path, flags)?;
+    (options.on_connect)(&connection)?;
+    Ok(connection)
+}
+
+/// Lets a connection commit without an fsync. The node applies lost commands again.
+pub(super) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
+    let mode: String = connection.query_row("PRAGMA journal_mode = wal", [], |row| row.get(0))?;
+    if mode != "wal" {
+        return Err("the file system does not support the write-ahead log of SQLite".into());
+    }
+    connection.pragma_update(None, "synchronous", "normal")?;
+    connection.pragma_update(None, "journal_size_limit", super::wal::MAX_IDLE_BYTES)?;
+    Ok(())
+}
+
+/// Replaces all pages of `to` in one transaction. `between` is called after each part.
+pub(super) fn copy_pages(
+    from: &Connection,
+    to: &mut Connection,
+    mut between: impl FnMut() -> Result<()>,
+) -> Result<()> {
+    let backup = Backup::new(from, to)?;
+    loop {
+        match backup.step(PAGES_PER_STEP)? {
+            StepResult::Done => return Ok(()),
+            StepResult::More => between()?,
+            _ => return Err(Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_BUSY), None)),
+        }
+    }
+}
+
+pub(super) fn page_size(connection: &Connection) -> Result<u64> {
+    connection.pragma_query_value(None, "page_size", |row| row.get(0))
+}
+
+const PAGES_PER_STEP: i32 = 1_024;

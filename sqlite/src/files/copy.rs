@@ -1,0 +1,254 @@
+//! The copy of the database for another server or a backup: a header, and the file itself.
+//!
+//! A read transaction keeps SQLite from moving later changes into the file, and from reusing the
+//! WAL. Pages that were only in the WAL when it began are read from there, so a capture neither
+//! waits for other readers nor needs space. <https://sqlite.org/fileformat.html> describes the WAL.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek as _, SeekFrom, Write};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use kontiki::{BoxError, LogId};
+use rusqlite::Connection;
+
+use super::integrity::{self, Corrupt};
+use super::paths::WAL;
+use super::readers::{Control, Purpose, Reader};
+use super::{Files, connect};
+use crate::lock::lock;
+use crate::{Options, position};
+
+/// The state at one position. It can be read until it is dropped or cancelled.
+pub(crate) struct Captured {
+    files: Arc<Files>,
+    reader: Reader,
+    at: LogId,
+    page_bytes: u64,
+    pages: u64,
+    /// The frames of the WAL that the file lacks, counted from 0.
+    frames: Range<u64>,
+}
+
+/// A stream that is no complete copy of a database.
+#[derive(Debug, thiserror::Error)]
+#[error("the state is no copy of a database of kontiki-sqlite: {0}")]
+pub(crate) struct Invalid(String);
+
+impl Captured {
+    /// No command may be applied during this call.
+    pub(crate) fn new(files: &Arc<Files>, writer: &Connection) -> Result<Self, BoxError> {
+        for _ in 0..MAX_ATTEMPTS {
+            if let Some(captured) = Self::attempt(files, writer)? {
+                return Ok(captured);
+            }
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "SQLite waits for locks in the same way"
+            )]
+            thread::sleep(RETRY_DELAY);
+        }
+        Err("another program keeps writing to the database, or making checkpoints".into())
+    }
+
+    /// Returns `None` if another program has interfered.
+    fn attempt(files: &Arc<Files>, writer: &Connection) -> Result<Option<Self>, BoxError> {
+        let number =
+            |db: &Connection, name| db.pragma_query_value(None, name, |row| row.get::<_, u64>(0));
+        let checkpoint = || {
+            let frames = |row: &rusqlite::Row<'_>| Ok([row.get::<_, i64>(2)?, row.get(1)?]);
+            writer.query_row("PRAGMA main.wal_checkpoint(PASSIVE)", [], frames)
+        };
+        let commits_of_others = number(writer, "data_version")?;
+        // After a complete checkpoint, the WAL begins anew although this reader exists.
+        checkpoint()?;
+        let mut reader = Reader::new(files, Purpose::Scan, Arc::default())?;
+        let page_bytes = connect::page_size(reader.connection())?;
+        let pages = number(reader.connection(), "page_count")?;
+        // The numbers are negative while another program makes a checkpoint.
+        let [Ok(first), Ok(end)] = checkpoint()?.map(u64::try_from) else { return Ok(None) };
+        // The frames would include a transaction that the number of pages does not.
+        if number(writer, "data_version")? != commits_of_others {
+            return Ok(None);
+        }
+        reader.park();
+        let (files, at) = (Arc::clone(files), position::get(writer)?);
+        Ok(Some(Self { files, reader, at, page_bytes, pages, frames: first..end }))
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        HEADER_BYTES as u64 + self.pages * self.page_bytes
+    }
+
+    /// Writes the state, while another thread checks the file. The last block waits for its result,
+    /// so that no receiver gets a complete corrupt state, and none waits long for the first bytes.
+    pub(crate) fn write(&self, to: &mut dyn Write) -> Result<(), BoxError> {
+        let (files, control) = (&self.files, Arc::<Control>::default());
+        let check = || {
+            let reader = Reader::new(files, Purpose::Scan, Arc::clone(&control))?;
+            integrity::check(reader.connection()).inspect_err(|error| {
+                if let Some(Corrupt(fault)) = error.downcast_ref() {
+                    files.server.report_corruption(fault);
+                    files.server.leave_leadership();
+                }
+            })
+        };
+        thread::scope(|scope| {
+            let name = "kontiki-sqlite-check".to_owned();
+            let mut check = Some(thread::Builder::new().name(name).spawn_scoped(scope, check)?);
+            let written = self.write_pages(to, |is_last| {
+                let check = check.take_if(|check| is_last || check.is_finished());
+                check.map_or(Ok(()), |it| {
+                    it.join().unwrap_or_else(|_| Err("the check has panicked".into()))
+                })
+            });
+            control.cancel();
+            written
+        })
+    }
+
+    /// `before_block` learns whether the next block is the last one.
+    fn write_pages(
+        &self,
+        to: &mut dyn Write,
+        mut before_block: impl FnMut(bool) -> Result<(), BoxError>,
+    ) -> Result<(), BoxError> {
+        to.write_all(&header(self.at, self.pages * self.page_bytes))?;
+        let mut wal = self.unless_cancelled(self.open_wal())?;
+        let (page_bytes, mut block) = (usize::try_from(self.page_bytes)?, Vec::new());
+        let mut first = 0;
+        while first < self.pages {
+            let pages = first..self.pages.min(first + BLOCK_BYTES / self.page_bytes);
+            block.clear();
+            block.resize(usize::try_from(pages.end - first)? * page_bytes, 0);
+            self.with_file(|file| {
+                // The file may end earlier. Windows does not permit reading the page for locks.
+                let skip = if first * self.page_bytes == LOCK_PAGE { page_bytes } else { 0 };
+                file.seek(SeekFrom::Start(first * self.page_bytes + skip as u64))?;
+                let len = (block.len() - skip) as u64;
+                io::copy(&mut file.take(len), &mut &mut block[skip..])?;
+                let Some((wal, offsets)) = &mut wal else { return Ok(()) };
+                for (page, offset) in offsets.range(pages.clone()) {
+                    wal.seek(SeekFrom::Start(*offset))?;
+                    let at = usize::try_from(page - first)? * page_bytes;
+                    wal.read_exact(&mut block[at..at + page_bytes])?;
+                }
+                Ok(())
+            })?;
+            before_block(pages.end == self.pages)?;
+            to.write_all(&block)?;
+            first = pages.end;
+        }
+        Ok(())
+    }
+
+    /// Returns the WAL, and the offset of the newest version of each page that the file lacks.
+    /// Pages are counted from 0.
+    fn open_wal(&self) -> Result<Option<Wal>, BoxError> {
+        if self.frames.is_empty() {
+            return Ok(None);
+        }
+        let (mut wal, mut offsets) = (File::open(self.files.beside(WAL))?, BTreeMap::new());
+        for frame in self.frames.clone() {
+            let offset = WAL_HEADER_BYTES + frame * (FRAME_HEADER_BYTES + self.page_bytes);
+            let mut page = [0; 4];
+            wal.seek(SeekFrom::Start(offset))?;
+            wal.read_exact(&mut page)?;
+            let page = u64::from(u32::from_be_bytes(page)).saturating_sub(1);
+            offsets.insert(page, offset + FRAME_HEADER_BYTES);
+        }
+        Ok(Some((wal, offsets)))
+    }
+
+    fn with_file(
+        &self,
+        read: impl FnOnce(&mut File) -> Result<(), BoxError>,
+    ) -> Result<(), BoxError> {
+        let result = lock(&self.files.file).as_mut().map_or(Ok(()), read);
+        self.unless_cancelled(result)
+    }
+
+    /// Discards what was read if the transaction has ended in the meantime. A checkpoint may have
+    /// changed these pages.
+    fn unless_cancelled<T>(&self, read: Result<T, BoxError>) -> Result<T, BoxError> {
+        let reason = "the database was replaced while it was copied, or the copy has stalled while \
+                      the WAL grew by `max_wal_bytes`";
+        self.reader.control.proceed().map_err(|_| reason.into()).and(read)
+    }
+}
+
+type Wal = (File, BTreeMap<u64, u64>);
+
+/// Returns what precedes a file of this length in a copy.
+pub(super) fn header(at: LogId, len: u64) -> Vec<u8> {
+    [MAGIC, [at.term, at.index, len].map(u64::to_le_bytes).as_flattened()].concat()
+}
+
+/// Writes a copy to the empty `file` at `path`, checks it, and opens it.
+pub(crate) fn load(
+    from: &mut dyn Read,
+    mut file: File,
+    path: &Path,
+    options: &Options,
+) -> Result<Connection, BoxError> {
+    let announced = read(from, &mut file)?;
+    drop(file);
+    let open = || {
+        let connection = connect::open(path, options)?;
+        // A sender of an earlier release has not checked its file.
+        integrity::check(&connection)?;
+        connect::use_wal(&connection)?;
+        position::create(&connection)?;
+        Ok((position::get(&connection)?, connection))
+    };
+    let (found, connection) = open().map_err(|error: BoxError| {
+        let is_corrupt =
+            error.is::<Corrupt>() || error.downcast_ref().is_some_and(integrity::is_corruption);
+        if is_corrupt { Invalid(error.to_string()).into() } else { error }
+    })?;
+    // This finds a copy that lacks its last transactions.
+    if found != announced {
+        return Err(Invalid(format!("its position is {found}, not {announced}")).into());
+    }
+    Ok(connection)
+}
+
+/// Closes a loaded copy, so that its file is complete without a WAL.
+pub(crate) fn close(connection: Connection) -> Result<(), BoxError> {
+    if !super::wal::empty(&connection)? {
+        return Err("another program has opened the new database".into());
+    }
+    Ok(connection.close().map_err(|(_, error)| error)?)
+}
+
+/// Writes the file in a copy to `to`. Returns the position in the header.
+fn read(from: &mut dyn Read, to: &mut dyn Write) -> Result<LogId, BoxError> {
+    let mut start = Vec::new();
+    from.take((HEADER_BYTES + SQLITE_MAGIC.len()) as u64).read_to_end(&mut start)?;
+    let numbers = start.strip_prefix(MAGIC).and_then(|rest| rest.strip_suffix(SQLITE_MAGIC));
+    let Some((&[term, index, len], [])) = numbers.map(<[u8]>::as_chunks) else {
+        return Err(Invalid("it has another header".to_owned()).into());
+    };
+    let [term, index, len] = [term, index, len].map(u64::from_le_bytes);
+    let found = io::copy(&mut SQLITE_MAGIC.chain(from), to)?;
+    if found != len {
+        return Err(Invalid(format!("its file is {found} bytes long, not {len}")).into());
+    }
+    Ok(LogId { term, index })
+}
+
+/// The name of the format, and its version.
+const MAGIC: &[u8] = b"kontiki-sqlite\0\x01";
+const HEADER_BYTES: usize = MAGIC.len() + 3 * 8;
+const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
+const WAL_HEADER_BYTES: u64 = 32;
+const FRAME_HEADER_BYTES: u64 = 24;
+/// The offset of the page that SQLite never uses. It is a multiple of [`BLOCK_BYTES`].
+const LOCK_PAGE: u64 = 1 << 30;
+const BLOCK_BYTES: u64 = 256 << 10;
+const MAX_ATTEMPTS: usize = 500;
+const RETRY_DELAY: Duration = Duration::from_millis(10);

@@ -1,0 +1,122 @@
+//! The open database: its lock, its writer and its readers.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
+
+use fs4::fs_std::FileExt;
+use kontiki::BoxError;
+
+mod connect;
+pub(crate) mod copy;
+pub(crate) mod integrity;
+mod paths;
+pub(crate) mod plain;
+pub(crate) mod readers;
+mod replace;
+pub(crate) mod temporary;
+mod wal;
+
+use self::paths::{SCRATCH_FILES, beside, prepare, remove_database};
+use self::readers::Readers;
+use crate::cluster::Server;
+use crate::lock::lock;
+use crate::progress::Progress;
+use crate::writer::Writer;
+use crate::{Error, Options, position};
+
+/// A database that this process has locked. Fields are dropped in this order.
+pub(crate) struct Files {
+    pub(crate) server: Arc<Server>,
+    pub(crate) readers: Readers,
+    /// `None` if the database could not be opened after it was replaced.
+    writer: Mutex<Option<Writer>>,
+    /// Closing any handle of the file would release the locks of all connections.
+    file: Mutex<Option<File>>,
+    /// The number of the last state machine.
+    pub(crate) machines: AtomicU64,
+    /// The size of the WAL at which the writer tries again to empty it.
+    next_wal_check: AtomicU64,
+    _lock: Lock,
+}
+
+/// Closing the file would not unlock it while another thread starts a process.
+struct Lock(File);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _ = FileExt::unlock(&self.0);
+    }
+}
+
+impl Files {
+    pub(crate) fn open(options: Options) -> Result<Self, Error> {
+        let path = options.path.clone();
+        let failed = |source: BoxError| Error::Open { path: path.clone(), source };
+        let (real, file) = prepare(&path).map_err(|error| failed(error.into()))?;
+        if !FileExt::try_lock_exclusive(&file).map_err(|error| failed(error.into()))? {
+            return Err(Error::InUse { path });
+        }
+        let files = Self {
+            server: Arc::new(Server::new(Options { path: real, ..options })),
+            readers: Readers::default(),
+            writer: Mutex::default(),
+            file: Mutex::default(),
+            machines: AtomicU64::default(),
+            next_wal_check: AtomicU64::default(),
+            _lock: Lock(file),
+        };
+        let open = || {
+            SCRATCH_FILES.into_iter().try_for_each(|it| remove_database(&files.beside(it)))?;
+            temporary::ensure_directory(files.path())?;
+            files.open_writer(&mut lock(&files.writer))
+        };
+        open().map_err(failed)?;
+        Ok(files)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.server.options.path
+    }
+
+    /// Calls `work` with the writer. The file is not replaced in the meantime.
+    pub(crate) fn with_writer<T, E: From<Error>>(
+        &self,
+        work: impl FnOnce(&mut Writer) -> Result<T, E>,
+    ) -> Result<T, E> {
+        work(lock(&self.writer).as_mut().ok_or(Error::Closed)?)
+    }
+
+    fn open_writer(&self, writer: &mut Option<Writer>) -> Result<(), BoxError> {
+        let connection =
+            self.server.retry_while_locked(|| connect::open(self.path(), &self.server.options))?;
+        connect::use_wal(&connection)?;
+        self.server.retry_while_locked(|| position::create(&connection))?;
+        let progress = Progress::load(&connection)?;
+        let mut file = lock(&self.file);
+        if file.is_none() {
+            *file = Some(File::open(self.path())?);
+        }
+        *writer = Some(Writer::new(connection, Arc::clone(&self.server))?);
+        *self.server.progress() = progress;
+        Ok(())
+    }
+
+    fn beside(&self, suffix: &str) -> PathBuf {
+        beside(self.path(), suffix)
+    }
+
+    /// Creates an empty file for a copy of the database, which only the same users can read.
+    fn create_private(&self, path: &Path) -> std::io::Result<File> {
+        let permissions = fs::metadata(self.path())?.permissions();
+        let mut options = File::options();
+        // Otherwise, another user could open it before the permissions are set.
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+        let file = options.write(true).create_new(true).open(path)?;
+        // Some file systems have no permissions.
+        let _ = file.set_permissions(permissions);
+        Ok(file)
+    }
+}

@@ -1,0 +1,85 @@
+//! Imports and exports plain SQLite files.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use kontiki::{BoxError, LogId};
+
+use super::paths::{IMPORT, Scratch, beside, remove_database, sync_parent};
+use super::readers::{Control, Purpose, Reader};
+use super::{Files, connect, copy, integrity};
+use crate::{position, schema};
+
+/// Writes the current content to a new file, without the table of kontiki.
+pub(crate) fn export(
+    files: &Arc<Files>,
+    path: &Path,
+    control: Arc<Control>,
+) -> Result<(), BoxError> {
+    let path = std::path::absolute(path)?;
+    // This reserves the name, so that no file is ever overwritten.
+    drop(files.create_private(&path)?);
+    let written = write_export(files, &path, control);
+    if written.is_err() {
+        let _ = fs::remove_file(&path);
+    }
+    written
+}
+
+fn write_export(files: &Arc<Files>, path: &Path, control: Arc<Control>) -> Result<(), BoxError> {
+    // After a crash, an incomplete export must not have the final name.
+    let partial = Scratch(beside(path, "-kontiki-export"));
+    remove_database(&partial.0)?;
+    drop(files.create_private(&partial.0)?);
+    let reader = Reader::new(files, Purpose::Scan, control)?;
+    let mut copy = connect::open(&partial.0, &files.server.options)?;
+    reader.run(|db| connect::copy_pages(db, &mut copy, || reader.control.proceed()))?;
+    drop(reader);
+    integrity::check(&copy)?;
+    copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE _kontiki")?;
+    copy.close().map_err(|(_, error)| error)?;
+    File::options().write(true).open(&partial.0)?.sync_all()?;
+    fs::rename(&partial.0, path)?;
+    Ok(sync_parent(path)?)
+}
+
+/// A checked copy of a plain file, which reads like the state of a server.
+pub(crate) struct Import {
+    content: io::Chain<io::Cursor<Vec<u8>>, File>,
+    _file: Scratch,
+}
+
+impl Import {
+    /// Copies the file, which stays unchanged, and may be in use.
+    pub(crate) fn new(files: &Files, path: &Path) -> Result<Self, BoxError> {
+        let (options, name) = (&files.server.options, files.beside(IMPORT));
+        let created = files.create_private(&name).map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => BoxError::from("another import is running"),
+            _ => error.into(),
+        });
+        drop(created?);
+        let file = Scratch(name);
+        let (original, mut copy) =
+            (connect::open_read_only(path, options)?, connect::open(&file.0, options)?);
+        // Otherwise, each write of another program would begin the copy again.
+        original.execute_batch("BEGIN")?;
+        options.check_imported_version(schema::user_version(&original)?)?;
+        connect::copy_pages(&original, &mut copy, || Ok(()))?;
+        integrity::check(&copy)?;
+        schema::missing_extension(&copy)?.map_or(Ok(()), Err)?;
+        copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE IF EXISTS _kontiki")?;
+        position::create(&copy)?;
+        copy.close().map_err(|(_, error)| error)?;
+        let content = File::open(&file.0)?;
+        let header = copy::header(LogId::default(), content.metadata()?.len());
+        Ok(Self { content: io::Cursor::new(header).chain(content), _file: file })
+    }
+}
+
+impl Read for Import {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.content.read(into)
+    }
+}

@@ -1,0 +1,235 @@
+//! The connections that read. While one has a transaction, SQLite cannot reuse the WAL, and the
+//! file cannot be renamed. So the writer can pause new reads, and cancel running ones.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rusqlite::{Connection, ffi};
+
+use super::{Files, connect, integrity};
+use crate::error::has_code;
+use crate::lock::lock;
+use crate::{Error, position};
+
+#[derive(Default)]
+pub(crate) struct Readers {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    idle: Vec<Connection>,
+    active: BTreeMap<u64, Active>,
+    next_number: u64,
+    is_paused: bool,
+    is_closed: bool,
+    /// All readers below this number have outlasted a pause.
+    outlasted: u64,
+}
+
+struct Active {
+    purpose: Purpose,
+    control: Arc<Control>,
+    /// The transaction of a captured state. No thread uses it, so the writer can end it.
+    parked: Option<Connection>,
+    /// The size of the WAL when this reader had last made progress.
+    wal_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Purpose {
+    /// A query of the application.
+    Read,
+    /// A copy, a check or a hash of the whole database. It may take long, but it ends.
+    Scan,
+}
+
+/// What a reader shares with those that may cancel it.
+#[derive(Debug, Default)]
+pub(crate) struct Control {
+    is_cancelled: AtomicBool,
+    has_progressed: AtomicBool,
+}
+
+/// A connection with a read transaction.
+pub(crate) struct Reader {
+    files: Arc<Files>,
+    number: u64,
+    purpose: Purpose,
+    connection: Option<Connection>,
+    pub(crate) control: Arc<Control>,
+}
+
+/// New reads wait until this value is dropped.
+pub(super) struct Pause<'a>(&'a Readers);
+
+impl Control {
+    pub(crate) fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::SeqCst);
+    }
+
+    /// Records progress. Returns an error if the reader must stop.
+    pub(crate) fn proceed(&self) -> rusqlite::Result<()> {
+        self.has_progressed.store(true, Ordering::Relaxed);
+        let interrupted =
+            || rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None);
+        if self.is_cancelled() { Err(interrupted()) } else { Ok(()) }
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::SeqCst)
+    }
+}
+
+impl Reader {
+    /// Begins a transaction on the current state.
+    pub(crate) fn new(
+        files: &Arc<Files>,
+        purpose: Purpose,
+        control: Arc<Control>,
+    ) -> Result<Self, Error> {
+        let (readers, server) = (&files.readers, &files.server);
+        let state = readers.changed.wait_while(lock(&readers.state), |state| state.is_paused);
+        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        if state.is_closed {
+            return Err(Error::Closed);
+        }
+        let number = state.next_number;
+        state.next_number += 1;
+        control.has_progressed.store(true, Ordering::Relaxed);
+        let active = Active { purpose, control: Arc::clone(&control), parked: None, wal_bytes: 0 };
+        state.active.insert(number, active);
+        let idle = if purpose == Purpose::Read { state.idle.pop() } else { None };
+        drop(state);
+        let mut reader =
+            Self { files: Arc::clone(files), number, purpose, connection: None, control };
+        let open = || connect::open_read_only(files.path(), &server.options);
+        let connection = reader.connection.insert(idle.map_or_else(open, Ok)?);
+        let control = AssertUnwindSafe(Arc::clone(&reader.control));
+        connection.progress_handler(STEPS_PER_CHECK, Some(move || control.proceed().is_err()));
+        connection.execute_batch("BEGIN")?;
+        // Only the first read fixes the state that the transaction sees.
+        position::get(connection)?;
+        Ok(reader)
+    }
+
+    /// Calls `read`, and explains its error.
+    pub(crate) fn run<T>(
+        &self,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> Result<T, Error> {
+        read(self.connection()).map_err(|error| {
+            if integrity::is_corruption(&error) {
+                self.files.server.report_corruption(&error.to_string());
+            }
+            let is_cancelled =
+                has_code(&error, ffi::SQLITE_INTERRUPT) && self.control.is_cancelled();
+            if is_cancelled { Error::Interrupted } else { error.into() }
+        })
+    }
+
+    pub(crate) fn connection(&self) -> &Connection {
+        self.connection.as_ref().expect("a parked reader makes no queries")
+    }
+
+    /// Keeps only the transaction, which ends as soon as this reader is cancelled.
+    pub(super) fn park(&mut self) {
+        let mut state = lock(&self.files.readers.state);
+        if let Some(active) = state.active.get_mut(&self.number) {
+            active.parked = self.connection.take();
+        }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let is_reusable = |connection: &Connection| {
+            connection.progress_handler(0, None::<fn() -> bool>);
+            self.purpose == Purpose::Read
+                && (connection.is_autocommit() || connection.execute_batch("COMMIT").is_ok())
+        };
+        let connection = self.connection.take().filter(is_reusable);
+        let mut state = lock(&self.files.readers.state);
+        // The connections are closed under the lock, so a pause that ends finds none open.
+        let has_room = state.idle.len() < MAX_IDLE_READERS;
+        state.idle.extend(connection.filter(|_| has_room));
+        state.active.remove(&self.number);
+        if state.is_paused {
+            self.files.readers.changed.notify_all();
+        }
+    }
+}
+
+impl Readers {
+    pub(crate) fn has_scans(&self) -> bool {
+        lock(&self.state).active.values().any(|active| active.purpose == Purpose::Scan)
+    }
+
+    /// Cancels the readers with this purpose. A query ends at its next step.
+    pub(crate) fn cancel(&self, purpose: Purpose) {
+        cancel_if(lock(&self.state), |active| active.purpose == purpose);
+    }
+
+    /// Cancels the scans during whose last pause the WAL has grown by more than `max_bytes`.
+    pub(super) fn cancel_stalled(&self, wal_bytes: u64, max_bytes: u64) {
+        cancel_if(lock(&self.state), |active| {
+            if active.control.has_progressed.swap(false, Ordering::Relaxed) {
+                active.wal_bytes = wal_bytes;
+            }
+            active.purpose == Purpose::Scan && wal_bytes > active.wal_bytes + max_bytes
+        });
+    }
+
+    /// Lets new reads wait until the running ones have ended. Returns `None` if that takes longer
+    /// than `timeout`, or if a read that has outlasted the last pause still runs uncancelled.
+    pub(super) fn pause(&self, timeout: Duration) -> Option<Pause<'_>> {
+        let mut state = lock(&self.state);
+        if state.active.range(..state.outlasted).any(|(_, it)| !it.control.is_cancelled()) {
+            return None;
+        }
+        state.is_paused = true;
+        let waited = self.changed.wait_timeout_while(state, timeout, |it| !it.active.is_empty());
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let is_idle = state.active.is_empty();
+        state.outlasted = state.next_number;
+        drop(state);
+        Some(Pause(self)).filter(|_| is_idle)
+    }
+}
+
+impl Pause<'_> {
+    pub(super) fn close_connections(&self) {
+        lock(&self.0.state).idle.clear();
+    }
+
+    /// Lets all later reads fail.
+    pub(super) fn close(&self) {
+        lock(&self.0.state).is_closed = true;
+    }
+}
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.state).is_paused = false;
+        self.0.changed.notify_all();
+    }
+}
+
+fn cancel_if(mut state: MutexGuard<'_, State>, mut is_selected: impl FnMut(&mut Active) -> bool) {
+    state.active.retain(|_, active| {
+        let is_cancelled = is_selected(active);
+        if is_cancelled {
+            // A copy checks this after each block. The flag must be set before its pages can change.
+            active.control.cancel();
+        }
+        !is_cancelled || active.parked.is_none()
+    });
+}
+
+const MAX_IDLE_READERS: usize = 16;
+/// The steps of SQLite's virtual machine after which a query notices that it was cancelled.
+const STEPS_PER_CHECK: i32 = 1_000;

@@ -1,0 +1,72 @@
+//! Limits the size of the write-ahead log (WAL).
+//!
+//! SQLite begins the WAL anew only at a moment without readers. With overlapping reads, there is
+//! no such moment, so the writer makes one.
+
+use std::fs;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rusqlite::{Connection, Result};
+
+use super::Files;
+use super::paths::WAL;
+use super::readers::Purpose;
+
+impl Files {
+    /// Empties the WAL if it has become large. Call this with the writer's connection.
+    pub(crate) fn limit_wal(&self, connection: &Connection) -> Result<()> {
+        let max_bytes = self.server.options.max_wal_bytes;
+        let (bytes, usual) = (self.wal_bytes(), MAX_IDLE_BYTES.min(max_bytes / 2));
+        if bytes <= usual {
+            self.next_wal_check.store(0, Ordering::Relaxed);
+            return Ok(());
+        } else if bytes < self.next_wal_check.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.next_wal_check.store(bytes + usual, Ordering::Relaxed);
+        self.readers.cancel_stalled(bytes, max_bytes);
+        if self.readers.has_scans() || self.try_to_empty_wal(connection)? || bytes <= max_bytes {
+            return Ok(());
+        }
+        self.readers.cancel(Purpose::Read);
+        if !self.try_to_empty_wal(connection)? {
+            tracing::warn!(
+                database = %self.path().display(),
+                wal_bytes = bytes,
+                "the WAL exceeds `max_wal_bytes`, because another program keeps a transaction open, \
+                 or a read of this application waits between its queries"
+            );
+        }
+        Ok(())
+    }
+
+    pub(crate) fn wal_bytes(&self) -> u64 {
+        fs::metadata(self.beside(WAL)).map_or(0, |metadata| metadata.len())
+    }
+
+    /// Returns whether the WAL is empty now.
+    pub(super) fn try_to_empty_wal(&self, connection: &Connection) -> Result<bool> {
+        let Some(_pause) = self.readers.pause(MAX_PAUSE) else { return Ok(false) };
+        // Litestream always has a transaction, and makes its own checkpoints.
+        let usual: u64 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
+        connection.busy_timeout(MAX_WAIT_FOR_OTHERS)?;
+        let is_empty = empty(connection);
+        connection.busy_timeout(Duration::from_millis(usual))?;
+        is_empty
+    }
+}
+
+/// Moves all changes from the WAL to the database, and syncs it. Returns `false` if another program
+/// prevents that.
+pub(super) fn empty(connection: &Connection) -> Result<bool> {
+    let is_busy =
+        connection.query_row("PRAGMA main.wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
+    is_busy.map(|is_busy: bool| !is_busy)
+}
+
+/// The size above which the writer empties the WAL, and to which SQLite shrinks it.
+pub(super) const MAX_IDLE_BYTES: u64 = 64 << 20;
+/// The time for which commands and new reads wait for running reads.
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_WAIT_FOR_OTHERS: Duration = Duration::from_millis(100);

@@ -1,0 +1,125 @@
+//! The state machine that a node calls. It passes all calls to `blocking.rs`, and asks the other
+//! servers if a command has an error that may come from this server alone.
+
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use kontiki::runtime::{ByteReader, Runtime};
+use kontiki::storage::SnapshotMeta;
+use kontiki::{
+    BoxError, Bytes, Command, Companion, LocalFailure, LogId, Membership, NodeId, Snapshot,
+    StateMachine,
+};
+
+mod blocking;
+
+use self::blocking::Blocking;
+use crate::Database;
+use crate::cluster::{self, Server};
+use crate::lock::lock;
+use crate::response::Rejection;
+use crate::writer::Verdict;
+
+pub(crate) struct Machine {
+    blocking: Box<dyn StateMachine>,
+    handover: Arc<Mutex<Handover>>,
+    server: Arc<Server>,
+}
+
+/// What passes to and from the blocking `apply`, besides commands and responses.
+#[derive(Default)]
+struct Handover {
+    has_envelopes: bool,
+    /// It concerns the first command.
+    verdict: Option<Verdict>,
+    /// The error of the first command that was not applied, and the commands from there on.
+    doubt: Option<(Rejection, Vec<Command>)>,
+}
+
+impl Machine {
+    pub(crate) fn new(database: Database) -> Self {
+        let (server, handover) = (Arc::clone(&database.files.server), Arc::default());
+        server.disconnect();
+        let blocking = kontiki::blocking::machine(Blocking::new(database, Arc::clone(&handover)));
+        Self { blocking, handover, server }
+    }
+
+    async fn apply_all(
+        &mut self,
+        mut commands: Vec<Command>,
+        has_envelopes: bool,
+    ) -> Result<Vec<Bytes>, BoxError> {
+        let (mut responses, mut verdict) = (Vec::new(), None);
+        loop {
+            *lock(&self.handover) = Handover { has_envelopes, verdict, doubt: None };
+            responses.extend(self.blocking.apply(commands).await?);
+            let Some((doubt, rest)) = lock(&self.handover).doubt.take() else {
+                return Ok(responses);
+            };
+            let decided = cluster::doubts::decide(&self.server, rest[0].log_id.index, doubt).await;
+            (verdict, commands) = (Some(decided.map_err(local_failure)?), rest);
+        }
+    }
+}
+
+#[async_trait]
+impl StateMachine for Machine {
+    fn attach(&mut self, runtime: Arc<dyn Runtime>) {
+        self.server.attach(Arc::clone(&runtime));
+        self.blocking.attach(runtime);
+    }
+
+    async fn applied(&mut self) -> Result<LogId, BoxError> {
+        self.blocking.applied().await
+    }
+
+    async fn sync(&mut self) -> Result<LogId, BoxError> {
+        self.blocking.sync().await
+    }
+
+    async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
+        self.blocking.claim(owner).await
+    }
+
+    /// Free pages and the position differ between servers.
+    fn has_comparable_snapshots(&self) -> bool {
+        false
+    }
+
+    fn companion(&self) -> Option<Arc<dyn Companion>> {
+        Some(self.server.companion())
+    }
+
+    fn keeps_commands(&self) -> bool {
+        false
+    }
+
+    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        self.apply_all(commands, false).await
+    }
+
+    async fn apply_envelopes(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        self.apply_all(commands, true).await
+    }
+
+    async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
+        self.blocking.membership_changed(at, new).await
+    }
+
+    async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
+        self.blocking.snapshot().await
+    }
+
+    async fn check(&mut self, snapshot: ByteReader) -> Result<(), BoxError> {
+        self.blocking.check(snapshot).await
+    }
+
+    async fn restore(&mut self, meta: &SnapshotMeta, snapshot: ByteReader) -> Result<(), BoxError> {
+        self.blocking.restore(meta, snapshot).await
+    }
+}
+
+/// Returns an error that concerns only this server. The reason contains the advice.
+fn local_failure(reason: String) -> BoxError {
+    LocalFailure::new(reason).into()
+}

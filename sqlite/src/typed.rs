@@ -1,0 +1,191 @@
+//! A node whose commands and responses are Rust types.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use async_lock::Semaphore;
+use kontiki::runtime::{Net, Runtime};
+use kontiki::{Applied, Builder, Bytes, CommandId, Raft};
+use rusqlite::{Connection, Transaction};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::background::unblock;
+use crate::cluster::migrations;
+use crate::files::readers::{Purpose, Reader};
+use crate::{Database, Error, Options};
+
+/// A change of the database. It is stored in the log as JSON.
+///
+/// # Implementing
+///
+/// Each release must decode the commands of all earlier ones, and do the same for them, because a
+/// server may still have to apply them.
+pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
+    /// What [`apply`](Self::apply) returns to the proposer.
+    type Response: Serialize + DeserializeOwned;
+
+    /// Executes the command on every server, in a transaction.
+    ///
+    /// It may run several times, and must have no side effects outside the database. Take the time
+    /// and random values from SQL, such as `unixepoch()` and `randomblob(16)`, never from Rust.
+    ///
+    /// # Errors
+    ///
+    /// An error of SQL or [`Error::rejected`] undoes the command, and is returned to the proposer.
+    /// Pass on all errors of the database with `?`, because an error of the disk must stop the node.
+    fn apply(self, db: &Transaction<'_>) -> Result<Self::Response, Error>;
+
+    /// Returns the number of the [migration](Options::migrations) that this command needs. Until
+    /// that has run, it is not proposed. The default is 0.
+    ///
+    /// A release that adds a command must add a migration, if necessary an empty one, and return
+    /// its number here. Servers with the previous release could not decode the command.
+    fn needs(&self) -> u32 {
+        0
+    }
+}
+
+/// A running server with a replicated SQLite database. Clones refer to the same one, which stops
+/// when the last of them is dropped.
+///
+/// The [crate's documentation](crate) has an example.
+pub struct Sqlite<C> {
+    raft: Raft,
+    database: Database,
+    reads: Arc<Semaphore>,
+    command: PhantomData<fn(C)>,
+}
+
+impl<C: Command> Sqlite<C> {
+    /// Opens the database, and returns the builder of its node. Each command is applied
+    /// [exactly once](Builder::exactly_once).
+    ///
+    /// # Errors
+    ///
+    /// See [`Database::open_with`].
+    pub fn builder(runtime: impl Runtime + Net, options: Options) -> Result<Builder<Self>, Error> {
+        let apply = |db: &Transaction<'_>, _, command: &[u8]| {
+            let response = decode::<C>(command)?.apply(db)?;
+            serde_json::to_vec(&response).map_err(|error| Error::Encoding(error.to_string()))
+        };
+        let database = Database { is_typed: true, ..Database::open_with(options, apply)? };
+        let reads = Arc::new(Semaphore::new(MAX_READS));
+        Ok(database.builder(runtime).map(|raft| Self {
+            raft,
+            database,
+            reads,
+            command: PhantomData,
+        }))
+    }
+
+    /// Replicates a command, and returns its response. It first waits for the migrations that can
+    /// run now.
+    ///
+    /// # Errors
+    ///
+    /// After [`Error::Constraint`] and [`Error::Rejected`], the command has changed nothing.
+    /// [`Error::Propose`] says whether it may have been applied. If it [needs](Command::needs) a
+    /// migration that has not run, the error is [`NotYet`](kontiki::ProposeError::NotYet) or
+    /// [`Error::Migration`].
+    pub async fn propose(&self, command: &C) -> Result<C::Response, Error> {
+        let command = self.prepare(command).await?;
+        response_of::<C>(self.raft.propose(command).await?)
+    }
+
+    /// Like [`propose`](Self::propose), but a client may repeat the call with the same id, also on
+    /// another server; see [`Raft::propose_once`].
+    ///
+    /// # Errors
+    ///
+    /// See [`propose`](Self::propose).
+    pub async fn propose_once(&self, id: CommandId, command: &C) -> Result<C::Response, Error> {
+        let command = self.prepare(command).await?;
+        response_of::<C>(self.raft.propose_once(id, command).await?)
+    }
+
+    /// Runs a linearizable read: it sees all commands that were acknowledged before this call, on
+    /// any server. It first waits for the migrations that can run now.
+    ///
+    /// `read` runs on another thread, with a connection that sees one state and cannot write. At
+    /// most 16 reads run at a time. Dropping the future interrupts the query.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Read`] without a quorum, and otherwise the error of `read`.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.raft.ensure_linearizable().await?;
+        migrations::prepare(&self.database.files.server, 0).await?;
+        self.read_stale(read).await
+    }
+
+    /// Like [`read`](Self::read), but without messages to other servers. It also works without a
+    /// quorum, and may miss the latest commands and migrations.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `read` or of the database.
+    pub async fn read_stale<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (files, permit) = (Arc::clone(&self.database.files), self.reads.acquire_arc().await);
+        let read = move |control| {
+            let _until_the_query_has_ended = permit;
+            Reader::new(&files, Purpose::Read, control)?.run(read)
+        };
+        unblock(&*self.database.files.server.runtime()?, read).await
+    }
+
+    /// Returns the handle for the members, the status, backups, the operator API and the shutdown.
+    #[must_use]
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// Returns the handle for the version of the schema, comparisons, imports, exports and vacuum.
+    #[must_use]
+    pub fn database(&self) -> &Database {
+        &self.database
+    }
+
+    async fn prepare(&self, command: &C) -> Result<Bytes, Error> {
+        let json =
+            serde_json::to_vec(command).map_err(|error| Error::Encoding(error.to_string()))?;
+        // JSON has no NaN, for example.
+        decode::<C>(&json)?;
+        migrations::prepare(&self.database.files.server, command.needs()).await?;
+        // An imported file may have a schema that is newer than the release of some servers.
+        self.raft.ensure_version(command.needs()).await?;
+        Ok(json.into())
+    }
+}
+
+impl<C> Clone for Sqlite<C> {
+    fn clone(&self) -> Self {
+        let (raft, database, reads) =
+            (self.raft.clone(), self.database.clone(), Arc::clone(&self.reads));
+        Self { raft, database, reads, command: PhantomData }
+    }
+}
+
+impl<C> fmt::Debug for Sqlite<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Sqlite").field(&self.database.files.path()).finish()
+    }
+}
+
+fn response_of<C: Command>(applied: Applied) -> Result<C::Response, Error> {
+    decode(&crate::response(applied.response)?)
+}
+
+fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(json).map_err(|error| Error::Encoding(error.to_string()))
+}
+
+/// The runtime's threads for blocking work also write the log, so reads must not take all of them.
+const MAX_READS: usize = 16;
