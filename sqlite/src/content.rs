@@ -86,16 +86,18 @@ pub(crate) fn start_hashing(files: &Arc<Files>, index: u64) -> Result<(), BoxErr
 fn hash_content(connection: &Connection) -> Result<Hashes> {
     let hash = |select: &str| hash_rows(&mut connection.prepare(select)?, []);
     let mut hashes = Hashes::new();
-    for (name, table) in Schema::load(connection)?.tables {
+    let tables = Schema::load(connection)?.tables;
+    for (name, table) in &tables {
         let select = match name.starts_with("sqlite_stat") {
             // `ANALYZE` also describes the tables that differ between servers.
-            true => format!(
-                "SELECT * FROM {} WHERE tbl NOT GLOB '_kontiki' AND tbl NOT GLOB '_litestream_*'",
-                table.name
-            ),
+            true => {
+                let own = tables.keys().map(|name| format!("'{}'", name.replace('\'', "''")));
+                let own = own.collect::<Vec<_>>().join(", ");
+                format!("SELECT * FROM {} WHERE tbl IN ({own})", table.name)
+            }
             false => format!("SELECT {} FROM {}", table.columns, table.name),
         };
-        hashes.insert(name, hash(&select)?);
+        hashes.insert(name.clone(), hash(&select)?);
     }
     let header = hash("SELECT * FROM pragma_user_version, pragma_application_id")?;
     hashes.insert("sqlite_schema".to_owned(), schema::hash(connection)?.wrapping_add(header));

@@ -192,8 +192,9 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::File`] if the file is no intact database, needs a missing function, or has a
-    /// higher `user_version` than there are migrations. Otherwise see [`Error::Restore`].
+    /// Returns [`Error::File`] if the file is no intact database with tables, needs a missing
+    /// function, or has a higher `user_version` than there are migrations. Otherwise see
+    /// [`Error::Restore`].
     pub async fn import(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
         let (peers, runtime) = (files.server.peers()?, files.server.runtime()?);
@@ -242,8 +243,11 @@ impl Database {
     /// Returns an error if commands or migrations cannot work with this file.
     fn check_schema(&self) -> Result<(), BoxError> {
         let server = &self.files.server;
-        if server.progress().is_imported() {
-            server.options.check_imported_version(self.schema_version())?;
+        match server.options.check_imported_version(self.schema_version()) {
+            Err(reason) if server.progress().is_imported() => return Err(reason.into()),
+            // Only a command can correct the version now, so the server must start.
+            Err(reason) => tracing::warn!("no migration will run on this database: {reason}"),
+            Ok(()) => {}
         }
         let missing = self
             .files

@@ -172,6 +172,25 @@ pub(crate) fn has_code(error: &rusqlite::Error, code: i32) -> bool {
     extended_code(error).map(primary) == Some(code)
 }
 
+/// Returns whether only the statement and the content of the database can cause this error.
+pub(crate) fn is_certain(error: &rusqlite::Error) -> bool {
+    // Without a code, rusqlite reports a wrong type or a missing row.
+    extended_code(error).is_none_or(|code| {
+        matches!(
+            primary(code),
+            ffi::SQLITE_AUTH
+                | ffi::SQLITE_CONSTRAINT
+                | ffi::SQLITE_ERROR
+                // A running statement of the same command uses the table.
+                | ffi::SQLITE_LOCKED
+                | ffi::SQLITE_MISMATCH
+                | ffi::SQLITE_MISUSE
+                | ffi::SQLITE_RANGE
+                | ffi::SQLITE_TOOBIG
+        )
+    })
+}
+
 /// Returns whether the connection lacks a function, a collation or a module. SQLite has no result
 /// code for that.
 pub(crate) fn lacks_extension(error: &rusqlite::Error) -> bool {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use rusqlite::{Connection, Result};
+use rusqlite::{Connection, Result, Row};
 
-use crate::error::lacks_extension;
+use crate::error::{is_certain, lacks_extension};
 use crate::hash::hash_rows;
 
 /// The schema without the tables of kontiki and Litestream.
@@ -14,6 +14,9 @@ pub(crate) struct Schema {
     /// has committed.
     pub(crate) tables: BTreeMap<String, Table>,
     pub(crate) virtual_tables: Vec<String>,
+    /// SQLite takes a table of the application for one of a module, as in
+    /// `docs USING fts5 (body, content = docs_content)`.
+    pub(crate) has_own_shadow_table: bool,
 }
 
 #[derive(Debug)]
@@ -23,7 +26,11 @@ pub(crate) struct Table {
     /// The quoted columns that identify a row: a name of the rowid, or the primary key. It is empty
     /// if columns hide all names of the rowid.
     pub(crate) key: Vec<String>,
+    /// The quoted collation of each column of a primary key.
+    pub(crate) collations: Vec<String>,
     pub(crate) has_rowid: bool,
+    /// It belongs to a virtual table.
+    pub(crate) is_shadow: bool,
     /// The rowid and the stored columns. A virtual column may need a function that is missing.
     pub(crate) columns: String,
     /// The statements that have created the table and its indexes.
@@ -31,34 +38,41 @@ pub(crate) struct Table {
 }
 
 impl Schema {
+    /// Leaves out a table that no statement can use, for example because the name of a column is
+    /// not valid UTF-8. It must not keep the other tables from working.
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
         let select = format!(
-            "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql FROM main.sqlite_schema
-             WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_OWN}"
+            "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql
+             FROM main.sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_OWN}"
         );
-        let mut definitions = BTreeMap::<String, Vec<String>>::new();
-        let (mut select, mut modules) = (connection.prepare(&select)?, Vec::new());
-        for row in select.query_map([], |row| row.try_into())? {
+        let (mut definitions, mut modules) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut select = connection.prepare(&select)?;
+        for row in select.query_map([], |row| Ok((text(row, 0)?, row.get(1)?, text(row, 2)?)))? {
             match row? {
-                (name, true, _) => modules.push(name),
+                (name, true, sql) => drop(modules.insert(name, sql.to_lowercase())),
                 (name, false, sql) => definitions.entry(name).or_default().push(sql),
             }
         }
-        for name in &modules {
-            INDEX_SUFFIXES.iter().for_each(|it| drop(definitions.remove(&format!("{name}_{it}"))));
-        }
+        let mut shadows = if modules.is_empty() { Vec::new() } else { shadow_tables(connection)? };
+        let all = shadows.len();
+        shadows.retain(|name| {
+            let module = name.rsplit_once('_').and_then(|(module, _)| modules.get(module));
+            module.is_none_or(|sql| !sql.contains(&name.to_lowercase()))
+        });
         let mut tables = BTreeMap::new();
         for (name, definitions) in definitions {
-            let table = Table::load(connection, &name, definitions)?;
-            tables.insert(name, table);
+            let is_shadow = shadows.contains(&name);
+            if is_shadow && INDEX_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
+                continue;
+            }
+            match Table::load(connection, &name, definitions) {
+                Err(error) if is_certain(&error) => {}
+                table => drop(tables.insert(name, Table { is_shadow, ..table? })),
+            }
         }
-        Ok(Self { tables, virtual_tables: modules })
-    }
-
-    /// Returns whether this table holds the configuration of a virtual table.
-    pub(crate) fn is_shadow(&self, name: &str) -> bool {
-        name.strip_suffix("_config")
-            .is_some_and(|it| self.virtual_tables.iter().any(|own| own == it))
+        let (virtual_tables, has_own_shadow_table) =
+            (modules.into_keys().collect(), shadows.len() < all);
+        Ok(Self { tables, virtual_tables, has_own_shadow_table })
     }
 }
 
@@ -70,10 +84,19 @@ impl Table {
         for column in columns.query_map([], |row| Ok((row.get("name")?, row.get("hidden")?)))? {
             all.push(column?);
         }
+        if all.is_empty() {
+            return Err(rusqlite::Error::QueryReturnedNoRows);
+        }
         // For the name of a table, this pragma returns the key of a table without a rowid.
-        let mut key = connection.prepare(&format!("PRAGMA main.index_info({})", quote(name)))?;
-        let key = key.query_map([], |row| row.get("name").map(|name: String| quote(&name)))?;
-        let mut key: Vec<String> = key.collect::<Result<_>>()?;
+        let mut key = connection.prepare(&format!("PRAGMA main.index_xinfo({})", quote(name)))?;
+        let mut rows = key.query([])?;
+        let (mut key, mut collations) = (Vec::new(), Vec::new());
+        while let Some(row) = rows.next()? {
+            if row.get("key")? {
+                key.push(quote(&row.get::<_, String>("name")?));
+                collations.push(quote(&row.get::<_, String>("coll")?));
+            }
+        }
         let (has_rowid, mut columns) = (key.is_empty(), Vec::new());
         if has_rowid {
             let is_free = |alias: &&str| !all.iter().any(|(it, _)| it.eq_ignore_ascii_case(alias));
@@ -86,15 +109,14 @@ impl Table {
             columns.remove(0);
         }
         let (name, columns) = (format!("main.{}", quote(name)), columns.join(", "));
-        Ok(Self { name, key, has_rowid, columns, definitions })
+        Ok(Self { name, key, collations, has_rowid, is_shadow: false, columns, definitions })
     }
 }
 
 /// Returns whether the database has a table or a view of the application.
 pub(crate) fn has_tables(connection: &Connection) -> Result<bool> {
-    let select = format!(
-        "SELECT 1 FROM main.sqlite_schema WHERE tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND {IS_OWN}"
-    );
+    let select =
+        format!("SELECT 1 FROM main.sqlite_schema WHERE tbl_name NOT GLOB 'sqlite_*' AND {IS_OWN}");
     connection.prepare(&select)?.exists([])
 }
 
@@ -113,11 +135,7 @@ pub(crate) fn user_version(connection: &Connection) -> Result<u32> {
 /// Returns the first function, collation or module that the schema needs and the connection lacks.
 /// SQLite looks for them only when it prepares a statement that uses them.
 pub(crate) fn missing_extension(connection: &Connection) -> Result<Option<String>> {
-    let select =
-        format!("SELECT name FROM main.sqlite_schema WHERE type IN ('table', 'view') AND {IS_OWN}");
-    let mut select = connection.prepare(&select)?;
-    let names: Vec<String> = select.query_map([], |row| row.get(0))?.collect::<Result<_>>()?;
-    for name in names {
+    for name in names(connection, "main", &format!("type IN ('table', 'view') AND {IS_OWN}"))? {
         let table = quote(&name);
         // A trigger may watch any column. These statements are never executed.
         let mut assignments = Vec::new();
@@ -140,6 +158,30 @@ pub(crate) fn missing_extension(connection: &Connection) -> Result<Option<String
     Ok(None)
 }
 
+/// Returns the names in the schema of a database for which `condition` is true.
+pub(crate) fn names(
+    connection: &Connection,
+    database: &str,
+    condition: &str,
+) -> Result<Vec<String>> {
+    let select = format!("SELECT name FROM {database}.sqlite_schema WHERE {condition}");
+    connection.prepare(&select)?.query_map([], |row| text(row, 0))?.collect()
+}
+
+fn shadow_tables(connection: &Connection) -> Result<Vec<String>> {
+    let mut shadows = Vec::new();
+    connection.pragma_query(None, "table_list", |row| {
+        shadows.extend((text(row, 2)? == "shadow").then_some(text(row, 1)?));
+        Ok(())
+    })?;
+    Ok(shadows)
+}
+
+/// SQLite does not check the encoding, so an old schema may have a comment in Latin-1.
+pub(crate) fn text(row: &Row<'_>, column: usize) -> Result<String> {
+    Ok(String::from_utf8_lossy(row.get_ref(column)?.as_bytes().unwrap_or_default()).into_owned())
+}
+
 pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
@@ -147,7 +189,7 @@ pub(crate) fn quote(name: &str) -> String {
 /// Excludes what only some servers have. Litestream adds two tables to the file that it copies.
 const IS_OWN: &str = "tbl_name NOT IN ('_kontiki', '_litestream_lock', '_litestream_seq')";
 /// The tables in which FTS3, FTS4 and FTS5 keep an index.
-const INDEX_SUFFIXES: [&str; 6] = ["data", "docsize", "idx", "segdir", "segments", "stat"];
+const INDEX_SUFFIXES: [&str; 6] = ["_data", "_docsize", "_idx", "_segdir", "_segments", "_stat"];
 /// The value of `hidden` for a generated column that is not stored.
 const VIRTUAL_COLUMN: u8 = 2;
 /// SQLite's limit for the columns of a table, and of a result.

@@ -11,6 +11,7 @@ use crate::Options;
 /// Opens a connection that writes, and creates the file if it is missing.
 pub(super) fn open(path: &Path, options: &Options) -> Result<Connection> {
     let connection = Connection::open(path)?;
+    connection.set_prepared_statement_cache_capacity(MAX_CACHED_STATEMENTS);
     (options.on_connect)(&connection)?;
     connection.execute_batch(
         "PRAGMA fullfsync = on; PRAGMA checkpoint_fullfsync = on; PRAGMA foreign_keys = on",
@@ -56,4 +57,6 @@ pub(super) fn page_size(connection: &Connection) -> Result<u64> {
     connection.pragma_query_value(None, "page_size", |row| row.get(0))
 }
 
+/// The writer needs some itself, and one for each table that commands change.
+const MAX_CACHED_STATEMENTS: usize = 128;
 const PAGES_PER_STEP: i32 = 1_024;

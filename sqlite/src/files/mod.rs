@@ -16,6 +16,7 @@ pub(crate) mod plain;
 pub(crate) mod readers;
 mod replace;
 pub(crate) mod temporary;
+mod vacuum;
 mod wal;
 
 use self::paths::{SCRATCH_FILES, beside, prepare, remove_database};

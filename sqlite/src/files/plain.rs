@@ -68,6 +68,10 @@ impl Import {
         options.check_imported_version(schema::user_version(&original)?)?;
         connect::copy_pages(&original, &mut copy, || Ok(()))?;
         integrity::check(&copy)?;
+        // SQLite takes an empty file, such as that of a failed download, for an empty database.
+        if !schema::has_tables(&copy)? {
+            return Err("it has no tables".into());
+        }
         schema::missing_extension(&copy)?.map_or(Ok(()), Err)?;
         copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE IF EXISTS _kontiki")?;
         position::create(&copy)?;

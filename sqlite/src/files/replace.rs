@@ -44,20 +44,6 @@ impl Files {
         work(self.create_private(&new.0)?, &new.0)
     }
 
-    /// Shrinks the file. Unlike `VACUUM`, this keeps all rowids, so a server on which it fails
-    /// still has the same content as the others.
-    pub(crate) fn vacuum(&self, writer: &Writer) -> Result<(), BoxError> {
-        self.with_new_file(|file, new| {
-            drop(file);
-            let name = new.to_str().ok_or("the path of the database is not valid Unicode")?;
-            // It has the functions that commands have registered.
-            writer.connection.execute("VACUUM main INTO ?1", [name])?;
-            self.copy_in_place(new)?;
-            // The file shrinks with the next complete checkpoint.
-            Ok(self.try_to_empty_wal(&writer.connection).map(drop)?)
-        })
-    }
-
     fn exchange(&self, new: &Path, writer: &mut Option<Writer>) -> Result<(), BoxError> {
         let is_imported = self.server.progress().is_imported();
         if let Some(pause) = self.readers.pause(wal::MAX_PAUSE) {
@@ -138,7 +124,7 @@ impl Files {
         Ok(())
     }
 
-    fn copy_in_place(&self, new: &Path) -> rusqlite::Result<()> {
+    pub(super) fn copy_in_place(&self, new: &Path) -> rusqlite::Result<()> {
         let (from, mut to) =
             (Connection::open(new)?, connect::open(self.path(), &self.server.options)?);
         to.pragma_update(None, "synchronous", "full")?;

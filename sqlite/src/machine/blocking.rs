@@ -88,7 +88,7 @@ impl Blocking {
             writer.skip_to(command.log_id)?;
             // These change no content, so the servers stay equal if one of them fails.
             let result = match operation {
-                Operation::Vacuum => files.vacuum(writer),
+                Operation::Vacuum => files.vacuum(&writer.connection),
                 _ => content::start_hashing(files, command.log_id.index),
             };
             responses.push(

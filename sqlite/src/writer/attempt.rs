@@ -8,6 +8,7 @@ use rusqlite::{Connection, Transaction, ffi};
 use super::Job;
 use super::changes::Selects;
 use super::failure::{ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT, classify, doubt};
+use super::foreign_keys::Violations;
 use super::guards::{Guards, Rules, Seen};
 use super::state::{Loaded, Settings, cookie, has_deferred};
 use crate::cluster::Server;
@@ -48,6 +49,15 @@ pub(super) struct Attempt<'a> {
     pub(super) has_schema_statement: bool,
     /// The connection differs from a new one now.
     pub(super) has_changed_connection: bool,
+}
+
+/// What is compared with the database after a command.
+struct Before {
+    full_tables: Vec<String>,
+    /// The temporary objects, if the command may add some.
+    temporary: Option<Vec<String>>,
+    /// The violated foreign keys, if SQLite does not check them during the command.
+    violations: Option<Violations>,
 }
 
 /// The response to a command, or why it must be undone. The outer error is one of this server.
@@ -99,6 +109,9 @@ impl<'a> Attempt<'a> {
             };
             match executed? {
                 Ok(response) => responses.push(response::applied(&response)),
+                Err(_) if connection.is_autocommit() && !responses.is_empty() => {
+                    return Ok(self.failed(responses.len(), Failure::Retry(Retry::First)));
+                }
                 Err(failure) => return Ok(self.failed(responses.len(), failure)),
             }
             if self.must_commit || self.has_changed_connection {
@@ -111,7 +124,7 @@ impl<'a> Attempt<'a> {
         if let Err(error) = transaction.commit() {
             // FTS writes its index now, for all commands. A deferred key concerns only the last.
             let failure = match classify(error.into(), &Rules::Legacy, &Seen::default())? {
-                Failure::Rejected(rejection) if is_constraint(&rejection) => {
+                Failure::Rejected(rejection) if is_conflict(rejection.code) => {
                     Failure::Rejected(rejection)
                 }
                 _ if last > 0 => Failure::Retry(Retry::Alone),
@@ -164,36 +177,41 @@ impl<'a> Attempt<'a> {
     ) -> Executed {
         let unknown = || Error::Encoding("the envelope of the command is unknown".to_owned());
         let Envelope { operation, stamp } = Envelope::decode(&command.data).ok_or_else(unknown)?;
-        let is_migration = matches!(operation, Operation::Migrate { .. });
+        // Several servers may propose a migration. It runs only if it is the next one.
+        let is_migration = matches!(operation, Operation::Migrate { number, .. }
+            if schema::user_version(db)?.checked_add(1) == Some(number));
         let is_checked_later = is_migration || self.mode.is_without_foreign_keys;
         let has_foreign_keys = stamp.has_foreign_keys && !is_checked_later;
-        let rules = Rules::Envelope { stamp, is_migration, has_foreign_keys };
-        // With warm caches, a command needs a few steps more or less. Half of the limit is far enough
-        // from it that no server accepts a command which another one counts as too long.
+        // A migration uses no cached statements.
+        let is_warm = !self.mode.is_alone && !is_migration;
+        let rules = Rules::Envelope { stamp, is_migration, has_foreign_keys, is_warm };
+        // With warm caches, a command needs a few steps more or less. Half of the limit is far
+        // enough from it that no server accepts a command which another one counts as too long.
         let max_steps = stamp.max_steps / if self.mode.is_alone { 1 } else { 2 };
         let is_limited = max_steps > 0 && !self.mode.is_unlimited;
-        self.settings.set_flags(db, true, has_foreign_keys)?;
+        self.settings.set_flags(db, !self.loaded.schema.has_own_shadow_table, has_foreign_keys)?;
         self.guards.install_hooks(db);
         self.guards.limit_steps(db, is_limited.then_some(max_steps));
-        let full_tables = self.loaded.full_tables(db)?;
+        let before = Before {
+            full_tables: self.loaded.full_tables(db)?,
+            temporary: is_migration.then(|| schema::names(db, "temp", "1")).transpose()?,
+            violations: (stamp.has_foreign_keys && is_checked_later)
+                .then(|| Violations::count(db))
+                .transpose()?,
+        };
         let (result, seen) = self.guards.run(rules, || match operation {
             Operation::Command(data) => (self.job.apply)(db, command.log_id, data),
-            Operation::Migrate { number, sql } => migrate(db, number, sql),
-            Operation::CompareContent | Operation::Vacuum => Ok(Vec::new()),
+            Operation::Migrate { number, sql } if is_migration => migrate(db, number, sql),
+            _ => Ok(Vec::new()),
         });
         // The command may have left its own handler, which would interrupt the next statements.
         self.guards.limit_steps(db, None);
         self.note_effects(db, &seen, is_migration);
-        if seen.foreign_keys_off {
-            return Ok(Err(Failure::Retry(Retry::WithoutForeignKeys)));
-        } else if seen.step_limit && !self.mode.is_alone {
-            return Ok(Err(Failure::Retry(Retry::Alone)));
-        } else if seen.step_limit {
-            let reason = format!("the command has exceeded the limit of {max_steps} steps");
-            return Ok(Err(doubt(STEP_LIMIT, reason)));
+        if let Some(failure) = self.interruption(&seen, max_steps) {
+            return Ok(Err(failure));
         }
         let is_full = |table: &&String| self.guards.execution().rows.has_inserts(table);
-        if let Some(table) = full_tables.iter().find(is_full) {
+        if let Some(table) = before.full_tables.iter().find(is_full) {
             let reason = format!("the table {table} has the largest rowid, so {RANDOM_ROWID}");
             return Ok(Err(Failure::Rejected(Rejection::new(reason))));
         }
@@ -201,17 +219,30 @@ impl<'a> Attempt<'a> {
             Ok(response) => response,
             failed => return Ok(failed),
         };
-        let must_check_keys = stamp.has_foreign_keys && is_checked_later;
-        match self.finish(db, command, &seen, must_check_keys, selects) {
+        match self.finish(db, command, &seen, &before, selects) {
             Ok(()) => Ok(Ok(response)),
             Err(error) => classify(error, &rules, &seen).map(Err),
         }
+    }
+
+    /// Returns what follows if the guards have interrupted a command, whatever it has returned.
+    fn interruption(&self, seen: &Seen, max_steps: u64) -> Option<Failure> {
+        if seen.foreign_keys_off {
+            return Some(Failure::Retry(Retry::WithoutForeignKeys));
+        } else if seen.needs_empty_cache || seen.step_limit && !self.mode.is_alone {
+            return Some(Failure::Retry(Retry::Alone));
+        }
+        let reason = || format!("the command has exceeded the limit of {max_steps} steps");
+        seen.step_limit.then(|| doubt(STEP_LIMIT, reason()))
     }
 
     fn note_effects(&mut self, db: &Connection, seen: &Seen, is_migration: bool) {
         self.has_schema_statement |= seen.schema_statement;
         // The cache would keep a statement that only a migration may use.
         self.has_changed_connection |= seen.connection_state || is_migration;
+        // FTS5 keeps its configuration after a rollback.
+        let is_virtual = |name| self.loaded.schema.virtual_tables.contains(name);
+        self.has_changed_connection |= seen.configurations.iter().any(is_virtual);
         if seen.current_time && self.loaded.has_samples {
             // The plan of a cached statement would be for the time at which it was prepared.
             db.flush_prepared_statement_cache();
@@ -224,10 +255,11 @@ impl<'a> Attempt<'a> {
         db: &Connection,
         command: &Command,
         seen: &Seen,
-        must_check_keys: bool,
+        before: &Before,
         selects: &mut Selects<'_>,
     ) -> Result<(), Error> {
         let changes = db.changes();
+        before.temporary.iter().try_for_each(|except| drop_temporary(db, except))?;
         let is_new = self.has_schema_statement && cookie(db)? != self.loaded.cookie;
         self.has_changed_connection |= is_new;
         let new_schema = is_new.then(|| Schema::load(db)).transpose()?;
@@ -238,9 +270,7 @@ impl<'a> Attempt<'a> {
                 db.prepare_cached(sql)?.execute([])?;
             }
         }
-        if must_check_keys {
-            check_foreign_keys(db)?;
-        }
+        before.violations.iter().try_for_each(|violations| violations.check(db))?;
         // Functions lock the execution while the rows are read.
         let mut rows = std::mem::take(&mut self.guards.execution().rows);
         if seen.current_time
@@ -256,9 +286,9 @@ impl<'a> Attempt<'a> {
             false => (rows.hash(selects, schema)?, 0),
         };
         self.guards.execution().rows = rows;
-        let before = self.hashes.last().map_or_else(|| self.server.progress().hash(), |it| it.1);
+        let last = self.hashes.last().map_or_else(|| self.server.progress().hash(), |it| it.1);
         let outcome = [command.log_id.index, changes, rows_hash, schema_hash].map(u64::to_le_bytes);
-        self.hashes.push((command.log_id.index, chain(before, outcome.as_flattened())));
+        self.hashes.push((command.log_id.index, chain(last, outcome.as_flattened())));
         Ok(())
     }
 }
@@ -281,32 +311,42 @@ fn check_result(
             Ok(Err(doubt(ENDED_TRANSACTION, reason)))
         }
         Ok(response) => Ok(Ok(response)),
-        Err(error) => classify(error, rules, seen).map(Err),
+        Err(error) => Ok(Err(match classify(error, rules, seen)? {
+            // Only a conflict is certain to end the transaction on all servers. Any other error has
+            // followed on one that `apply` has ignored.
+            Failure::Rejected(Rejection { reason, code })
+                if db.is_autocommit()
+                    && matches!(rules, Rules::Envelope { .. })
+                    && !is_conflict(code) =>
+            {
+                doubt(ENDED_TRANSACTION, reason)
+            }
+            failure => failure,
+        })),
     }
 }
 
-/// Runs a migration if it is the next one. Several servers may propose it.
 fn migrate(db: &Connection, number: u32, sql: &str) -> Result<Vec<u8>, Error> {
-    if schema::user_version(db)?.checked_add(1) == Some(number) {
-        db.execute_batch(sql)?;
-        db.pragma_update(None, "user_version", number)?;
-    }
+    db.execute_batch(sql)?;
+    db.pragma_update(None, "user_version", number)?;
     Ok(Vec::new())
 }
 
-/// Ends SQLite's procedure for a change with foreign keys off.
-fn check_foreign_keys(db: &Connection) -> Result<(), Error> {
-    let mut check = db.prepare("PRAGMA main.foreign_key_check")?;
-    let mut violations = check.query([])?;
-    let Some(row) = violations.next()? else { return Ok(()) };
-    let (table, parent): (String, String) = (row.get(0)?, row.get(2)?);
-    let message = format!("FOREIGN KEY constraint failed: a row of {table} has none in {parent}");
-    let code = ffi::Error::new(ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
-    Err(rusqlite::Error::SqliteFailure(code, Some(message)).into())
+/// Drops the temporary objects that a migration has left. A restarted server would lack them.
+fn drop_temporary(db: &Connection, except: &[String]) -> rusqlite::Result<()> {
+    for kind in ["trigger", "view", "table"] {
+        let condition = format!("type = '{kind}' AND name NOT GLOB 'sqlite_*'");
+        for name in schema::names(db, "temp", &condition)?.iter().filter(|it| !except.contains(it))
+        {
+            db.execute_batch(&format!("DROP {kind} IF EXISTS temp.{}", schema::quote(name)))?;
+        }
+    }
+    Ok(())
 }
 
-fn is_constraint(rejection: &Rejection) -> bool {
-    crate::error::primary(rejection.code) == ffi::SQLITE_CONSTRAINT
+fn is_conflict(code: i32) -> bool {
+    crate::error::primary(code) == ffi::SQLITE_CONSTRAINT
+        && code != ffi::SQLITE_CONSTRAINT_COMMITHOOK
 }
 
 const RANDOM_ROWID: &str = "the next one differs between servers";

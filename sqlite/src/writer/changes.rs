@@ -11,8 +11,9 @@ use rusqlite::{CachedStatement, Connection, Error, Result, params_from_iter};
 use super::functions::DIFFERS;
 use super::guards::Guards;
 use super::pure::time_calls;
+use crate::error::is_certain;
 use crate::hash::{chain, chain_value, hash_rows};
-use crate::schema::{Schema, Table, quote};
+use crate::schema::{self, Schema, Table, quote};
 
 /// The keys of the changed rows, by table. The entries of tables stay for the next command.
 #[derive(Debug, Default)]
@@ -103,7 +104,7 @@ impl ChangedRows {
                         return Ok(Some(format!("{call} in the table {}", table.name)));
                     }
                     // A branch that SQLite has not taken may fail for any reason.
-                    Err(error) if super::failure::is_certain(&error) => {}
+                    Err(error) if is_certain(&error) => {}
                     evaluated => evaluated?,
                 }
             }
@@ -170,7 +171,12 @@ fn key_filter(table: &Table) -> String {
     match (&table.key[..], table.has_rowid) {
         ([], _) => "WHERE 0".to_owned(),
         ([rowid], true) => format!("WHERE {rowid} BETWEEN ? AND ?"),
-        (key, _) => format!("WHERE {} = ?", key.join(" = ? AND ")),
+        // With another collation than that of the key, each lookup would scan the table.
+        (key, _) => {
+            let equals = |(column, collation)| format!("{column} = ? COLLATE {collation}");
+            let terms: Vec<String> = key.iter().zip(&table.collations).map(equals).collect();
+            format!("WHERE {}", terms.join(" AND "))
+        }
     }
 }
 
@@ -197,15 +203,11 @@ pub(super) fn install_function(connection: &Connection, guards: &Arc<Guards>) ->
 /// Replaces the temporary triggers on tables without a rowid, for which SQLite calls no update
 /// hook. They name only the primary key, so they do not prevent `DROP COLUMN`.
 pub(super) fn watch_tables(connection: &Connection, schema: &Schema) -> Result<()> {
-    let select = "SELECT name FROM temp.sqlite_schema WHERE name GLOB '_kontiki_*'";
-    let mut select = connection.prepare(select)?;
-    let old: Vec<String> = select.query_map([], |row| row.get(0))?.collect::<Result<_>>()?;
-    for name in old {
+    for name in schema::names(connection, "temp", "name GLOB '_kontiki_*'")? {
         connection.execute_batch(&format!("DROP TRIGGER temp.{}", quote(&name)))?;
     }
     // SQLite forbids triggers on the tables of a module, such as the configuration of FTS5.
-    let is_watched =
-        |(name, table): &(&String, &Table)| !table.has_rowid && !schema.is_shadow(name);
+    let is_watched = |(_, table): &(&String, &Table)| !table.has_rowid && !table.is_shadow;
     for (number, (name, table)) in schema.tables.iter().filter(is_watched).enumerate() {
         let report = |row: &&str| {
             let key = table.key.iter().map(|column| format!(", {row}.{column}"));

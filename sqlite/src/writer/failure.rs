@@ -7,7 +7,7 @@ use rusqlite::ffi;
 
 use super::guards::{Rules, Seen};
 use crate::Error;
-use crate::error::{extended_code, lacks_extension, primary};
+use crate::error::{extended_code, is_certain, lacks_extension, primary};
 use crate::response::Rejection;
 
 /// Why a command was undone.
@@ -21,14 +21,16 @@ pub(super) enum Failure {
         has_changed_sequence: bool,
     },
     Rejected(Rejection),
-    /// The command must run again, alone in a transaction.
+    /// The command must run again, after the commands before it are committed.
     Retry(Retry),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Retry {
-    /// A commit has failed for one of several commands, or the steps must be counted exactly.
+    /// A commit has failed for one of several commands, or the command needs empty caches.
     Alone,
+    /// The command has ended the transaction, and may have seen that earlier ones were undone.
+    First,
     WithoutForeignKeys,
 }
 
@@ -75,25 +77,6 @@ pub(super) fn classify(error: Error, rules: &Rules, seen: &Seen) -> Result<Failu
         // and READONLY come from a file, a lock or the memory, and so may codes of later versions.
         _ => Err(error.into()),
     }
-}
-
-/// Returns whether only the statement and the content of the database can cause this error.
-pub(super) fn is_certain(error: &rusqlite::Error) -> bool {
-    // Without a code, rusqlite reports a wrong type or a missing row.
-    extended_code(error).is_none_or(|code| {
-        matches!(
-            primary(code),
-            ffi::SQLITE_AUTH
-                | ffi::SQLITE_CONSTRAINT
-                | ffi::SQLITE_ERROR
-                // A running statement of the same command uses the table.
-                | ffi::SQLITE_LOCKED
-                | ffi::SQLITE_MISMATCH
-                | ffi::SQLITE_MISUSE
-                | ffi::SQLITE_RANGE
-                | ffi::SQLITE_TOOBIG
-        )
-    })
 }
 
 pub(super) fn doubt(code: i32, reason: String) -> Failure {

@@ -13,6 +13,7 @@ use rusqlite::types::{ToSqlOutput, Value, ValueRef};
 use rusqlite::{Connection, Error, Result, ffi, params_from_iter};
 
 use super::guards::Guards;
+use crate::error::{extended_code, is_certain};
 use crate::lock::lock;
 
 pub(super) fn install(connection: &Connection, guards: &Arc<Guards>) -> Result<()> {
@@ -22,7 +23,9 @@ pub(super) fn install(connection: &Connection, guards: &Arc<Guards>) -> Result<(
     let add = |name, flags, call: fn(&Functions, &str, &Context<'_>) -> Result<Value>| {
         let functions = AssertUnwindSafe(Arc::clone(&functions));
         let flags = flags | FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-        connection.create_scalar_function(name, -1, flags, move |it| call(&functions, name, it))
+        connection.create_scalar_function(name, -1, flags, move |context| {
+            call(&functions, name, context).map_err(keep_local_code)
+        })
     };
     let varies = FunctionFlags::empty();
     for name in ["sqlite_source_id", "sqlite_version", "total_changes"] {
@@ -141,6 +144,14 @@ impl Functions {
     }
 }
 
+/// With a message, rusqlite would turn a lack of memory into an ordinary error of the command.
+fn keep_local_code(error: Error) -> Error {
+    match extended_code(&error).filter(|_| !is_certain(&error)) {
+        Some(code) => Error::SqliteFailure(ffi::Error::new(code), None),
+        None => error,
+    }
+}
+
 fn is_any(argument: &ValueRef<'_>, words: &[&str]) -> bool {
     // SQLite reads the text up to its first zero.
     let text = argument.as_bytes().ok().and_then(|text| text.split(|byte| *byte == 0).next());
@@ -158,7 +169,7 @@ fn differs(what: &str) -> Error {
 
 /// A part of the error of each function that has no value to use.
 pub(super) const DIFFERS: &str = "differs between servers";
-pub(super) const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
+const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
 pub(super) const TIME_FUNCTIONS: [&str; 7] =
     ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];
 /// SQLite's default limit.

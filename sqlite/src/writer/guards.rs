@@ -40,6 +40,8 @@ pub(super) enum Rules {
         stamp: Stamp,
         is_migration: bool,
         has_foreign_keys: bool,
+        /// Earlier commands may have left statements in the cache.
+        is_warm: bool,
     },
 }
 
@@ -52,6 +54,10 @@ pub(super) struct Seen {
     pub(super) connection_state: bool,
     /// The command has switched foreign keys off, which cannot be done inside a transaction.
     pub(super) foreign_keys_off: bool,
+    /// A statement was refused because it changes columns, which cached statements would not show.
+    pub(super) needs_empty_cache: bool,
+    /// Each name for which the command may have changed a table with the suffix `_config`.
+    pub(super) configurations: Vec<String>,
     pub(super) largest_rowid: bool,
     /// The command has changed the counter of an `AUTOINCREMENT` column.
     pub(super) sequence: bool,

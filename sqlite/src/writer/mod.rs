@@ -11,6 +11,7 @@ use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 mod attempt;
 mod changes;
 mod failure;
+mod foreign_keys;
 mod functions;
 mod guards;
 mod pure;
@@ -184,7 +185,8 @@ impl Writer {
             attempt.has_schema_statement = self.has_schema_statement;
             let outcome = attempt.run(&self.connection, transaction, commands)?;
             self.has_schema_statement = attempt.has_schema_statement;
-            if attempt.has_changed_connection && !job.has_envelopes {
+            let is_undone = matches!(outcome, Outcome::Failed(..));
+            if attempt.has_changed_connection && is_undone && !job.has_envelopes {
                 // A rollback keeps the statistics of an undone `ANALYZE`. All else must stay as the
                 // first release has left it, which may apply the same commands.
                 self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
@@ -227,6 +229,7 @@ impl Mode {
         let alone = Self { is_alone: true, ..self };
         match retry {
             Retry::Alone => alone,
+            Retry::First => self,
             Retry::WithoutForeignKeys => Self { is_without_foreign_keys: true, ..alone },
         }
     }

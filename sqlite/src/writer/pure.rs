@@ -3,10 +3,11 @@
 //! SQLite refuses `'now'` there: the next evaluation would have another result, and corrupt the
 //! index. A replaced function does not learn who calls it. So after a command that has used the
 //! current time, these calls are evaluated for the changed rows once more, without a current time.
+//! SQLite itself permits `CURRENT_TIMESTAMP` in a `CHECK` constraint, and refuses it elsewhere.
 
 use std::ops::Range;
 
-use super::functions::{TIME_FUNCTIONS, TIME_KEYWORDS};
+use super::functions::TIME_FUNCTIONS;
 
 /// Returns the text of each such call in a `CREATE TABLE` or `CREATE INDEX` statement.
 pub(super) fn time_calls(sql: &str) -> Vec<&str> {
@@ -29,8 +30,6 @@ pub(super) fn time_calls(sql: &str) -> Vec<&str> {
         if at < expression_ends {
             if has_arguments && TIME_FUNCTIONS.iter().any(|name| is(at, name)) {
                 calls.extend(closing(at + 1).map(|last| &sql[tokens[at].start..tokens[last].end]));
-            } else if TIME_KEYWORDS.iter().any(|name| text(at).eq_ignore_ascii_case(name)) {
-                calls.push(text(at));
             }
         } else if has_arguments && is_index {
             expression_ends = tokens.len();
@@ -75,7 +74,7 @@ mod tests {
     fn calls_are_found_only_in_constraints_columns_and_indexes() {
         let table = "CREATE TABLE date(a TIME(6) DEFAULT (date('now')) REFERENCES time(b), -- AS (date(
             ü CHECK (ü < Date /* ) */ (a, ')')), c AS (\"time\"(date(a))), CHECK (a < current_date))";
-        let expected = ["Date /* ) */ (a, ')')", "\"time\"(date(a))", "date(a)", "current_date"];
+        let expected = ["Date /* ) */ (a, ')')", "\"time\"(date(a))", "date(a)"];
         assert_eq!(time_calls(table), expected);
         let index = "CREATE UNIQUE INDEX i ON date(date(a) DESC, time) WHERE unixepoch() > a";
         assert_eq!(time_calls(index), ["date(a)", "unixepoch()"]);

@@ -8,7 +8,8 @@ use rusqlite::hooks::AuthAction::{
     Delete, Detach, DropIndex, DropTable, DropTempTrigger, DropTrigger, DropView, DropVtable,
     Function, Insert, Pragma, Read, Savepoint, Transaction, Update,
 };
-use rusqlite::hooks::{AuthContext, Authorization, TransactionOperation};
+use rusqlite::hooks::TransactionOperation::{Begin, Unknown};
+use rusqlite::hooks::{AuthContext, Authorization};
 
 use super::guards::{Rules, Seen};
 use crate::position;
@@ -19,29 +20,38 @@ pub(super) fn authorize(
     seen: &mut Seen,
 ) -> Authorization {
     note_effects(context, seen);
-    let &Rules::Envelope { is_migration, has_foreign_keys, .. } = rules else {
+    let &Rules::Envelope { is_migration, has_foreign_keys, is_warm, .. } = rules else {
         return if legacy_permits(context) { Authorization::Allow } else { Authorization::Deny };
     };
-    let decision =
-        match context.action {
-            Pragma { pragma_name, pragma_value } => {
-                let name = pragma_name.to_ascii_lowercase();
-                match (name.as_str(), pragma_value) {
-                    ("foreign_keys", Some(value)) => {
-                        seen.foreign_keys_off |= has_foreign_keys && is_off(value);
-                        // The command then runs again without foreign keys.
-                        if seen.foreign_keys_off { Ok(Authorization::Deny) } else { IGNORE }
-                    }
-                    (name, _) if is_migration && IGNORED_IN_MIGRATIONS.contains(&name) => IGNORE,
-                    (name, value) => pragma(name, value.is_some(), seen),
+    let decision = match context.action {
+        // rusqlite keeps the old columns of a cached statement until its next step, and a server
+        // that has restarted lacks that statement. So the command runs again with an empty cache.
+        AlterTable { .. } | DropTable { .. } | DropView { .. } | DropVtable { .. } => {
+            seen.connection_state = true;
+            seen.needs_empty_cache |= is_warm;
+            if is_warm { DENY } else { refusal(context, is_migration) }
+        }
+        Pragma { pragma_name, pragma_value } => {
+            match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
+                ("foreign_keys", Some(value)) => {
+                    seen.foreign_keys_off |= has_foreign_keys && is_off(value);
+                    // The command then runs again without foreign keys.
+                    if seen.foreign_keys_off { DENY } else { IGNORE }
                 }
+                ("encoding" | "page_size", Some(_)) if is_migration => IGNORE,
+                (name, _) if is_migration && IGNORED_IN_MIGRATIONS.contains(&name) => IGNORE,
+                (name, value) => pragma(name, value.is_some(), seen),
             }
-            // Scripts of other tools wrap themselves in a transaction. `Unknown` is `COMMIT`.
-            Transaction {
-                operation: TransactionOperation::Begin | TransactionOperation::Unknown,
-            } if is_migration => IGNORE,
-            _ => refusal(context).map_or(Ok(Authorization::Allow), Err),
-        };
+        }
+        // The transaction then ends with this command, so no later one can use its savepoint.
+        Savepoint { .. } => {
+            seen.connection_state = true;
+            Ok(Authorization::Allow)
+        }
+        // Scripts of other tools wrap themselves in a transaction. `Unknown` is `COMMIT`.
+        Transaction { operation: Begin | Unknown } if is_migration => IGNORE,
+        _ => refusal(context, is_migration),
+    };
     decision.unwrap_or_else(|refusal| {
         seen.refusal = Some(refusal);
         Authorization::Deny
@@ -66,6 +76,7 @@ fn note_effects(context: &AuthContext<'_>, seen: &mut Seen) {
         // A connection reads the statistics only when it loads the schema.
         Delete { table_name } | Insert { table_name } | Update { table_name, .. } => {
             seen.connection_state |= table_name.starts_with("sqlite_stat");
+            seen.configurations.extend(table_name.strip_suffix("_config").map(String::from));
         }
         _ => {}
     }
@@ -102,12 +113,11 @@ fn pragma(name: &str, has_value: bool, seen: &mut Seen) -> Result<Authorization,
     Err(format!("PRAGMA {name} is refused: {reason}"))
 }
 
-/// Returns why a command in an envelope must not do this.
-fn refusal(context: &AuthContext<'_>) -> Option<String> {
+/// Returns an error if a command in an envelope must not do this.
+fn refusal(context: &AuthContext<'_>, is_migration: bool) -> Result<Authorization, String> {
     let is_local = |name: &str| LOCAL_TABLES.iter().any(|local| local.eq_ignore_ascii_case(name));
     let (what, reason) = match context.action {
         Attach { .. } | Detach { .. } => ("ATTACH or DETACH", "only one file is replicated"),
-        Savepoint { .. } => ("SAVEPOINT", ATOMIC),
         Transaction { .. } => ("BEGIN, COMMIT or ROLLBACK", ATOMIC),
         CreateVtable { module_name: name, .. } | Read { table_name: name, .. }
             if is_local(name) =>
@@ -115,13 +125,13 @@ fn refusal(context: &AuthContext<'_>) -> Option<String> {
             (name, LOCAL)
         }
         Function { function_name: name } if is_local(name) => (name, LOCAL),
-        _ if is_temporary(context) => {
+        _ if is_temporary(context) && !is_migration => {
             ("a temporary table, view or trigger", "a restarted server would lack it")
         }
         _ if is_own_table(context) => ("the table _kontiki", "it differs between servers"),
-        _ => return None,
+        _ => return Ok(Authorization::Allow),
     };
-    Some(format!("{what} is refused: {reason}"))
+    Err(format!("{what} is refused: {reason}"))
 }
 
 /// Each temporary table, view and trigger is inserted into the temporary schema.
@@ -149,6 +159,7 @@ fn is_off(value: &str) -> bool {
     !is_on && !value.parse::<u64>().is_ok_and(|number| number > 0)
 }
 
+const DENY: Result<Authorization, String> = Ok(Authorization::Deny);
 /// Turns the statement into one without an effect.
 const IGNORE: Result<Authorization, String> = Ok(Authorization::Ignore);
 const ATOMIC: &str = "each command is one transaction; return an error to undo it";
@@ -172,12 +183,15 @@ const CONTENT_PRAGMAS: [&str; 5] =
 pub(super) const COMMAND_PRAGMAS: [&str; 3] =
     ["defer_foreign_keys", "legacy_alter_table", "recursive_triggers"];
 /// Schema files often begin with these. They do not change the content.
-const IGNORED_IN_MIGRATIONS: [&str; 8] = [
+const IGNORED_IN_MIGRATIONS: [&str; 11] = [
+    "auto_vacuum",
     "busy_timeout",
     "cache_size",
     "journal_mode",
+    "journal_size_limit",
     "mmap_size",
     "optimize",
+    "secure_delete",
     "synchronous",
     "temp_store",
     "wal_autocheckpoint",

@@ -10,10 +10,9 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Result, ffi};
 
 use super::changes::watch_tables;
-use super::failure::is_certain;
 use super::guards::Guards;
 use super::rules::COMMAND_PRAGMAS;
-use crate::error::has_code;
+use crate::error::{has_code, is_certain};
 use crate::schema::Schema;
 
 /// The values of the settings that a command can change, as they were after `on_connect`.
@@ -48,17 +47,19 @@ impl Settings {
     }
 
     /// Sets the flags for the next command. Unchanged flags keep the prepared statements valid.
+    ///
+    /// `is_defensive` keeps the command out of the tables of a module, which would not notice the
+    /// change until the next restart.
     pub(super) fn set_flags(
         &self,
         connection: &Connection,
-        has_envelope: bool,
+        is_defensive: bool,
         has_foreign_keys: bool,
     ) -> Result<()> {
         for &(flag, initial) in &self.flags {
             let value = match flag {
                 DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY => has_foreign_keys,
-                // A module does not notice if a command changes its tables, until the next restart.
-                DbConfig::SQLITE_DBCONFIG_DEFENSIVE => initial || has_envelope,
+                DbConfig::SQLITE_DBCONFIG_DEFENSIVE => initial || is_defensive,
                 _ => initial,
             };
             connection.set_db_config(flag, value)?;
@@ -77,11 +78,11 @@ impl Settings {
         guards.install_authorizer(connection);
         guards.install_hooks(connection);
         guards.limit_steps(connection, None);
-        self.set_flags(connection, has_envelopes, true)?;
         self.pragmas.iter().try_for_each(|(name, on)| connection.pragma_update(None, name, on))?;
         // Another program may change the schema at any time. The writer then finds another cookie.
         let cookie = cookie(connection)?;
         let schema = if has_envelopes { Schema::load(connection)? } else { Schema::default() };
+        self.set_flags(connection, has_envelopes && !schema.has_own_shadow_table, true)?;
         watch_tables(connection, &schema)?;
         connection.flush_prepared_statement_cache();
         connection.execute_batch("PRAGMA writable_schema = RESET")?;
@@ -119,7 +120,8 @@ pub(super) fn cookie(connection: &Connection) -> Result<i64> {
 }
 
 pub(super) fn has_deferred(connection: &Connection) -> Result<bool> {
-    let select = "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND sql LIKE '%deferred%'";
+    let select =
+        "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND instr(lower(sql), 'deferred')";
     connection.prepare_cached(select)?.exists([])
 }
 

@@ -1,0 +1,55 @@
+//! Shrinks the file, in a way that no later command can notice. A server on which this fails, or
+//! which crashes in the meantime, therefore stays equal to the others.
+
+use std::collections::BTreeMap;
+
+use kontiki::BoxError;
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, Result};
+
+use super::Files;
+use crate::schema::text;
+
+impl Files {
+    /// Call this with the writer's connection, which has the functions that commands registered.
+    pub(crate) fn vacuum(&self, writer: &Connection) -> Result<(), BoxError> {
+        self.with_new_file(|file, new| {
+            drop(file);
+            let name = new.to_str().ok_or("the path of the database is not valid Unicode")?;
+            // Unlike `VACUUM`, this keeps the rowids of all tables.
+            writer.execute("VACUUM main INTO ?1", [name])?;
+            restore_schema(&Connection::open(new)?, &schema_rows(writer)?)?;
+            self.copy_in_place(new)?;
+            // The file shrinks with the next complete checkpoint.
+            Ok(self.try_to_empty_wal(writer).map(drop)?)
+        })
+    }
+}
+
+/// The rowid of each type and name in `sqlite_schema`.
+type SchemaRows = BTreeMap<(String, String), i64>;
+
+fn schema_rows(connection: &Connection) -> Result<SchemaRows> {
+    let mut select = connection.prepare("SELECT type, name, rowid FROM main.sqlite_schema")?;
+    select.query_map([], |row| Ok(((text(row, 0)?, text(row, 1)?), row.get(2)?)))?.collect()
+}
+
+/// Undoes what a vacuum does to the schema. It drops an unused `sqlite_sequence`, and sorts the
+/// rows by type. Their order decides which of two equally good indexes a query uses.
+fn restore_schema(new: &Connection, old: &SchemaRows) -> Result<()> {
+    new.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+    new.execute_batch("PRAGMA synchronous = off; BEGIN")?;
+    if old.contains_key(&("table".to_owned(), "sqlite_sequence".to_owned())) {
+        new.execute_batch(
+            "CREATE TABLE _kontiki_vacuum (id INTEGER PRIMARY KEY AUTOINCREMENT);
+             DROP TABLE _kontiki_vacuum",
+        )?;
+    }
+    let rows = schema_rows(new)?;
+    new.execute_batch("PRAGMA writable_schema = on; UPDATE sqlite_schema SET rowid = -rowid")?;
+    let mut update = new.prepare("UPDATE sqlite_schema SET rowid = ?1 WHERE rowid = -?2")?;
+    for (key, rowid) in rows {
+        update.execute([*old.get(&key).ok_or(rusqlite::Error::QueryReturnedNoRows)?, rowid])?;
+    }
+    new.execute_batch("COMMIT")
+}
