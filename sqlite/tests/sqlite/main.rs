@@ -2,21 +2,32 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use kontiki::blocking::block_on;
 use kontiki::runtime::Smol;
 use kontiki::{Bytes, Command, LogId, StateMachine};
 use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::{Database, Error, Transaction};
+use rusqlite::config::DbConfig;
 
 mod cluster;
 mod commands;
 mod conformance;
 mod copies;
+mod divergence;
+mod envelopes;
+mod errors;
+mod files;
+mod neighbours;
+mod plain;
 #[cfg(target_os = "linux")]
 mod power;
+mod property;
 mod released;
+mod replica;
+mod servers;
+mod typed;
 
 /// Runs a test with nodes.
 fn run(test: impl AsyncFnOnce(&TestRuntime)) {
@@ -29,25 +40,48 @@ fn open(directory: &Path) -> Database {
     Database::open(directory.join("state.db"), execute).unwrap()
 }
 
+/// Statements are separated by ` | `. Some words stand for what an application can do with
+/// rusqlite.
 fn execute(db: &Transaction<'_>, _: LogId, sql: &[u8]) -> Result<Vec<u8>, Error> {
     let mut response = String::new();
     for statement in str::from_utf8(sql).map_err(Error::rejected)?.split(" | ") {
-        let mut statement = db.prepare(statement)?;
-        if let Some(row) = statement.query([])?.next()? {
-            response = format!("{:?}", row.get::<_, rusqlite::types::Value>(0)?);
+        match statement.split_once(' ').unwrap_or((statement, "")) {
+            ("columns", sql) => response = db.prepare_cached(sql)?.column_count().to_string(),
+            ("ignore", sql) => drop(db.execute(sql, [])),
+            ("interrupt", _) => db.progress_handler(1_000, Some(|| true)),
+            ("keys", "off") => {
+                _ = db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?
+            }
+            _ => {
+                let mut statement = db.prepare_cached(statement)?;
+                let mut rows = statement.query([])?;
+                if let Some(row) = rows.next()? {
+                    response = plain::show(row.get_ref(0)?);
+                }
+                while rows.next()?.is_some() {}
+            }
         }
     }
     Ok(response.into())
 }
 
-/// Applies commands in one call, after the last applied one. A rejection begins with `error`.
+/// Applies commands without envelopes in one call, after the last applied one.
 fn apply(machine: &mut dyn StateMachine, sql: &[&str]) -> Vec<String> {
-    let responses = try_apply(machine, sql).unwrap().into_iter();
-    let text = |response| match kontiki_sqlite::response(response) {
+    try_apply(machine, sql).unwrap().into_iter().map(text).collect()
+}
+
+/// A rejection begins with `error`.
+fn text(response: Bytes) -> String {
+    match kontiki_sqlite::response(response) {
         Ok(bytes) => String::from_utf8(bytes.into()).unwrap(),
         Err(error) => format!("error: {error}"),
-    };
-    responses.map(text).collect()
+    }
+}
+
+/// For tests that a real disk would only make slow.
+fn memory_if_available() -> PathBuf {
+    let is_writable = tempfile::tempdir_in("/dev/shm").is_ok();
+    if is_writable { "/dev/shm".into() } else { std::env::temp_dir() }
 }
 
 fn try_apply(machine: &mut dyn StateMachine, sql: &[&str]) -> kontiki::BoxResult<Vec<Bytes>> {

@@ -12,7 +12,7 @@ use fastrand::Rng;
 use kontiki_conformance::KillTest;
 use tempfile::TempDir;
 
-use crate::COMPARED_COMMANDS;
+use crate::{COMPARED_COMMANDS, memory_if_available};
 
 #[test]
 fn power_failure_keeps_position_owner_and_state() {
@@ -41,12 +41,6 @@ fn power_failure_keeps_position_owner_and_state() {
 
 fn synced(directory: &Path) -> PathBuf {
     directory.with_extension("synced")
-}
-
-/// The layer replaces the syncs, so a real disk would only make the test slow.
-fn memory_if_available() -> PathBuf {
-    let is_writable = tempfile::tempdir_in("/dev/shm").is_ok();
-    if is_writable { "/dev/shm".into() } else { std::env::temp_dir() }
 }
 
 /// Returns the directory of the compiled layer. Containers do not execute files in `/dev/shm`.
