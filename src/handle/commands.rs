@@ -5,6 +5,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::Raft;
+use super::units::only;
 use crate::common::oneshot::Receiver;
 use crate::common::version::Version;
 use crate::config::COMMAND_OVERHEAD_BYTES;
@@ -30,7 +31,7 @@ impl Raft {
         let command = command.into();
         self.check_command(self.command_kind(), &command)?;
         if self.must_await_versions() {
-            Box::pin(self.await_versions()).await?;
+            return only(self.propose_after_versions(vec![command]).await);
         }
         let kind = self.current_kind(self.command_kind());
         let command = self.wrap(kind, command)?;

@@ -1,11 +1,15 @@
 //! Lets the [companion](crate::Companion) of the state machine put commands into envelopes.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::Raft;
 use super::commands::may_support;
+use super::sessions::Detached;
+use super::units::Results;
 use crate::common::error_chain::Chain;
 use crate::common::version::Version;
 use crate::error::NoLeader;
@@ -19,8 +23,17 @@ use crate::storage::EntryKind;
 #[derive(Debug, Default)]
 pub(super) struct Envelopes {
     are_active: AtomicBool,
-    /// A member that never starts must delay only the first commands.
     has_waited: AtomicBool,
+    /// The end of the wait. A member that never starts must delay only the first commands.
+    wait_until: OnceLock<Instant>,
+    /// The start of this node, if it is a replica in a host.
+    replica_since: Option<Instant>,
+}
+
+impl Envelopes {
+    pub(super) fn new(replica_since: Option<Instant>) -> Self {
+        Self { replica_since, ..Self::default() }
+    }
 }
 
 impl Raft {
@@ -31,27 +44,45 @@ impl Raft {
             && !self.handle.envelopes.has_waited.load(Ordering::Relaxed)
     }
 
+    /// Proposes valid commands after [`await_versions`](Self::await_versions). Like other commands,
+    /// they are not cancelled if the caller drops the future.
+    pub(super) fn propose_after_versions(&self, commands: Vec<Bytes>) -> Detached<Results> {
+        let raft = self.clone();
+        Detached::new(&self.handle.runtime, async move {
+            let deadline = raft.deadline();
+            match raft.await_versions(deadline).await {
+                Ok(()) => raft.propose_parts(commands, Some(deadline)).await,
+                Err(error) => vec![Err(error); commands.len()],
+            }
+        })
+    }
+
     /// Waits until the cluster uses envelopes, or will not do so soon. Otherwise, the first
     /// commands of each new cluster would be applied by the rules of older releases.
-    pub(super) async fn await_versions(&self) -> Result<(), ProposeError> {
-        let (mut watch, mut deadline, mut has_leader) = (self.watch(), self.deadline(), false);
+    pub(super) async fn await_versions(&self, deadline: Instant) -> Result<(), ProposeError> {
+        let (envelopes, runtime, mut watch) =
+            (&self.handle.envelopes, self.runtime(), self.watch());
         let timeout = self.shared().with_config(|config| config.election_timeout);
-        let may_follow = |status: &Status| {
-            let is_final = status.removed.is_some() || status.stop_reason.is_some();
-            !is_final && may_support(&status.membership, NEEDS)
+        // The command itself needs a part of the request timeout.
+        let max_wait = (MAX_TIMEOUTS * timeout).min(self.handle.request_timeout / 2);
+        // The members of a new group begin with the version of the hosts, not with an unknown one.
+        let may_be_new = envelopes.replica_since.is_some_and(|at| runtime.now() < at + max_wait);
+        let may_follow = |Status { membership, .. }: &Status| {
+            may_support(membership, NEEDS) || may_be_new && !membership.is_version_held()
         };
-        while !self.uses_envelopes() && self.shared().status.get(may_follow) {
-            if self.shared().status.get(|status| status.leader.is_some()) {
-                deadline = deadline.min(self.runtime().now() + MAX_TIMEOUTS * timeout);
-                has_leader = true;
-            }
-            match self.wait_for_change(&mut watch, deadline).await {
-                true => {}
-                false if has_leader || self.shared().stop_reason().is_some() => break,
-                false => return self.advise(Err(NoLeader::default().into())),
+        if !self.uses_envelopes() {
+            // A server that has just restarted or joined may have an outdated membership.
+            self.ensure_linearizable().await?;
+        }
+        let end = *envelopes.wait_until.get_or_init(|| runtime.now() + max_wait);
+        while !self.uses_envelopes() && runtime.now() < end && self.shared().status.get(may_follow)
+        {
+            if !self.wait_for_change(&mut watch, end.min(deadline)).await && runtime.now() < end {
+                let reason = self.shared().stop_reason();
+                return Err(reason.map_or_else(|| NoLeader::default().into(), Into::into));
             }
         }
-        self.handle.envelopes.has_waited.store(true, Ordering::Relaxed);
+        envelopes.has_waited.store(true, Ordering::Relaxed);
         Ok(())
     }
 

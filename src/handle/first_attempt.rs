@@ -69,7 +69,7 @@ impl Raft {
         let raft = self.clone();
         Detached::new(&self.handle.runtime, async move {
             let own = raft.handle.own_session.as_ref().expect("the node has `exactly_once`");
-            only(raft.propose_in(own, kind, &[command], first).await)
+            only(raft.propose_in(own, kind, &[command], first, None).await)
         })
     }
 }

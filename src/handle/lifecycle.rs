@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::envelopes::Envelopes;
 use super::reads::LastRead;
 use super::sessions::OwnSession;
 use super::units::UnitLimits;
@@ -92,17 +93,18 @@ impl Raft {
         site: Site,
     ) -> Result<Self, StartError> {
         let (config, runtime) = (parts.config.clone(), Arc::clone(&parts.runtime));
-        let transport = Arc::downgrade(&parts.transport);
+        let (transport, is_replica) = (Arc::downgrade(&parts.transport), host.is_some());
+        let shared =
+            driver::start::start(parts, host, site).await.map_err(StartError::with_advice)?;
+        let envelopes = Envelopes::new(is_replica.then(|| runtime.now()));
         let handle = Handle {
-            shared: driver::start::start(parts, host, site)
-                .await
-                .map_err(StartError::with_advice)?,
+            shared,
             request_timeout: config.request_timeout,
             tick: config.tick,
             session_limits: config.sessions,
             unit_limits: UnitLimits::new(&config),
             last_read: LastRead::new(runtime.now()),
-            envelopes: Arc::default(),
+            envelopes: Arc::new(envelopes),
             own_session: config.exactly_once.then(Arc::<OwnSession>::default),
             runtime,
             transport,

@@ -75,25 +75,29 @@ impl Raft {
         id: CommandId,
         command: &Bytes,
     ) -> Result<Applied, ProposeError> {
+        let deadline = self.deadline();
         if self.must_await_versions() {
-            Box::pin(self.await_versions()).await?;
+            Box::pin(self.await_versions(deadline)).await?;
         }
         let kind = self.current_kind(EntryKind::Session);
         let entry = encode_command(id, &self.wrap(kind, command.clone())?);
-        only(self.retry(kind, &[entry], self.deadline(), None).await.outcomes())
+        only(self.retry(kind, &[entry], deadline, None).await.outcomes())
     }
 
     /// Applies the commands of a unit once, in the session of this node.
     ///
-    /// A single command may have had its `first` attempt already.
+    /// A single command may have had its `first` attempt already. Otherwise, the call ends at
+    /// `deadline`, or by default after the request timeout.
     pub(super) async fn propose_in(
         &self,
         own: &OwnSession,
         kind: EntryKind,
         commands: &[Bytes],
         mut first: Option<(Numbered, Result<Applied, ProposeError>)>,
+        deadline: Option<Instant>,
     ) -> Results {
-        let deadline = first.as_ref().map_or_else(|| self.deadline(), |(it, _)| it.deadline);
+        let deadline = first.as_ref().map(|(it, _)| it.deadline).or(deadline);
+        let deadline = deadline.unwrap_or_else(|| self.deadline());
         let mut results = Results::new();
         loop {
             let rest = &commands[results.len()..];

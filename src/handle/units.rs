@@ -56,42 +56,44 @@ impl Raft {
         &self,
         commands: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> Vec<Result<Applied, ProposeError>> {
-        let mut commands: Vec<Bytes> = commands.into_iter().map(Into::into).collect();
+        let commands: Vec<Bytes> = commands.into_iter().map(Into::into).collect();
         let kind = self.command_kind();
         for (index, command) in commands.iter().enumerate() {
             if let Err(error) = self.check_command(kind, command) {
                 return error.reject_all(index, commands.len());
             }
         }
-        if self.must_await_versions()
-            && !commands.is_empty()
-            && let Err(error) = Box::pin(self.await_versions()).await
-        {
-            return vec![Err(error); commands.len()];
+        if self.must_await_versions() && !commands.is_empty() {
+            return self.propose_after_versions(commands).await;
         }
-        let (kind, count) = (self.current_kind(kind), commands.len());
+        let proposing = self.clone().propose_parts(commands, None);
+        if kind == EntryKind::Session {
+            return Detached::new(&self.handle.runtime, proposing).await;
+        }
+        proposing.await
+    }
+
+    /// Proposes commands in parts. Each part follows when the one before it was applied. The first
+    /// one ends at `deadline`, or by default after the request timeout.
+    pub(super) async fn propose_parts(
+        self,
+        mut commands: Vec<Bytes>,
+        mut deadline: Option<Instant>,
+    ) -> Results {
+        let (kind, count) = (self.current_kind(self.command_kind()), commands.len());
         for (index, command) in commands.iter_mut().enumerate().take_while(|_| kind.is_envelope()) {
             match self.wrap(kind, std::mem::take(command)) {
                 Ok(envelope) => *command = envelope,
                 Err(error) => return error.reject_all(index, count),
             }
         }
-        let proposing = self.clone().propose_parts(kind, commands);
-        if kind.has_command_id() {
-            return Detached::new(&self.handle.runtime, proposing).await;
-        }
-        proposing.await
-    }
-
-    /// Proposes commands in parts. Each part follows when the one before it was applied.
-    pub(super) async fn propose_parts(self, kind: EntryKind, commands: Vec<Bytes>) -> Results {
         let mut results = Results::new();
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];
             let part = rest[..self.handle.unit_limits.first_part(rest)].to_vec();
             let proposed = match &self.handle.own_session {
-                Some(session) => self.propose_in(session, kind, &part, None).await,
-                None => self.propose_unit(kind, part, None).await,
+                Some(session) => self.propose_in(session, kind, &part, None, deadline.take()).await,
+                None => self.propose_unit(kind, part, deadline.take()).await,
             };
             results.extend(proposed);
             let applied = count_applied(&results);
