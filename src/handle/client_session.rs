@@ -137,8 +137,16 @@ impl Sequence {
     async fn attempt(&mut self, raft: &Raft, command: Bytes) -> Result<Applied, ProposeError> {
         // The future may be dropped while the command is pending.
         let may_be_applied = std::mem::replace(&mut self.may_be_applied, true);
-        self.unresolved = Some(command.clone());
+        let is_new = self.unresolved.replace(command.clone()).is_none();
         let result = raft.propose_checked(self.next, &command).await;
+        let is_invalid =
+            matches!(result, Err(ProposeError::Encoding { .. } | ProposeError::TooLarge { .. }));
+        if is_new && is_invalid && raft.shared().companion.is_some() {
+            // The command has no valid envelope. A resumed session would otherwise repeat it before
+            // each later command, and never advance.
+            (self.may_be_applied, self.unresolved) = (may_be_applied, None);
+            return result;
+        }
         let is_applied = matches!(result, Ok(_) | Err(ProposeError::AlreadyApplied));
         let has_no_effect = result.as_ref().is_err_and(ProposeError::is_not_applied);
         if has_no_effect && may_be_applied {
