@@ -67,7 +67,8 @@ impl Peers {
     /// [responses](crate::Companion::respond) that arrive within an election timeout.
     ///
     /// Queries do not pass through the log. They need no leader, and the state machine may wait for
-    /// them inside `apply`. The network may lose or repeat them.
+    /// them inside `apply`. The network may lose or repeat them. A longer query is not sent, so it
+    /// gets no responses.
     ///
     /// # Errors
     ///
@@ -84,8 +85,14 @@ impl Peers {
             let _ = shared.calls.push(Call::Query(QueryMessage::Query { number, content }));
         }
         let deadline = runtime.now() + shared.with_config(|config| config.election_timeout);
-        let stopped = pin!(self.raft.stopped());
-        self.raft.until(deadline, select(&mut pending.completion, stopped)).await;
+        // Unlike `Raft::stopped`, this does not wait for `apply`, which may be the caller.
+        let stopping = pin!(async {
+            let mut watch = self.raft.watch();
+            while !self.is_stopping() {
+                watch.changed().await;
+            }
+        });
+        self.raft.until(deadline, select(&mut pending.completion, stopping)).await;
         shared.stop_reason().map_or_else(|| Ok(pending.take_responses()), Err)
     }
 
