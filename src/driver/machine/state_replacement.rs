@@ -28,7 +28,7 @@ use crate::driver::messages::{AppliedEntries, CheckResult, JobDone, Responder, U
 use crate::driver::snapshots::save::read_sessions;
 use crate::error::StopReason;
 use crate::runtime::ByteReader;
-use crate::state::machine::{BoxError, StateMachine};
+use crate::state::machine::{BoxError, LocalFailure, StateMachine};
 use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
 
 /// Returns the reason for the stop if a backup in the log cannot be restored.
@@ -36,6 +36,9 @@ fn not_restored(at: LogId, error: &BoxError) -> StopReason {
     let problem = format!("the backup at {at} cannot be restored: {}", Chain(&**error));
     if is_disk_failure(&**error) {
         return disk_failed(&problem);
+    }
+    if error.is::<LocalFailure>() {
+        return StopReason::StateMachine(problem.into());
     }
     let reason = format!(
         "{problem}; start a corrected release, or keep the old state with \
