@@ -18,6 +18,7 @@ mod certificates;
 mod changes;
 mod changes_under_faults;
 mod client_sessions;
+mod companions;
 mod comparisons;
 mod databases;
 mod disks;

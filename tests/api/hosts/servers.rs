@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::{join, try_join_all};
 use kontiki::host::{Kind, ReplicaState};
 use kontiki::runtime::{ByteReader, Runtime as _};
 use kontiki::storage::SnapshotMeta;
@@ -81,6 +82,24 @@ fn held_version_also_holds_the_groups() {
         assert_eq!(version(), 1);
         hosts[0].raft().change_membership(Change::HoldVersion(false)).await.unwrap();
         machines.until(|| version() > 1).await;
+    });
+}
+
+#[test]
+fn first_commands_of_a_new_group_are_envelopes() {
+    run(|machines| async move {
+        let kind = || Kind::state_machine("companion", |_, _| crate::companions::machine());
+        let hosts = try_join_all((1..=3).map(|n| machines.builder(n).kind(kind()).start())).await;
+        let hosts = hosts.unwrap();
+        machines.pause(LIMIT).await;
+        let write = async {
+            machines.until(|| hosts[1].group(GroupId(1)).is_ok()).await;
+            hosts[1].group(GroupId(1)).unwrap().propose("x").await
+        };
+        let (created, applied) = join(hosts[0].create(GroupId(1), "companion"), write).await;
+        created.unwrap();
+        assert_eq!(applied.unwrap().response, "x!");
+        assert_eq!(hosts[0].raft().status().membership.version().kontiki, 5);
     });
 }
 

@@ -1,0 +1,191 @@
+//! What a companion does with its node and with the other servers.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures::FutureExt as _;
+use futures::future::{join, join_all};
+use futures::io::Cursor;
+use kontiki::runtime::ByteReader;
+use kontiki::{
+    BootstrapError, CommandId, DatabaseMismatch, EventKind, Member, ProposeError, StartError,
+    StopReason,
+};
+
+use super::{Database, builder, leader, member, start, three};
+use crate::harness::{address, id};
+use crate::machines::{SECOND, run};
+
+fn reader(state: String) -> ByteReader {
+    Box::pin(Cursor::new(state))
+}
+
+#[test]
+fn query_returns_when_all_members_have_responded() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        let began = machines.sim.elapsed();
+        let (one, two) = ["one", "two"].map(|text| servers[0].peers().query(text.into())).into();
+        let (one, two) = join(one, two).await;
+        for (responses, text) in [(one, "one"), (two, "two")] {
+            let expected = servers[1..].iter().map(|server| (server.raft.id(), text.into()));
+            assert_eq!(responses, Ok(expected.collect()));
+        }
+        assert!(machines.sim.elapsed() - began < SECOND / 10);
+    });
+}
+
+#[test]
+fn query_needs_no_leader_and_ends_after_an_election_timeout() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        let first = leader(&servers);
+        machines.sim.kill(first as u64 + 1);
+        let began = machines.sim.elapsed();
+        let responses = servers[(first + 1) % 3].peers().query("x".into()).await.unwrap();
+        assert!(responses.into_keys().eq([servers[(first + 2) % 3].raft.id()]));
+        assert_eq!((machines.sim.elapsed() - began).as_secs(), 1);
+    });
+}
+
+#[test]
+fn query_and_response_have_at_most_32_kib() {
+    run(|machines| async move {
+        machines.network.set_encoded(true);
+        let servers = three(&machines, Database::default).await;
+        for (bytes, expected) in [(32 << 10, 2), ((32 << 10) + 1, 0)] {
+            for query in ["x".repeat(bytes), bytes.to_string()] {
+                let responses = servers[0].peers().query(query.into()).await.unwrap();
+                assert_eq!(responses.len(), expected, "{bytes} bytes");
+                assert!(responses.values().all(|response| response.len() == bytes));
+            }
+        }
+    });
+}
+
+#[test]
+fn panic_of_a_companion_loses_only_its_response() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        assert!(servers[0].peers().query("panic".into()).await.unwrap().is_empty());
+        assert_eq!(servers[0].peers().query("x".into()).await.unwrap().len(), 2);
+    });
+}
+
+#[test]
+fn servers_respond_while_they_all_wait_inside_apply() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        assert_eq!(servers[0].write("count").await, "2");
+        assert_eq!(servers[0].raft.propose("wait").await, Err(ProposeError::Unknown));
+        assert_eq!(servers[1].peers().query("x".into()).await.unwrap().len(), 2);
+    });
+}
+
+#[test]
+fn shutdown_does_not_wait_for_a_query_inside_apply() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        servers[0].write("x").await;
+        assert!(servers[0].raft.propose("wait").now_or_never().is_none());
+        machines.pause(SECOND / 10).await;
+        let (follower, began) = (&servers[(leader(&servers) + 1) % 3], machines.sim.elapsed());
+        assert!(!follower.peers().is_stopping());
+        follower.raft.clone().shutdown().await.unwrap();
+        assert!(machines.sim.elapsed() - began < SECOND / 2);
+        assert!(follower.peers().is_stopping());
+        assert_eq!(follower.peers().query("x".into()).await, Err(StopReason::Shutdown));
+    });
+}
+
+#[test]
+fn peers_do_not_keep_the_node_running() {
+    run(|machines| async move {
+        let server = start(builder(&machines, 1, Database::default()).single_server()).await;
+        let peers = server.peers().clone();
+        assert!(peers.query("x".into()).await.unwrap().is_empty());
+        drop(server);
+        assert_eq!(peers.raft().stopped().await, StopReason::Shutdown);
+    });
+}
+
+#[test]
+fn companion_reports_problems_and_stops_its_node() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        let (raft, peers) = (&servers[0].raft, servers[0].peers());
+        assert!(!peers.is_quorum(|id| id == raft.id()) && peers.is_quorum(|id| id != raft.id()));
+        [false, true].into_iter().for_each(|is_different| peers.count_comparison(is_different));
+        let counters = raft.status().counters;
+        assert_eq!((counters.state_comparisons, counters.state_differences), (2, 1));
+
+        peers.report("the replicas differ".to_owned());
+        let mut events = raft.events();
+        let last = std::iter::from_fn(|| events.try_next()).last().unwrap().kind;
+        assert!(matches!(last, EventKind::StateMachineProblem { .. }), "{last}");
+        assert_eq!(last.to_string(), "the replicas differ");
+        let reason = StopReason::StateMachine("this replica is wrong".into());
+        peers.stop(reason.clone());
+        assert_eq!(raft.stopped().await, reason);
+    });
+}
+
+#[test]
+fn node_leaves_comparisons_to_the_companion() {
+    run(|machines| async move {
+        let member = |n| member(&machines, n, Database::default());
+        let compares = |n| start(member(n).configure(|it| it.compare_states_every = SECOND));
+        let servers = join_all((1..=3).map(compares)).await;
+        servers[0].write("x").await;
+        machines.pause(10 * SECOND).await;
+        assert_eq!(servers[0].peers().compare_states_every(), SECOND);
+        assert_eq!(servers[0].raft.status().counters.state_comparisons, 0);
+    });
+}
+
+#[test]
+fn replaced_state_reaches_all_servers_and_ends_the_sessions() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        servers[0].write("old").await;
+        let id =
+            CommandId { session: servers[0].raft.register_session().await.unwrap(), number: 1 };
+        // The state needs several parts.
+        let line = "x".repeat(1_200_000);
+        servers[1].peers().replace_state(reader(line.clone())).await.unwrap();
+        servers[2].write("new").await;
+        for server in &servers {
+            assert!(server.lines().await == [&line, "new!"]);
+        }
+        assert_eq!(servers[0].raft.propose_once(id, "x").await, Err(ProposeError::SessionExpired));
+    });
+}
+
+#[test]
+fn local_failure_of_a_restore_does_not_advise_to_skip_it() {
+    run(|machines| async move {
+        let servers = three(&machines, Database::default).await;
+        let (healthy, broken) = (&servers[leader(&servers)], &servers[(leader(&servers) + 1) % 3]);
+        broken.database.is_broken.store(true, Relaxed);
+        healthy.peers().replace_state(reader("new".to_owned())).await.unwrap();
+        let reason = broken.raft.stopped().await.to_string();
+        assert!(reason.ends_with("replace this database"), "{reason}");
+    });
+}
+
+#[test]
+fn only_a_single_server_begins_with_an_imported_state() {
+    run(|machines| async move {
+        let error = member(&machines, 1, Database::imported()).start().await.unwrap_err();
+        assert!(matches!(error, StartError::Database(DatabaseMismatch::NotEmpty)), "{error}");
+        machines.sim.kill(1);
+        start(builder(&machines, 1, Database::imported()).single_server()).await.write("x").await;
+        machines.sim.kill(1);
+        // The list has no effect on a member.
+        assert_eq!(start(member(&machines, 1, Database::imported())).await.lines().await, ["x!"]);
+
+        let fixed = builder(&machines, 2, Database::imported()).configure(|it| it.id = Some(id(2)));
+        let members = [2, 3].map(|n| Member::voter(id(n), address(n))).into();
+        let error = fixed.start().await.unwrap().raft.bootstrap(members, "x").await.unwrap_err();
+        assert!(matches!(error, BootstrapError::Membership(_)), "{error}");
+    });
+}
