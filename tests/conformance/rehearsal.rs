@@ -1,6 +1,7 @@
 //! Rehearsals of upgrades, with data directories that real nodes have written.
 
 mod data;
+mod envelopes;
 mod releases;
 
 use std::collections::BTreeMap;

@@ -14,7 +14,8 @@ use futures::lock::Mutex;
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxError, Chain, Command, GroupId, LogId, LogTime, Membership, Snapshot, StateMachine,
+    BoxError, Chain, Command, Companion, GroupId, LogId, LogTime, Membership, Peers, Snapshot,
+    StateMachine,
 };
 
 use super::recording::{Kind, Reader, Step, Writer};
@@ -89,14 +90,17 @@ impl Observer {
 
 #[async_trait]
 impl StateMachine for Observer {
+    fn companion(&self) -> Option<Arc<dyn Companion>> {
+        let has_companion = (self.0.try_lock()?.release.open)().companion().is_some();
+        has_companion.then(|| Arc::new(IdleCompanion) as _)
+    }
+
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        let mut progress = self.0.lock().await;
-        let mut responses = Vec::with_capacity(commands.len());
-        for command in commands {
-            let result = progress.apply(command).await;
-            responses.push(progress.stop_at_error(result)?);
-        }
-        Ok(responses)
+        self.0.lock().await.apply_all(commands, false).await
+    }
+
+    async fn apply_envelopes(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        self.0.lock().await.apply_all(commands, true).await
     }
 
     fn next_deadline(&self) -> Option<LogTime> {
@@ -127,8 +131,45 @@ impl StateMachine for Observer {
     }
 }
 
+/// Lets the node read a log with envelopes. The real companion would propose its own commands.
+#[derive(Debug)]
+struct IdleCompanion;
+
+impl Companion for IdleCompanion {
+    fn start(&self, _: Peers) {}
+
+    fn wrap(&self, _: &[u8]) -> Result<Bytes, BoxError> {
+        Err("a rehearsal proposes no commands".into())
+    }
+
+    fn respond(&self, _: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    fn has_imported_state(&self) -> bool {
+        false
+    }
+}
+
 impl Progress {
-    async fn apply(&mut self, command: Command) -> Result<Bytes, RehearsalError> {
+    async fn apply_all(
+        &mut self,
+        commands: Vec<Command>,
+        are_envelopes: bool,
+    ) -> Result<Vec<Bytes>, BoxError> {
+        let mut responses = Vec::with_capacity(commands.len());
+        for command in commands {
+            let result = self.apply(command, are_envelopes).await;
+            responses.push(self.stop_at_error(result)?);
+        }
+        Ok(responses)
+    }
+
+    async fn apply(
+        &mut self,
+        command: Command,
+        is_envelope: bool,
+    ) -> Result<Bytes, RehearsalError> {
         if command.log_id.index > self.end {
             return Ok(Bytes::new());
         }
@@ -136,7 +177,11 @@ impl Progress {
         let (at, data) = (self.at, command.data.clone());
         let failed = |reason| RehearsalError::Command { at, command: excerpt(&data), reason };
         let machine = self.machine.as_mut().expect("a node begins with a snapshot");
-        let responses = call(machine.apply(vec![command])).await.map_err(failed)?;
+        let applying = match is_envelope {
+            true => machine.apply_envelopes(vec![command]),
+            false => machine.apply(vec![command]),
+        };
+        let responses = call(applying).await.map_err(failed)?;
         let [response] = <[Bytes; 1]>::try_from(responses)
             .map_err(|all| failed(format!("`apply` returned {} responses", all.len())))?;
         self.total.commands += 1;
