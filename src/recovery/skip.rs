@@ -31,12 +31,14 @@ pub struct SkippedCommand {
     pub log_id: LogId,
     /// The kind of the command.
     pub kind: SkippedKind,
-    /// The bytes that were proposed. Empty for a restoration.
+    /// The bytes that were proposed, or their [envelope](crate::Companion). Empty for a
+    /// restoration.
     pub data: Bytes,
     /// Whether this server knows that the command was committed. If not, it may still have been.
     pub is_committed: bool,
     /// The positions of later commands with the same content, at most 100. They may fail, too.
     /// Repetitions of a command of a session are not listed, because they are skipped with it.
+    /// Envelopes count only if all their bytes are equal.
     pub repetitions: Vec<LogId>,
 }
 

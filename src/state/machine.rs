@@ -88,8 +88,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns whether equal states have equal snapshots. The default is `true`. With `false`, the
-    /// node ignores [`Config::compare_states_every`](crate::Config::compare_states_every), or
-    /// leaves it to the [`companion`](Self::companion).
+    /// node ignores [`Config::compare_states_every`](crate::Config::compare_states_every).
     ///
     /// The node calls this method once, after [`attach`](Self::attach).
     fn has_comparable_snapshots(&self) -> bool {
