@@ -40,7 +40,8 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// Runs a cluster with your state machine for each seed. Each run takes one to two minutes of
-/// virtual time.
+/// virtual time. The runs do not use your [`companion`](StateMachine::companion), so all commands
+/// reach [`StateMachine::apply`].
 ///
 /// Servers on which no caller waits for the responses apply some commands with
 /// [`StateMachine::apply_without_responses`].

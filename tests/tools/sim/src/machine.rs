@@ -12,12 +12,14 @@ use kontiki::runtime::sim::SimProcess;
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxError, Command, Decoder, LogId, LogTime, Membership, NodeId, Snapshot, StateMachine,
+    BoxError, BoxResult, Command, Companion, Decoder, LogId, LogTime, Membership, NodeId, Snapshot,
+    StateMachine,
 };
 
 use crate::application::{Application, StateDecoder, UNREADABLE, check_readable};
 use crate::checker::{Checker, Invariant, hash};
 use crate::database::Database;
+use crate::features::companions::{WatchedCompanion, open_envelope};
 use crate::leases::Leases;
 use crate::own_id::OwnId;
 use crate::responses::Responses;
@@ -33,6 +35,15 @@ pub(crate) struct WatchedMachine {
     pub(crate) leases: Option<Leases>,
     /// The stored state, if the state machine is durable.
     pub(crate) durable: Option<Durable>,
+    pub(crate) companion: Option<Arc<WatchedCompanion>>,
+}
+
+/// The method with which the node has passed commands to the state machine.
+#[derive(Clone, Copy, PartialEq)]
+enum Method {
+    Envelopes,
+    WithResponses,
+    WithoutResponses,
 }
 
 /// Registers whose state survives the process.
@@ -112,12 +123,12 @@ impl WatchedMachine {
         HEAD_BYTES + self.leases.as_ref().map_or(0, |_| Leases::BYTES) + self.watch.state_bytes
     }
 
-    /// Applies commands and reports them to the checker. Returns their responses, or none if
-    /// `responds` is `false`.
+    /// Applies commands and reports them to the checker. Returns their responses, if the method has
+    /// any.
     async fn apply_watched(
         &mut self,
         mut commands: Vec<Command>,
-        responds: bool,
+        method: Method,
     ) -> Result<Vec<Bytes>, BoxError> {
         self.watch.wait_while_hanging().await;
         self.check_owner();
@@ -125,9 +136,7 @@ impl WatchedMachine {
         let failing = application.and_then(|application| application.take_failing(&mut commands));
         let mut heads = Vec::with_capacity(commands.len());
         for command in &mut commands {
-            let number = command.data.try_get_u64_le()?;
-            self.watch.checker.check_release(self.watch.id.get(), self.watch.release, number);
-            heads.push((command.log_id, number, hash(number, &command.data)));
+            heads.push(self.take_head(command, method)?);
         }
         let later = commands.split_off(self.commands_to_store(commands.len()));
         let mut responses = Vec::new();
@@ -137,7 +146,7 @@ impl WatchedMachine {
                 continue;
             }
             let count = part.len();
-            let new = if responds {
+            let new = if method != Method::WithoutResponses {
                 self.inner.apply(part).await?
             } else {
                 self.inner.apply_without_responses(part).await?;
@@ -171,6 +180,18 @@ impl WatchedMachine {
             return Err(failing.apply());
         }
         Ok(responses)
+    }
+
+    /// Removes the envelope and the number of a command. Returns its position, its number and its
+    /// hash, which includes the stamp of the envelope.
+    fn take_head(&self, command: &mut Command, method: Method) -> BoxResult<(LogId, u64, u64)> {
+        let (Watch { checker, id, release, .. }, at) = (&self.watch, command.log_id);
+        let is_envelope = method == Method::Envelopes;
+        checker.check_method(id.get(), at, is_envelope);
+        let stamp = if is_envelope { open_envelope(&mut command.data)? } else { 0 };
+        let number = command.data.try_get_u64_le()?;
+        checker.check_release(id.get(), *release, number);
+        Ok((at, number, hash(number ^ stamp, &command.data)))
     }
 
     /// Returns how many of the next commands are stored immediately. The stored state is sometimes
@@ -269,8 +290,19 @@ impl StateMachine for WatchedMachine {
         }
     }
 
+    fn companion(&self) -> Option<Arc<dyn Companion>> {
+        self.companion.as_ref().map(WatchedCompanion::for_node)
+    }
+
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        let responses = self.apply_watched(commands, true).await?;
+        let responses = self.apply_watched(commands, Method::WithResponses).await?;
+        Ok(self.watch.responses.count(responses, self.watch.id.get(), &self.watch.checker))
+    }
+
+    async fn apply_envelopes(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        let companion = self.companion.clone().ok_or("the state machine has no companion")?;
+        companion.before_envelopes().await;
+        let responses = self.apply_watched(commands, Method::Envelopes).await?;
         Ok(self.watch.responses.count(responses, self.watch.id.get(), &self.watch.checker))
     }
 
@@ -280,7 +312,8 @@ impl StateMachine for WatchedMachine {
         let first = commands.first().map_or(0, |command| command.log_id.index);
         // This uses no random number, so that the rest of the run stays the same.
         let responds = !hash(self.watch.id.get().raft_id(), &first.to_le_bytes()).is_multiple_of(4);
-        self.apply_watched(commands, responds).await.map(drop)
+        let method = if responds { Method::WithResponses } else { Method::WithoutResponses };
+        self.apply_watched(commands, method).await.map(drop)
     }
 
     fn next_deadline(&self) -> Option<LogTime> {

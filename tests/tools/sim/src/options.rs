@@ -80,6 +80,8 @@ pub struct Options {
     /// `true` if the state machines are databases that sync, so that servers write marks. Only with
     /// `batches`.
     pub database: bool,
+    /// `true` if the state machines of the newest release have a companion. Only with `batches`.
+    pub companions: bool,
     /// The additional duration of a read from a log, at most, in microseconds.
     pub read_us: u64,
     /// The size of a log segment in bytes.
@@ -210,7 +212,7 @@ impl Default for Options {
             trailing: 10,
             snapshot_ms: 0,
             durable_state: false,
-            database: false,
+            database: false, companions: false,
             read_us: 0,
             segment_bytes: 64 << 10,
             appends_in_flight: 256,
@@ -612,6 +614,12 @@ impl Options {
             2 if self.has(Kind::Upgrade) && self.witness => 5,
             _ => witness::VERSION,
         }
+    }
+
+    /// Returns whether the state machines of a release have a companion. The library itself raises
+    /// the version of such a server.
+    pub(crate) fn has_companion(&self, release: u32) -> bool {
+        self.companions && self.batches && (release == NEWEST_RELEASE || !self.has(Kind::Upgrade))
     }
 
     pub(crate) fn config(&self) -> Config {

@@ -157,7 +157,8 @@ impl Search {
     }
 
     fn simplify_options(&mut self) {
-        let simpler: [fn(&mut Options); 17] = [
+        let simpler: [fn(&mut Options); 18] = [
+            |o| o.companions = false,
             |o| o.database = false,
             |o| o.lease_every = 0,
             |o| o.lease_reads = false,

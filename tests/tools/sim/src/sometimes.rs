@@ -95,6 +95,8 @@ pub enum Cause {
     Deadlines,
     /// State machines that sync a database.
     Databases,
+    /// State machines with a companion.
+    Companions,
 }
 
 impl Cause {
@@ -104,6 +106,7 @@ impl Cause {
         (options.groups, options.lost_disks, options.witness) = (0, None, false);
         match self {
             Self::AnyFault => options.switch_off(&Kind::ALL),
+            Self::Companions => options.companions = false,
             Self::Comparisons => options.compare_states = false,
             Self::Databases => options.database = false,
             Self::Deadlines => options.lease_every = 0,
@@ -145,8 +148,8 @@ pub(crate) fn is_known(name: &str) -> bool {
 }
 
 use Cause::{
-    AnyFault, Comparisons, Databases, Deadlines, Descriptors, Files, Http, Kinds, Leases, Load,
-    Number, Others, Priorities, Queues, Sessions, SlowLinks, Snapshots,
+    AnyFault, Companions, Comparisons, Databases, Deadlines, Descriptors, Files, Http, Kinds,
+    Leases, Load, Number, Others, Priorities, Queues, Sessions, SlowLinks, Snapshots,
 };
 use Kind::{
     AimedCrash, Application, BitFlip, Clock, Crash, DiskFailure, Membership, Message, Partition,
@@ -162,7 +165,11 @@ const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 158] = [
+const SOMETIMES: [Sometimes; 162] = [
+    one("a command without an envelope followed an envelope", Companions),
+    one("a query got a response", Companions),
+    one("a state machine waited for a query", Companions),
+    one("an envelope was applied", Companions),
     one("a database had not synced yet", Databases),
     one("a database lost commands that it had not synced", Databases),
     one("a database was copied to a file", Databases),

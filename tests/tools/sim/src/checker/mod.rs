@@ -16,6 +16,7 @@ use crate::sometimes::is_known;
 mod autopilot;
 mod commands;
 mod disk;
+mod envelopes;
 mod images;
 mod leadership;
 mod marks;
@@ -37,6 +38,7 @@ use self::autopilot::Silences;
 use self::commands::{AppliedCommand, CommandState};
 pub(crate) use self::commands::{CommandResult, command_name};
 use self::disk::Disk;
+use self::envelopes::Envelopes;
 pub(crate) use self::images::DiskImage;
 use self::leadership::Leadership;
 use self::notices::Notices;
@@ -175,6 +177,9 @@ pub enum Invariant {
     /// The cluster commits commands while one server stays off, if the others have a quorum or
     /// `may_stop` has just succeeded, also during a replacement.
     Available = 46,
+    /// All servers apply a command with the same method, and no envelope precedes the change that
+    /// activates envelopes. A response belongs to its query, and comes from the member named.
+    EnvelopesAgree = 47,
 }
 
 /// A violation of an invariant.
@@ -215,6 +220,7 @@ pub(crate) struct State {
     open_records: OpenRecords,
     notices: Notices,
     places: Places,
+    envelopes: Envelopes,
     violation: Option<Violation>,
     /// The readable trace, if it was requested.
     trace: Option<Vec<String>>,
@@ -331,6 +337,7 @@ impl Checker {
             open_records: OpenRecords::new(),
             notices: Notices::default(),
             places: Places::new(options),
+            envelopes: Envelopes::default(),
             violation: None,
             trace: None,
             sometimes: BTreeMap::new(),

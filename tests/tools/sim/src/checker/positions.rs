@@ -54,6 +54,7 @@ impl State {
             if is_batch(entry) {
                 self.sometimes("an entry had several commands");
             }
+            self.envelopes.follow(entry);
             if entry.is_change() && version_after(entry) >= Some(2) {
                 self.raises.insert((entry.log_id().index, entry.log_id().term));
             }

@@ -12,6 +12,7 @@ use kontiki::{Parts, StateMachine};
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
 use super::Cluster;
+use crate::features::companions::WatchedCompanion;
 use crate::features::lost_disks::Detour;
 use crate::leases::Leases;
 use crate::log::WatchedLog;
@@ -90,7 +91,9 @@ impl Cluster {
             responses: Responses::new(&self.options),
         };
         let leases = (self.options.lease_every > 0).then(Leases::default);
-        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable }
+        let has_companion = self.options.has_companion(watch.release);
+        let companion = has_companion.then(|| WatchedCompanion::new(&watch));
+        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable, companion }
     }
 
     /// Opens the stores of a server.

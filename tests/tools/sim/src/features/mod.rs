@@ -2,6 +2,7 @@
 //! others, and adds its faults and its checks to those that all runs have.
 
 mod combinations;
+pub(crate) mod companions;
 mod databases;
 mod groups;
 pub(crate) mod lost_disks;
@@ -48,11 +49,13 @@ pub enum Feature {
     Time,
     /// Upgrades, rollbacks and a pinned version.
     Upgrades,
+    /// State machines with a companion: envelopes, and queries between the servers.
+    Companions,
 }
 
 impl Feature {
     /// All features.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Groups,
         Self::Witness,
         Self::LostDisks,
@@ -64,10 +67,17 @@ impl Feature {
         Self::Snapshots,
         Self::Time,
         Self::Upgrades,
+        Self::Companions,
     ];
     /// The features that add no servers and no kind of faults. Every preset draws them.
-    pub(crate) const OF_STATE: [Self; 5] =
-        [Self::Databases, Self::Leases, Self::Sessions, Self::Snapshots, Self::Time];
+    pub(crate) const OF_STATE: [Self; 6] = [
+        Self::Databases,
+        Self::Leases,
+        Self::Sessions,
+        Self::Snapshots,
+        Self::Time,
+        Self::Companions,
+    ];
 
     /// Returns whether kontiki rejects two features together. No other pair is left out.
     #[must_use]
@@ -95,6 +105,7 @@ impl Feature {
             Self::Snapshots => &settings::SNAPSHOTS,
             Self::Time => &time::PLUGIN,
             Self::Upgrades => &upgrades::PLUGIN,
+            Self::Companions => &companions::PLUGIN,
         }
     }
 }
@@ -155,6 +166,7 @@ impl Options {
             self.lost_disks = Some(LossLimit::Minority);
         }
         self.database &= self.batches;
+        self.companions &= self.batches;
     }
 }
 

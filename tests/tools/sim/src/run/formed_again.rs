@@ -53,10 +53,12 @@ impl Cluster {
     async fn serve_reformed(self: Arc<Self>, old: u64) -> Result<bool, StartError> {
         let process = self.sim.process(old);
         let stores = self.stores(old, &process).await?;
+        let stateless =
+            |n| Box::new(Stateless { has_companion: self.options.has_companion(self.release(n)) });
         // The old snapshots contain the head of the watched state machine.
         let machine: Box<dyn StateMachine> = match self.options.database {
             true => Box::new(self.unwatched_machine(old)),
-            false => Box::new(Stateless),
+            false => stateless(old),
         };
         let kept = self.start_unwatched(old, stores, machine).await?;
         let before = kept.status().last;
@@ -64,7 +66,7 @@ impl Cluster {
         for n in (1..=self.options.voters).filter(|&n| n != old) {
             let log = Box::new(MemoryLogStore::new());
             let stores: Stores = (log, Arc::new(MemorySnapshotStore::new()));
-            let raft = self.start_unwatched(n, stores, Box::new(Stateless)).await?;
+            let raft = self.start_unwatched(n, stores, stateless(n)).await?;
             if new.is_empty() && self.options.trials.contains(&Trial::LostDisk) {
                 self.form_with_old_token(&raft, &kept).await;
             }

@@ -85,7 +85,7 @@ impl Cluster {
                 kontiki::recovery::restore(bytes, &*process, empty_log, snapshots.clone()).await?
             }
         }
-        let (machine, registers) = self.empty_unwatched_machine();
+        let (machine, registers) = self.empty_unwatched_machine(n);
         let transport = Bound::new(self.transport(n, &process).await?, self.address(n));
         let raft = Raft::builder(process, Box::new(machine))
             .configure(|config| *config = self.options.config())

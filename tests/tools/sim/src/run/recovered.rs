@@ -10,11 +10,12 @@ use kontiki::recovery::{RecoveryError, StoppedServer};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::transport::Bound;
-use kontiki::{BoxError, ClusterId, Command, LogId, NodeId, Snapshot, StateMachine};
+use kontiki::{BoxError, ClusterId, Command, Companion, LogId, NodeId, Snapshot, StateMachine};
 
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::{Cluster, State};
+use crate::features::companions::{PlainCompanion, open_envelope};
 use crate::leases::Leases;
 use crate::machine::{HEAD_BYTES, Registers, Write};
 
@@ -107,17 +108,18 @@ impl Cluster {
         let database = self.database(n);
         let (inner, applied) = (Registers::of(database.current()), database.current().log_id);
         let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
-        Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes }
+        let has_companion = self.options.has_companion(self.release(n));
+        Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes, has_companion }
     }
 
-    /// Returns an empty state machine, and a handle to its state.
-    pub(super) fn empty_unwatched_machine(&self) -> (Unwatched, Registers) {
+    /// Returns an empty state machine for a server, and a handle to its state.
+    pub(super) fn empty_unwatched_machine(&self, n: u64) -> (Unwatched, Registers) {
         let inner = Registers::default();
         (
             Unwatched {
                 inner: inner.clone(),
                 applied: LogId::default(),
-                ..self.unwatched_machine(1)
+                ..self.unwatched_machine(n)
             },
             inner,
         )
@@ -158,6 +160,7 @@ pub(super) struct Unwatched {
     inner: Registers,
     applied: LogId,
     state_bytes: usize,
+    has_companion: bool,
 }
 
 #[async_trait]
@@ -171,6 +174,20 @@ impl StateMachine for Unwatched {
             command.data.try_get_u64_le()?;
         }
         self.inner.apply(commands).await
+    }
+
+    fn companion(&self) -> Option<Arc<dyn Companion>> {
+        self.has_companion.then(|| Arc::new(PlainCompanion) as _)
+    }
+
+    async fn apply_envelopes(
+        &mut self,
+        mut commands: Vec<Command>,
+    ) -> Result<Vec<Bytes>, BoxError> {
+        for command in &mut commands {
+            open_envelope(&mut command.data)?;
+        }
+        self.apply(commands).await
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {

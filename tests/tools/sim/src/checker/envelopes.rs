@@ -1,0 +1,56 @@
+//! Checks which commands are envelopes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kontiki::storage::Entry;
+use kontiki::{LogId, NodeId};
+
+use super::positions::version_after;
+use super::{Checker, Invariant};
+use crate::features::companions::VERSION;
+
+#[derive(Default)]
+pub(super) struct Envelopes {
+    /// Indexes and terms of the changes whose membership permits envelopes, committed or not.
+    activations: BTreeSet<(u64, u64)>,
+    /// Whether each applied command is an envelope, by position.
+    applied: BTreeMap<u64, bool>,
+}
+
+impl Envelopes {
+    /// Records an entry that a server writes.
+    pub(super) fn follow(&mut self, entry: &Entry) {
+        if entry.is_change() && version_after(entry) >= Some(VERSION) {
+            self.activations.insert((entry.log_id().index, entry.log_id().term));
+        }
+    }
+}
+
+impl Checker {
+    /// Checks the method with which a server applies a command.
+    pub(crate) fn check_method(&self, id: NodeId, at: LogId, is_envelope: bool) {
+        let mut state = self.lock();
+        let applied = &mut state.envelopes.applied;
+        let follows_envelope = applied.range(..at.index).next_back().is_some_and(|(_, is)| *is);
+        let first = *applied.entry(at.index).or_insert(is_envelope);
+        state.check(Invariant::EnvelopesAgree, first == is_envelope, || {
+            format!("server {id} applies {at} with another method than the first server")
+        });
+        if !is_envelope {
+            if follows_envelope {
+                state.sometimes("a command without an envelope followed an envelope");
+            }
+            return;
+        }
+        state.sometimes("an envelope was applied");
+        // Entries before an applied one are committed, if they are on the same disk.
+        let is_committed = |&(index, term): &(u64, u64)| {
+            state.disks.get(&id).is_some_and(|disk| disk.holds(LogId { term, index }))
+        };
+        let mut earlier = state.envelopes.activations.range(..(state.entry(at.index), 0));
+        let is_active = earlier.any(is_committed);
+        state.check(Invariant::EnvelopesAgree, is_active, || {
+            format!("server {id} applies the envelope {at} before version {VERSION} is active")
+        });
+    }
+}

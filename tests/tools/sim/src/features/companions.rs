@@ -1,0 +1,147 @@
+//! State machines with a companion. It puts a random stamp before each command, and the state
+//! machine sometimes waits for a query to the other servers.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::{Buf as _, Bytes};
+use kontiki::runtime::Runtime as _;
+use kontiki::{BoxResult, Companion, NodeId, Peers};
+
+use super::Plugin;
+use crate::checker::Invariant;
+use crate::machine::Watch;
+
+pub(super) const PLUGIN: Plugin = Plugin {
+    percent: 35,
+    switch_on: |options, _| (options.companions, options.batches) = (true, true),
+    is_on: |options| options.companions,
+    evidence: &["an envelope was applied"],
+    ..Plugin::PLAIN
+};
+
+/// The companion of a watched state machine, which owns it.
+pub(crate) struct WatchedCompanion {
+    watch: Watch,
+    peers: OnceLock<Peers>,
+    /// A query is pending in the background.
+    is_querying: AtomicBool,
+    has_waited: AtomicBool,
+}
+
+impl WatchedCompanion {
+    pub(crate) fn new(watch: &Watch) -> Arc<Self> {
+        let (peers, is_querying, has_waited) = Default::default();
+        Arc::new(Self { watch: watch.clone(), peers, is_querying, has_waited })
+    }
+
+    /// Returns the companion for the node. A strong reference would form a cycle with the peers.
+    pub(crate) fn for_node(self: &Arc<Self>) -> Arc<dyn Companion> {
+        Arc::new(WeakCompanion(Arc::downgrade(self)))
+    }
+
+    /// Sometimes sends a query. The state machine waits for at most one in each process, because
+    /// each takes an election timeout while a member is down.
+    pub(crate) async fn before_envelopes(self: &Arc<Self>) {
+        let random = self.watch.process.random();
+        let Some(peers) = self.peers.get().filter(|_| random.is_multiple_of(QUERY_EVERY)) else {
+            return;
+        };
+        let may_wait = (random / QUERY_EVERY).is_multiple_of(8);
+        if may_wait && !self.has_waited.swap(true, Ordering::Relaxed) {
+            self.watch.checker.sometimes("a state machine waited for a query");
+            self.query(peers, random).await;
+        } else if !self.is_querying.swap(true, Ordering::Relaxed) {
+            let (this, same) = (Arc::clone(self), peers.clone());
+            peers.raft().spawn(move |_| async move {
+                this.query(&same, random).await;
+                this.is_querying.store(false, Ordering::Relaxed);
+            });
+        }
+    }
+
+    /// Checks that each response belongs to this query, and to the member that is named.
+    async fn query(&self, peers: &Peers, number: u64) {
+        let (checker, own) = (&self.watch.checker, self.watch.id.get());
+        let query = Bytes::from(format!("{number:x}"));
+        for (from, response) in peers.query(query.clone()).await.unwrap_or_default() {
+            checker.sometimes("a query got a response");
+            let is_valid = from != own && response == response_of(from, &query);
+            checker.lock().check(Invariant::EnvelopesAgree, is_valid, || {
+                format!("server {own} got {response:?} from server {from} for {query:?}")
+            });
+        }
+    }
+}
+
+struct WeakCompanion(Weak<WatchedCompanion>);
+
+impl Companion for WeakCompanion {
+    fn start(&self, peers: Peers) {
+        let Some(companion) = self.0.upgrade() else { return };
+        assert!(companion.peers.set(peers).is_ok(), "a node starts its companion once");
+    }
+
+    fn wrap(&self, command: &[u8]) -> BoxResult<Bytes> {
+        let companion = self.0.upgrade().ok_or("the state machine was dropped")?;
+        Ok(envelope(companion.watch.process.random(), command))
+    }
+
+    fn respond(&self, query: &[u8]) -> Option<Bytes> {
+        Some(response_of(self.0.upgrade()?.watch.id.get(), query))
+    }
+
+    fn has_imported_state(&self) -> bool {
+        false
+    }
+}
+
+impl fmt::Debug for WeakCompanion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("WeakCompanion")
+    }
+}
+
+/// A companion that only makes envelopes, for the servers that the checker does not watch.
+#[derive(Debug)]
+pub(crate) struct PlainCompanion;
+
+impl Companion for PlainCompanion {
+    fn start(&self, _: Peers) {}
+
+    fn wrap(&self, command: &[u8]) -> BoxResult<Bytes> {
+        Ok(envelope(0, command))
+    }
+
+    fn respond(&self, _: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    fn has_imported_state(&self) -> bool {
+        false
+    }
+}
+
+/// Leaves the command of an envelope, and returns the stamp.
+pub(crate) fn open_envelope(data: &mut Bytes) -> BoxResult<u64> {
+    if data.try_get_u32_le()? != MAGIC {
+        return Err("the command is no envelope".into());
+    }
+    Ok(data.try_get_u64_le()?)
+}
+
+fn envelope(stamp: u64, command: &[u8]) -> Bytes {
+    [&MAGIC.to_le_bytes()[..], &stamp.to_le_bytes(), command].concat().into()
+}
+
+fn response_of(server: NodeId, query: &[u8]) -> Bytes {
+    [&server.raft_id().to_le_bytes()[..], query].concat().into()
+}
+
+/// The first version of kontiki's data with envelopes.
+pub(crate) const VERSION: u32 = 7;
+/// Commands begin with a counter that never gets this high.
+const MAGIC: u32 = u32::MAX;
+/// One in this many calls of `apply_envelopes` sends a query.
+const QUERY_EVERY: u64 = 16;
