@@ -60,8 +60,8 @@ impl Content {
     }
 }
 
-/// Starts to hash the current state, whose position is `index`. An earlier computation ends, because
-/// a server that catches up would otherwise miss the comparison for which the others wait.
+/// Starts to hash the current state, whose position is `index`. An earlier computation ends.
+/// Otherwise, a server that catches up would miss the comparison for which the others wait.
 pub(crate) fn start_hashing(files: &Arc<Files>, index: u64) -> Result<(), BoxError> {
     let (content, server) = (&files.server.content, Arc::clone(&files.server));
     content.cancel();

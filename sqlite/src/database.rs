@@ -113,7 +113,7 @@ impl Database {
         Reader::new(&self.files, Purpose::Read, Arc::default())?.run(read)
     }
 
-    /// Returns the number of the last [migration](Options::migrations) that this server has applied.
+    /// Returns the number of the last [migration](Options::migrations) that has run here.
     #[must_use]
     pub fn schema_version(&self) -> u32 {
         self.files.server.progress().schema_version

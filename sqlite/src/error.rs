@@ -202,10 +202,10 @@ pub(crate) fn lacks_extension(error: &rusqlite::Error) -> bool {
         "unknown function",
         "unknown tokenizer",
     ];
-    let (rusqlite::Error::SqlInputError { msg, .. } | rusqlite::Error::SqliteFailure(_, Some(msg))) =
-        error
-    else {
-        return false;
+    let msg = match error {
+        rusqlite::Error::SqlInputError { msg, .. }
+        | rusqlite::Error::SqliteFailure(_, Some(msg)) => msg.as_str(),
+        _ => "",
     };
     has_code(error, ffi::SQLITE_ERROR) && TEXTS.iter().any(|text| msg.contains(text))
 }

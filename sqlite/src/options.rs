@@ -9,9 +9,10 @@ use rusqlite::Connection;
 /// The path and the settings of a replicated database.
 ///
 /// ```
+/// let folded = |a: &str, b: &str| a.to_lowercase().cmp(&b.to_lowercase());
 /// let options = kontiki_sqlite::Options::new("data/shop.db")
 ///     .migrations(["CREATE TABLE users (name TEXT COLLATE folded)"])
-///     .on_connect(|db| db.create_collation("folded", |a, b| a.to_lowercase().cmp(&b.to_lowercase())));
+///     .on_connect(move |db| db.create_collation("folded", folded));
 /// ```
 #[derive(Clone)]
 pub struct Options {

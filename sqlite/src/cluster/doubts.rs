@@ -1,8 +1,8 @@
 //! Decides about a command whose error may come from the command, or from this server.
 //!
 //! Deleting a row that an FTS5 index lacks has the same result code as a corrupt page. If the
-//! server stopped, such a command would stop all of them. If it rejected the command, a corrupt page
-//! would make it differ from the others. So it waits inside `apply`, and asks them.
+//! server stopped, such a command would stop all of them. If it rejected the command, a corrupt
+//! page would make it differ from the others. So it waits inside `apply`, and asks them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,8 +41,9 @@ pub(crate) async fn decide(
                 }
                 Judgement::Contradicted(other) => {
                     return Err(format!(
-                        "{reason}; server {other} did not get this error, so start this server with \
-                         the same release, functions and version of SQLite; if it has these, {REPLACE_DATABASE}"
+                        "{reason}; server {other} did not get this error, so start this server \
+                         with the same release, functions and version of SQLite; if it has these, \
+                         its database is corrupt: {REPLACE_DATABASE}"
                     ));
                 }
                 Judgement::Forgotten => {

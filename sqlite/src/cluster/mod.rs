@@ -102,7 +102,7 @@ impl Server {
             }
             if !std::mem::replace(&mut has_warned, true) {
                 let database = self.options.path.display();
-                tracing::warn!(%database, "another program has locked the database; waiting for it");
+                tracing::warn!(%database, "another program has locked the database; waiting");
             }
             #[expect(
                 clippy::disallowed_methods,
@@ -128,7 +128,7 @@ impl Server {
         }
     }
 
-    /// Lets another server lead, because this one cannot send its state to a follower that needs it.
+    /// Lets another server lead, because this one cannot send its state to a follower.
     pub(crate) fn leave_leadership(&self) {
         let Ok(peers) = self.peers() else { return };
         peers.raft().spawn(|raft| async move {
@@ -198,7 +198,8 @@ impl fmt::Debug for WeakServer {
 }
 
 /// The advice for a server whose database is corrupt or differs.
-pub(crate) const REPLACE_DATABASE: &str = "if the other servers are healthy, stop this one, run `kontiki data reset`, and start it \
-     again; otherwise, restore a backup";
+pub(crate) const REPLACE_DATABASE: &str = "\
+    if the other servers are healthy, stop this one, run `kontiki data reset`, and start it again; \
+    otherwise, restore a backup";
 /// `on_connect` may have set the busy timeout to zero.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);

@@ -223,7 +223,7 @@ fn cancel_if(mut state: MutexGuard<'_, State>, mut is_selected: impl FnMut(&mut 
     state.active.retain(|_, active| {
         let is_cancelled = is_selected(active);
         if is_cancelled {
-            // A copy checks this after each block. The flag must be set before its pages can change.
+            // A copy checks this flag after each block, so set it before the pages can change.
             active.control.cancel();
         }
         !is_cancelled || active.parked.is_none()

@@ -79,7 +79,7 @@ impl Files {
             }
         };
         pause.close_connections();
-        // SQLite would apply the old WAL to the new file. So the old file must be complete without it.
+        // SQLite would apply the old WAL to the new file. So that WAL must be empty first.
         if !wal::empty(old)? {
             return Err("another program reads the database; end its transaction".into());
         }
@@ -119,7 +119,7 @@ impl Files {
         tracing::warn!(
             kept = %kept.display(),
             "the database had tables that are not from this cluster, so its file was renamed; to \
-             replicate them, import that file, or start a single server with an empty data directory"
+             replicate them, import that file, or start a single server with it and no log"
         );
         Ok(())
     }

@@ -34,8 +34,8 @@ impl Files {
             tracing::warn!(
                 database = %self.path().display(),
                 wal_bytes = bytes,
-                "the WAL exceeds `max_wal_bytes`, because another program keeps a transaction open, \
-                 or a read of this application waits between its queries"
+                "the WAL exceeds `max_wal_bytes`, because another program keeps a transaction \
+                 open, or a read of this application waits between its queries"
             );
         }
         Ok(())

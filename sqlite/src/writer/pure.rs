@@ -72,8 +72,10 @@ mod tests {
 
     #[test]
     fn calls_are_found_only_in_constraints_columns_and_indexes() {
-        let table = "CREATE TABLE date(a TIME(6) DEFAULT (date('now')) REFERENCES time(b), -- AS (date(
-            ü CHECK (ü < Date /* ) */ (a, ')')), c AS (\"time\"(date(a))), CHECK (a < current_date))";
+        let table = "CREATE TABLE date(a TIME(6) DEFAULT (date('now')) REFERENCES time(b),
+            -- AS (date(
+            ü CHECK (ü < Date /* ) */ (a, ')')), c AS (\"time\"(date(a))),
+            CHECK (a < current_date))";
         let expected = ["Date /* ) */ (a, ')')", "\"time\"(date(a))", "date(a)"];
         assert_eq!(time_calls(table), expected);
         let index = "CREATE UNIQUE INDEX i ON date(date(a) DESC, time) WHERE unixepoch() > a";

@@ -184,10 +184,7 @@ fn undone_configuration_of_a_full_text_index_has_no_effect() {
 fn table_of_the_application_may_look_like_one_of_a_module() {
     check(&[
         ("CREATE TABLE docs_content (id INTEGER PRIMARY KEY, body) WITHOUT ROWID", ""),
-        (
-            "CREATE VIRTUAL TABLE docs USING fts5 (body, content = docs_content, content_rowid = id)",
-            "",
-        ),
+        ("CREATE VIRTUAL TABLE docs USING fts5 (body, content=docs_content, content_rowid=id)", ""),
         ("INSERT INTO docs_content VALUES (1, 'tea')", ""),
         (
             "INSERT INTO docs (docs) VALUES ('rebuild') | SELECT rowid FROM docs ('tea')",

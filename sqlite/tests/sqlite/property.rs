@@ -81,7 +81,8 @@ fn on_plain_sqlite(seed: u64, commands: &[String], responses: &[String]) -> plai
         let response = response.and_then(|bytes| Ok(transaction.commit().map(|()| bytes)?));
         let (response, expected) =
             (response.map(|it| String::from_utf8(it).unwrap()), &responses[at]);
-        let is_equal = response.as_ref().map_or(expected.starts_with("error"), |it| it == expected);
+        let is_equal =
+            response.as_ref().map_or_else(|_| expected.starts_with("error"), |it| it == expected);
         assert!(is_equal, "seed {seed}: {response:?} is not {expected}: {:#?}", &commands[..=at]);
     }
     plain::dump(&open())
