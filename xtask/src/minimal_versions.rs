@@ -8,6 +8,22 @@ use crate::project::{self, read, write};
 use crate::steps::{packages, run};
 
 pub(crate) fn check() -> Result<(), String> {
+    compile_all()?;
+    test_oldest_rusqlite()
+}
+
+/// Each version of rusqlite has another SQLite, so compiling is not enough. CI uses the newest.
+fn test_oldest_rusqlite() -> Result<(), String> {
+    let Copy(copy) = Copy::of_sources()?;
+    let manifest = read(&copy.join("sqlite/Cargo.toml"))?;
+    let range = manifest.split_once("rusqlite = { version = \">=");
+    let (oldest, _) = range.and_then(|(_, it)| it.split_once(',')).ok_or("no range of rusqlite")?;
+    run(&mut project::cargo(&copy, &format!("update rusqlite --precise {oldest}"))?)?;
+    let mut test = project::cargo(&copy, "test --package kontiki-sqlite --target-dir")?;
+    run(test.arg(project::target()?.join("minimal-versions")))
+}
+
+fn compile_all() -> Result<(), String> {
     let Copy(copy) = Copy::of_sources()?;
     let root = std::env::current_dir().map_err(|error| error.to_string())?;
     let mut check = project::cargo(&copy, "check --all-features --target-dir")?;
