@@ -136,13 +136,14 @@ impl Source {
     }
 }
 
-/// The files of the library, the transports and the tool, with paths from the repository's root.
+/// The files of the libraries and the tool, with paths from the repository's root.
 struct Product(Vec<(PathBuf, Source)>);
 
 impl Product {
     fn read() -> Self {
         let transports = entries(&root().join("transports")).into_iter();
-        let packages = transports.chain([root().to_owned(), root().join("cli")]);
+        let packages =
+            transports.chain([root().to_owned(), root().join("cli"), root().join("sqlite")]);
         let mut open: Vec<PathBuf> = packages.map(|package| package.join("src")).collect();
         let mut files = Vec::new();
         while let Some(path) = open.pop() {
