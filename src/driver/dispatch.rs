@@ -66,7 +66,7 @@ impl Driver {
                     commands.own.enqueue(command, caller);
                 }
             }
-            Call::Query(query) => query.broadcast(turn),
+            Call::Query(query) => turn.send_query(&query),
             Call::Read(responder) => {
                 reads.complete_when_confirmed(turn, Completion::read(responder), deadline);
             }

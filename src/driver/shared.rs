@@ -49,7 +49,7 @@ pub(crate) struct SharedNode {
     /// Decodes commands before they are proposed, and snapshots.
     decoder: Option<Arc<dyn Decoder>>,
     pub(crate) companion: Option<Arc<dyn Companion>>,
-    pub(super) queries: PendingQueries,
+    pub(crate) queries: PendingQueries,
     /// Locked while a snapshot is received, installed and restored.
     pub(super) receiving: Arc<futures::lock::Mutex<()>>,
     pub(super) interrupted_snapshot: InterruptedSnapshot,
@@ -126,6 +126,10 @@ impl SharedNode {
             max_readable: AtomicU64::new(u64::MAX),
             stop_reason: OnceLock::new(),
         }
+    }
+
+    pub(super) fn with_companion(self, companion: Option<Arc<dyn Companion>>) -> Self {
+        Self { companion, ..self }
     }
 
     /// Changes the settings of the running node, unless the result would be invalid.

@@ -97,14 +97,10 @@ pub(crate) async fn start(
     status.note_start(membership.member(identity.node).is_some());
     let (snapshots, runtime) = (Arc::clone(&parts.snapshots), Arc::clone(&parts.runtime));
     let decoder = parts.state_machine.decoder();
-    let budget = match &host {
-        Some(host) => host.budget.part(),
-        None => Budget::new(parts.config.max_pending_bytes),
-    };
-    let mut shared =
-        SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
-    shared.companion = companion;
-    let shared = Arc::new(shared);
+    let own_budget = || Budget::new(parts.config.max_pending_bytes);
+    let budget = host.as_ref().map_or_else(own_budget, |host| host.budget.part());
+    let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
+    let shared = Arc::new(shared.with_companion(companion));
     if host.is_none() {
         log_start(&shared, &parts.config, site.path.as_deref(), restored.replayed.last);
     }

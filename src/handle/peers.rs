@@ -79,7 +79,7 @@ impl Peers {
             status.membership.members().filter(|member| member.id != status.id).count()
         });
         let number = runtime.random();
-        let mut pending = PendingQuery::new(shared, number, others);
+        let mut pending = PendingQuery::new(&shared.queries, number, others);
         if content.len() <= MAX_QUERY_BYTES && others > 0 {
             // If the queue is full, the query is lost like any message.
             let _ = shared.calls.push(Call::Query(QueryMessage::Query { number, content }));

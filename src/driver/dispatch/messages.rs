@@ -76,7 +76,7 @@ impl Driver {
         } else if let Some(message) = TestMessage::decode(content.clone()) {
             self.witness.peer_test.handle_message(&mut self.turn, from, message);
         } else if let Some(message) = QueryMessage::decode(content.clone()) {
-            message.handle(&mut self.turn, from);
+            self.turn.handle_query_message(from, message);
         } else if let Some(message) = SleepMessage::decode(content) {
             self.handle_sleep_message(from, message);
         }

@@ -1,8 +1,12 @@
 //! Short messages between members, which the core does not see.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use bytes::Bytes;
 
+use crate::common::codec::encode;
 use crate::common::id::NodeId;
+use crate::driver::queries::{MAX_QUERY_BYTES, QueryMessage};
 use crate::driver::turn::Turn;
 use crate::membership::{Member, Role};
 use crate::transport::MessageBody;
@@ -52,6 +56,33 @@ impl Turn {
             if let Some(peer) = self.network.peers.find(membership, member.id.raft_id()) {
                 self.network.send(&peer, MessageBody::Probe(content.clone()));
             }
+        }
+    }
+
+    /// Sends a query of the companion to all other members.
+    pub(crate) fn send_query(&mut self, query: &QueryMessage) {
+        self.send_probes(&encode(query), |_| true);
+    }
+
+    /// Lets the companion respond to the query of a member, or records a response.
+    pub(crate) fn handle_query_message(&mut self, from: NodeId, message: QueryMessage) {
+        if self.core.membership().member(from).is_none() {
+            return;
+        }
+        let (number, query) = match message {
+            QueryMessage::Query { number, content } => (number, content),
+            QueryMessage::Response { number, content } => {
+                return self.shared.queries.add_response(number, from, content);
+            }
+        };
+        let Some(companion) = &self.shared.companion else { return };
+        // A panic of the application must not end the event loop.
+        let response = catch_unwind(AssertUnwindSafe(|| companion.respond(&query))).ok().flatten();
+        if let Some(content) = response.filter(|content| content.len() <= MAX_QUERY_BYTES)
+            && let Some(peer) = self.network.peers.find(self.core.membership(), from.raft_id())
+        {
+            let response = encode(&QueryMessage::Response { number, content });
+            self.network.send(&peer, MessageBody::Probe(response));
         }
     }
 }
