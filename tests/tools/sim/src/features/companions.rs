@@ -5,13 +5,16 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use async_trait::async_trait;
 use bytes::{Buf as _, Bytes};
-use kontiki::runtime::Runtime as _;
-use kontiki::{BoxResult, Companion, NodeId, Peers};
+use kontiki::runtime::{ByteReader, Runtime as _};
+use kontiki::storage::SnapshotMeta;
+use kontiki::{BoxResult, Command, Companion, NodeId, Peers, Snapshot, StateMachine};
 
 use super::Plugin;
 use crate::checker::Invariant;
 use crate::machine::Watch;
+use crate::stateless::Stateless;
 
 pub(super) const PLUGIN: Plugin = Plugin {
     percent: 35,
@@ -120,6 +123,32 @@ impl Companion for PlainCompanion {
 
     fn has_imported_state(&self) -> bool {
         false
+    }
+}
+
+/// Like [`Stateless`], but it also accepts every envelope.
+pub(crate) struct StatelessWithCompanion;
+
+#[async_trait]
+impl StateMachine for StatelessWithCompanion {
+    fn companion(&self) -> Option<Arc<dyn Companion>> {
+        Some(Arc::new(PlainCompanion))
+    }
+
+    async fn apply(&mut self, commands: Vec<Command>) -> BoxResult<Vec<Bytes>> {
+        Stateless.apply(commands).await
+    }
+
+    async fn apply_envelopes(&mut self, commands: Vec<Command>) -> BoxResult<Vec<Bytes>> {
+        self.apply(commands).await
+    }
+
+    async fn snapshot(&mut self) -> BoxResult<Box<dyn Snapshot>> {
+        Stateless.snapshot().await
+    }
+
+    async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> BoxResult<()> {
+        Stateless.restore(meta, from).await
     }
 }
 

@@ -12,6 +12,7 @@ use kontiki::{BootstrapError, Config, GroupId, Parts, Raft, StartError, StateMac
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::{Cluster, State, Stores};
+use crate::features::companions::StatelessWithCompanion;
 use crate::machine::Write;
 use crate::options::Kind;
 use crate::stateless::Stateless;
@@ -53,8 +54,12 @@ impl Cluster {
     async fn serve_reformed(self: Arc<Self>, old: u64) -> Result<bool, StartError> {
         let process = self.sim.process(old);
         let stores = self.stores(old, &process).await?;
-        let stateless =
-            |n| Box::new(Stateless { has_companion: self.options.has_companion(self.release(n)) });
+        let stateless = |n| -> Box<dyn StateMachine> {
+            match self.options.has_companion(self.release(n)) {
+                true => Box::new(StatelessWithCompanion),
+                false => Box::new(Stateless),
+            }
+        };
         // The old snapshots contain the head of the watched state machine.
         let machine: Box<dyn StateMachine> = match self.options.database {
             true => Box::new(self.unwatched_machine(old)),
