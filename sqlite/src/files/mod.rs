@@ -15,12 +15,14 @@ mod paths;
 pub(crate) mod plain;
 pub(crate) mod readers;
 mod replace;
+mod retired;
 pub(crate) mod temporary;
 mod vacuum;
 mod wal;
 
 use self::paths::{SCRATCH_FILES, beside, prepare, remove_database};
 use self::readers::Readers;
+use self::retired::Retired;
 use crate::cluster::Server;
 use crate::lock::lock;
 use crate::progress::Progress;
@@ -35,6 +37,8 @@ pub(crate) struct Files {
     writer: Mutex<Option<Writer>>,
     /// Closing any handle of the file would release the locks of all connections.
     file: Mutex<Option<File>>,
+    /// The file before the last replacement.
+    retired: Mutex<Option<Retired>>,
     /// The number of the last state machine.
     pub(crate) machines: AtomicU64,
     /// The size of the WAL at which the writer tries again to empty it.
@@ -64,6 +68,7 @@ impl Files {
             readers: Readers::default(),
             writer: Mutex::default(),
             file: Mutex::default(),
+            retired: Mutex::default(),
             machines: AtomicU64::default(),
             next_wal_check: AtomicU64::default(),
             _lock: Lock(file),

@@ -11,8 +11,9 @@ use std::path::Path;
 use kontiki::BoxError;
 use rusqlite::Connection;
 
-use super::paths::{NEW, Scratch, WAL, remove_database, remove_journals, sync_parent};
+use super::paths::{NEW, Scratch, remove_database, remove_journals, sync_parent};
 use super::readers::{Pause, Purpose};
+use super::retired::Retired;
 use super::{Files, connect, integrity, wal};
 use crate::Error;
 use crate::lock::lock;
@@ -49,9 +50,14 @@ impl Files {
         if let Some(pause) = self.readers.pause(wal::MAX_PAUSE) {
             pause.close_connections();
             *writer = None;
-            // The last connection to a file makes a checkpoint, and deletes the WAL.
-            if !self.beside(WAL).exists() {
-                return self.rename(new, &pause, writer);
+            if let Some(mut old) = Retired::lock(self.path()) {
+                old.handles.extend(lock(&self.file).take());
+                // Other systems rename no file that is open, so they need no lock.
+                let old = Some(old).filter(|_| cfg!(unix));
+                self.rename(new, &pause, writer)?;
+                // The user needs access to a file that was kept.
+                *lock(&self.retired) = old.filter(|_| !is_imported).inspect(Retired::shrink);
+                return Ok(());
             }
             self.open_writer(writer).inspect_err(|_| pause.close())?;
         }
@@ -87,7 +93,7 @@ impl Files {
         self.rename(new, &pause, writer)
     }
 
-    /// Renames the new file. No connection of this process may be open.
+    /// Renames the new file. The writer and the readers must be closed.
     fn rename(
         &self,
         new: &Path,

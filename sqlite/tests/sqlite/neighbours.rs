@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::thread;
+#[cfg(unix)]
+use std::time::Duration;
 
 use kontiki::blocking::block_on;
 use kontiki_sqlite::{Connection, Database, Error, Options};
@@ -119,4 +121,24 @@ fn open_connection_of_another_program_sees_the_received_state() {
     assert_eq!(plain::dump(&other), receiver.state().1);
     receiver.receive_from(&mut sender);
     assert_eq!(plain::dump(&other), sender.state().1);
+}
+
+/// Until its first statement, a connection has no lock that would show it.
+#[cfg(unix)]
+#[test]
+fn connection_to_the_replaced_file_cannot_use_the_wal_of_the_new_one() {
+    let [mut sender, mut receiver] = [(); 2].map(|()| Replica::with_file(""));
+    receiver.apply(&[command(0, CREATE)]);
+    sender.apply(&[command(0, CREATE), command(0, UPDATE)]);
+    let path = receiver.database.read(|db| Ok(db.path().unwrap().to_owned())).unwrap();
+    let late = Connection::open(&path).unwrap();
+    late.busy_timeout(Duration::ZERO).unwrap();
+    receiver.receive_from(&mut sender);
+    for replica in [&mut sender, &mut receiver] {
+        replica.apply(&[command(0, UPDATE)]);
+    }
+    let error = late.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap_err();
+    assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DatabaseBusy));
+    drop(late);
+    assert_eq!(receiver.restart().state(), sender.state());
 }
