@@ -114,6 +114,9 @@ impl Database {
     }
 
     /// Returns the number of the last [migration](Options::migrations) that has run here.
+    ///
+    /// It does not wait for the cluster. For the schema that a read sees, query
+    /// `PRAGMA user_version` in that read.
     #[must_use]
     pub fn schema_version(&self) -> u32 {
         self.files.server.progress().schema_version
@@ -141,7 +144,8 @@ impl Database {
     /// metric `raft.states.different`.
     #[must_use]
     pub fn divergence(&self) -> Option<Comparison> {
-        self.files.server.findings.divergence()
+        let members = self.files.server.peers().ok()?.raft().status().membership;
+        self.files.server.findings.divergence(&members)
     }
 
     /// Compares all rows with those of the other servers. Each server reads its whole database,
@@ -185,19 +189,22 @@ impl Database {
     }
 
     /// **Replaces the content** on all servers by that of a plain SQLite file, which stays
-    /// unchanged. The migrations after its `user_version` run afterwards.
+    /// unchanged. A copy of it first gets the migrations after its `user_version`.
     ///
     /// The file passes through the log like a [restored backup](kontiki::Raft::restore), and all
-    /// sessions expire. For a large file, start a single server with a copy of it instead.
+    /// sessions expire. Other servers may reject commands for a moment after this call. For a large
+    /// file, start a single server with a copy of it instead.
     ///
     /// # Errors
     ///
     /// Returns [`Error::File`] if the file is no intact database with tables, needs a missing
-    /// function, or has a higher `user_version` than there are migrations. Otherwise see
-    /// [`Error::Restore`].
+    /// function, or does not fit the migrations. Otherwise see [`Error::Restore`].
     pub async fn import(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
         let (peers, runtime) = (files.server.peers()?, files.server.runtime()?);
+        peers.raft().ensure_linearizable().await?;
+        // A migration that fails on the current content may succeed on the new one.
+        let _ = migrations::prepare(&files.server, 0).await;
         let copy =
             move |_| Import::new(&files, &path).map_err(|source| Error::File { path, source });
         let import = unblock(&*runtime, copy).await?;
@@ -246,7 +253,10 @@ impl Database {
         match server.options.check_imported_version(self.schema_version()) {
             Err(reason) if server.progress().is_imported() => return Err(reason.into()),
             // Only a command can correct the version now, so the server must start.
-            Err(reason) => tracing::warn!("no migration will run on this database: {reason}"),
+            Err(_) => tracing::warn!(
+                user_version = self.schema_version(),
+                "the schema is newer than the migrations of this release"
+            ),
             Ok(()) => {}
         }
         let missing = self

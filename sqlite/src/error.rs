@@ -29,7 +29,7 @@ pub enum Error {
     #[error("cannot convert a command or its response: {0}")]
     Encoding(String),
     /// A file cannot be imported or exported.
-    #[error("cannot copy the database from or to {}", path.display())]
+    #[error("the import or export of {} has failed", path.display())]
     File {
         /// The other file.
         path: PathBuf,

@@ -116,8 +116,7 @@ impl Options {
         match self.schema_version() {
             known if known == 0 || version <= known => Ok(()),
             known => Err(format!(
-                "its user_version is {version}, but there are only {known} migrations; set it to \
-                 the number of migrations that its schema already has"
+                "its user_version is {version}, but the last migration is {known}; {OWN_VERSION}"
             )),
         }
     }
@@ -129,5 +128,8 @@ impl fmt::Debug for Options {
     }
 }
 
+/// The advice for a file whose schema does not come from the migrations.
+pub(crate) const OWN_VERSION: &str =
+    "set `PRAGMA user_version` to the number of migrations that the schema already has";
 /// Cached statements shift the count by up to 1,000 steps each. Half of this is far more.
 const MIN_STEPS: u64 = 1_000_000;

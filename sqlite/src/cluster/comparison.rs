@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Mutex;
 
-use kontiki::{NodeId, Peers, StopReason};
+use kontiki::{Membership, NodeId, Peers, StopReason};
 
 use super::{REPLACE_DATABASE, Server};
 use crate::lock::lock;
@@ -80,8 +80,10 @@ pub(super) enum Subject {
 pub(crate) struct Findings(Mutex<BTreeMap<Subject, (Comparison, Option<Comparison>)>>);
 
 impl Findings {
-    pub(crate) fn divergence(&self) -> Option<Comparison> {
-        lock(&self.0).values().find_map(|(_, difference)| difference.clone())
+    pub(crate) fn divergence(&self, members: &Membership) -> Option<Comparison> {
+        let is_current =
+            |it: &Comparison| it.different.iter().any(|id| members.member(*id).is_some());
+        lock(&self.0).values().filter_map(|(_, difference)| difference.clone()).find(is_current)
     }
 }
 
@@ -105,7 +107,7 @@ pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &C
     if is_different && !is_known {
         let advice = match new.is_outvoted {
             true => format!("a quorum agrees against this server; {REPLACE_DATABASE}"),
-            false => "replace each server that reports a quorum against it".to_owned(),
+            false => "run `kontiki data reset` for each server that is outvoted".to_owned(),
         };
         peers.report(format!("replicas have diverged: {new}; {advice}"));
     }

@@ -14,6 +14,7 @@ use super::Server;
 use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
+use crate::options::OWN_VERSION;
 
 #[derive(Debug, Default)]
 pub(super) struct Migrations {
@@ -96,14 +97,19 @@ async fn run(server: &Server) -> Result<u32, Error> {
         match server.propose(Operation::Migrate { number, sql }).await {
             Err(Error::Constraint { message: reason, .. } | Error::Rejected(reason)) => {
                 *lock(&server.migrations.failure) = Some((number, reason.clone()));
+                let advice = match reason.contains("already exists") {
+                    true => format!(", or, if the database began as a plain file, {OWN_VERSION}"),
+                    false => String::new(),
+                };
                 let error = Error::Migration { number, reason };
                 peers.report(format!(
-                    "{error}; it has changed nothing, so correct it in a new release"
+                    "{error}; it has changed nothing, so correct it in a new release{advice}"
                 ));
                 return Err(error);
             }
             result => result?,
         };
+        tracing::info!(number, "a migration has run");
     }
 }
 

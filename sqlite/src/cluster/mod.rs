@@ -150,7 +150,11 @@ impl Server {
         Ok(())
     }
 
-    fn envelope(&self, operation: Operation<'_>, max_steps: u64) -> Result<Bytes, BoxError> {
+    pub(crate) fn envelope(
+        &self,
+        operation: Operation<'_>,
+        max_steps: u64,
+    ) -> Result<Bytes, BoxError> {
         let now = self.runtime()?.wall_clock();
         let stamp = Stamp::new(now, self.options.has_foreign_keys, max_steps)?;
         Ok(Envelope { operation, stamp }.encode())

@@ -5,12 +5,17 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use kontiki::{BoxError, LogId};
+use kontiki::{BoxError, Command, LogId};
+use rusqlite::Connection;
 
 use super::paths::{IMPORT, Scratch, beside, remove_database, sync_parent};
 use super::readers::{Control, Purpose, Reader};
 use super::{Files, connect, copy, integrity};
-use crate::{position, schema};
+use crate::cluster::Server;
+use crate::envelope::Operation;
+use crate::options::OWN_VERSION;
+use crate::writer::{Job, Writer};
+use crate::{Error, position, schema};
 
 /// Writes the current content to a new file, without the table of kontiki.
 pub(crate) fn export(
@@ -52,7 +57,8 @@ pub(crate) struct Import {
 }
 
 impl Import {
-    /// Copies the file, which stays unchanged, and may be in use.
+    /// Copies the file, which stays unchanged, and may be in use. The copy gets the migrations that
+    /// the current database has.
     pub(crate) fn new(files: &Files, path: &Path) -> Result<Self, BoxError> {
         let (options, name) = (&files.server.options, files.beside(IMPORT));
         let created = files.create_private(&name).map_err(|error| match error.kind() {
@@ -75,11 +81,32 @@ impl Import {
         schema::missing_extension(&copy)?.map_or(Ok(()), Err)?;
         copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE IF EXISTS _kontiki")?;
         position::create(&copy)?;
+        let copy = migrate(files, copy)?;
+        position::reset(&copy, LogId::default())?;
         copy.close().map_err(|(_, error)| error)?;
         let content = File::open(&file.0)?;
         let header = copy::header(LogId::default(), content.metadata()?.len());
         Ok(Self { content: io::Cursor::new(header).chain(content), _file: file })
     }
+}
+
+/// Runs migrations on a copy. If they ran after the import, a failure would leave the cluster
+/// without its old content, and with a schema that the application cannot use.
+fn migrate(files: &Files, copy: Connection) -> Result<Connection, BoxError> {
+    let (server, first) = (&files.server, schema::user_version(&copy)?);
+    let (last, scripts) = (server.progress().schema_version, (1..).zip(&server.options.migrations));
+    let mut writer = Writer::new(copy, Arc::new(Server::new(server.options.clone())))?;
+    let job = Job { apply: &|_, _, _| Ok(Vec::new()), is_typed: false, has_envelopes: true };
+    for (number, sql) in scripts.filter(|(number, _)| first < *number && *number <= last) {
+        let data = server.envelope(Operation::Migrate { number, sql }, 0)?;
+        let (command, mut responses) = (Command { log_id: LogId::default(), data }, Vec::new());
+        let doubt = writer.apply(job, &[command], None, &mut responses)?;
+        let response = doubt.map_or_else(|| responses.remove(0), |doubt| doubt.encode(false));
+        if let Err(Error::Rejected(reason)) = crate::response(response) {
+            return Err(format!("{}; {OWN_VERSION}", Error::Migration { number, reason }).into());
+        }
+    }
+    Ok(writer.connection)
 }
 
 impl Read for Import {

@@ -327,7 +327,15 @@ fn check_result(
 }
 
 fn migrate(db: &Connection, number: u32, sql: &str) -> Result<Vec<u8>, Error> {
-    db.execute_batch(sql)?;
+    db.execute_batch(sql).map_err(|error| match error {
+        // Its text would contain the whole rest of the script.
+        rusqlite::Error::SqlInputError { error, msg, sql: rest, offset } => {
+            let at = sql.len().saturating_sub(rest.len()) + usize::try_from(offset).unwrap_or(0);
+            let line = sql.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
+            rusqlite::Error::SqliteFailure(error, Some(format!("{msg} in line {line}")))
+        }
+        other => other,
+    })?;
     db.pragma_update(None, "user_version", number)?;
     Ok(Vec::new())
 }

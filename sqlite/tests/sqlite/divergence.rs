@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki::StopReason;
+use kontiki::{Change, StopReason};
 use kontiki_sqlite::Options;
 
 use crate::plain;
@@ -37,6 +37,10 @@ fn different_outcome_is_reported_by_default_and_no_server_stops() {
         servers.stop(2).await;
         servers.start(2).await;
         servers.problem(2, "a quorum agrees against this server").await;
+
+        let removal = Change::Remove(servers[2].raft().id());
+        servers[0].raft().change_membership(removal).await.unwrap();
+        assert_eq!(servers[0].database().divergence(), None);
         servers.stop_all().await;
     });
 }

@@ -100,14 +100,16 @@ fn exported_file_is_plain_and_can_be_imported() {
 fn invalid_file_is_not_imported() {
     run(async |runtime| {
         let servers = Servers::start_all(runtime, 1, |it| it.migrations([OWN])).await;
-        let [corrupt, empty, missing, newer, text] =
-            ["corrupt", "empty", "missing", "newer", "text"].map(|name| servers.file(name));
+        let [corrupt, empty, missing, newer, text, unnumbered] =
+            ["corrupt", "empty", "missing", "newer", "text", "unnumbered"]
+                .map(|name| servers.file(name));
         plain::execute(&corrupt, OWN);
         plain::corrupt(&corrupt, "customers");
         fs::write(&empty, "").unwrap();
         plain::execute(&newer, "CREATE TABLE t (n); PRAGMA user_version = 2");
         fs::write(&text, OWN).unwrap();
-        for path in [corrupt, empty, missing, newer, text] {
+        plain::execute(&unnumbered, "CREATE TABLE customers (name)");
+        for path in [corrupt, empty, missing, newer, text, unnumbered] {
             let result = servers[0].database().import(&path).await;
             assert!(matches!(result, Err(Error::File { .. })), "{path:?}: {result:?}");
         }

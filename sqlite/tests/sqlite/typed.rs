@@ -135,9 +135,10 @@ fn failed_migration_keeps_the_old_schema_in_service_until_a_release_corrects_it(
         let mut servers = Servers::start_all(runtime, 1, first_release).await;
         servers.content().await;
         servers.stop(0).await;
-        let broken = "DELETE FROM users; ALTER TABLE misspelled ADD COLUMN email";
+        let broken =
+            "DELETE FROM users;\nALTER TABLE users\nADD COLUMN email email email 7;\nSELECT 1";
         servers.start_with(0, |options| options.migrations([USERS, broken])).await;
-        servers.problem(0, "migration 2 has failed: no such table: misspelled").await;
+        servers.problem(0, "migration 2 has failed: near \"7\": syntax error in line 3;").await;
         servers.execute("INSERT INTO users VALUES ('b')").await;
         let error = servers[0].database().migrate().await.unwrap_err();
         assert!(matches!(error, Error::Migration { number: 2, .. }), "{error:?}");
@@ -158,6 +159,7 @@ fn imported_file_gets_the_migrations_that_it_lacks() {
         let old = servers.file("old.db");
         plain::execute(&old, &format!("{USERS}; PRAGMA user_version = 1"));
         servers[1].database().import(&old).await.unwrap();
+        assert_eq!(servers[1].database().schema_version(), 2);
         assert_eq!(servers.number(2, "SELECT count(*) FROM users WHERE email IS NULL").await, 1);
         servers.stop_all().await;
     });
