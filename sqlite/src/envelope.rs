@@ -3,9 +3,7 @@
 //! The proposer decides these values, so servers with different clocks and options still get the
 //! same result. `docs/formats.md` describes the bytes.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
-use kontiki::{BoxError, Bytes};
+use kontiki::Bytes;
 
 /// What a server does for an envelope.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -37,17 +35,20 @@ pub(crate) struct Envelope<'a> {
     pub(crate) stamp: Stamp,
 }
 
-impl Stamp {
-    /// Creates a stamp with a seed from the operating system.
-    pub(crate) fn new(
-        now: SystemTime,
-        has_foreign_keys: bool,
-        max_steps: u64,
-    ) -> Result<Self, BoxError> {
-        let mut seed = [0; 32];
-        getrandom::getrandom(&mut seed)?;
-        let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
-        Ok(Self { has_foreign_keys, time, seed, max_steps })
+/// Seeds from the operating system. A system call for each would take a twentieth of the CPU time
+/// of a small command.
+#[derive(Default)]
+pub(crate) struct Seeds(Vec<[u8; 32]>);
+
+impl Seeds {
+    pub(crate) fn take(&mut self) -> Result<[u8; 32], getrandom::Error> {
+        if let Some(seed) = self.0.pop() {
+            return Ok(seed);
+        }
+        let mut seeds = [[0; 32]; 64];
+        getrandom::getrandom(seeds.as_flattened_mut())?;
+        self.0.extend(&seeds[1..]);
+        Ok(seeds[0])
     }
 }
 
@@ -93,6 +94,14 @@ impl<'a> Envelope<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_seed_is_used_twice() {
+        let mut seeds = Seeds::default();
+        let taken: std::collections::BTreeSet<_> =
+            (0..200).map(|_| seeds.take().unwrap()).collect();
+        assert_eq!(taken.len(), 200);
+    }
 
     #[test]
     fn encoding_does_not_change() {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use kontiki::runtime::Runtime;
 use kontiki::{Applied, BoxError, Bytes, Companion, Peers, ProposeError, Role};
@@ -19,7 +19,7 @@ pub(crate) mod tables;
 use self::comparison::Findings;
 use self::migrations::Migrations;
 use crate::content::Content;
-use crate::envelope::{Envelope, Operation, Stamp};
+use crate::envelope::{Envelope, Operation, Seeds, Stamp};
 use crate::error::has_code;
 use crate::lock::lock;
 use crate::progress::Progress;
@@ -43,6 +43,7 @@ struct Node {
     has_companion: bool,
     runtime: Option<Arc<dyn Runtime>>,
     peers: Option<Peers>,
+    seeds: Seeds,
 }
 
 impl Server {
@@ -155,8 +156,13 @@ impl Server {
         operation: Operation<'_>,
         max_steps: u64,
     ) -> Result<Bytes, BoxError> {
-        let now = self.runtime()?.wall_clock();
-        let stamp = Stamp::new(now, self.options.has_foreign_keys, max_steps)?;
+        let (now, seed) = {
+            let node = &mut *lock(&self.node);
+            (node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock(), node.seeds.take()?)
+        };
+        let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
+        let stamp =
+            Stamp { has_foreign_keys: self.options.has_foreign_keys, time, seed, max_steps };
         Ok(Envelope { operation, stamp }.encode())
     }
 }

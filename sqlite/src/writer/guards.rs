@@ -16,7 +16,11 @@ use crate::lock::lock;
 
 /// The state that the callbacks of the writer's connection share.
 #[derive(Debug, Default)]
-pub(super) struct Guards(Mutex<Execution>);
+pub(super) struct Guards {
+    execution: Mutex<Execution>,
+    /// The commit hook and the update hook each have a clone.
+    hooks: Arc<()>,
+}
 
 /// One execution of a command.
 #[derive(Debug, Default)]
@@ -80,13 +84,20 @@ impl Guards {
         }));
     }
 
-    /// Sets the other hooks. This is cheap enough for each command, which may have replaced them.
+    /// Sets the other hooks, unless both are still there. A command may have replaced them.
     pub(super) fn install_hooks(self: &Arc<Self>, connection: &Connection) {
+        if Arc::strong_count(&self.hooks) == 3 {
+            return;
+        }
         // After an error has ended the transaction, each statement would commit by itself.
-        let guards = Arc::clone(self);
-        connection.commit_hook(Some(move || guards.execution().rules.is_some()));
-        let guards = Arc::clone(self);
+        let (guards, counted) = (Arc::clone(self), Arc::clone(&self.hooks));
+        connection.commit_hook(Some(move || {
+            let _until_the_hook_is_replaced = &counted;
+            guards.execution().rules.is_some()
+        }));
+        let (guards, counted) = (Arc::clone(self), Arc::clone(&self.hooks));
         connection.update_hook(Some(move |action, database: &str, table: &str, rowid| {
+            let _until_the_hook_is_replaced = &counted;
             guards.execution().row_changed(action, database, table, rowid);
         }));
     }
@@ -129,7 +140,7 @@ impl Guards {
     }
 
     pub(super) fn execution(&self) -> MutexGuard<'_, Execution> {
-        lock(&self.0)
+        lock(&self.execution)
     }
 }
 

@@ -49,6 +49,7 @@ fn execute(db: &Transaction<'_>, _: LogId, sql: &[u8]) -> Result<Vec<u8>, Error>
             ("columns", sql) => response = db.prepare_cached(sql)?.column_count().to_string(),
             ("ignore", sql) => drop(db.execute(sql, [])),
             ("interrupt", _) => db.progress_handler(1_000, Some(|| true)),
+            ("unhook", _) => db.update_hook(None::<fn(_, &str, &str, _)>),
             ("keys", "off") => {
                 _ = db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?
             }
