@@ -18,6 +18,10 @@ fn test_oldest_rusqlite() -> Result<(), String> {
     let manifest = read(&copy.join("sqlite/Cargo.toml"))?;
     let range = manifest.split_once("rusqlite = { version = \">=");
     let (oldest, _) = range.and_then(|(_, it)| it.split_once(',')).ok_or("no range of rusqlite")?;
+    // The released programs need the version that they were written for.
+    let released = copy.join("tests/tools/released/Cargo.toml");
+    let sections = ["dependencies]", "dev-dependencies]", "features]"];
+    write(&released, &without_sections(&read(&released)?, &sections))?;
     run(&mut project::cargo(&copy, &format!("update rusqlite --precise {oldest}"))?)?;
     let mut test = project::cargo(&copy, "test --package kontiki-sqlite --target-dir")?;
     run(test.arg(project::target()?.join("minimal-versions")))
