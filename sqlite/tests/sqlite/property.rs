@@ -72,12 +72,6 @@ fn on_plain_sqlite(seed: u64, commands: &[String], responses: &[String]) -> plai
         db.pragma_update(None, "foreign_keys", true).unwrap();
         let transaction = db.transaction().unwrap();
         let response = crate::execute(&transaction, LogId::default(), sql.as_bytes());
-        // Plain SQLite misses a violation by `REPLACE` in a table without a rowid that refers to
-        // itself, unless that table has a trigger.
-        let is_violated = || transaction.prepare("PRAGMA foreign_key_check")?.exists([]);
-        if responses[at].contains("FOREIGN KEY") && is_violated() == Ok(true) {
-            continue;
-        }
         let response = response.and_then(|bytes| Ok(transaction.commit().map(|()| bytes)?));
         let (response, expected) =
             (response.map(|it| String::from_utf8(it).unwrap()), &responses[at]);
@@ -167,7 +161,12 @@ impl Generator {
         let a = self.pick(&["", "", "TEXT COLLATE nocase", "CHECK (a != 3)", "NOT NULL"]);
         let action = self.pick(&["CASCADE", "SET NULL", "NO ACTION DEFERRABLE INITIALLY DEFERRED"]);
         let b = match self.rng.u8(..4) {
-            0 => format!("REFERENCES {} ON DELETE {action}", self.table()),
+            0 => match self.table() {
+                // Plain SQLite misses a violation of this key by `REPLACE`. A replica finds it,
+                // because it has triggers on each table without a rowid.
+                parent if parent == name && !options.is_empty() => String::new(),
+                parent => format!("REFERENCES {parent} ON DELETE {action}"),
+            },
             _ => format!("DEFAULT ({})", self.value()),
         };
         let more = self.pick(&["", "", ", g AS (a || b)", ", g AS (length(a)) STORED"]);
