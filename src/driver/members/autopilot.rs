@@ -13,6 +13,8 @@ use crate::membership::{Change, Observation, Observations, ServerHealth};
 #[derive(Debug, Default)]
 pub(crate) struct Autopilot {
     observations: Observations,
+    /// The term of the observations, if this server was the leader at the last one.
+    led_term: Option<u64>,
     rounds: CatchUpRounds,
     /// The time of the next warning about learners that do not keep up.
     next_warning: Option<Instant>,
@@ -21,8 +23,13 @@ pub(crate) struct Autopilot {
 impl Autopilot {
     /// Records the current state of the members.
     pub(crate) fn observe(&mut self, Turn { core, env, .. }: &Turn) {
-        if !core.is_leader() {
-            return self.observations.clear();
+        // A server can lose its leadership and win it again between two calls.
+        let term = core.is_leader().then(|| core.term());
+        if std::mem::replace(&mut self.led_term, term).is_some_and(|old| Some(old) != term) {
+            self.observations.clear();
+        }
+        if term.is_none() {
+            return;
         }
         let tick = env.config.tick;
         let max_silence = 2 * env.config.heartbeat_interval + tick;

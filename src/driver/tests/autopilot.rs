@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+use super::server::{TICK, leader};
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::membership::{
     AutopilotConfig, Change, Member, Membership, Observation, Observations, Role,
 };
+use crate::transport::{MessageBody, RaftKind, RaftMessage};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +47,25 @@ fn random_failures_never_cost_the_quorum() {
         promoted += timeline.promoted;
     }
     assert!(removed > 10_000 && promoted > 10_000, "removed {removed}, promoted {promoted}");
+}
+
+#[test]
+fn leader_that_returns_within_one_tick_observes_the_members_anew() {
+    let server = leader();
+    for _ in 0..10 {
+        server.ticks(1);
+        server.run();
+    }
+    server.become_follower(&[]);
+    let term = server.raft.status().term;
+    let now = RaftMessage { kind: RaftKind::TimeoutNow, term, ..RaftMessage::default() };
+    server.deliver(2, MessageBody::Raft(now));
+    server.run();
+    assert!(server.raft.status().can_serve);
+    server.ticks(1);
+    let progress = server.wait_for(&mut server.call(|raft| async move { raft.progress().await }));
+    let longest = progress.unwrap().iter().map(|member| member.unchanged_for).max();
+    assert!(longest.unwrap() < 5 * TICK, "{longest:?}");
 }
 
 struct Timeline {
