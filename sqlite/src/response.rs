@@ -28,7 +28,10 @@ impl Rejection {
 }
 
 pub(crate) fn applied(response: &[u8]) -> Bytes {
-    [&[APPLIED], response].concat().into()
+    match response {
+        [] => Bytes::from_static(&[APPLIED]),
+        _ => [&[APPLIED], response].concat().into(),
+    }
 }
 
 /// Returns the result of `apply`, given the [response](kontiki::Applied::response) of the node.

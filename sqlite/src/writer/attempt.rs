@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki::{BoxError, Bytes, Command};
-use rusqlite::{Connection, Transaction, ffi};
+use rusqlite::{Connection, StatementStatus, Transaction, ffi};
 
 use super::Job;
 use super::changes::Selects;
@@ -44,6 +44,8 @@ pub(super) struct Attempt<'a> {
     server: &'a Server,
     /// The running hash after each envelope.
     hashes: Vec<(u64, u64)>,
+    /// Whether the flags of the connection enforce foreign keys. `None` if any may have changed.
+    flags_for: Option<bool>,
     /// The transaction must end with the current command.
     must_commit: bool,
     pub(super) has_schema_statement: bool,
@@ -80,6 +82,7 @@ impl<'a> Attempt<'a> {
             settings,
             server,
             hashes: Vec::new(),
+            flags_for: None,
             must_commit: false,
             has_schema_statement: false,
             has_changed_connection: false,
@@ -99,10 +102,14 @@ impl<'a> Attempt<'a> {
             false => commands.len() > 1 && has_deferred(connection)?,
         };
         let (mut responses, mut selects) = (Vec::new(), Selects::new(connection));
-        let mut counter_reset = position::counter_reset(connection)?;
+        let (mut counter_reset, mut preparations) = (position::counter_reset(connection)?, None);
+        responses.reserve(commands.len());
         for command in commands {
             command.started();
             counter_reset.execute([])?;
+            // SQLite prepares each statement again after a command has changed a flag.
+            let now = counter_reset.get_status(StatementStatus::RePrepare);
+            self.flags_for.take_if(|_| preparations.replace(now) != Some(now));
             let executed = match self.job.has_envelopes {
                 true => self.envelope(&transaction, command, &mut selects),
                 false => self.legacy(&transaction, command),
@@ -189,7 +196,10 @@ impl<'a> Attempt<'a> {
         // enough from it that no server accepts a command which another one counts as too long.
         let max_steps = stamp.max_steps / if self.mode.is_alone { 1 } else { 2 };
         let is_limited = max_steps > 0 && !self.mode.is_unlimited;
-        self.settings.set_flags(db, !self.loaded.schema.has_own_shadow_table, has_foreign_keys)?;
+        if self.flags_for.replace(has_foreign_keys) != Some(has_foreign_keys) {
+            let is_defensive = !self.loaded.schema.has_own_shadow_table;
+            self.settings.set_flags(db, is_defensive, has_foreign_keys)?;
+        }
         self.guards.install_hooks(db);
         self.guards.limit_steps(db, is_limited.then_some(max_steps));
         let before = Before {

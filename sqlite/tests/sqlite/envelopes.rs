@@ -218,6 +218,7 @@ fn settings_end_with_their_command() {
         ("keys off | DROP TABLE misspelled", "no such table"),
         ("DELETE FROM users WHERE id = 1 | SELECT count(*) FROM orders", "Integer(1)"),
         ("keys off | unhook", ""),
+        ("PRAGMA foreign_keys", "Integer(1)"),
         ("INSERT INTO users VALUES (9223372036854775807)", "largest rowid"),
         ("PRAGMA defer_foreign_keys = on | PRAGMA recursive_triggers = on", ""),
         ("INSERT INTO orders VALUES (3) | INSERT INTO users VALUES (3)", "FOREIGN KEY"),
