@@ -36,7 +36,7 @@ impl Database {
     ///
     /// `apply` executes one command, and returns its response. If it returns an error of SQL, such
     /// as a violated constraint, or [`Error::Rejected`], the command changes nothing, and
-    /// [`response`](crate::response) returns the reason. An error of the disk stops the node
+    /// [`response`](crate::response()) returns the reason. An error of the disk stops the node
     /// instead. So pass on all errors of the database with `?`.
     ///
     /// `apply` may run several times for one command, and must have no side effects outside the

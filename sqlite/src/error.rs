@@ -16,7 +16,7 @@ pub enum Error {
     #[error("the database is closed after a failure of the disk; open it again")]
     Closed,
     /// A typed command has violated a constraint, and has changed nothing. For commands in bytes,
-    /// [`response`](crate::response) returns [`Rejected`](Self::Rejected) instead.
+    /// [`response`](crate::response()) returns [`Rejected`](Self::Rejected) instead.
     #[error("the command was rejected: {message}")]
     #[non_exhaustive]
     Constraint {
