@@ -80,8 +80,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let mut signals = Signals::new([Signal::Int].into_iter().chain(TERMINATE))?;
     let (runtime, listen) = (Arc::new(Smol::new()), &options.listen);
     let config = ServerConfig::default();
-    let server = Server::bind(runtime.clone(), runtime, listen, Arc::new(handler), config).await;
-    let server = server.map_err(|error| format!("cannot listen on {listen}: {error}"))?;
+    let server = Server::bind(runtime.clone(), runtime, listen, Arc::new(handler), config).await?;
     println!("The witness is at http://{}", server.local_address());
     signals.next().await;
     Ok(())

@@ -227,7 +227,7 @@ async fn serve<R: Runtime + Net + Clone>(
         None => shared.clone(),
     };
     let bound = Server::bind(shared, net, &options.http, front.clone(), ServerConfig::default());
-    let server = bound.await.map_err(|e| format!("cannot listen on {}: {e}", options.http))?;
+    let server = bound.await?;
     let starting = node(runtime, options, transport(options, tls, &front)?);
     let Some(node) = shutdown.unless_requested(starting).await.transpose()? else {
         return Ok(false);

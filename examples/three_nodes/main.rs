@@ -241,9 +241,7 @@ impl Cluster {
         let (runtime, settings) = (Arc::new(Smol::new()), &mut self.settings[number]);
         let (front, config) = (Arc::<Front>::default(), ServerConfig::default());
         let (net, handler) = (runtime.clone(), front.clone());
-        let bound = Server::bind(runtime.clone(), net, &settings.http, handler, config).await;
-        let server =
-            bound.map_err(|error| format!("cannot listen on {}: {error}", settings.http))?;
+        let server = Server::bind(runtime.clone(), net, &settings.http, handler, config).await?;
         settings.http = server.local_address().to_owned();
         let link = self.links.settings(settings, &front);
         let transport = link.bind(runtime.clone(), runtime).await?;

@@ -23,7 +23,7 @@ use super::request_clock::{RequestClock, RequestTimer};
 use super::stall_timeout::{StallTimeout, TimeoutBody};
 use super::{Body, ClientAddress, Handler, from_http_body};
 use crate::common::lock::lock;
-use crate::runtime::{BoxStream, LONGEST, Listener, Net, Runtime, yield_now};
+use crate::runtime::{BoxFuture, BoxStream, LONGEST, Listener, Net, Runtime, yield_now};
 
 /// Limits of a [`Server`].
 #[derive(Clone, Debug, PartialEq)]
@@ -123,7 +123,8 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// Returns the error of the operating system, for example if the port is in use.
+    /// Returns an error of the kind that the operating system reports, for example if the port is
+    /// in use. Its message contains the address.
     pub async fn bind(
         runtime: Arc<dyn Runtime>,
         net: Arc<dyn Net>,
@@ -136,7 +137,9 @@ impl Server {
             stall_timeout: config.stall_timeout.min(LONGEST),
             ..config
         };
-        let listener = net.listen(address).await?;
+        let listener = net.listen(address).await.map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
+        })?;
         let address = listener.local_address()?;
         let state = Mutex::new(ServerState {
             closing: false,
@@ -217,6 +220,9 @@ enum Order {
     Serve,
 }
 
+/// The result of [`Listener::handshake`].
+type Handshake = BoxFuture<'static, io::Result<BoxStream>>;
+
 /// A connection that was admitted.
 struct Accepted {
     number: u64,
@@ -243,7 +249,7 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
         };
         match accepted {
             Some(Ok((stream, from))) => {
-                shared.admit(stream, &from);
+                shared.admit(listener.handshake(stream), &from);
                 // A replaced connection is closed, and a new one is read, only when its task runs.
                 yield_now().await;
             }
@@ -258,7 +264,7 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
 }
 
 impl SharedServer {
-    fn admit(self: &Arc<Self>, stream: BoxStream, from: &str) {
+    fn admit(self: &Arc<Self>, handshake: Handshake, from: &str) {
         let client = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
         let clock = RequestClock::new(Arc::clone(&self.runtime));
         let mut state = lock(&self.state);
@@ -266,7 +272,9 @@ impl SharedServer {
         let number = ACCEPT_TASK + state.accepted;
         let Some(admitted) = state.connections.open(number, client, clock.clone()) else {
             drop(state);
-            return reject(stream, from);
+            // A connection that needs a handshake is closed without a response.
+            let stream = handshake.now_or_never().and_then(Result::ok);
+            return stream.into_iter().for_each(|stream| reject(stream, from));
         };
         state.running += 1;
         let evicted = state.take_evicted(Some(admitted));
@@ -278,8 +286,28 @@ impl SharedServer {
         let accepted = Accepted { number, from, clock, is_reserved: admitted.is_reserved };
         self.runtime.spawn(Box::pin(async move {
             let guard: RunningTask = guard;
-            guard.shared.serve(stream, accepted).await;
+            match guard.shared.shake_hands(handshake, number).await {
+                Ok(stream) => guard.shared.serve(stream, accepted).await,
+                Err(error) => tracing::debug!(%error, "the handshake of a connection failed"),
+            }
         }));
+    }
+
+    /// Waits for the handshake of the sockets, at most as long as for a header.
+    async fn shake_hands(&self, mut handshake: Handshake, number: u64) -> io::Result<BoxStream> {
+        let mut timer = None;
+        poll_fn(|cx| {
+            if let Poll::Ready(result) = handshake.as_mut().poll(cx) {
+                return Poll::Ready(result);
+            }
+            if self.order(number, cx) != Order::Serve {
+                return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+            }
+            let start = || self.runtime.timer(self.runtime.now() + self.config.header_timeout);
+            let timer = timer.get_or_insert_with(start);
+            timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        })
+        .await
     }
 
     async fn serve(self: &Arc<Self>, stream: BoxStream, accepted: Accepted) {

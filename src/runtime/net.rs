@@ -10,6 +10,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::io::{AsyncRead, AsyncWrite};
 
+use super::BoxFuture;
+
 /// Connects and listens with the stream sockets of a runtime.
 ///
 /// The implementation defines the address format. The implementations in this crate use `host:port`
@@ -86,7 +88,20 @@ pub trait Listener: Send {
     /// Waits for a connection. Returns it with the address of the peer.
     ///
     /// An error affects only one connection. The caller may call `accept` again.
+    ///
+    /// This method must not wait for data from the peer, because one silent peer would then block
+    /// all others. Use [`handshake`](Self::handshake) for that.
     async fn accept(&mut self) -> io::Result<(BoxStream, String)>;
+
+    /// Performs the handshake of these sockets on a connection that [`accept`](Self::accept) has
+    /// returned, for example the upgrade to a WebSocket.
+    ///
+    /// The caller runs the future in the task of the connection, with a timeout, and counts the
+    /// connection for its limits. A listener that wraps another one must call its `handshake`
+    /// first. The default implementation returns `stream`.
+    fn handshake(&self, stream: BoxStream) -> BoxFuture<'static, io::Result<BoxStream>> {
+        Box::pin(std::future::ready(Ok(stream)))
+    }
 
     /// Returns the address to which others can connect, with the actual port.
     fn local_address(&self) -> io::Result<String>;
@@ -94,6 +109,9 @@ pub trait Listener: Send {
 
 /// A connection that transfers bytes in order. `poll_close` closes the writing direction. Dropping
 /// the stream closes both.
+///
+/// A stream may buffer a limited amount of written data until `poll_flush` or `poll_close`. kontiki
+/// flushes all data that the peer must receive.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     /// Returns the name that the peer has proved, for example with a certificate. It is known after
     /// the first read.

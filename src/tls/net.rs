@@ -122,7 +122,8 @@ impl TlsListener {
             true => (loaded.accept_servers, Some(self.tls.clone())),
             false => (loaded.accept_clients, None),
         };
-        let accepting = TlsAcceptor::from(config).accept(stream);
+        let inner = self.listener.handshake(stream);
+        let accepting = async move { TlsAcceptor::from(config).accept(inner.await?).await };
         let is_full = self.handshakes.len() >= MAX_HANDSHAKES;
         let evicted = if is_full { self.make_room() } else { None };
         let host = from.rsplit_once(':').map_or(&*from, |(host, _)| host).to_owned();

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
 use async_trait::async_trait;
-use futures::io::{AsyncRead, AsyncWrite};
+use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter};
 use kontiki::runtime::sim::Sim;
-use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Runtime, Stream};
+use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Runtime, Stream, boxed_stream};
 use kontiki_conformance::net::CASES;
 use kontiki_conformance::{Fixture, NetFixture, Violation};
 
@@ -22,6 +22,7 @@ enum Defect {
     MixesConnections,
     HidesSelectedPort,
     HalfDuplex,
+    HandshakeInAccept,
     LeaksListeners,
     LeaksStreams,
     ReordersVectoredWrites,
@@ -30,6 +31,7 @@ enum Defect {
     SharesOneWaker,
     ReordersBytes,
     DiscardsWrites,
+    IgnoresFlush,
 }
 
 /// The sockets of a simulated process, with a defect.
@@ -67,7 +69,14 @@ impl DefectiveNet {
 #[async_trait]
 impl Net for DefectiveNet {
     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        let stream = self.inner.dial(address).await.map_err(|error| self.error(error))?;
+        let mut stream = self.inner.dial(address).await.map_err(|error| self.error(error))?;
+        if self.defect == Defect::HandshakeInAccept {
+            stream.read_exact(&mut [0]).await?;
+            stream.write_all(b"!").await?;
+        }
+        if self.defect == Defect::IgnoresFlush {
+            stream = boxed_stream(BufWriter::new(stream));
+        }
         Ok(Box::new(DefectiveStream {
             net: self.clone(),
             stream: Some(stream),
@@ -99,7 +108,11 @@ impl Listener for DefectiveListener {
             // Loses the connection that the cancelled `accept` would have returned.
             drop(listener.accept().await?);
         }
-        let accepted = listener.accept().await;
+        let mut accepted = listener.accept().await;
+        if let (Ok((stream, _)), Defect::HandshakeInAccept) = (&mut accepted, self.net.defect) {
+            stream.write_all(b"?").await?;
+            stream.read_exact(&mut [0]).await?;
+        }
         self.waiting.store(false, Ordering::SeqCst);
         accepted
     }
@@ -221,7 +234,10 @@ impl AsyncWrite for DefectiveStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.inner().poll_flush(cx)
+        match self.net.defect {
+            Defect::IgnoresFlush => Poll::Ready(Ok(())),
+            _ => self.inner().poll_flush(cx),
+        }
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -275,6 +291,8 @@ fn each_defect_fails_the_matching_case() {
         (Defect::SharesOneWaker, "each_half_wakes_its_own_task", "a pending read"),
         (Defect::ReordersBytes, "bytes_arrive_in_order", "arrived changed"),
         (Defect::DiscardsWrites, "unread_data_causes_backpressure", "never became pending"),
+        (Defect::HandshakeInAccept, "silent_peer_does_not_block_accept", "`Listener::handshake`"),
+        (Defect::IgnoresFlush, "flush_sends_buffered_data", "written and flushed"),
     ] {
         assert_fails(CASES, || with(defect), &[(name, text)]);
     }

@@ -12,7 +12,7 @@ use futures::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
 use futures::stream;
-use kontiki::runtime::{BoxStream, ByteReader, Listener};
+use kontiki::runtime::{BoxFuture, BoxStream, ByteReader, Listener};
 use kontiki::transport::frame::{FrameError, frame};
 use kontiki::transport::{Admission, Inbox, Message};
 
@@ -33,7 +33,7 @@ pub(crate) async fn run(shared: Weak<Shared>, mut listener: Box<dyn Listener>) {
         let Some(shared) = shared.upgrade() else { return };
         match accepted {
             Ok((stream, from)) => {
-                admit(&shared, stream, from);
+                admit(&shared, &*listener, stream, from);
                 yield_now().await;
             }
             Err(error) => {
@@ -59,25 +59,31 @@ async fn yield_now() {
     .await;
 }
 
-fn admit(shared: &Arc<Shared>, stream: BoxStream, from: String) {
+fn admit(shared: &Arc<Shared>, listener: &dyn Listener, stream: BoxStream, from: String) {
     let Some(slot) = Incoming::open(shared, host_of(&from).to_owned()) else {
         shared.reject(&from, Rejection::TooMany);
         tracing::debug!(%from, "rejected a connection: too many connections");
         return;
     };
     stream.set_max_unacknowledged(shared.config.stall_timeout);
-    let shared = Arc::clone(shared);
+    let (shared, handshake) = (Arc::clone(shared), listener.handshake(stream));
     let runtime = Arc::clone(&shared.runtime);
     runtime.spawn(Box::pin(async move {
-        slot.while_open(serve(&shared, stream, &from, &slot)).await;
+        slot.while_open(serve(&shared, handshake, &from, &slot)).await;
     }));
 }
 
-async fn serve(shared: &Arc<Shared>, stream: BoxStream, from: &str, slot: &Slot) {
-    let mut stream = BufReader::with_capacity(READ_BYTES, stream);
-    let reading = Hello::read(&mut stream);
-    let hello = match timeout(&shared.runtime, shared.config.handshake_timeout, reading).await {
-        Some(Ok(hello)) => hello,
+/// The result of [`Listener::handshake`].
+type SocketHandshake = BoxFuture<'static, io::Result<BoxStream>>;
+
+async fn serve(shared: &Arc<Shared>, handshake: SocketHandshake, from: &str, slot: &Slot) {
+    let reading = async {
+        let mut stream = BufReader::with_capacity(READ_BYTES, handshake.await?);
+        Hello::read(&mut stream).await.map(|hello| (hello, stream))
+    };
+    let limit = shared.config.handshake_timeout;
+    let (hello, mut stream) = match timeout(&shared.runtime, limit, reading).await {
+        Some(Ok(read)) => read,
         Some(Err(error)) => {
             shared.reject(from, Rejection::BadHandshake);
             tracing::debug!(%from, %error, "rejected a connection: invalid handshake");

@@ -6,6 +6,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::channel::oneshot;
@@ -41,6 +42,8 @@ suite! {
     net_tests, net, NetFixture;
 
     self {
+        /// Data may be buffered until `poll_flush`. It then arrives without any further call.
+        flush_sends_buffered_data,
         /// Data arrives unchanged and in order, in both directions.
         bytes_arrive_in_order,
         /// Both directions of a connection work at the same time.
@@ -66,6 +69,9 @@ suite! {
         dropped_listener_frees_its_address,
         /// Dropping the future of `accept` does not lose a connection.
         cancelled_accept_loses_no_connection,
+        /// A peer that connects and stays silent does not block others. `accept` must not wait for
+        /// data: perform a handshake in `Listener::handshake`.
+        silent_peer_does_not_block_accept,
         /// 100 connections can be open at the same time, and data never moves from one to another.
         connections_are_isolated,
     }
@@ -76,6 +82,16 @@ async fn execute(
     case: impl Future<Output = CaseResult>,
 ) -> CaseResult {
     with_timeout(&*fixture.runtime(), CASE_TIMEOUT, "the end of the case", case).await?
+}
+
+async fn flush_sends_buffered_data(fixture: Arc<dyn NetFixture>) -> CaseResult {
+    let (mut near, mut far) = pair(&fixture).await?;
+    let both = async {
+        transfer(&mut near, &mut far, 1).await?;
+        transfer(&mut far, &mut near, 1).await
+    };
+    let what = "a byte that was written and flushed";
+    with_timeout(&*fixture.runtime(), STEP_TIMEOUT, what, both).await?.and(PASSED)
 }
 
 async fn bytes_arrive_in_order(fixture: Arc<dyn NetFixture>) -> CaseResult {
@@ -89,8 +105,7 @@ async fn bytes_arrive_in_order(fixture: Arc<dyn NetFixture>) -> CaseResult {
 
 async fn transfer(from: &mut BoxStream, to: &mut BoxStream, len: usize) -> Result<(), Violation> {
     let sent = pattern(1, len);
-    from.write_all(&sent).await.required("a write")?;
-    from.flush().await.required("a flush")?;
+    send(from, &sent).await.required("a write")?;
     let mut received = vec![0; len];
     to.read_exact(&mut received).await.required("a read")?;
     ensure!(received == sent, "{len} bytes arrived changed");
@@ -98,12 +113,7 @@ async fn transfer(from: &mut BoxStream, to: &mut BoxStream, len: usize) -> Resul
 }
 
 async fn both_directions_work_concurrently(fixture: Arc<dyn NetFixture>) -> CaseResult {
-    let (mut listener, address) = listen(&fixture).await?;
-    fixture.runtime().spawn(Box::pin(async move {
-        // The other end reports errors.
-        let _ = echo(&mut *listener).await;
-    }));
-    let stream = dial(&fixture, &address).await?;
+    let stream = dial(&fixture, &echo_server(&fixture).await?).await?;
     let (mut reading, mut writing) = stream.split();
     // The data does not fit in the socket buffers, so the test must read and write concurrently.
     let sent = pattern(1, 4 << 20);
@@ -124,11 +134,29 @@ async fn both_directions_work_concurrently(fixture: Arc<dyn NetFixture>) -> Case
     PASSED
 }
 
-async fn echo(listener: &mut dyn Listener) -> io::Result<()> {
-    let (stream, _) = listener.accept().await?;
-    let (mut reading, mut writing) = stream.split();
-    futures::io::copy(&mut reading, &mut writing).await?;
-    writing.close().await
+/// Sends all data back, until the peer closes its half.
+async fn echo(mut stream: BoxStream) -> io::Result<()> {
+    let mut chunk = vec![0; 16 << 10];
+    loop {
+        match stream.read(&mut chunk).await? {
+            0 => return stream.close().await,
+            read => send(&mut stream, &chunk[..read]).await?,
+        }
+    }
+}
+
+/// Starts a server that runs [`echo`] for each connection. Returns its address.
+async fn echo_server(fixture: &Arc<dyn NetFixture>) -> Result<String, Violation> {
+    let (mut listener, address) = listen(fixture).await?;
+    let runtime = fixture.runtime();
+    fixture.runtime().spawn(Box::pin(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let handshake = listener.handshake(stream);
+            // The other end reports errors.
+            runtime.spawn(Box::pin(async { echo(handshake.await?).await }.map(drop)));
+        }
+    }));
+    Ok(address)
 }
 
 async fn each_half_wakes_its_own_task(fixture: Arc<dyn NetFixture>) -> CaseResult {
@@ -144,7 +172,7 @@ async fn each_half_wakes_its_own_task(fixture: Arc<dyn NetFixture>) -> CaseResul
             (waiting_reader(runtime, reading).await, writer)
         };
         with_timeout(runtime, CASE_TIMEOUT / 3, WRITE, read_until(&mut far, writer)).await??;
-        far.write_all(b"x").await.required("a write")?;
+        send(&mut far, b"x").await.required("a write")?;
         let read = with_timeout(runtime, CASE_TIMEOUT / 3, READ, reader).await?;
         read.required("waiting for a reading task")?.required("a read")?;
     }
@@ -250,7 +278,7 @@ async fn close_ends_only_the_write_half(fixture: Arc<dyn NetFixture>) -> CaseRes
     near.close().await.required("a close")?;
     let text = read_to_end(&mut far).await?;
     ensure!(text == b"request", "{text:?} arrived instead of the request");
-    far.write_all(b"response").await.required("a response after the end of the request")?;
+    send(&mut far, b"response").await.required("a response after the end of the request")?;
     drop(far);
     let text = read_to_end(&mut near).await?;
     ensure!(text == b"response", "after `close`, {text:?} arrived instead of the response");
@@ -266,7 +294,7 @@ async fn drop_closes_both_halves(fixture: Arc<dyn NetFixture>) -> CaseResult {
         ensure!(!matches!(read, Ok(1..)), "data arrived from a dropped connection");
         // The first writes may succeed, because the system buffers them.
         let mut written = 0;
-        while open.write_all(&[0; 4_096]).await.is_ok() {
+        while send(&mut open, &[0; 4_096]).await.is_ok() {
             written += 4_096;
             ensure!(
                 written < 64 << 20,
@@ -319,9 +347,8 @@ async fn port_0_selects_a_free_port(fixture: Arc<dyn NetFixture>) -> CaseResult 
         listeners.push((listener, address));
     }
     for (mut listener, address) in listeners {
-        let (dialed, accepted) = join(dial(&fixture, &address), listener.accept()).await;
-        dialed?;
-        accepted.required("an accept")?;
+        let (dialed, accepted) = join(dial(&fixture, &address), accept(&mut *listener)).await;
+        dialed.and(accepted)?;
     }
     PASSED
 }
@@ -329,7 +356,9 @@ async fn port_0_selects_a_free_port(fixture: Arc<dyn NetFixture>) -> CaseResult 
 async fn address_in_use_is_rejected(fixture: Arc<dyn NetFixture>) -> CaseResult {
     let (_listener, address) = listen(&fixture).await?;
     match fixture.net().listen(&address).await {
-        Ok(_) => Err(Violation::new("two listeners have the same address")),
+        Ok(_) => Err(Violation::new(
+            "two listeners have the same address; `listen` must not replace a live socket",
+        )),
         Err(error) => {
             let kind = error.kind();
             ensure!(kind == io::ErrorKind::AddrInUse, "the error is {kind:?} instead of AddrInUse");
@@ -358,9 +387,8 @@ async fn dropped_listener_frees_its_address(fixture: Arc<dyn NetFixture>) -> Cas
     drop(listener);
     let again = fixture.net().listen(&address).await;
     let mut again = again.required("listening on the address of a dropped listener")?;
-    let (dialed, accepted) = join(dial(&fixture, &address), again.accept()).await;
-    dialed?;
-    accepted.required("an accept at the freed address")?;
+    let (dialed, accepted) = join(dial(&fixture, &address), accept(&mut *again)).await;
+    dialed.and(accepted)?;
     PASSED
 }
 
@@ -370,33 +398,44 @@ async fn cancelled_accept_loses_no_connection(fixture: Arc<dyn NetFixture>) -> C
         let is_pending =
             poll_fn(|cx| Poll::Ready(listener.accept().poll_unpin(cx).is_pending())).await;
         ensure!(is_pending, "`accept` completed without a connection");
-        let dialing = dial(&fixture, &address);
-        let accepting = async { listener.accept().await.required("an accept") };
-        let (near, accepted) = join(dialing, accepting).await;
-        let (mut near, (mut far, from)) = (near?, accepted?);
-        ensure!(!from.is_empty(), "`accept` returned an empty peer address");
-        near.write_all(b"x").await.required("a write")?;
+        let (near, far) = join(dial(&fixture, &address), accept(&mut *listener)).await;
+        let (mut near, mut far) = (near?, far?);
+        send(&mut near, b"x").await.required("a write")?;
         far.read_exact(&mut [0]).await.required("a read of the accepted connection")?;
     }
     PASSED
 }
 
-async fn connections_are_isolated(fixture: Arc<dyn NetFixture>) -> CaseResult {
-    let (mut listener, address) = listen(&fixture).await?;
-    let runtime = fixture.runtime();
-    let tasks = Arc::clone(&runtime);
-    runtime.spawn(Box::pin(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            tasks.spawn(Box::pin(async move {
-                let mut number = [0; 4];
-                while stream.read_exact(&mut number).await.is_ok() {
-                    if stream.write_all(&number).await.is_err() {
-                        return;
-                    }
+/// The test does not know the handshake, so it cannot send a part of it. It stops polling `dial`
+/// instead, at each point at which that waits.
+async fn silent_peer_does_not_block_accept(fixture: Arc<dyn NetFixture>) -> CaseResult {
+    let (address, mut silent) = (echo_server(&fixture).await?, Vec::new());
+    let connect_all = async {
+        for polls in 1..=8 {
+            let mut dialing = Box::pin(dial(&fixture, &address));
+            let mut left = polls;
+            let result = poll_fn(|cx| {
+                left -= 1;
+                match dialing.as_mut().poll(cx) {
+                    Poll::Pending if left == 0 => Poll::Ready(None),
+                    polled => polled.map(Some),
                 }
-            }));
+            });
+            let connected = result.await.transpose()?;
+            silent.push((dialing, connected));
+            let mut stream = dial(&fixture, &address).await?;
+            send(&mut stream, b"x").await.required("a write")?;
+            stream.read_exact(&mut [0]).await.required("a read")?;
         }
-    }));
+        PASSED
+    };
+    let what = "a connection while another peer is silent; move the handshake from `accept` to \
+                `Listener::handshake`";
+    with_timeout(&*fixture.runtime(), STEP_TIMEOUT, what, connect_all).await?
+}
+
+async fn connections_are_isolated(fixture: Arc<dyn NetFixture>) -> CaseResult {
+    let address = echo_server(&fixture).await?;
     let mut all = Vec::new();
     for _ in 0..100 {
         all.push(dial(&fixture, &address).await?);
@@ -404,7 +443,7 @@ async fn connections_are_isolated(fixture: Arc<dyn NetFixture>) -> CaseResult {
     for round in 0..3_u32 {
         for (number, stream) in (0_u32..).zip(&mut all) {
             let sent = (1_000 * round + number).to_le_bytes();
-            stream.write_all(&sent).await.required("a write")?;
+            send(stream, &sent).await.required("a write")?;
         }
         for (number, stream) in (0_u32..).zip(&mut all) {
             let mut received = [0; 4];
@@ -429,9 +468,21 @@ async fn dial(fixture: &Arc<dyn NetFixture>, address: &str) -> Result<BoxStream,
 /// Returns both ends of a connection, the dialer's first.
 async fn pair(fixture: &Arc<dyn NetFixture>) -> Result<(BoxStream, BoxStream), Violation> {
     let (mut listener, address) = listen(fixture).await?;
-    let accepting = async { listener.accept().await.required("an accept") };
-    let (near, far) = join(dial(fixture, &address), accepting).await;
-    Ok((near?, far?.0))
+    let (near, far) = join(dial(fixture, &address), accept(&mut *listener)).await;
+    Ok((near?, far?))
+}
+
+/// Accepts a connection, and performs its handshake.
+pub(crate) async fn accept(listener: &mut dyn Listener) -> Result<BoxStream, Violation> {
+    let (stream, from) = listener.accept().await.required("an accept")?;
+    ensure!(!from.is_empty(), "`accept` returned an empty peer address");
+    listener.handshake(stream).await.required("the handshake of an accepted connection")
+}
+
+/// Writes data that the peer must receive.
+async fn send(stream: &mut BoxStream, bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
 }
 
 async fn read_to_end(stream: &mut BoxStream) -> Result<Vec<u8>, Violation> {
@@ -439,3 +490,6 @@ async fn read_to_end(stream: &mut BoxStream) -> Result<Vec<u8>, Violation> {
     read_all(stream, &mut bytes).await.required("reading to the end")?;
     Ok(bytes)
 }
+
+/// The timeout of a step that needs only a few round trips.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncWrite};
 use kontiki::runtime::{
-    BoxStream, FileId, FileOp, FileSystem, Files, Listener, Net, OpenMode, Stream,
+    BoxFuture, BoxStream, FileId, FileOp, FileSystem, Files, Listener, Net, OpenMode, Stream,
 };
 
 use super::clock::{Clock, Pause};
@@ -56,6 +56,10 @@ impl Listener for TestListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
         let (stream, peer) = self.0.accept().await?;
         Ok((Box::new(TestStream(stream)), peer))
+    }
+
+    fn handshake(&self, stream: BoxStream) -> BoxFuture<'static, io::Result<BoxStream>> {
+        self.0.handshake(stream)
     }
 
     fn local_address(&self) -> io::Result<String> {

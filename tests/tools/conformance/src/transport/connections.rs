@@ -302,8 +302,8 @@ pub(super) async fn unidentified_peer_learns_no_cluster_id(fixture: Fixture) -> 
     let sent = one.transport.send(&Peer { id: None, address }, message);
     sent.required("sending to a peer without a node id")?;
     let what = "a connection to a peer without a node id";
-    let accepted = with_timeout(&*one.runtime, STEP_TIMEOUT, what, listener.accept()).await?;
-    let (mut stream, _) = accepted.required("`accept` of the test")?;
+    let accepting = crate::net::accept(&mut *listener);
+    let mut stream = with_timeout(&*one.runtime, STEP_TIMEOUT, what, accepting).await??;
     let mut bytes = vec![0];
     let first = with_timeout(&*one.runtime, STEP_TIMEOUT, what, stream.read(&mut bytes)).await;
     ensure!(matches!(first, Ok(Ok(1))), "no data was sent to a peer without a node id");

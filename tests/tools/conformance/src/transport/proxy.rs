@@ -107,10 +107,10 @@ async fn accept(
             state.open.push(connection);
             (state.upstream.clone(), state.fault)
         };
-        let net = Arc::clone(&net);
+        let (net, near) = (Arc::clone(&net), listener.handshake(near));
         let task = async move {
             // Closes the connection if the server is unreachable.
-            if let Ok(far) = net.dial(&upstream).await {
+            if let (Ok(near), Ok(far)) = join(near, net.dial(&upstream)).await {
                 forward_connection(near, far, fault).await;
             }
         };
