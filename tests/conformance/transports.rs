@@ -18,6 +18,7 @@ mod http;
 mod local_network;
 mod messages;
 mod quic;
+mod sockets;
 
 pub(crate) fn run_in(sim: &Sim, case: BoxFuture<'static>) -> Result<(), Violation> {
     let day = Duration::from_secs(86_400);

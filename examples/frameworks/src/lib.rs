@@ -1,5 +1,7 @@
 //! A cluster of one server, for the examples.
 
+pub mod websockets;
+
 use std::sync::Arc;
 use std::time::Duration;
 

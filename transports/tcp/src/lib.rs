@@ -26,6 +26,7 @@ mod frames;
 mod handshake;
 mod incoming;
 mod list;
+mod message_stream;
 #[cfg(feature = "options")]
 mod options;
 mod outbox;
@@ -53,12 +54,13 @@ use kontiki::transport::{
 use kontiki::{GroupId, NodeId};
 
 use self::incoming::Incoming;
+pub use self::message_stream::message_stream;
 #[cfg(feature = "options")]
 pub use self::options::ServerOptions;
 use self::outbox::{Lane, Outbox};
 use self::signal::{Running, Signal};
 use self::stats::{Rejection, Stats, host_of};
-pub use self::tcp::Tcp;
+pub use self::tcp::{Streams, Tcp};
 
 /// Configuration of a [`TcpTransport`].
 ///

@@ -30,6 +30,9 @@ pub struct Tcp {
     tls: Option<Tls>,
 }
 
+/// Another name for [`Tcp`], for sockets that are not TCP: `Streams::listen(path).over(sockets)`.
+pub type Streams = Tcp;
+
 impl Tcp {
     /// Listens on `address`, a host name or IP address with a port. Port 0 selects a free port.
     #[must_use]

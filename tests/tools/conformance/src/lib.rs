@@ -32,6 +32,7 @@
 //! |---|---|---|
 //! | [`Runtime`] | [`RuntimeFixture`] | [`runtime_tests!`] |
 //! | [`Net`](kontiki::runtime::Net) | [`NetFixture`] | [`net_tests!`] |
+//! | a `Net`, and the transport over it | [`Sockets`] | [`socket_tests!`] |
 //! | [`Files`](kontiki::runtime::Files) | [`FilesFixture`] | [`files_tests!`] |
 //! | [`Transport`](kontiki::transport::Transport) | [`TransportFixture`] | [`transport_tests!`] |
 //! | [`LogStore`](kontiki::storage::LogStore) | [`LogStoreFixture`] | [`log_store_tests!`] |
@@ -122,6 +123,7 @@ pub mod net;
 mod rehearsal;
 pub mod runtime;
 pub mod snapshot_store;
+mod sockets;
 pub mod state_machine;
 mod test_runtime;
 pub mod transport;
@@ -136,6 +138,7 @@ pub use self::net::NetFixture;
 pub use self::rehearsal::{Place, Rehearsal, RehearsalError, Rehearsed};
 pub use self::runtime::RuntimeFixture;
 pub use self::snapshot_store::{SnapshotStoreFixture, SnapshotsOnDisk};
+pub use self::sockets::Sockets;
 pub use self::state_machine::StateMachineFixture;
 pub use self::test_runtime::TestRuntime;
 pub use self::transport::{Server, TransportFixture};

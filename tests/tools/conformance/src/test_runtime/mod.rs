@@ -61,8 +61,11 @@ impl TestRuntime {
     /// Creates a runtime whose clock is never faster than real time, as real sockets require.
     pub fn new(runtime: impl Runtime + Net) -> Self {
         let runtime = Arc::new(runtime);
-        let clock = Clock::new(Arc::clone(&runtime) as _, Speed::Real);
-        Self { clock, executor: Arc::clone(&runtime) as _, net: Some(runtime) }
+        Self::with_sockets(Arc::clone(&runtime) as _, runtime)
+    }
+
+    pub(crate) fn with_sockets(executor: Arc<dyn Runtime>, net: Arc<dyn Net>) -> Self {
+        Self { clock: Clock::new(Arc::clone(&executor), Speed::Real), executor, net: Some(net) }
     }
 
     /// Creates a runtime whose clock jumps to the next timer when all tasks wait, like the paused
