@@ -190,8 +190,18 @@ async fn connect(
         if matches!(error, ConnectError::Lookup { .. }) && shared.may_warn("lookup failed") {
             tracing::warn!("{reason}");
         }
+        if is_misconfigured(&error) && shared.may_warn("handshake failed") {
+            tracing::warn!("{reason}");
+        }
         unreachable(reason)
     })
+}
+
+/// Returns whether the handshake of the sockets has failed in a way that a retry cannot fix.
+fn is_misconfigured(error: &ConnectError) -> bool {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    let ConnectError::Handshake { source, .. } = error else { return false };
+    matches!(source.kind(), InvalidInput | PermissionDenied | Unsupported)
 }
 
 /// Performs the handshake of a new connection. Returns the connection with the version of the

@@ -1,0 +1,194 @@
+//! A gRPC transport for kontiki. Servers talk through a service that you add to your [tonic]
+//! server, on its port, and with its TLS and its interceptors. The build needs no `protoc`.
+//!
+//! ```no_run
+//! # async fn example<S: kontiki::State>(state: S) -> Result<(), Box<dyn std::error::Error>> {
+//! use kontiki::{Node, runtime::Tokio};
+//! use kontiki_transport_grpc::Grpc;
+//!
+//! let grpc = Grpc::new(kontiki::read_text("/etc/flags/secret")?).advertise("db-1:50051");
+//! let server = tonic::transport::Server::builder().add_service(grpc.service());
+//! let node = Node::builder(Tokio::current(), state)
+//!     .data_dir("data")
+//!     .transport(grpc)
+//!     .cluster(["db-1:50051", "db-2:50051", "db-3:50051"]);
+//! let node = node.exactly_once().start().await?;
+//! // Stop the node first. tonic waits for open calls, and those of the peers end with the node.
+//! node.spawn(async |node| {
+//!     let _ = tokio::signal::ctrl_c().await;
+//!     let _ = node.shutdown().await;
+//! });
+//! let stopped = async { drop(node.stopped().await) };
+//! server.serve_with_shutdown("0.0.0.0:50051".parse()?, stopped).await?;
+//! Ok(node.shutdown().await?) // Returns the reason if the node has failed.
+//! # }
+//! ```
+//!
+//! The README of this crate explains authentication, TLS and proxies.
+//!
+//! Each connection of a [`TcpTransport`] becomes one bidirectional streaming call, so limits,
+//! timeouts and counters are the same as with TCP. Each call has its own HTTP/2 connection. A
+//! snapshot therefore shares neither a flow-control window nor a socket with heartbeats.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
+
+mod call;
+mod client;
+mod codec;
+mod secret;
+mod server;
+mod socket;
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use async_trait::async_trait;
+use kontiki::runtime::{Net, Runtime};
+use kontiki::transport::{Bind, BindError, Bound};
+use kontiki_transport_tcp::TcpTransport;
+pub use kontiki_transport_tcp::TransportConfig;
+use tonic::transport::{Endpoint, Error};
+use tonic::{Request, Status};
+
+use self::client::GrpcNet;
+use self::secret::Secret;
+pub use self::server::GrpcService;
+
+/// The settings of the transport. Add [`service`](Self::service) to your tonic server, and pass the
+/// settings to `kontiki::Builder::transport`.
+#[derive(Clone)]
+pub struct Grpc {
+    address: String,
+    secret: Option<Secret>,
+    endpoint: Arc<NewEndpoint>,
+    interceptor: Arc<Interceptor>,
+    config: TransportConfig,
+    service: GrpcService,
+}
+
+type NewEndpoint = dyn Fn(&str) -> Result<Endpoint, Error> + Send + Sync;
+type Interceptor = dyn Fn(Request<()>) -> Result<Request<()>, Status> + Send + Sync;
+
+impl Grpc {
+    /// Creates a transport whose servers authenticate each other with a shared secret of at least
+    /// 16 random bytes.
+    ///
+    /// Both ends prove at the start of each call that they know the secret, which is never sent.
+    /// This does not encrypt or sign the data. Use [TLS](Self::endpoint) if others can read or
+    /// change the traffic.
+    #[must_use]
+    pub fn new(secret: impl AsRef<[u8]>) -> Self {
+        Self { secret: Some(Secret::new(secret.as_ref())), ..Self::without_secret() }
+    }
+
+    /// Creates a transport that leaves authentication to your tonic server.
+    ///
+    /// **Every client that reaches the service can act as a member of the cluster**, and can read
+    /// and change the state. An interceptor, or mutual TLS with an authority that signs only
+    /// servers, must reject all other clients.
+    #[must_use]
+    pub fn without_secret() -> Self {
+        Self {
+            address: String::new(),
+            secret: None,
+            endpoint: Arc::new(|address| Endpoint::from_shared(format!("http://{address}"))),
+            interceptor: Arc::new(Ok),
+            config: TransportConfig::default(),
+            service: GrpcService::new(),
+        }
+    }
+
+    /// Sets the host name or IP address with the port at which other servers reach the tonic server
+    /// of this one. It is required, and must lead to this server only, not to a load balancer.
+    #[must_use]
+    pub fn advertise(self, address: impl Into<String>) -> Self {
+        Self { address: address.into(), ..self }
+    }
+
+    /// Sets how this server connects to the address of another one, for example with TLS. The
+    /// default is `http://ADDRESS`.
+    ///
+    /// ```
+    /// use kontiki_transport_grpc::Grpc;
+    /// use tonic::transport::{ClientTlsConfig, Endpoint};
+    ///
+    /// fn with_tls(grpc: Grpc, tls: ClientTlsConfig) -> Grpc {
+    ///     grpc.endpoint(move |address| {
+    ///         Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls.clone())
+    ///     })
+    /// }
+    /// ```
+    ///
+    /// `endpoint` is called for each connection, so it can use renewed certificates. The node's
+    /// runtime opens the socket to `ADDRESS` and runs the tasks, so the endpoint's TCP options and
+    /// its executor have no effect. Its timeouts and keep-alives need a node on tokio.
+    #[must_use]
+    pub fn endpoint(
+        self,
+        endpoint: impl Fn(&str) -> Result<Endpoint, Error> + Send + Sync + 'static,
+    ) -> Self {
+        Self { endpoint: Arc::new(endpoint), ..self }
+    }
+
+    /// Sets an interceptor for the calls to other servers, for example to add the token that their
+    /// interceptors require. A call can last for days, and is checked only at its start.
+    #[must_use]
+    pub fn interceptor(
+        self,
+        interceptor: impl Fn(Request<()>) -> Result<Request<()>, Status> + Send + Sync + 'static,
+    ) -> Self {
+        Self { interceptor: Arc::new(interceptor), ..self }
+    }
+
+    /// Sets limits and timeouts. All servers should have the same `idle_timeout`, because a server
+    /// ends a call that stays silent for twice this time.
+    #[must_use]
+    pub fn config(self, config: TransportConfig) -> Self {
+        Self { config, ..self }
+    }
+
+    /// Returns the service `kontiki.v1.Transport`, which receives the calls of other servers. It
+    /// responds with `UNAVAILABLE` while no node runs with these settings or a clone of them.
+    #[must_use]
+    pub fn service(&self) -> GrpcService {
+        self.service.clone()
+    }
+
+    async fn open(&self, runtime: Arc<dyn Runtime>, net: Arc<dyn Net>) -> io::Result<Bound> {
+        let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidInput, reason);
+        if self.secret.as_ref().is_some_and(Secret::is_too_short) {
+            return Err(invalid("the secret must have at least 16 bytes".to_owned()));
+        }
+        if self.address.is_empty() || self.address.contains("://") {
+            return Err(invalid("pass `host:port` of this server to `Grpc::advertise`".to_owned()));
+        }
+        let net = GrpcNet { runtime: Arc::clone(&runtime), net, settings: self.clone() };
+        // Otherwise, a mistake in the settings of TLS would only show when the servers connect.
+        net.endpoint(&self.address)?;
+        let config = self.config.clone();
+        let transport = TcpTransport::bind(runtime, Arc::new(net), &self.address, config).await?;
+        Ok(Bound::new(transport, &self.address))
+    }
+}
+
+impl fmt::Debug for Grpc {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Grpc").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Bind for Grpc {
+    async fn bind(
+        self: Box<Self>,
+        runtime: Arc<dyn Runtime>,
+        net: Arc<dyn Net>,
+    ) -> Result<Bound, BindError> {
+        let opened = self.open(runtime, net).await;
+        opened.map_err(|error| BindError { address: self.address, source: Arc::new(error) })
+    }
+}

@@ -1,0 +1,13 @@
+//! Tests of the gRPC transport. They are not in the package `kontiki-tests`, because its
+//! dependencies would enable HTTP/2 in the build of the README's first command.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod authentication;
+#[path = "../../../../tests/api/logs.rs"]
+mod logs;
+mod scenario;
+mod simulated;
+mod tonic_server;
+
+const SECRET: &str = "a secret of the servers";
