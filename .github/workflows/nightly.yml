@@ -40,6 +40,7 @@ jobs:
           - minimal-versions
           - monitoring
           - mutants
+          - nginx
           - nomad-clients
           - peers
           - porcupine
@@ -55,6 +56,7 @@ jobs:
           - { part: chaos, root: true }
           - { part: chaos-groups, root: true }
           - { part: monitoring, packages: prometheus }
+          - { part: nginx, packages: nginx-light }
           - { part: nomad-clients, go: true }
           - { part: porcupine, go: true }
           - { part: systems, packages: gcc-mingw-w64-x86-64-win32 wine wine64 }

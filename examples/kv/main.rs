@@ -28,6 +28,8 @@
 
 #[path = "../common/front.rs"]
 mod front;
+#[cfg(feature = "grpc")]
+mod grpc;
 mod options;
 #[path = "../common/output.rs"]
 mod output;
@@ -90,7 +92,8 @@ struct Options {
     /// With `--transport http`, the address at which they reach the HTTP port.
     #[arg(long)]
     peer: String,
-    /// The transport between servers. `quic` requires `--tls`, and `http` a `--join-secret-file`.
+    /// The transport between servers. `quic` requires `--tls`. `http` and `grpc` require a
+    /// `--join-secret-file`, and `grpc` also the feature of this name.
     #[arg(long, value_enum, default_value_t = TransportKind::Tcp)]
     transport: TransportKind,
     /// The address on which the server listens for HTTP.
@@ -171,6 +174,7 @@ enum RuntimeKind {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum TransportKind {
+    Grpc,
     Http,
     Quic,
     Tcp,
@@ -259,6 +263,14 @@ async fn serve<R: Runtime + Net + Clone>(
 
 fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<dyn Bind>, Failure> {
     Ok(match (options.transport, tls) {
+        #[cfg(feature = "grpc")]
+        (TransportKind::Grpc, None) => {
+            let secret = secret(options)?.ok_or("--transport grpc needs a --join-secret-file")?;
+            Box::new(grpc::serve(&options.peer, &secret)?)
+        }
+        (TransportKind::Grpc, _) => {
+            return Err("--transport grpc needs the feature `grpc`, and has no --tls".into());
+        }
         (TransportKind::Http, _) => {
             let secret = secret(options)?.ok_or("--transport http needs a --join-secret-file")?;
             let http = Http::new(secret).advertise(&options.peer);

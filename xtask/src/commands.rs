@@ -140,6 +140,7 @@ const PROCESSES: &[Command] = &[
     ),
     ("image", "Builds and starts the image of an example (needs Docker).", Plain(steps::image)),
     ("monitoring", "Tests the metrics and alerts (needs Prometheus).", Plain(steps::monitoring)),
+    ("nginx", "Tests the gRPC transport behind a proxy (needs nginx).", Plain(steps::nginx)),
     (
         "nomad-clients",
         "Uses the operator API with Nomad's clients (needs Go, Python, curl).",

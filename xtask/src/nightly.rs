@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 26] = [
+const PARTS: [(&str, Part); 27] = [
     ("sim", crate::sim::nightly),
     ("mutants", || crate::patches::find(&["--fresh"])),
     ("porcupine", || crate::porcupine::run_command(&["1000"])),
@@ -28,6 +28,7 @@ const PARTS: [(&str, Part); 26] = [
     ("console", crate::steps::console),
     ("frameworks", crate::steps::frameworks),
     ("monitoring", crate::steps::monitoring),
+    ("nginx", crate::steps::nginx),
     ("nomad-clients", || crate::steps::nomad_clients(&[])),
     ("crash", || crate::steps::crash(&["--cycles", "150"])),
     ("crash-groups", || crate::steps::crash(&["--cycles", "50", "--groups", "100"])),

@@ -66,6 +66,12 @@ pub(crate) fn nomad_clients(names: &[&str]) -> Result<(), String> {
     run(chaos_command("nomad-clients")?.args(names))
 }
 
+/// Runs a cluster with the gRPC transport behind nginx.
+pub(crate) fn nginx() -> Result<(), String> {
+    cargo("build --quiet --profile test --workspace --all-features --example nginx")?;
+    run(&mut Command::new(crate::project::target()?.join("debug/examples/nginx")))
+}
+
 /// Forms many clusters from lists of addresses, while servers crash and lose their disks.
 pub(crate) fn formation() -> Result<(), String> {
     let mut tests = cargo_command("test --profile sim --all-features --test faults formation::");

@@ -26,6 +26,7 @@ pub(crate) fn run(rows: &mut Rows, options: &Options) {
         }
         go::measure(rows, options, HASHICORP, "hashicorp", load);
         measure(rows, options, KONTIKI, load, Request::Propose);
+        rows.measure(options, GRPC, load, || run_on_tokio(load, Request::Propose, Link::Grpc));
     }
     measure(rows, options, TYPED, load(256, COMMAND_BYTES), Request::ProposeJson);
     measure(rows, options, READS, load(64, COMMAND_BYTES), Request::Read);
@@ -49,17 +50,17 @@ fn measure(
     request: Request,
 ) {
     rows.measure(options, on_smol, load, || run_on_smol(load, request, Link::Tcp, 3));
-    rows.measure(options, on_tokio, load, || run_on_tokio(load, request));
+    rows.measure(options, on_tokio, load, || run_on_tokio(load, request, Link::Tcp));
 }
 
 pub(crate) fn run_on_smol(load: Load, request: Request, link: Link, nodes: u64) -> Option<Run> {
     smol::block_on(run_on(&Arc::new(Smol::new()), load, request, link, nodes))
 }
 
-fn run_on_tokio(load: Load, request: Request) -> Option<Run> {
+fn run_on_tokio(load: Load, request: Request, link: Link) -> Option<Run> {
     let threads = threads::runtime();
     let tokio = Arc::new(Tokio::new(threads.handle().clone()));
-    smol::block_on(run_on(&tokio, load, request, Link::Tcp, 3))
+    smol::block_on(run_on(&tokio, load, request, link, 3))
 }
 
 /// Returns `None` if the leader was lost.
@@ -126,6 +127,7 @@ pub(crate) async fn cluster<R: Runtime + Net>(
 
 pub(crate) const DISK: &str = "durable, disk and network alone";
 pub(crate) const DISK_ALONE: &str = "durable, disk alone";
+pub(crate) const GRPC: &str = "durable, kontiki on tokio with gRPC";
 pub(crate) const HASHICORP: &str = "durable, hashicorp/raft";
 /// kontiki on smol and on tokio.
 pub(crate) const KONTIKI: [&str; 2] = ["durable, kontiki on smol", "durable, kontiki on tokio"];

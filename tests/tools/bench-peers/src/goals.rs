@@ -36,7 +36,7 @@ struct Comparison {
 /// Prints the goals for which measurements exist, in the format of `docs/performance-goals.md`.
 pub(crate) fn print(rows: &Rows, others: Vec<Goal>) {
     let comparisons = COMPARISONS.into_iter().map(|comparison| comparison.goal(rows));
-    let goals = comparisons.chain([connections(rows), reads(rows)]).chain(others);
+    let goals = comparisons.chain([connections(rows), grpc(rows), reads(rows)]).chain(others);
     let lines: Vec<String> = goals.filter_map(|goal| goal.line()).collect();
     if !lines.is_empty() {
         println!("\n| measurement | goal | smol | tokio |\n|---|---|---|---|");
@@ -50,6 +50,18 @@ fn connections(rows: &Rows) -> Goal {
     Goal {
         name: "durable, 256 clients: CPU time with TLS / QUIC / HTTP ÷ TCP".to_owned(),
         values: [durable::LINKS.map(|(system, _)| (ratio(system), NoGoal)).to_vec(), Vec::new()],
+    }
+}
+
+fn grpc(rows: &Rows) -> Goal {
+    let systems = [durable::GRPC, durable::KONTIKI[1]];
+    let ratio = |clients| rows.ratio(systems, clients, durable::COMMAND_BYTES, |run| run.cpu_us);
+    Goal {
+        name: "durable, 1 / 64 / 256 / 1,024 clients: CPU time with gRPC ÷ TCP".to_owned(),
+        values: [
+            Vec::new(),
+            durable::CLIENTS.map(|clients| (ratio(clients), AtMost(1.5))).to_vec(),
+        ],
     }
 }
 

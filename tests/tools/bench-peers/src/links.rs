@@ -7,15 +7,19 @@ use kontiki::http::{Server, ServerConfig};
 use kontiki::runtime::{Net, Runtime};
 use kontiki::tls::Tls;
 use kontiki::transport::{Bind, Bound};
+use kontiki_transport_grpc::Grpc;
 use kontiki_transport_http::Http;
 use kontiki_transport_quic::Quic;
 use kontiki_transport_tcp::Tcp;
+use tonic::transport::server::TcpIncoming;
 
 use crate::certificates::Authority;
 
 /// The connections between the nodes.
 #[derive(Clone, Copy)]
 pub(crate) enum Link {
+    /// Only on tokio.
+    Grpc,
     Http,
     Quic,
     Tcp,
@@ -37,6 +41,7 @@ impl Link {
         issued.expect("a certificate can be written to an empty directory");
         let (tls, mut server) = (Tls::new("benchmark", directory), None);
         let settings: Box<dyn Bind> = match self {
+            Self::Grpc => Box::new(serve_grpc(&**runtime)),
             Self::Http => {
                 let http = Http::new("the secret of the benchmark");
                 let (net, config) = (runtime.clone(), ServerConfig::default());
@@ -51,6 +56,21 @@ impl Link {
         let bound = settings.bind(runtime.clone(), runtime.clone()).await;
         (bound.expect("a port is free"), server)
     }
+}
+
+/// Starts a tonic server with default settings, which runs as long as the runtime.
+fn serve_grpc(tokio: &dyn Runtime) -> Grpc {
+    let listener = std::net::TcpListener::bind(ANY).expect("a port is free");
+    listener.set_nonblocking(true).expect("the socket is open");
+    let address = listener.local_addr().expect("the socket is open");
+    let grpc = Grpc::new("the secret of the benchmark").advertise(address.to_string());
+    let server = tonic::transport::Server::builder().add_service(grpc.service());
+    tokio.spawn(Box::pin(async {
+        let listener = tokio::net::TcpListener::from_std(listener).expect("the socket is open");
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        server.serve_with_incoming(incoming).await.expect("the server runs until it is dropped");
+    }));
+    grpc
 }
 
 const ANY: &str = "127.0.0.1:0";

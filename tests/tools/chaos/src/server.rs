@@ -50,6 +50,7 @@ pub(crate) fn build() -> Result<(), String> {
 /// The connections between the servers.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Transport {
+    Grpc,
     Http,
     Quic,
     Tcp,
@@ -57,8 +58,13 @@ pub(crate) enum Transport {
 }
 
 impl Transport {
-    pub(crate) const ALL: [(&str, Self); 4] =
-        [("http", Self::Http), ("quic", Self::Quic), ("tcp", Self::Tcp), ("tls", Self::Tls)];
+    pub(crate) const ALL: [(&str, Self); 5] = [
+        ("grpc", Self::Grpc),
+        ("http", Self::Http),
+        ("quic", Self::Quic),
+        ("tcp", Self::Tcp),
+        ("tls", Self::Tls),
+    ];
 
     pub(crate) fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find_map(|(known, transport)| (known == name).then_some(transport))
@@ -75,6 +81,7 @@ impl Transport {
             issued.map_err(|error| error.to_string())?;
             let (files, secret) = (files.display().to_string(), secret.display().to_string());
             let options = match self {
+                Self::Grpc => vec!["--transport", "grpc", "--join-secret-file", &secret],
                 Self::Http => {
                     // One port serves clients and other servers.
                     server.http.clone_from(&server.peer);
