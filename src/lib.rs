@@ -17,6 +17,8 @@
 //! - `http`: the trait for HTTP handlers, and an HTTP status for each error.
 //! - `http-client`: an HTTP/1.1 client for every runtime, which shares code with the server.
 //! - `http-server`: an HTTP/1.1 server for every runtime.
+//! - `http-service`: that server with the application's routes, the operator API, probes and a
+//!   graceful shutdown.
 //! - `tls`: TLS 1.3 between servers, and TLS 1.2 or 1.3 for HTTPS.
 //! - `tls-aws-lc-rs`: TLS with the cryptography of aws-lc-rs instead of ring. Building it takes
 //!   longer.
@@ -62,6 +64,8 @@ pub mod operator;
 pub mod recovery;
 mod results;
 pub mod runtime;
+#[cfg(feature = "http-service")]
+pub mod service;
 mod state;
 pub mod storage;
 #[cfg(feature = "tls")]

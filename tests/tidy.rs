@@ -187,6 +187,7 @@ const LAYERS: &[&str] = &[
     "host",
     "http",
     "operator",
+    "service",
     "fuzzing",
     "guide",
 ];

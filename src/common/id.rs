@@ -129,8 +129,30 @@ macro_rules! uuids {
 
 uuids!(ClusterId, SessionId);
 
+/// Encodes ids as the text that they print, in every format.
+macro_rules! serde_as_text {
+    ($($id:ident),+) => {$(
+        #[cfg(feature = "typed")]
+        impl serde::Serialize for $id {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                to.collect_str(self)
+            }
+        }
+
+        #[cfg(feature = "typed")]
+        impl<'de> serde::Deserialize<'de> for $id {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                String::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    )+};
+}
+
+serde_as_text!(ClusterId, NodeId, SessionId);
+
 /// Identifies a Raft group, for clusters that run several groups. 0 if there is only one.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "typed", derive(serde::Deserialize, serde::Serialize), serde(transparent))]
 #[expect(clippy::exhaustive_structs, reason = "a number with a name")]
 pub struct GroupId(pub u64);
 

@@ -339,7 +339,7 @@ impl Builder<Raft> {
         // Opens the directory first. If another process uses the same directory and address, the
         // error names the directory.
         let (log, snapshots) = self.stores.open(&*self.runtime).await?;
-        let bound = transport.bind(Arc::clone(&self.runtime), self.net).await?;
+        let bound = transport.bind(Arc::clone(&self.runtime), Arc::clone(&self.net)).await?;
         let mut config = self.config;
         ignored.extend(ignored_in(&config, &bound.address, self.state_version));
         config.address = bound.address;
@@ -364,6 +364,7 @@ impl Builder<Raft> {
             state_machine: self.state_machine,
         };
         let raft = Raft::start_with((self.wrap)(parts), None, site).await?;
+        raft.handle.net.get_or_init(|| self.net);
         raft.shared().warn_of_ignored(&ignored);
         if forms_cluster {
             form_cluster(&raft, name).await?;

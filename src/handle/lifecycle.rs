@@ -1,6 +1,6 @@
 //! Start, cluster formation, snapshots and shutdown.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use super::envelopes::Envelopes;
@@ -107,6 +107,7 @@ impl Raft {
             envelopes: Arc::new(envelopes),
             own_session: config.exactly_once.then(Arc::<OwnSession>::default),
             runtime,
+            net: OnceLock::new(),
             transport,
             is_owner: true,
         };

@@ -1,6 +1,6 @@
 //! The handle of a running node.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 pub(crate) mod any_error;
 #[cfg(feature = "backup")]
@@ -38,7 +38,7 @@ use crate::common::id::NodeId;
 use crate::driver::{Call, Events, Rejected, Responder, SharedNode, StatusWatch};
 use crate::error::StopReason;
 use crate::results::status::Status;
-use crate::runtime::Runtime;
+use crate::runtime::{Net, Runtime};
 use crate::state::sessions::SessionLimits;
 use crate::transport::{Transport, TransportStats};
 
@@ -71,6 +71,8 @@ pub struct Raft {
 struct Handle {
     shared: Arc<SharedNode>,
     runtime: Arc<dyn Runtime>,
+    /// The sockets of the runtime. Only a builder knows them.
+    net: OnceLock<Arc<dyn Net>>,
     request_timeout: std::time::Duration,
     tick: std::time::Duration,
     session_limits: SessionLimits,
@@ -149,6 +151,11 @@ impl Raft {
 
     pub(crate) fn runtime(&self) -> &dyn Runtime {
         &*self.handle.runtime
+    }
+
+    #[cfg(feature = "http-service")]
+    pub(crate) fn net(&self) -> Option<Arc<dyn Net>> {
+        self.handle.net.get().cloned()
     }
 
     fn shared(&self) -> &Arc<SharedNode> {

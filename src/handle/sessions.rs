@@ -19,7 +19,7 @@ use crate::driver::InternalEntry;
 use crate::error::NoLeader;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::{BoxFuture, Runtime};
-use crate::state::sessions::{CommandId, Outcome, encode_command};
+use crate::state::sessions::{CommandId, NUMBER_ZERO, Outcome, encode_command};
 use crate::storage::EntryKind;
 
 impl Raft {
@@ -48,7 +48,8 @@ impl Raft {
     /// The node retries the command until its outcome is known, or until
     /// [`Config::request_timeout`](crate::Config::request_timeout). Afterwards, the client can
     /// propose it again with the same id, also on another server: a command that was applied before
-    /// returns the stored response.
+    /// returns the stored response. Only the id is compared: **another command with a used id is
+    /// not applied, and returns the response of the first one.**
     ///
     /// The position in the result is that of the last attempt.
     ///
@@ -61,8 +62,7 @@ impl Raft {
         command: impl Into<Bytes>,
     ) -> Result<Applied, ProposeError> {
         if id.number == 0 {
-            let reason = "the first command of a session has the number 1".to_owned();
-            return Err(ProposeError::Encoding { reason });
+            return Err(ProposeError::Encoding { reason: NUMBER_ZERO.to_owned() });
         }
         let command = command.into();
         self.check_command(EntryKind::Session, &command)?;

@@ -75,6 +75,7 @@ impl Raft {
         let handle = Handle {
             shared: Arc::clone(&handle.shared),
             runtime: Arc::clone(&handle.runtime),
+            net: handle.net.clone(),
             last_read: LastRead::new(handle.runtime.now()),
             envelopes: Arc::clone(&handle.envelopes),
             own_session: handle.own_session.clone(),

@@ -6,6 +6,7 @@ use http::StatusCode;
 
 #[cfg(feature = "backup")]
 use crate::backup::{BackupError, RestoreError};
+use crate::common::id::InvalidId;
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::handle::any_error::Error;
 use crate::membership::MembershipError;
@@ -18,6 +19,7 @@ use crate::results::operations::{
 use crate::results::status::WaitError;
 #[cfg(feature = "typed")]
 use crate::results::subscription::SubscriptionError;
+use crate::state::sessions::NUMBER_ZERO;
 
 impl Error {
     /// Returns the HTTP status with which a service reports this error to its client.
@@ -47,6 +49,7 @@ impl Error {
             Self::Subscription(error) => error.http_status(),
             Self::Transfer(error) => error.http_status(),
             Self::Wait(error) => error.http_status(),
+            Self::Other(error) if error.is::<InvalidId>() => StatusCode::BAD_REQUEST,
             Self::Other(error) if error.is::<Removed>() => NO_EFFECT,
             Self::Io(_) | Self::Other(_) | Self::Recovery(_) | Self::Skip(_) => FAILED,
             Self::Start(_) | Self::Storage(_) => FAILED,
@@ -65,7 +68,10 @@ impl ProposeError {
             }
             Self::LogFull { .. } | Self::NotYet { .. } | Self::StateReplaced => NO_EFFECT,
             Self::Removed(_) | Self::Stopped(_) => NO_EFFECT,
-            Self::SessionExpired | Self::Unknown => UNKNOWN,
+            Self::Unknown => UNKNOWN,
+            // A retry can never succeed. An earlier request may have had an effect.
+            Self::SessionExpired => StatusCode::GONE,
+            Self::Encoding { reason } if reason == NUMBER_ZERO => StatusCode::BAD_REQUEST,
             Self::AlreadyApplied | Self::Encoding { .. } | Self::InsideApply => FAILED,
             Self::Response { .. } | Self::StateMachine { .. } => FAILED,
             Self::Skipped { source, .. } => source.http_status(),

@@ -1,6 +1,6 @@
 //! Authorization of requests.
 
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use http::request::Parts;
 use http::{HeaderValue, Method};
@@ -44,6 +44,13 @@ pub trait Authorizer: Send + Sync + 'static {
     /// Returns whether a request with this token has a permission. `None` is a request without a
     /// token.
     fn allows(&self, token: Option<&str>, permission: Permission) -> bool;
+}
+
+/// Passes every call to the shared authorizer.
+impl<A: Authorizer + ?Sized> Authorizer for Arc<A> {
+    fn allows(&self, token: Option<&str>, permission: Permission) -> bool {
+        (**self).allows(token, permission)
+    }
 }
 
 /// Allows every request (ACLs are disabled).

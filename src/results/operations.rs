@@ -320,7 +320,7 @@ pub enum ProposeError {
     ///
     /// If this was the first call, register a new session and retry. Otherwise, treat the error
     /// like [`Unknown`](Self::Unknown).
-    #[error("the session has expired")]
+    #[error("the session has expired, or never existed")]
     SessionExpired,
     /// An earlier or an invalid command of the same [call](crate::Raft::propose_many) has failed,
     /// so this one was not proposed.

@@ -10,6 +10,7 @@ use crate::error::DecodeError;
 
 /// Identifies a command. If it is proposed again with the same id, it is applied once.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "typed", derive(serde::Deserialize, serde::Serialize))]
 #[expect(clippy::exhaustive_structs, reason = "a session and a number identify a command")]
 pub struct CommandId {
     /// The session of the client.
@@ -101,6 +102,8 @@ impl Outcome {
     }
 }
 
+/// The reason why a command with the number 0 is rejected.
+pub(crate) const NUMBER_ZERO: &str = "the first command of a session has the number 1";
 /// The length of the id before a command.
 pub(crate) const COMMAND_HEAD_BYTES: usize = 24;
 /// The first byte of a response. The response of the state machine follows.

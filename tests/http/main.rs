@@ -7,4 +7,5 @@ mod certificates;
 mod https;
 mod operator;
 mod server;
+mod service;
 mod statuses;

@@ -72,7 +72,10 @@ fn errors_of_commands_agree_with_the_guide() {
 /// A load balancer repeats a request after 503, and a client corrects it after 4xx.
 #[test]
 fn command_that_may_be_applied_is_not_repeated() {
-    for error in errors_of_commands().into_iter().filter(|error| !error.is_not_applied()) {
+    // Only an earlier request can have applied the command of an expired session.
+    let may_be_applied =
+        |error: &ProposeError| !error.is_not_applied() && *error != ProposeError::SessionExpired;
+    for error in errors_of_commands().into_iter().filter(may_be_applied) {
         let wrapped: [Error; 3] = [
             error.clone().into(),
             GroupError::from(error.clone()).into(),
