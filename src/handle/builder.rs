@@ -1,5 +1,6 @@
 //! Starts a node in a few lines.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub struct Builder<H> {
     /// The version of a typed state.
     state_version: Option<u32>,
     wrap: Box<dyn FnOnce(Parts) -> Parts + Send>,
+    /// The reason why the witness could not be opened.
+    witness_error: Option<io::Error>,
 }
 
 type IntoHandle<H> = Box<dyn FnOnce(Raft) -> H + Send>;
@@ -75,6 +78,7 @@ impl<H> Builder<H> {
             is_single: false,
             state_version: None,
             wrap: Box::new(|parts| parts),
+            witness_error: None,
         }
     }
 
@@ -193,7 +197,21 @@ impl<H> Builder<H> {
     #[doc(alias("arbiter", "tiebreaker"))]
     pub fn witness(mut self, store: impl Witness) -> Self {
         self.config.witness = Some(Arc::new(store));
+        self.witness_error = None;
         self
+    }
+
+    /// Like [`witness`](Self::witness), for a store that needs the runtime and the sockets of the
+    /// node. If `open` fails, [`start`](Self::start) returns its error.
+    #[must_use]
+    pub fn witness_with<W: Witness>(
+        self,
+        open: impl FnOnce(Arc<dyn Runtime>, Arc<dyn Net>) -> io::Result<W>,
+    ) -> Self {
+        match open(Arc::clone(&self.runtime), Arc::clone(&self.net)) {
+            Ok(store) => self.witness(store),
+            Err(error) => Self { witness_error: Some(error), ..self },
+        }
     }
 
     /// Sets the name of this server, which appears in logs and in the operator API.
@@ -316,6 +334,7 @@ impl<H> Builder<H> {
             is_single: self.is_single,
             state_version: self.state_version,
             wrap: self.wrap,
+            witness_error: self.witness_error,
         };
         (builder, self.into_handle)
     }
@@ -330,6 +349,9 @@ impl Builder<Raft> {
     async fn start_raft(mut self) -> Result<Raft, StartError> {
         let transport =
             self.transport.ok_or(ConfigError { field: "transport", rule: "must be set" })?;
+        if let Some(error) = self.witness_error {
+            return Err(StartError::Witness(Arc::new(error)));
+        }
         if self.is_single {
             check_single(&self.config)?;
         }

@@ -38,7 +38,16 @@ impl HttpWitness {
     /// Returns an error if the URL is invalid, or has a user or a query.
     pub fn new(runtime: impl Runtime + Net, url: &str) -> io::Result<Self> {
         let runtime = Arc::new(runtime);
-        Self::parse(Client::new(runtime.clone(), runtime), url, ("http", 80))
+        Self::http(Client::new(runtime.clone(), runtime), url)
+    }
+
+    /// Like [`new`](Self::new), with any client.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the URL is invalid, or has a user or a query.
+    pub fn http(client: Client, url: &str) -> io::Result<Self> {
+        Self::parse(client, url, ("http", 80))
     }
 
     /// Uses the objects below `url`, which begins with `https://`. The network of `client` must

@@ -81,12 +81,15 @@ pub enum StartError {
     /// The database of the state machine does not belong to the log.
     #[error(transparent)]
     Database(#[from] DatabaseMismatch),
+    /// The settings of the witness are invalid.
+    #[error("cannot use the witness")]
+    Witness(#[source] Arc<std::io::Error>),
 }
 
 debug_with_message! {
     StartError:
     Bind, Bootstrap, Config, DataDir, Database, Inconsistent, StateMachine, Storage, Transport,
-    UnsupportedVersion, WrongGroup
+    UnsupportedVersion, Witness, WrongGroup
 }
 
 impl StartError {

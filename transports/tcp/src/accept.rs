@@ -95,6 +95,10 @@ async fn serve(shared: &Arc<Shared>, handshake: SocketHandshake, from: &str, slo
             return;
         }
     };
+    if !shared.has_groups() {
+        // The node is starting or stopping. A rejection would cause a warning on both servers.
+        return tracing::debug!(%from, "closed a connection: no node is running");
+    }
     let checked = hello.and_then(|hello| {
         let checked = check_hello(shared, &hello, stream.get_ref().peer_name())?;
         Ok((hello, checked))

@@ -443,6 +443,10 @@ impl Shared {
         self.incoming.evict();
     }
 
+    fn has_groups(&self) -> bool {
+        !lock(&self.state).groups.is_empty()
+    }
+
     fn enter(&self, id: GroupId) -> Option<GroupTask> {
         lock(&self.state).groups.get(&id).map(Group::enter)
     }

@@ -1,0 +1,118 @@
+//! Servers that are configured with `ServerOptions`, over TCP in virtual time.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use kontiki::http::{Server, ServerConfig, WitnessHandler};
+use kontiki::runtime::sim::Sim;
+use kontiki::witness::MemoryWitness;
+use kontiki::{Chain, Node, StartError, WitnessStatus};
+use kontiki_transport_tcp::ServerOptions;
+use serde_json::{Value, json};
+
+use crate::harness::Journal;
+use crate::logs;
+use crate::machines::{LIMIT, SECOND, run};
+
+async fn start(sim: &Sim, n: u64, settings: Value) -> Result<Node<Journal>, StartError> {
+    let options: ServerOptions = serde_json::from_value(settings).unwrap();
+    options.apply(Node::builder(sim.process(n), Journal::default())).start().await
+}
+
+/// Returns the settings of server `n` of `count`.
+fn member(n: u64, count: u64) -> Value {
+    let address = |n: u64| format!("127.0.0.{n}:7001");
+    let cluster = Vec::from_iter((1..=count).map(address));
+    json!({ "data_dir": "data", "peer_listen": address(n), "cluster": cluster })
+}
+
+#[test]
+fn server_without_a_directory_warns() {
+    logs::install();
+    run(|machines| async move {
+        start(&machines.sim, 1, json!({ "data_dir": "data" })).await.unwrap();
+        assert_eq!(logs::take_warnings(), "");
+        start(&machines.sim, 2, json!({})).await.unwrap();
+        assert!(logs::take_warnings().contains("keeps its data only in memory"));
+    });
+}
+
+#[test]
+fn exactly_once_is_an_option() {
+    for exactly_once in [false, true] {
+        let options = json!({ "exactly_once": exactly_once });
+        let options: ServerOptions = serde_json::from_value(options).unwrap();
+        let builder = options.apply(Node::builder(Sim::new(1).process(1), ()));
+        drop(builder.configure(|config| assert_eq!(config.exactly_once, exactly_once)));
+    }
+}
+
+#[test]
+fn pair_uses_the_witness_at_a_url_with_its_token() {
+    let token = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&token, "\u{feff}secret\r\n").unwrap();
+    run(|machines| async move {
+        let (sim, config) = (&machines.sim, ServerConfig::default());
+        let handler = Arc::new(WitnessHandler::new(MemoryWitness::default()).with_token("secret"));
+        let _witness = Server::bind(sim.process(3), sim.process(3), "witness:80", handler, config)
+            .await
+            .unwrap();
+        let nodes = join_all((1..=2).map(|n| {
+            let mut settings = member(n, 2);
+            settings["witness"] = "http://witness".into();
+            settings["witness_token_file"] = token.path().to_str().into();
+            start(sim, n, settings)
+        }));
+        let node = nodes.await.into_iter().map(Result::unwrap).collect::<Vec<_>>();
+        let is_ready = |status: &kontiki::Status| status.witness == Some(WitnessStatus::Ready);
+        node[0].raft().wait_until(LIMIT, is_ready).await.unwrap();
+        sim.kill(2);
+        machines.pause(10 * SECOND).await;
+        assert_eq!(node[0].propose(&"alone".to_owned()).await, Ok(1));
+    });
+}
+
+#[test]
+fn invalid_witness_prevents_the_start() {
+    for (settings, reason) in [
+        (json!({ "witness": "" }), "`witness` is empty"),
+        (json!({ "witness": "ftp://host" }), "must have the form http://HOST"),
+        (json!({ "witness_token_file": "token" }), "needs a URL"),
+        (json!({ "witness": "shared", "witness_token_file": "token" }), "needs a URL"),
+        (json!({ "witness": "http://host", "witness_token_file": "missing" }), "missing: "),
+    ] {
+        run(|machines| async move {
+            let error = start(&machines.sim, 1, settings).await.err().unwrap();
+            let text = Chain(&error).to_string();
+            assert!(
+                text.starts_with("cannot use the witness: ") && text.contains(reason),
+                "{text}"
+            );
+        });
+    }
+}
+
+/// The others connect while a server listens, but its node does not run yet, or not any more.
+#[test]
+fn rolling_restart_logs_no_warning() {
+    logs::install();
+    run(|machines| async move {
+        let sim = &machines.sim;
+        let start = async |n| {
+            sim.process(n).files("data/log").set_slowness(100);
+            let node = start(sim, n, member(n, 3)).await.unwrap();
+            node.ready(LIMIT).await.unwrap();
+            node
+        };
+        let mut nodes = join_all((1..=3).map(start)).await;
+        logs::take_lines();
+        for n in [1, 2, 3, 1, 2, 3] {
+            nodes[0].propose(&"a line".to_owned()).await.unwrap();
+            nodes.remove(0).shutdown().await.unwrap();
+            nodes.push(start(n).await);
+            machines.pause(5 * SECOND).await;
+        }
+        let lines = logs::take_lines();
+        assert!(lines.contains("no node is running") && !lines.contains("WARN"), "{lines}");
+    });
+}

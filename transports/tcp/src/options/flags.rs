@@ -1,0 +1,157 @@
+//! The command-line flags of [`ServerOptions`].
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches, value_parser};
+
+use super::ServerOptions;
+
+/// The flags that every application with these options has.
+#[derive(Args)]
+#[command(about = None, long_about = None)]
+#[group(id = "ServerOptions")]
+struct Flags {
+    /// The directory for the log and the snapshots. Without it, all data is lost when the server
+    /// stops.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The address on which this server listens for the others. Default: a free port of 127.0.0.1.
+    #[arg(long, value_name = "ADDRESS")]
+    peer_listen: Option<String>,
+    /// The address to which the others connect, if it is another one.
+    #[arg(long, value_name = "ADDRESS")]
+    peer_advertise: Option<String>,
+    /// The addresses of the servers that form the cluster. Without them, this server forms one
+    /// alone. With them, it needs a directory and a fixed address, too.
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',')]
+    #[arg(requires_all = ["data_dir", "peer_listen"])]
+    cluster: Vec<String>,
+}
+
+impl Args for ServerOptions {
+    fn group_id() -> Option<clap::Id> {
+        Flags::group_id()
+    }
+
+    fn augment_args(command: Command) -> Command {
+        Flags::augment_args(command).defer(add_free_flags)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Flags::augment_args_for_update(command).defer(add_free_flags)
+    }
+}
+
+/// Adds the flags whose names the application does not use. Applications that were written before
+/// these flags existed may have their own, and clap rejects two flags with one name. This function
+/// is deferred, so that it also sees the flags that the application declares later.
+fn add_free_flags(command: Command) -> Command {
+    let flags = [
+        Arg::new(WITNESS).long("witness").value_name("DIR|URL").help(
+            "The tiebreaker of a cluster with two servers: a shared directory, or an http:// URL",
+        ),
+        Arg::new(TOKEN_FILE)
+            .long("witness-token-file")
+            .value_name("FILE")
+            .value_parser(value_parser!(PathBuf))
+            .help("A file with the token for the URL of the witness"),
+        Arg::new(EXACTLY_ONCE)
+            .long("exactly-once")
+            .action(ArgAction::SetTrue)
+            .help("Apply every command exactly once, also if the leader fails"),
+    ];
+    flags.into_iter().fold(command, |command, flag| {
+        let name = flag.get_long().unwrap_or_default();
+        let has_name = |other: &Arg| {
+            other.get_long() == Some(name)
+                || other.get_all_aliases().is_some_and(|all| all.contains(&name))
+        };
+        if command.get_arguments().any(has_name) { command } else { command.arg(flag) }
+    })
+}
+
+impl FromArgMatches for ServerOptions {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
+        let mut options = Self::default();
+        options.update_from_arg_matches(matches).map(|()| options)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
+        let flags = Flags::from_arg_matches(matches)?;
+        self.data_dir = flags.data_dir.or_else(|| self.data_dir.take());
+        self.peer_listen = flags.peer_listen.or_else(|| self.peer_listen.take());
+        self.peer_advertise = flags.peer_advertise.or_else(|| self.peer_advertise.take());
+        if !flags.cluster.is_empty() {
+            self.cluster = flags.cluster;
+        }
+        self.witness = value(matches, WITNESS).or_else(|| self.witness.take());
+        self.witness_token_file =
+            value(matches, TOKEN_FILE).or_else(|| self.witness_token_file.take());
+        self.exactly_once |= value(matches, EXACTLY_ONCE) == Some(true);
+        Ok(())
+    }
+}
+
+/// Returns the value of a flag that the command may not have.
+fn value<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
+    matches.try_get_one(id).ok().flatten().cloned()
+}
+
+const WITNESS: &str = "kontiki_witness";
+const TOKEN_FILE: &str = "kontiki_witness_token_file";
+const EXACTLY_ONCE: &str = "kontiki_exactly_once";
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Plain {
+        #[command(flatten)]
+        server: ServerOptions,
+    }
+
+    #[test]
+    fn cluster_needs_a_directory_and_an_address() {
+        let is_valid = |line: &str| Plain::try_parse_from(line.split(' ')).is_ok();
+        assert!(is_valid("program"));
+        assert!(is_valid("program --cluster a:1,b:1 --data-dir data --peer-listen a:1"));
+        assert!(!is_valid("program --cluster a:1,b:1 --data-dir data"));
+        assert!(!is_valid("program --cluster a:1,b:1 --peer-listen a:1"));
+    }
+
+    #[test]
+    fn each_flag_sets_its_field() {
+        let line = "program --cluster a:1,b:1 --data-dir d --peer-listen l --peer-advertise a \
+                    --witness w --witness-token-file t --exactly-once";
+        let expected = ServerOptions {
+            data_dir: Some("d".into()),
+            peer_listen: Some("l".into()),
+            peer_advertise: Some("a".into()),
+            cluster: vec!["a:1".into(), "b:1".into()],
+            witness: Some("w".into()),
+            witness_token_file: Some("t".into()),
+            exactly_once: true,
+        };
+        assert_eq!(Plain::parse_from(line.split(' ')).server, expected);
+        assert_eq!(Plain::parse_from(["program"]).server, ServerOptions::default());
+    }
+
+    #[test]
+    fn application_keeps_its_own_flags() {
+        #[derive(Parser)]
+        struct Own {
+            #[arg(long)]
+            exactly_once: Option<u8>,
+            #[command(flatten)]
+            server: ServerOptions,
+            #[arg(long)]
+            witness: Option<PathBuf>,
+        }
+        let own = Own::parse_from("program --witness w --exactly-once 7".split(' '));
+        assert_eq!((own.witness, own.exactly_once), (Some("w".into()), Some(7)));
+        assert_eq!(own.server, ServerOptions::default());
+    }
+}
