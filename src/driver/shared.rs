@@ -8,6 +8,7 @@ use std::time::Instant;
 use tracing::Span;
 
 use super::commands::applying_callers::ApplyingCallers;
+use super::machine::time_estimate::TimeEstimate;
 use super::mailbox::Mailbox;
 use super::messages::{Budget, Call, Inbound, JobDone};
 use super::queries::PendingQueries;
@@ -46,6 +47,7 @@ pub(crate) struct SharedNode {
     pub(super) store_users: AtomicUsize,
     pub(super) applying_callers: Arc<ApplyingCallers>,
     pub(crate) applying: Arc<Applying>,
+    pub(crate) log_time: TimeEstimate,
     /// Decodes commands before they are proposed, and snapshots.
     decoder: Option<Arc<dyn Decoder>>,
     pub(crate) companion: Option<Arc<dyn Companion>>,
@@ -110,6 +112,7 @@ impl SharedNode {
             store_users: AtomicUsize::new(0),
             applying_callers: Arc::default(),
             applying: Arc::default(),
+            log_time: TimeEstimate::default(),
             decoder,
             companion: None,
             queries: PendingQueries::default(),

@@ -4,10 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::Raft;
+use crate::common::version::Version;
 use crate::driver::{Call, Responder};
 use crate::error::NoLeader;
 use crate::results::operations::{Freshness, ReadError};
 use crate::results::status::Progress;
+use crate::state::time::LogTime;
 
 impl Raft {
     /// Waits until the state machine of this server has applied every command that was acknowledged
@@ -30,6 +32,21 @@ impl Raft {
             self.handle.last_read.record(began);
         }
         self.advise(result)
+    }
+
+    /// Returns an estimate of the current [time of the log](LogTime), for example to show how long
+    /// a lease still lasts. It can be called inside a read, and never waits.
+    ///
+    /// The estimate is the time of the last entry that this server has applied, plus what has
+    /// passed since. It differs slightly between servers, and goes back if the cluster had no
+    /// leader for a while. Only [`LogTime::now`] in `apply` decides whether a lease has ended.
+    #[must_use]
+    pub fn log_time(&self) -> LogTime {
+        let shared = self.shared();
+        match shared.status.get(|status| status.membership.version().kontiki >= Version::TIME) {
+            true => shared.log_time.at(self.runtime().now()),
+            false => LogTime::ZERO,
+        }
     }
 
     /// Returns the progress and the health of all members, as the leader knows them. Every server

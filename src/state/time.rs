@@ -64,11 +64,14 @@ impl LogTime {
     /// # Panics
     ///
     /// Panics outside of `apply` and `expire`, and on other threads than theirs. Put durations into
-    /// commands, not times. Tests that call `apply` themselves use [`scope`](Self::scope).
+    /// commands, not times. Reads use [`Raft::log_time`](crate::Raft::log_time). Tests that call
+    /// `apply` themselves use [`scope`](Self::scope).
     #[must_use]
     #[track_caller]
     pub fn now() -> Self {
-        applying::time().expect("`LogTime::now` works only inside `apply` and `expire`")
+        applying::time().expect(
+            "`LogTime::now` works only inside `apply` and `expire`; reads use `Node::log_time`",
+        )
     }
 
     /// Returns the time for a number that [`as_nanos`](Self::as_nanos) has returned.

@@ -16,6 +16,7 @@ use crate::results::status::{Status, WaitError};
 #[cfg(feature = "storage-file")]
 use crate::runtime::{Net, Runtime};
 use crate::state::sessions::CommandId;
+use crate::state::time::LogTime;
 
 /// A running node with a typed [`State`]. Clones refer to the same node.
 ///
@@ -174,6 +175,13 @@ impl<S: State> Node<S> {
     #[doc(alias("StaleRead"))]
     pub fn read_stale<T>(&self, f: impl FnOnce(&S) -> T) -> T {
         self.state.read(f)
+    }
+
+    /// Returns an estimate of the current time of the log, also inside a [read](Self::read); see
+    /// [`Raft::log_time`].
+    #[must_use]
+    pub fn log_time(&self) -> LogTime {
+        self.raft.log_time()
     }
 
     /// Waits until this server is a member of the cluster and the cluster serves requests.

@@ -443,3 +443,46 @@ fn check_of_a_backup_delays_no_read_and_loses_no_deadline() {
         });
     }
 }
+
+/// The leader appends the time only once a minute, but a countdown must advance in between.
+#[test]
+fn reads_know_how_long_a_key_still_lasts() {
+    run(|machines| async move {
+        let nodes = machines.three::<Keys>().await;
+        machines.pause(LIMIT).await;
+        assert_eq!(nodes[0].log_time(), LogTime::ZERO, "the clock needs a deadline");
+        set(&nodes[0], "key", 3_600 * SECOND).await;
+        let began = machines.sim.elapsed();
+        for node in nodes.iter().cycle().take(30) {
+            machines.pause(7 * SECOND).await;
+            let left = |keys: &Keys| keys.until["key"].saturating_duration_since(node.log_time());
+            let passed = 3_600 * SECOND - node.read(left).await.unwrap();
+            assert!(passed.abs_diff(machines.sim.elapsed() - began) < SECOND / 5, "{passed:?}");
+        }
+        expired(&nodes[0], "key").await;
+        machines.pause(SECOND).await;
+        let end = nodes[1].log_time();
+        machines.pause(LIMIT).await;
+        assert_eq!(nodes[1].log_time(), end);
+    });
+}
+
+#[test]
+fn deadline_that_never_moves_causes_one_warning() {
+    crate::logs::install();
+    run(|machines| async move {
+        let node = machines.single(Keys::default()).await;
+        for _ in 0..120 {
+            lifetime(&machines, &node, SECOND / 10).await;
+        }
+        assert!(!crate::logs::take_warnings().contains("`expire`"));
+        set(&node, "stuck", SECOND).await;
+        machines.pause(30 * SECOND).await;
+        let warnings = crate::logs::take_warnings();
+        assert_eq!(
+            warnings.matches("`expire` must remove what has expired").count(),
+            1,
+            "{warnings}"
+        );
+    });
+}

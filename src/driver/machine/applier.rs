@@ -116,6 +116,8 @@ pub(crate) struct Notices {
     /// Whether the event loop knows of such changes.
     pub(super) are_deferred: bool,
     pub(super) deadline: Option<LogTime>,
+    /// The deadline of the last calls of `expire`, and their number.
+    pub(super) expired: (Option<LogTime>, u32),
 }
 
 /// What the task knows about a state in a database.
@@ -166,6 +168,7 @@ impl Group {
 impl Applier {
     pub(crate) async fn run(mut self) -> JobDone {
         let mut taken = Vec::new();
+        self.publish_time();
         self.test_state().await;
         loop {
             poll_fn(|cx| self.tasks.poll_take(cx, &mut taken)).await;
@@ -643,6 +646,7 @@ impl Applier {
         let sessions = read_sessions(&mut reader).await;
         self.sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
         (self.upload, self.notices) = Default::default();
+        self.publish_time();
         self.state_tests.restored(meta.size_bytes);
         let restored = call_application(self.machine.lock().await.restore(&meta, reader)).await;
         restored.map_err(|error| {

@@ -22,6 +22,7 @@ mod stalled;
 mod state_comparison;
 mod state_replacement;
 pub(super) mod state_test;
+pub(super) mod time_estimate;
 
 use self::queue::ApplyQueue;
 use self::state_comparison::{ComparisonResult, StateComparison};

@@ -12,6 +12,7 @@ use crate::driver::messages::{JobDone, UploadEvent};
 use crate::error::{StopReason, panic_text};
 use crate::membership::Membership;
 use crate::state::machine::BoxError;
+use crate::state::time::LogTime;
 
 impl Applier {
     /// Calls the state machine if its deadline has passed.
@@ -19,17 +20,34 @@ impl Applier {
         self.report_changes().await?;
         let before = self.capture_before_upload(at).await;
         let (mut machine, now) = (self.machine.lock().await, self.sessions.state_time);
+        let mut passed = None;
         let call = async {
-            match machine.next_deadline() {
-                Some(deadline) if deadline <= now => machine.expire(at, now).await,
-                _ => Ok(()),
-            }
+            passed = machine.next_deadline().filter(|deadline| *deadline <= now);
+            if passed.is_some() { machine.expire(at, now).await } else { Ok(()) }
         };
         self.shared.applying.set_time(Some(now));
         self.call_at(at, "expire", call).await?;
         drop(machine);
+        self.count_expiration(at, passed);
         self.keep_if_changed(before).await;
         Ok(())
+    }
+
+    /// Warns if `expire` is called again and again for one deadline. The only other symptom is a
+    /// log that grows without commands.
+    fn count_expiration(&mut self, at: LogId, passed: Option<LogTime>) {
+        let (last, calls) = self.notices.expired;
+        let calls = if passed.is_some() && passed == last { calls.saturating_add(1) } else { 1 };
+        self.notices.expired = (passed, calls);
+        if calls == MAX_CALLS_FOR_A_DEADLINE {
+            tracing::warn!(
+                parent: &self.shared.span,
+                %at,
+                "`expire` was called {calls} times, but `next_deadline` still returns the same \
+                 time, so the leader appends an entry at each tick; `expire` must remove what has \
+                 expired"
+            );
+        }
     }
 
     /// Informs the state machine of a change. A check of a backup may use it for minutes. The
@@ -84,8 +102,15 @@ impl Applier {
                 failed(&format!("`next_deadline` panicked: {}", panic_text(&*panic)))
             })?;
         }
+        self.publish_time();
         let now = self.sessions.state_time;
         Ok(self.notices.deadline.map(|deadline| deadline.saturating_duration_since(now)))
+    }
+
+    /// Lets reads see the time of the state.
+    pub(super) fn publish_time(&self) {
+        let is_running = self.notices.deadline.is_some();
+        self.shared.log_time.set(self.sessions.state_time, is_running, || self.runtime.now());
     }
 
     async fn call_at(
@@ -107,3 +132,6 @@ impl Applier {
 fn failed(problem: &str) -> StopReason {
     StopReason::StateMachine(format!("{problem}; start a corrected release").into())
 }
+
+/// A state may remove a part of what has expired in each call. This many calls take five seconds.
+const MAX_CALLS_FOR_A_DEADLINE: u32 = 100;
