@@ -19,6 +19,7 @@ mod skip;
 mod status;
 #[cfg(test)]
 mod tests;
+mod versions;
 mod witness;
 
 use std::process::ExitCode;
@@ -52,6 +53,7 @@ enum Command {
     #[command(subcommand)]
     Server(server::Command),
     Status(status::Options),
+    Versions(versions::Options),
     Witness(witness::Options),
 }
 
@@ -79,6 +81,7 @@ fn main() -> ExitCode {
         Command::Operator(command) => smol::block_on(operator::run(&command)),
         Command::Server(command) => smol::block_on(server::run(&command)),
         Command::Status(options) => smol::block_on(status::run(&options)),
+        Command::Versions(options) => smol::block_on(versions::run(&options)),
         Command::Witness(options) => smol::block_on(witness::run(&options)),
     };
     match done {

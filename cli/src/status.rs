@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::nomad::{Connection, Format, print_table};
 use crate::output;
+use crate::versions::Versions;
 
 /// Show the leader of a running cluster, the servers that do not respond, and how many more may
 /// fail.
@@ -117,6 +118,9 @@ async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
     }
     let status = Status::deserialize(&response)?;
     if !options.format.json {
+        if let Some(note) = Versions::deserialize(&response).ok().and_then(|all| all.note()) {
+            println!("Versions: {note} (see `kontiki versions`)");
+        }
         print_text(&status);
     }
     status.failure().map_or(Ok(()), |text| Err(text.into()))

@@ -174,6 +174,7 @@ impl OperatorApi {
         let servers = self.server_states(&status, &contacts, commit);
         let (health, counters) = (status.health(), status.counters);
         let mut reply = json!({
+            "ActiveKontikiVersion": status.membership.version().kontiki,
             "ActiveVersion": status.membership.version().application,
             "AppliedIndex": status.applied,
             "Cluster": status.cluster.to_string(),
@@ -229,6 +230,7 @@ impl OperatorApi {
             let mut server = server(member, &status.membership);
             let known = contacts.progress.iter().flatten().find(|one| one.id == member.id);
             let own = (member.id == status.id).then_some(status.last.index);
+            server["KontikiVersion"] = member.version.kontiki.into();
             server["Leader"] = (status.leader == Some(member.id)).into();
             let matched = known.map(|one| one.matched).or(own);
             server["MatchedIndex"] = matched.into();

@@ -294,7 +294,10 @@ pub enum ProposeError {
     NoLeader(#[from] NoLeader),
     /// The command needs a version that some members do not support yet, or that an operator
     /// [holds back](crate::Change::HoldVersion). Propose it again after the upgrade.
-    #[error("the command needs a newer version ({needs}) than the active one ({active})")]
+    #[error(
+        "the command needs a newer version ({needs}) than the active one ({active}); upgrade all \
+         servers, and release the version if it is held"
+    )]
     NotYet {
         /// The version that the command needs.
         needs: Version,

@@ -26,6 +26,7 @@ mod dropped_calls;
 mod events;
 mod existing_types;
 mod first_leader;
+mod forgotten_needs;
 mod formation;
 mod formats;
 mod harness;

@@ -90,6 +90,7 @@ fn commands_of_nomad_work() {
 
         check_autopilot(address, &id).await;
         check_json(address).await;
+        check_versions(address, &raft).await;
         check_stop_and_names(address).await;
         let (code, text) = run(address, "completions bash").await;
         assert!(code == 0 && text.contains("transfer-leadership"), "{text}");
@@ -155,6 +156,22 @@ async fn check_backups(address: &str, node: &Node<Sum>) {
     let restore = run(address, &format!("operator snapshot restore -token=secret {file}")).await;
     assert_eq!(restore, (0, "Snapshot Restored\n".to_owned()));
     assert_eq!(node.read(|sum| sum.0).await.unwrap(), 4);
+}
+
+async fn check_versions(address: &str, raft: &kontiki::Raft) {
+    let is_announced = |status: &kontiki::Status| status.membership.version().kontiki > 1;
+    raft.wait_until(Duration::from_secs(30), is_announced).await.unwrap();
+    let (code, text) = run(address, "versions hold -token=secret").await;
+    assert!(code == 0 && text.contains("State: the active version is held"), "{text}");
+    assert!(raft.status().membership.is_version_held());
+    let (_, text) = run(address, "status -token=secret").await;
+    assert!(text.starts_with("Versions: the active version is held"), "{text}");
+    assert_eq!(run(address, "versions release").await.0, 1, "it needs a token");
+    let (code, text) = run(address, "versions release -token=secret").await;
+    assert!(code == 0 && text.starts_with("Active version: application 1, kontiki "), "{text}");
+    assert!(!raft.status().membership.is_version_held());
+    let row: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
+    assert_eq!(row[..3], ["one", raft.address(), "1"]);
 }
 
 /// The tool trusts the authorities of the system if it gets no others.

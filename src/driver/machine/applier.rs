@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::lock;
 
+use super::advice::advice;
 use super::call_times::{CallTimes, timed};
 use super::disk_failure::{disk_failed, is_disk_failure};
 use super::state_test::StateTests;
@@ -553,13 +554,9 @@ impl Applier {
                 false => ProposeError::Unknown,
             }));
         }
-        let skip = match failed {
-            [only] => only.to_string(),
-            _ => "TERM:INDEX".to_owned(),
-        };
-        let advice = "start a corrected release, or drop the command with";
-        let reason = format!("{reason}; {advice} `kontiki data recover --skip {skip}`");
-        StopReason::StateMachine(reason.into())
+        let own = self.shared.with_config(|config| config.application_version);
+        let advice = self.shared.status.get(|status| advice(failed, own, &status.membership));
+        StopReason::StateMachine(format!("{reason}; {advice}").into())
     }
 
     /// Responds to the callers of these entries and of all earlier ones. Adds the responses to

@@ -3,14 +3,16 @@
 //! and responds to callers. `dispatch.rs` passes the result to [`Machine`]. Internal entries let
 //! `state_replacement.rs` restore a backup, and `state_comparison.rs` compare the states of the
 //! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start,
-//! and `stalled.rs` watches the task. `disk_failure.rs` classifies its errors. `notices.rs` informs
-//! the state machine of deadlines and membership changes. `database.rs` syncs a state in a
-//! database. `call_times.rs` reports slow calls.
+//! and `stalled.rs` watches the task. `disk_failure.rs` classifies its errors, and `advice.rs` says
+//! what helps. `notices.rs` informs the state machine of deadlines and membership changes.
+//! `database.rs` syncs a state in a database. `call_times.rs` reports slow calls.
+//! `time_estimate.rs` has the time for reads.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+mod advice;
 pub(super) mod applier;
 pub(super) mod call_times;
 mod database;

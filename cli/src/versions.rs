@@ -1,0 +1,97 @@
+//! `kontiki versions`
+
+use std::error::Error;
+
+use clap::{Args, ValueEnum};
+use http::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::nomad::{Connection, Format, print_table};
+
+/// Show the version that the cluster uses, and those that its servers support. Hold it during an
+/// upgrade, so that a rollback stays possible.
+#[derive(Args)]
+pub(crate) struct Options {
+    /// A change to make first. It needs a management token.
+    action: Option<Action>,
+    #[command(flatten)]
+    connection: Connection,
+    #[command(flatten)]
+    format: Format,
+}
+
+#[derive(Clone, Copy, Eq, PartialEq, ValueEnum)]
+enum Action {
+    /// Pin the active version, even after all servers support a newer one.
+    #[value(alias = "pin")]
+    Hold,
+    /// Let the active version rise. Servers with an older release then no longer start.
+    #[value(alias = "unpin")]
+    Release,
+}
+
+/// The versions in the status of a cluster. Older releases report none of kontiki's own data.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Versions {
+    active_kontiki_version: Option<u32>,
+    active_version: u32,
+    servers: Vec<Server>,
+    version_held: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Server {
+    address: String,
+    kontiki_version: Option<u32>,
+    name: String,
+    /// 0 until the server has announced it.
+    version: u32,
+}
+
+pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
+    let connection = &options.connection;
+    if let Some(action) = options.action {
+        let change = json!({ "Change": { "HoldVersion": action == Action::Hold } });
+        connection.send(Method::POST, "/v1/kontiki/membership", change.to_string().into()).await?;
+    }
+    let status: Value = connection.get("/v1/kontiki/status").await?;
+    if options.format.json {
+        println!("{status:#}");
+        return Ok(());
+    }
+    let versions = Versions::deserialize(&status)?;
+    let kontiki = known(versions.active_kontiki_version);
+    println!("Active version: application {}, kontiki {kontiki}", versions.active_version);
+    println!("State: {}\n", versions.note().unwrap_or("all servers support the active version"));
+    let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];
+    for Server { address, kontiki_version, name, version } in versions.servers {
+        rows.push([name, address, known(Some(version)), known(kontiki_version)]);
+    }
+    print_table(&rows);
+    Ok(())
+}
+
+impl Versions {
+    /// Describes an upgrade that is in progress.
+    pub(crate) fn note(&self) -> Option<&'static str> {
+        let is_newer = |server: &Server| server.version > self.active_version.max(1);
+        let announced = self.servers.iter().filter_map(|server| server.kontiki_version);
+        let announced: Vec<u32> = announced.filter(|version| *version > 0).collect();
+        if self.version_held {
+            Some("the active version is held, and rises after `kontiki versions release`")
+        } else if self.servers.iter().any(is_newer)
+            || announced.iter().any(|one| *one != announced[0])
+        {
+            Some("the active version rises when all servers support a newer one")
+        } else {
+            None
+        }
+    }
+}
+
+fn known(version: Option<u32>) -> String {
+    version.filter(|version| *version > 0).map_or_else(|| "unknown".to_owned(), |it| it.to_string())
+}

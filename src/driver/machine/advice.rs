@@ -1,0 +1,31 @@
+//! Tells the operator what to do after a command has stopped the server.
+
+use crate::common::id::LogId;
+use crate::membership::Membership;
+
+/// Returns the advice after one of the commands in `failed` has failed on a server that supports
+/// the application version `own`.
+///
+/// A server with a newer release may have applied the command already. If the older servers dropped
+/// it, the replicas would diverge.
+pub(super) fn advice(failed: &[LogId], own: u32, membership: &Membership) -> String {
+    if let Some(newer) = membership.all_members().find(|member| member.version.application > own) {
+        let (name, version) = (newer.label(), newer.version.application);
+        return format!(
+            "the member {name} supports version {version} of the commands, and this server only \
+             version {own}, so a newer release may have proposed and applied this command; finish \
+             the upgrade by installing that release on this server, and do not drop the command"
+        );
+    }
+    let skip = match failed {
+        [only] => only.to_string(),
+        _ => "TERM:INDEX".to_owned(),
+    };
+    // The new release may not have increased its version, or its announcement may not be in the
+    // log.
+    format!(
+        "if another server runs a newer release, finish the upgrade by installing it on this \
+         server; otherwise, start a corrected release, or drop the command with \
+         `kontiki data recover --skip {skip}`"
+    )
+}
