@@ -137,6 +137,13 @@ impl Membership {
         Positions::new(self.batches_after)
     }
 
+    /// Creates a membership with this active version of the application. Only the conformance kit
+    /// uses it. Not part of the API.
+    #[doc(hidden)]
+    pub fn for_test(members: impl IntoIterator<Item = Member>, application: u32) -> Self {
+        Self { version: Version { kontiki: Version::TIME, application }, ..Self::first(members) }
+    }
+
     /// Returns the active version of the cluster, which all members support. It never decreases.
     ///
     /// The leader raises it when all members, including learners, support a newer one.

@@ -10,4 +10,5 @@ mod runtimes;
 mod stores;
 mod tls;
 mod transports;
+mod typed_states;
 mod witnesses;

@@ -192,7 +192,7 @@ fn each_defect_fails_the_matching_case() {
             "a different snapshot",
         ),
         (Defect::RestoreKeepsState, "restore_replaces_all_state", "a different snapshot"),
-        (Defect::RespondsWithItsId, "replicas_return_same_responses", "for command 1 instead of"),
+        (Defect::RespondsWithItsId, "replicas_return_same_responses", "for command 1, "),
         (Defect::RejectsEmptySnapshots, "empty_state_can_be_restored", "the snapshot is empty"),
         (
             Defect::RestoresHalfOfTheState,

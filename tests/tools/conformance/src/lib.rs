@@ -5,7 +5,8 @@
 //! All implementations in kontiki pass these suites.
 //!
 //! Most programs need two of its parts: [`typed_state()`] tests their [`State`](kontiki::State),
-//! and a [`Rehearsal`] tests whether a new release applies stored commands like the old one. For a
+//! and a [`Rehearsal`] tests whether a new release applies stored commands like the old one. A
+//! [`ReverseRehearsal`] tests whether the old release reads the commands of the new one. For a
 //! state in a database, a [`KillTest`] kills the process at random moments.
 //!
 //! ```
@@ -57,6 +58,7 @@
 #[doc = include_str!("../README.md")]
 struct Readme;
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::fmt;
 use std::future::poll_fn;
@@ -114,7 +116,6 @@ macro_rules! suite {
     };
 }
 
-mod difference;
 pub mod disk;
 pub mod files;
 mod kills;
@@ -135,14 +136,14 @@ pub use self::files::FilesFixture;
 pub use self::kills::KillTest;
 pub use self::log_store::{LogOnDisk, LogStoreFixture};
 pub use self::net::NetFixture;
-pub use self::rehearsal::{Place, Rehearsal, RehearsalError, Rehearsed};
+pub use self::rehearsal::{Place, Rehearsal, RehearsalError, Rehearsed, ReverseRehearsal};
 pub use self::runtime::RuntimeFixture;
 pub use self::snapshot_store::{SnapshotStoreFixture, SnapshotsOnDisk};
 pub use self::sockets::Sockets;
 pub use self::state_machine::StateMachineFixture;
 pub use self::test_runtime::TestRuntime;
 pub use self::transport::{Server, TransportFixture};
-pub use self::typed_state::typed_state;
+pub use self::typed_state::{TypedState, typed_state};
 pub use self::witness::WitnessFixture;
 
 /// Runs the cases of a suite. Every fixture implements it.
@@ -362,6 +363,11 @@ async fn read_all(
         }
         bytes.extend_from_slice(&chunk[..read]);
     }
+}
+
+fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
 fn not_applicable(reason: &'static str) -> CaseResult {

@@ -11,9 +11,11 @@ use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxError, Command, StateMachine};
 use kontiki::{LogId, LogTime};
+use kontiki_values::{excerpt, first_difference, of_bytes};
 
-use super::difference::first_difference;
 use super::{CaseResult, Fixture, PASSED, Violation, not_applicable};
+
+mod deadlines;
 
 /// Creates the state machines under test, and commands for them.
 ///
@@ -76,6 +78,29 @@ pub trait StateMachineFixture: Fixture {
     fn compare_values(&self) -> Option<Result<(), Violation>> {
         None
     }
+
+    /// Describes how the states in two snapshots differ, or returns `None` if they are equal. By
+    /// default, they must have the same bytes.
+    fn state_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {
+        byte_difference(found, wanted)
+    }
+
+    /// Like [`state_difference`](Self::state_difference), for two responses.
+    fn response_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {
+        byte_difference(found, wanted)
+    }
+
+    /// Checks that a command needs the newest version of the state. Defaults to `None`, because
+    /// only a typed state declares this.
+    fn check_needs(&self) -> Option<Result<(), Violation>> {
+        None
+    }
+}
+
+/// Describes two encoded values unless they have the same bytes.
+pub(crate) fn byte_difference(found: &[u8], wanted: &[u8]) -> Option<String> {
+    (found != wanted)
+        .then(|| of_bytes(found, wanted).unwrap_or_else(|| first_difference(found, wanted)))
 }
 
 /// Opens a durable state machine.
@@ -90,6 +115,8 @@ suite! {
     self {
         /// Commands, responses and the state are equal after they were encoded and decoded.
         values_survive_encoding,
+        /// If `State::VERSION` is higher than 1, `State::needs` returns it for the new commands.
+        new_commands_need_the_new_version,
         /// `apply` returns one response for each command, in order.
         every_command_has_one_response,
         /// Replicas that apply the same commands return the same responses.
@@ -124,6 +151,11 @@ suite! {
         /// A snapshot that tells its size has this size, and a second capture has the same bytes.
         snapshot_has_its_size,
     }
+    deadlines {
+        /// `expire` moves each deadline, however long it is, and has the same effect on all
+        /// replicas.
+        deadlines_expire,
+    }
 }
 
 async fn execute(
@@ -139,6 +171,13 @@ async fn values_survive_encoding(fixture: Arc<dyn StateMachineFixture>) -> CaseR
     match fixture.compare_values() {
         Some(result) => result.and(PASSED),
         None => not_applicable("the state is not typed"),
+    }
+}
+
+async fn new_commands_need_the_new_version(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
+    match fixture.check_needs() {
+        Some(result) => result.and(PASSED),
+        None => not_applicable("the state declares no new commands"),
     }
 }
 
@@ -161,7 +200,7 @@ async fn replicas_return_same_responses(fixture: Arc<dyn StateMachineFixture>) -
     for replica in 2..=5 {
         let mut other = fixture.new_state_machine();
         let responses = apply_commands(&*fixture, &mut other, 1..=COMMANDS, 50).await?;
-        compare_responses(&responses, &wanted, 1, &format!("replica {replica}"))?;
+        compare_responses(&*fixture, &responses, &wanted, 1, &format!("replica {replica}"))?;
     }
     PASSED
 }
@@ -176,12 +215,16 @@ async fn replicas_write_same_snapshot(fixture: Arc<dyn StateMachineFixture>) -> 
         apply_commands(&*fixture, &mut machine, 1..=COMMANDS, 50).await?;
         snapshots.push(capture(&mut machine).await?);
     }
-    for snapshot in &snapshots {
-        ensure!(
-            *snapshot == snapshots[0],
-            "replicas that applied the same commands wrote different snapshots: {}; \
-             {USUAL_REASONS}",
-            first_difference(snapshot, &snapshots[0])
+    let first = &snapshots[0];
+    if let Some(difference) = snapshots.iter().find_map(|one| fixture.state_difference(one, first))
+    {
+        let problem = "replicas that applied the same commands wrote different snapshots";
+        return Err(Violation::new(format!("{problem}: {difference}; {USUAL_REASONS}")));
+    }
+    if snapshots.iter().any(|one| one != first) {
+        return not_applicable(
+            "the states are equal, but their snapshots have different bytes, as with a `HashMap`; \
+             do not enable `Config::compare_states_every`",
         );
     }
     PASSED
@@ -193,8 +236,8 @@ async fn batch_size_does_not_matter(fixture: Arc<dyn StateMachineFixture>) -> Ca
     for batch in [1, 2, 7, 64] {
         let mut machine = fixture.new_state_machine();
         let responses = apply_commands(&*fixture, &mut machine, 1..=COMMANDS, batch).await?;
-        compare_responses(&responses, &wanted, 1, &format!("a replica with batches of {batch}"))?;
         let what = format!("a replica with batches of {batch}");
+        compare_responses(&*fixture, &responses, &wanted, 1, &what)?;
         compare_state(&*fixture, &mut machine, &mut apply_all(&*fixture).await?, &what).await?;
     }
     PASSED
@@ -391,20 +434,21 @@ async fn compare_state(
 ) -> Result<(), Violation> {
     if fixture.has_deterministic_snapshots() {
         let (one, two) = (capture(found).await?, capture(wanted).await?);
-        ensure!(
-            one == two,
-            "{what} wrote a different snapshot than a replica that applied all commands: {}; \
-             {USUAL_REASONS}",
-            first_difference(&one, &two)
-        );
+        if let Some(difference) = fixture.state_difference(&one, &two) {
+            return Err(Violation::new(format!(
+                "{what} wrote a different snapshot than a replica that applied all commands: \
+                 {difference}; {USUAL_REASONS}"
+            )));
+        }
     }
     let next = 10_000..=10_000 + COMMANDS;
     let responses = apply_commands(fixture, found, next.clone(), 30).await?;
     let expected = apply_commands(fixture, wanted, next, 30).await?;
-    compare_responses(&responses, &expected, 10_000, what)
+    compare_responses(fixture, &responses, &expected, 10_000, what)
 }
 
 fn compare_responses(
+    fixture: &dyn StateMachineFixture,
     found: &[Bytes],
     wanted: &[Bytes],
     first: u64,
@@ -416,14 +460,16 @@ fn compare_responses(
         found.len(),
         wanted.len()
     );
-    let different = (first..).zip(found.iter().zip(wanted)).find(|(_, (one, two))| one != two);
-    match different {
-        None => Ok(()),
-        Some((number, (found, wanted))) => Err(Violation::new(format!(
-            "{replica} returned {found:?} for command {number} instead of {wanted:?}; \
-             {USUAL_REASONS}"
-        ))),
+    for (number, (found, wanted)) in (first..).zip(found.iter().zip(wanted)) {
+        if let Some(difference) = fixture.response_difference(found, wanted) {
+            let command = excerpt(&fixture.command(number));
+            return Err(Violation::new(format!(
+                "{replica} returned another response for command {number}, `{command}`: \
+                 {difference}; {USUAL_REASONS}"
+            )));
+        }
     }
+    Ok(())
 }
 
 /// Applies the commands with the given numbers in batches. Returns the responses.
@@ -542,6 +588,6 @@ impl AsyncWrite for Sink {
 }
 
 const COMMANDS: u64 = 300;
-const USUAL_REASONS: &str = "usual reasons are the order of a `HashMap` or `HashSet` (use \
-    `BTreeMap` or `BTreeSet`), the clock or random numbers in `apply` (put them into the command), \
-    and fields that a snapshot omits";
+const USUAL_REASONS: &str = "usual reasons are a dependence on the order of a `HashMap` or \
+    `HashSet` (use `BTreeMap` or `BTreeSet`), the clock or random numbers in `apply` (put them \
+    into the command), and fields that a snapshot omits";

@@ -1,15 +1,17 @@
 //! A fixture for states with typed commands.
 
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::io::{BufReader, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki::typed::{self, Input, State};
-use kontiki::{LogId, LogTime, StateMachine};
+use kontiki::{LogId, LogTime, Member, Membership, StateMachine};
+use kontiki_values::of_values;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::state_machine::byte_difference;
 use super::{Fixture, StateMachineFixture, Violation};
 
 /// Creates a fixture for a typed [`State`] that begins with `initial`.
@@ -19,6 +21,10 @@ use super::{Fixture, StateMachineFixture, Violation};
 /// the state with `==` after they were encoded and decoded. Some values change silently, for
 /// example
 /// `Some(None)` in JSON, and the servers then have different states.
+///
+/// States and responses of different replicas are compared with `==`, so a `HashMap` fails only if
+/// its order has an effect. The clock jumps to each deadline, and the test `deadlines_expire`
+/// prints the number of expirations (`cargo test -- --nocapture`).
 ///
 /// If a type contains floating-point numbers, return some with a fraction. A new dependency can
 /// make them unreadable by enabling `serde_json/arbitrary_precision`.
@@ -45,29 +51,86 @@ use super::{Fixture, StateMachineFixture, Violation};
 pub fn typed_state<S>(
     initial: S,
     command: impl Fn(u64) -> S::Command + Send + Sync + 'static,
-) -> impl StateMachineFixture
+) -> TypedState<S>
 where
     S: State + Debug + PartialEq,
     S::Response: Debug + PartialEq,
 {
-    TypedState { initial, command }
+    let command = Box::new(command);
+    TypedState { initial, command, has_new_commands: true, has_equal_snapshots: false }
 }
 
-struct TypedState<S, F> {
+/// The fixture that [`typed_state()`] returns.
+pub struct TypedState<S: State> {
     initial: S,
-    command: F,
+    command: Box<dyn Fn(u64) -> S::Command + Send + Sync>,
+    has_new_commands: bool,
+    has_equal_snapshots: bool,
 }
 
-impl<S: State, F: Send + Sync + 'static> Fixture for TypedState<S, F> {}
-
-impl<S, F> StateMachineFixture for TypedState<S, F>
+impl<S> TypedState<S>
 where
     S: State + Debug + PartialEq,
     S::Response: Debug + PartialEq,
-    F: Fn(u64) -> S::Command + Send + Sync + 'static,
+{
+    /// Like [`typed_state()`], with the function for random commands that `kontiki_sim::Simulation`
+    /// and [`ReverseRehearsal`](crate::ReverseRehearsal) use.
+    pub fn random(
+        initial: S,
+        command: impl Fn(&mut fastrand::Rng) -> S::Command + Send + Sync + 'static,
+    ) -> Self {
+        typed_state(initial, move |number| command(&mut fastrand::Rng::with_seed(number)))
+    }
+
+    /// Declares that no command needs [`State::VERSION`] on purpose. Otherwise, the tests report a
+    /// forgotten [`needs`](State::needs).
+    #[must_use]
+    pub fn without_new_commands(self) -> Self {
+        Self { has_new_commands: false, ..self }
+    }
+
+    /// Also requires that equal states have snapshots with the same bytes, as
+    /// [`Config::compare_states_every`](kontiki::Config::compare_states_every) does.
+    #[must_use]
+    pub fn with_equal_snapshots(self) -> Self {
+        Self { has_equal_snapshots: true, ..self }
+    }
+
+    /// Returns whether `membership_changed` has an effect at the newest version. Adding this method
+    /// requires a new version, but no new command.
+    fn uses_membership(&self) -> bool {
+        let members = |ids: &[u64]| {
+            let members = ids.iter().map(|&id| Member::voter(id.into(), format!("server-{id}")));
+            Membership::for_test(members, S::VERSION)
+        };
+        let mut state = self.initial.clone();
+        (1..=COMMANDS).any(|index| {
+            let at = LogId { term: 1, index };
+            apply(&mut state, at, (self.command)(index));
+            let before = state.clone();
+            state.membership_changed(at, &members(if index % 2 == 0 { &[1, 2] } else { &[1] }));
+            of_values(&state, &before).is_some()
+        })
+    }
+}
+
+impl<S: State> Debug for TypedState<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TypedState").finish_non_exhaustive()
+    }
+}
+
+impl<S: State> Fixture for TypedState<S> {}
+
+impl<S> StateMachineFixture for TypedState<S>
+where
+    S: State + Debug + PartialEq,
+    S::Response: Debug + PartialEq,
 {
     fn new_state_machine(&self) -> Box<dyn StateMachine> {
-        typed::machine(self.initial.clone()).0
+        // The clones of a `HashMap` have the same order, but the maps of real servers do not.
+        let copy = decoded::<S, S>(&self.initial, "").ok().filter(|copy| *copy == self.initial);
+        typed::machine(copy.unwrap_or_else(|| self.initial.clone())).0
     }
 
     fn command(&self, number: u64) -> Bytes {
@@ -79,24 +142,82 @@ where
 
     fn compare_values(&self) -> Option<Result<(), Violation>> {
         let mut state = self.initial.clone();
-        let mut compare = |number| {
+        let mut check = |number| {
             let at = LogId { term: 1, index: number };
             let command = (self.command)(number);
             let decoded = decoded::<S, _>(&command, &format!("command {number}"))?;
             let mut other = state.clone();
             let response = apply(&mut state, at, command);
             let other_response = apply(&mut other, at, decoded);
-            ensure!(
-                (&other, &other_response) == (&state, &response),
-                "command {number} has another effect after it was decoded: the state is {other:?} \
-                 instead of {state:?}, and the response {other_response:?} instead of {response:?}"
-            );
+            let effect = format!("command {number} has another effect after it was decoded");
+            compare(&other, &state, &format!("{effect}: in the state,"))?;
+            compare(&other_response, &response, &format!("{effect}: in the response,"))?;
             compare_decoded::<S, _>(&response, &format!("the response to command {number}"))?;
             compare_decoded::<S, _>(&state, &format!("the state after command {number}"))
         };
         let first = compare_decoded::<S, _>(&self.initial, "the first state");
-        Some(first.and_then(|()| (1..=COMMANDS).try_for_each(&mut compare)))
+        Some(first.and_then(|()| (1..=COMMANDS).try_for_each(&mut check)))
     }
+
+    fn state_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {
+        let bytes = || byte_difference(found, wanted).filter(|_| self.has_equal_snapshots);
+        difference::<S, S>(found, wanted).or_else(bytes)
+    }
+
+    fn response_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {
+        difference::<S, S::Response>(found, wanted)
+    }
+
+    fn check_needs(&self) -> Option<Result<(), Violation>> {
+        let (version, needs) = (S::VERSION, |number| S::needs(&(self.command)(number)));
+        let highest = (1..=10 * COMMANDS).map(needs).max()?;
+        let problem = if highest > version.max(1) {
+            format!("`needs` returns {highest}, but `VERSION` is {version}; increase `VERSION`")
+        } else if highest < version
+            && version > 1
+            && self.has_new_commands
+            && !self.uses_membership()
+        {
+            format!(
+                "`VERSION` is {version}, but `needs` returns at most {highest} for the generated \
+                 commands, so old servers would receive the new ones; let `needs` return \
+                 {version} for each new variant and for each command that uses a new field, and \
+                 generate them; if there are none, call `without_new_commands`"
+            )
+        } else {
+            return (highest > 1).then_some(Ok(()));
+        };
+        Some(Err(Violation::new(problem)))
+    }
+}
+
+/// Decodes two values, and compares them with `==`.
+fn difference<S: State, T>(found: &[u8], wanted: &[u8]) -> Option<String>
+where
+    T: Debug + PartialEq + Serialize + DeserializeOwned,
+{
+    if found == wanted {
+        return None;
+    }
+    let decode = |mut bytes: &[u8]| {
+        S::decode::<T>(Input::Stream(BufReader::new(&mut bytes as &mut dyn Read)))
+    };
+    match (decode(found), decode(wanted)) {
+        (Ok(found), Ok(wanted)) => of_values(&found, &wanted),
+        _ => byte_difference(found, wanted),
+    }
+}
+
+fn compare<T>(found: &T, wanted: &T, problem: &str) -> Result<(), Violation>
+where
+    T: Debug + PartialEq + Serialize + DeserializeOwned,
+{
+    ensure!(
+        found == wanted,
+        "{problem} {}",
+        of_values(found, wanted).unwrap_or_else(|| "a NaN is not equal to itself".to_owned())
+    );
+    Ok(())
 }
 
 /// Applies a command, a second after the one before it.
@@ -115,8 +236,7 @@ where
     T: Debug + PartialEq + Serialize + DeserializeOwned,
 {
     let decoded = decoded::<S, T>(value, what)?;
-    ensure!(decoded == *value, "{what} changes when it is decoded: {value:?} becomes {decoded:?}");
-    Ok(())
+    compare(&decoded, value, &format!("{what} changes when it is decoded:"))
 }
 
 fn decoded<S: State, T>(value: &T, what: &str) -> Result<T, Violation>

@@ -116,6 +116,47 @@ pub enum RehearsalError {
     /// The node has stopped, for example because the log is damaged.
     #[error("the node stopped before it had applied all commands")]
     Stopped(#[from] StopReason),
+    /// A generated command, or the state after it, cannot be encoded.
+    #[error("a generated command, or the state after it, cannot be encoded: {reason}")]
+    Encoding {
+        /// The error of the encoder.
+        reason: String,
+    },
+    /// The new release would send a command to old servers, which stop at it or drop a part of it.
+    #[error(
+        "`needs` permits the command `{command}` at version {old_version}, but the old release \
+         {problem}; {}",
+        needs_advice(*.old_version, *.new_version)
+    )]
+    MissingNeeds {
+        /// The beginning of the command.
+        command: String,
+        /// What the old release does with it.
+        problem: String,
+        /// The `VERSION` of the old release.
+        old_version: u32,
+        /// The `VERSION` of the new release.
+        new_version: u32,
+    },
+    /// None of the generated commands may be sent to the old release.
+    #[error(
+        "no generated command was sent for version {old_version} of the old release; generate all \
+         variants, and skip at most two versions in one upgrade"
+    )]
+    NoOldCommands {
+        /// The `VERSION` of the old release.
+        old_version: u32,
+    },
+    /// An old server that receives a snapshot of the new release would stop, or lose a part of it.
+    #[error(
+        "the new release would send a snapshot to old servers, but the old release {problem}; a \
+         new field of the state must have its `#[serde(default)]` until a command with the new \
+         `needs` changes it"
+    )]
+    StateNotKept {
+        /// What the old release does with the state.
+        problem: String,
+    },
 }
 
 /// A position in the log of a node, or of a group.
@@ -156,6 +197,15 @@ fn suspects(commands: u64, last: &str) -> String {
         0 => "the releases restore the same snapshot differently".to_owned(),
         1 => format!("it was equal before the command `{last}`"),
         _ => format!("it was equal {commands} commands earlier, and the last one is `{last}`"),
+    }
+}
+
+fn needs_advice(old_version: u32, new_version: u32) -> String {
+    match new_version > old_version {
+        true => format!("let `State::needs` return {new_version} for such a command"),
+        false => {
+            "increase `State::VERSION`, and let `needs` return it for such a command".to_owned()
+        }
     }
 }
 

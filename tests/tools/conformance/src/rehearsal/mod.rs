@@ -4,6 +4,7 @@
 //! Sessions, batches, skipped commands and restored backups therefore have their usual effect. Its
 //! state machine is wrapped (`observer.rs`), and passes each step to a file, or compares it with
 //! the file (`recording.rs`). `release.rs` decides whether states and responses are equal.
+//! `reverse.rs` tests the other direction, and needs no node.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,18 +18,22 @@ mod observer;
 mod recording;
 mod release;
 mod replay;
+mod reverse;
 
 pub use self::error::{Place, RehearsalError};
 use self::observer::{Mode, Observer};
 use self::recording::{Reader, Writer};
 use self::release::Release;
+pub use self::reverse::ReverseRehearsal;
 
 /// Tests whether a new release of a program applies the commands of a data directory like the old
 /// release. If it does not, the replicas become different during a rolling upgrade.
 ///
 /// Call [`record`](Self::record) in the old release, and [`compare`](Self::compare) in the new one.
-/// Both begin with the oldest snapshot for which the log has all later commands, and end with the
-/// last command that the server knows to be committed.
+/// [`ReverseRehearsal`] tests the other direction.
+///
+/// Both calls begin with the oldest snapshot for which the log has all later commands, and end with
+/// the last command that the server knows to be committed.
 ///
 /// They work on a temporary copy of the directory, and open no connections. The directory must not
 /// change during or between the calls, so use a copy of the data of a stopped server. They need

@@ -1,7 +1,6 @@
 //! The state machine that the node of a rehearsal uses. It passes one command at a time to the
 //! real one, and records or compares the result.
 
-use std::any::Any;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
@@ -17,11 +16,12 @@ use kontiki::{
     BoxError, Chain, Command, Companion, GroupId, LogId, LogTime, Membership, Peers, Snapshot,
     StateMachine,
 };
+use kontiki_values::{excerpt, of_bytes};
 
 use super::recording::{Kind, Reader, Step, Writer};
 use super::release::Release;
 use super::{Place, RehearsalError, Rehearsed};
-use crate::difference::{excerpt, of_bytes};
+use crate::panic_text;
 
 pub(super) enum Mode {
     Compare(Reader),
@@ -326,11 +326,6 @@ async fn call<T>(code: impl Future<Output = Result<T, BoxError>>) -> Result<T, S
         Ok(result) => result.map_err(|error| Chain(&*error).to_string()),
         Err(panic) => Err(format!("it panicked: {}", panic_text(&*panic))),
     }
-}
-
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
 fn failed(action: &'static str, at: Place) -> impl FnOnce(String) -> RehearsalError {

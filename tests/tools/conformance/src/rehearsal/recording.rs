@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kontiki::{GroupId, LogId};
+use kontiki_values::excerpt;
 
 use super::{Place, RehearsalError};
-use crate::difference::excerpt;
 
 /// Something that a state machine has done.
 #[derive(Debug, Default)]

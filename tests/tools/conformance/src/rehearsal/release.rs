@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use kontiki::typed::{self, Input};
 use kontiki::{BoxError, State, StateMachine};
+use kontiki_values::{of_bytes, of_values};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::difference::{of_bytes, of_values};
 
 #[derive(Clone)]
 pub(super) struct Release {

@@ -1,0 +1,240 @@
+//! Rehearses the other direction of an upgrade: the old release reads what the new one sends.
+
+use std::fmt::{self, Debug};
+use std::fs;
+use std::io::{BufReader, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use fastrand::Rng;
+use kontiki::typed::Input;
+use kontiki::{BoxError, Chain, LogId, LogTime, State};
+use kontiki_values::{excerpt, of_unordered, of_values};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{RehearsalError, Rehearsed};
+use crate::panic_text;
+
+/// Tests whether the old release of an application reads, without loss, everything that the new
+/// release would send to it during a rolling upgrade. It finds a forgotten [`State::needs`].
+///
+/// If an old server cannot decode a command, it stops. If it drops a field that it does not know,
+/// the replicas diverge without any error. The test has three steps, which share a directory:
+///
+/// 1. In the new release, [`send`](Self::send) generates commands, and the states that they lead
+///    to.
+/// 2. In the old release, [`echo`](Self::echo) decodes those that a cluster would accept at its
+///    version, and encodes them again.
+/// 3. In the new release, [`compare`](Self::compare) checks that nothing has changed.
+///
+/// ```
+/// # #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+/// # struct Sum(u64);
+/// # impl kontiki::State for Sum { type Command = u64; type Response = ();
+/// #     fn apply(&mut self, _: kontiki::LogId, add: u64) { self.0 += add; } }
+/// # let directory = tempfile::tempdir().unwrap();
+/// let rehearsal = kontiki_conformance::ReverseRehearsal::new(Sum::default(), directory.path());
+/// rehearsal.send(|rng| rng.u64(..100))?; // In the new release.
+/// rehearsal.echo()?; // In the old release.
+/// rehearsal.compare()?; // In the new release.
+/// # Ok::<(), kontiki_conformance::RehearsalError>(())
+/// ```
+#[derive(Clone)]
+pub struct ReverseRehearsal<S> {
+    initial: S,
+    directory: PathBuf,
+}
+
+/// The content of both files, as JSON. Later releases must read this format.
+#[derive(Deserialize, Serialize)]
+struct Samples {
+    /// The `VERSION` of the release that has written the file.
+    version: u32,
+    samples: Vec<Sample>,
+}
+
+/// A value that the new release may send while the cluster has the version `active`.
+#[derive(Deserialize, Serialize)]
+struct Sample {
+    active: u32,
+    is_state: bool,
+    sent: Vec<u8>,
+    /// What the old release has made of it, or the reason why it cannot read it.
+    echo: Option<Result<Vec<u8>, String>>,
+}
+
+impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
+    /// Creates a rehearsal for a state that begins with `initial`. It keeps the files `sent.json`
+    /// and `echoed.json` in `directory`, and creates the directory if necessary.
+    pub fn new(initial: S, directory: impl Into<PathBuf>) -> Self {
+        Self { initial, directory: directory.into() }
+    }
+
+    /// Generates 1,000 commands for this version and for each of the three before it, and applies
+    /// those whose [`needs`](State::needs) permits it. Call this in the new release.
+    ///
+    /// `command` is the same function as for `kontiki_sim::Simulation`. It must return **every
+    /// variant, and every optional field both with and without a value**.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a value cannot be encoded, or if the file cannot be written.
+    pub fn send(&self, command: impl Fn(&mut Rng) -> S::Command) -> Result<(), RehearsalError> {
+        let directory = &self.directory;
+        fs::create_dir_all(directory).map_err(RehearsalError::file("creating", directory))?;
+        // Otherwise, `compare` could pass with the result of an earlier run.
+        let echoed = directory.join(ECHOED);
+        if echoed.exists() {
+            fs::remove_file(&echoed).map_err(RehearsalError::file("removing", &echoed))?;
+        }
+        let mut samples = Vec::new();
+        for active in S::VERSION.saturating_sub(3).max(1)..=S::VERSION {
+            let generated = self.generate(active, &command, &mut samples);
+            generated
+                .map_err(|error| RehearsalError::Encoding { reason: Chain(&*error).to_string() })?;
+        }
+        write(&directory.join(SENT), &Samples { version: S::VERSION, samples })
+    }
+
+    /// Decodes the commands and states of [`send`](Self::send), and encodes them again. Call this
+    /// in the old release. [`compare`](Self::compare) reports the values that it cannot decode.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a file cannot be read or written.
+    pub fn echo(&self) -> Result<(), RehearsalError> {
+        let Samples { version, mut samples } =
+            read(&self.directory.join(SENT), "`send` of the new")?;
+        samples.retain(|sample| sample.active == S::VERSION.min(version));
+        for sample in &mut samples {
+            let echo = || match sample.is_state {
+                true => encode::<S>(&decode::<S, S>(&sample.sent)?),
+                false => encode::<S>(&decode::<S, S::Command>(&sample.sent)?),
+            };
+            sample.echo = Some(match catch_unwind(AssertUnwindSafe(echo)) {
+                Ok(result) => result.map_err(|error| Chain(&*error).to_string()),
+                Err(panic) => Err(format!("it panicked: {}", panic_text(&*panic))),
+            });
+        }
+        write(&self.directory.join(ECHOED), &Samples { version: S::VERSION, samples })
+    }
+
+    /// Compares the values that the old release has returned with those that were sent. Call this
+    /// in the new release. After a fix, repeat all three steps.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RehearsalError::MissingNeeds`] or [`RehearsalError::StateNotKept`] for the first
+    /// value that the old release cannot read, or has changed.
+    pub fn compare(&self) -> Result<Rehearsed, RehearsalError> {
+        let Samples { version: old_version, samples } =
+            read(&self.directory.join(ECHOED), "`echo` of the old")?;
+        // Commands come first, because a forgotten `needs` also changes the states.
+        let (states, commands): (Vec<_>, Vec<_>) = samples.iter().partition(|one| one.is_state);
+        if commands.is_empty() {
+            return Err(RehearsalError::NoOldCommands { old_version });
+        }
+        for sample in &commands {
+            if let Some(problem) = sample.problem::<S, S::Command>(of_unordered) {
+                let (command, new_version) = (excerpt(&sample.sent), S::VERSION);
+                return Err(RehearsalError::MissingNeeds {
+                    command,
+                    problem,
+                    old_version,
+                    new_version,
+                });
+            }
+        }
+        if let Some(problem) = states.iter().find_map(|one| one.problem::<S, S>(of_values)) {
+            return Err(RehearsalError::StateNotKept { problem });
+        }
+        Ok(Rehearsed { commands: commands.len() as u64, states: states.len() as u64, groups: 1 })
+    }
+
+    /// Adds the commands that a cluster with the version `active` accepts, and some of its states.
+    fn generate(
+        &self,
+        active: u32,
+        command: &impl Fn(&mut Rng) -> S::Command,
+        samples: &mut Vec<Sample>,
+    ) -> Result<(), BoxError> {
+        let (mut rng, mut state) = (Rng::with_seed(active.into()), self.initial.clone());
+        let mut add = |is_state, sent| samples.push(Sample { active, is_state, sent, echo: None });
+        let mut now = LogTime::ZERO;
+        for number in 0..COMMANDS {
+            // Many small states are saturated after a few commands.
+            if number.is_power_of_two() || number % 200 == 0 {
+                add(true, encode::<S>(&state)?);
+            }
+            now += Duration::from_secs(1);
+            if let Some(deadline) = state.next_deadline().filter(|_| number % 16 == 0) {
+                now = now.max(deadline);
+                now.scope(|| state.expire(LogId { term: 1, index: 2 * number + 1 }, now));
+            }
+            let command = command(&mut rng);
+            if S::needs(&command) <= active {
+                add(false, encode::<S>(&command)?);
+                now.scope(|| state.apply(LogId { term: 1, index: 2 * number + 2 }, command));
+            }
+        }
+        add(true, encode::<S>(&state)?);
+        Ok(())
+    }
+}
+
+impl Sample {
+    /// Describes what the old release has done wrong with this value.
+    fn problem<S: State, T: DeserializeOwned>(
+        &self,
+        difference: fn(&T, &T) -> Option<String>,
+    ) -> Option<String> {
+        let echo = match self.echo.as_ref()? {
+            Ok(echo) => echo,
+            Err(reason) => return Some(format!("cannot decode it: {reason}")),
+        };
+        match (decode::<S, T>(echo), decode::<S, T>(&self.sent)) {
+            (Ok(echo), Ok(sent)) => difference(&echo, &sent).map(|it| format!("changes it: {it}")),
+            (Err(error), _) | (_, Err(error)) => {
+                Some(format!("returns a value that this release cannot decode: {}", Chain(&*error)))
+            }
+        }
+    }
+}
+
+impl<S> Debug for ReverseRehearsal<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReverseRehearsal")
+            .field("directory", &self.directory)
+            .finish_non_exhaustive()
+    }
+}
+
+fn encode<S: State>(value: &impl Serialize) -> Result<Vec<u8>, BoxError> {
+    let mut bytes = Vec::new();
+    S::FORMAT.encode::<S>(value, &mut bytes).map(|()| bytes)
+}
+
+fn decode<S: State, T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, BoxError> {
+    S::decode(Input::Stream(BufReader::new(&mut bytes as &mut dyn Read)))
+}
+
+fn write(path: &Path, samples: &Samples) -> Result<(), RehearsalError> {
+    let written =
+        serde_json::to_vec(samples).map_err(Into::into).and_then(|json| fs::write(path, json));
+    written.map_err(RehearsalError::file("writing", path))
+}
+
+/// Reads a file that the step `writer` has written.
+fn read(path: &Path, writer: &str) -> Result<Samples, RehearsalError> {
+    let samples = fs::read(path).and_then(|json| Ok(serde_json::from_slice(&json)?));
+    let with_advice = |error: std::io::Error| {
+        std::io::Error::new(error.kind(), format!("{error}; {writer} release writes this file"))
+    };
+    samples.map_err(with_advice).map_err(RehearsalError::file("reading", path))
+}
+
+const COMMANDS: u64 = 1_000;
+const SENT: &str = "sent.json";
+const ECHOED: &str = "echoed.json";

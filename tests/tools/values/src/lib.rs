@@ -1,0 +1,214 @@
+//! Prints and compares values for the messages of `kontiki-conformance` and `kontiki-sim`.
+//!
+//! The functions for differences return a text such as "`seats.7.owner` has `1` instead of `2`", or
+//! `None` for equal values.
+
+use std::fmt::Debug;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+mod debug;
+mod path;
+mod tree;
+
+use self::tree::Order;
+
+/// Compares two values with `==`, and names the field that differs.
+pub fn of_values<T>(found: &T, wanted: &T) -> Option<String>
+where
+    T: Debug + DeserializeOwned + PartialEq + Serialize,
+{
+    if found == wanted {
+        return None;
+    }
+    let in_trees = tree::of(found).zip(tree::of(wanted)).and_then(|(one, two)| {
+        // A set and a list have the same encoding. Only a set stays equal if it is reversed.
+        let original = tree::decode::<T>(&one);
+        let is_set = |at: &[usize]| {
+            original.is_some() && tree::decode(&tree::reversed(&one, at)) == original
+        };
+        path::difference(&one, &two, &is_set)
+    });
+    in_trees.or_else(|| debug::difference(found, wanted))
+}
+
+/// Compares two values that have no `==`. The order of elements does not matter, because a set and
+/// a list have the same encoding.
+pub fn of_unordered<T: Serialize>(found: &T, wanted: &T) -> Option<String> {
+    match tree::of(found).zip(tree::of(wanted)) {
+        Some((one, two)) => path::difference(&one, &two, &|_| true),
+        None => Some("a value cannot be encoded".to_owned()),
+    }
+}
+
+/// Compares encoded values. In JSON and MessagePack, the order of fields does not matter.
+#[must_use]
+pub fn of_bytes(found: &[u8], wanted: &[u8]) -> Option<String> {
+    if found == wanted {
+        return None;
+    }
+    let Some((one, two)) = tree::parse(found).zip(tree::parse(wanted)) else {
+        return Some(first_difference(found, wanted));
+    };
+    // A tree rounds very long numbers, so equal values must also consist of the same bytes.
+    let is_rounded = || visible_bytes(found) != visible_bytes(wanted);
+    path::difference(&one, &two, &|_| false)
+        .or_else(|| is_rounded().then(|| first_difference(found, wanted)))
+}
+
+/// Describes the first byte in which two encoded values differ, with the text around it.
+#[must_use]
+pub fn first_difference(found: &[u8], wanted: &[u8]) -> String {
+    let (found, wanted) = match as_json(found).zip(as_json(wanted)) {
+        Some((one, two)) if one != two => (one.into_bytes(), two.into_bytes()),
+        _ => (found.to_vec(), wanted.to_vec()),
+    };
+    let at = found.iter().zip(&wanted).take_while(|(one, two)| one == two).count();
+    let around = |bytes: &[u8]| {
+        escape(&bytes[at.saturating_sub(CONTEXT_BYTES)..bytes.len().min(at + CONTEXT_BYTES)])
+    };
+    format!("around byte {at}, `{}` instead of `{}`", around(&found), around(&wanted))
+}
+
+/// Returns an encoded value as text. MessagePack becomes JSON. In other formats, bytes other than
+/// ASCII are escaped.
+#[must_use]
+pub fn readable(bytes: &[u8]) -> String {
+    as_json(bytes).unwrap_or_else(|| escape(bytes))
+}
+
+/// Returns the beginning of [`readable`].
+#[must_use]
+pub fn excerpt(bytes: &[u8]) -> String {
+    shorten(&as_json(bytes).unwrap_or_else(|| escape(&bytes[..bytes.len().min(EXCERPT_CHARS + 1)])))
+}
+
+/// Returns the beginning of a text.
+#[must_use]
+pub fn shorten(text: &str) -> String {
+    match text.char_indices().nth(EXCERPT_CHARS) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// Converts a value that a typed state has encoded as MessagePack.
+fn as_json(bytes: &[u8]) -> Option<String> {
+    Some(tree::text(&tree::parse_message_pack(bytes)?, Order::Keep))
+}
+
+/// Returns the message for two different parts of values. `None` is a part that does not exist.
+fn describe(path: &str, found: Option<String>, wanted: Option<String>) -> String {
+    let show = |part: Option<String>| {
+        part.map_or_else(|| "nothing".to_owned(), |text| format!("`{}`", shorten(&text)))
+    };
+    let place = match path.strip_prefix('.').unwrap_or(path) {
+        "" => String::new(),
+        path => format!("`{}` has ", shorten(path)),
+    };
+    format!("{place}{} instead of {}", show(found), show(wanted))
+}
+
+/// Counts how often each byte occurs in a text, except for white space.
+fn visible_bytes(text: &[u8]) -> [usize; 256] {
+    let mut counts = [0; 256];
+    for byte in text.iter().filter(|byte| !byte.is_ascii_whitespace()) {
+        counts[usize::from(*byte)] += 1;
+    }
+    counts
+}
+
+fn escape(bytes: &[u8]) -> String {
+    bytes.escape_ascii().to_string().replace("\\\"", "\"")
+}
+
+/// The number of bytes that a message shows before and after a difference.
+const CONTEXT_BYTES: usize = 40;
+/// The number of characters that a message shows of a value.
+const EXCERPT_CHARS: usize = 200;
+
+#[cfg(test)]
+#[expect(clippy::disallowed_types, reason = "the states of applications contain them")]
+mod tests {
+    use std::collections::{BTreeMap, HashSet};
+
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[test]
+    fn first_difference_shows_both_sides() {
+        let expected = r#"around byte 2, `{"b":2}` instead of `{"a":1}`"#;
+        assert_eq!(first_difference(br#"{"b":2}"#, br#"{"a":1}"#), expected);
+        assert_eq!(first_difference(b"\xc1\x01\x81\xa1b\x02", b"\xc1\x01\x81\xa1a\x01"), expected);
+        assert_eq!(first_difference(b"", b"\xff"), r"around byte 0, `` instead of `\xff`");
+        let text = first_difference(&[b'x'; 1_000], &[b'x'; 500]);
+        assert!(text.starts_with("around byte 500, ") && text.len() < 200, "{text}");
+    }
+
+    #[test]
+    fn differences_in_json_have_a_path() {
+        let of = |found: &str, wanted: &str| of_bytes(found.as_bytes(), wanted.as_bytes());
+        assert_eq!(of(r#"{"a":1,"b":2}"#, r#"{"b":2, "a":1}"#), None);
+        assert_eq!(of("1", "2").unwrap(), "`1` instead of `2`");
+        assert_eq!(of("[1,2]", "[2,1]").unwrap(), "`[0]` has `1` instead of `2`");
+        assert_eq!(of("{}", r#"{"a":"x"}"#).unwrap(), r#"`a` has nothing instead of `"x"`"#);
+        let (found, wanted) = (r#"{"a":[1,2],"b":{"c":[5]}}"#, r#"{"a":[2,1],"b":{"c":[6]}}"#);
+        assert_eq!(of(found, wanted).unwrap(), "`b.c[0]` has `5` instead of `6`");
+        assert!(of(&u128::MAX.to_string(), &(u128::MAX - 1).to_string()).is_some());
+    }
+
+    #[test]
+    fn values_that_json_cannot_distinguish_differ() {
+        assert!(of_values(&Some(None::<u8>), &None).unwrap().contains("`Some(None)` instead of"));
+        assert_eq!(of_values(&f64::NAN, &f64::NAN), None);
+    }
+
+    #[test]
+    fn message_pack_is_printed_as_json() {
+        let command = b"\xc1\x01\x81\xa4Hold\x83\xa4seatd\xa2by\xc4\x02\xff\x00\x92\x01\x02\xc0";
+        assert_eq!(readable(command), r#"{"Hold":{"seat":100,"by":[255,0],"[1,2]":null}}"#);
+        assert_eq!(readable(b"\xc1\x01\x81"), r"\xc1\x01\x81", "it is incomplete");
+        assert_eq!(excerpt(&[b'x'; 201]), "x".repeat(200) + "...");
+    }
+
+    #[derive(Debug, Deserialize, PartialEq, Serialize)]
+    struct Seats {
+        free: HashSet<u32>,
+        ended: Vec<u32>,
+        rows: BTreeMap<(u8, u8), bool>,
+        #[serde(skip)]
+        sold: u32,
+    }
+
+    fn seats() -> Seats {
+        Seats { free: (0..50).collect(), ended: vec![1, 2], rows: BTreeMap::new(), sold: 0 }
+    }
+
+    #[test]
+    fn order_of_a_set_never_hides_the_real_difference() {
+        let of = |found: Seats| of_values(&found, &seats());
+        assert_eq!(of(seats()), None);
+        assert_eq!(
+            of(Seats { ended: vec![2, 1], ..seats() }).unwrap(),
+            "`ended[0]` has `2` instead of `1`"
+        );
+        assert_eq!(
+            of(Seats { free: (1..51).collect(), ..seats() }).unwrap(),
+            "`free[]` has `50` instead of `0`"
+        );
+        assert_eq!(of(Seats { sold: 3, ..seats() }).unwrap(), "`sold` has `3` instead of `0`");
+        let rows = [((1, 2), true)].into();
+        assert_eq!(
+            of(Seats { rows, ..seats() }).unwrap(),
+            "`rows.[1,2]` has `true` instead of nothing"
+        );
+    }
+
+    #[test]
+    fn values_without_equality_may_have_any_order() {
+        assert_eq!(of_unordered(&[1, 2], &[2, 1]), None);
+        assert_eq!(of_unordered(&[1, 2], &[3, 1]).unwrap(), "`[]` has `2` instead of `3`");
+    }
+}

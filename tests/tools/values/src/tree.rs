@@ -1,0 +1,89 @@
+//! Converts values to trees, and trees to text.
+
+use rmpv::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// What [`text`] sorts, so that its order does not matter in a comparison.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Order {
+    Keep,
+    SortFields,
+    SortFieldsAndElements,
+}
+
+/// Returns the tree of a value, with the names of its fields.
+pub(crate) fn of(value: &impl Serialize) -> Option<Value> {
+    let mut bytes = Vec::new();
+    let encoder = rmp_serde::Serializer::new(&mut bytes);
+    value.serialize(&mut encoder.with_struct_map().with_human_readable()).ok()?;
+    rmpv::decode::read_value(&mut &bytes[..]).ok()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(tree: &Value) -> Option<T> {
+    let mut bytes = Vec::new();
+    rmpv::encode::write_value(&mut bytes, tree).ok()?;
+    T::deserialize(&mut rmp_serde::Deserializer::new(&bytes[..]).with_human_readable()).ok()
+}
+
+/// Parses JSON or MessagePack.
+pub(crate) fn parse(bytes: &[u8]) -> Option<Value> {
+    parse_message_pack(bytes).or_else(|| serde_json::from_slice(bytes).ok())
+}
+
+pub(crate) fn parse_message_pack(bytes: &[u8]) -> Option<Value> {
+    let mut rest = bytes.strip_prefix(MESSAGE_PACK)?;
+    rmpv::decode::read_value(&mut rest).ok().filter(|_| rest.is_empty())
+}
+
+/// Returns a copy in which one array is reversed. `at` has its place at each level.
+pub(crate) fn reversed(tree: &Value, at: &[usize]) -> Value {
+    let mut copy = tree.clone();
+    let part = at.iter().try_fold(&mut copy, |part, &place| match part {
+        Value::Array(elements) => elements.get_mut(place),
+        Value::Map(fields) => fields.get_mut(place).map(|(_, value)| value),
+        _ => None,
+    });
+    if let Some(Value::Array(elements)) = part {
+        elements.reverse();
+    }
+    copy
+}
+
+/// Returns a tree as JSON. Bytes become numbers, and all keys become strings.
+pub(crate) fn text(tree: &Value, order: Order) -> String {
+    let join = |mut parts: Vec<String>, sorts: bool| {
+        if sorts {
+            parts.sort();
+        }
+        parts.join(",")
+    };
+    match tree {
+        Value::Array(elements) => {
+            let elements = elements.iter().map(|element| text(element, order)).collect();
+            format!("[{}]", join(elements, order == Order::SortFieldsAndElements))
+        }
+        Value::Map(fields) => {
+            let field = |(name, value)| format!("{}:{}", quoted(&key(name)), text(value, order));
+            let fields = fields.iter().map(|(name, value)| field((name, value))).collect();
+            format!("{{{}}}", join(fields, order != Order::Keep))
+        }
+        Value::Binary(bytes) => format!("{bytes:?}").replace(' ', ""),
+        Value::F32(number) => format!("{number:?}"),
+        Value::F64(number) => format!("{number:?}"),
+        Value::Nil => "null".to_owned(),
+        other => other.as_str().map_or_else(|| other.to_string(), quoted),
+    }
+}
+
+/// Returns the name of a field, or the key of a map, without quotes.
+pub(crate) fn key(key: &Value) -> String {
+    key.as_str().map_or_else(|| text(key, Order::Keep), str::to_owned)
+}
+
+fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// The bytes with which a typed state marks MessagePack.
+const MESSAGE_PACK: &[u8] = b"\xc1\x01";
