@@ -2,11 +2,14 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "../../faulty_seats.rs"]
+mod faulty_seats;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki::{LogId, State};
-use kontiki_sim::{Rng, Simulation, SimulationError};
+use kontiki_sim::{Rng, Simulation, SimulationError, Summary};
 use serde::{Deserialize, Serialize};
 
 /// Accounts between which money is moved. `DEFECT` selects a mistake.
@@ -90,7 +93,10 @@ fn simulation_without_seeds_or_rounds_fails() {
 #[test]
 fn nondeterministic_states_and_responses_fail() {
     let text = failure(&bank::<RANDOM_STATE>());
-    assert!(text.contains("different states after command") && text.contains("Bank {"), "{text}");
+    assert!(
+        text.contains("different states after command") && text.contains("`balances["),
+        "{text}"
+    );
     let text = failure(&bank::<RANDOM_RESPONSE>());
     assert!(text.contains("different responses to command"), "{text}");
 }
@@ -99,7 +105,7 @@ fn nondeterministic_states_and_responses_fail() {
 fn skipped_field_fails() {
     let text = failure(&bank::<SKIPPED_FIELD>());
     assert!(
-        text.contains("changes when it is restored") && text.contains("transfers: 0"),
+        text.contains("changes when it is restored") && text.contains("`transfers` has `0`"),
         "{text}"
     );
 }
@@ -163,4 +169,33 @@ fn order_of_a_hash_set_is_no_difference() {
     }
     let summary = Simulation::new(Tags::default(), |rng| rng.u8(..20)).run(0..2).unwrap();
     assert_eq!(summary.seeds, 2);
+}
+
+fn seats<const DEFECT: u8>() -> Result<Summary, String> {
+    let simulation =
+        Simulation::new(faulty_seats::Seats::<DEFECT>::default(), faulty_seats::command);
+    simulation.run(0..3).map_err(|error| error.to_string())
+}
+
+#[test]
+fn clock_jumps_to_long_deadlines_and_the_summary_counts_them() {
+    let summary = seats::<{ faulty_seats::NONE }>().unwrap();
+    assert!(summary.expirations >= 30 && summary.virtual_time.as_secs() < 120, "{summary}");
+    assert!(summary.to_string().ends_with(&format!(", {} expirations", summary.expirations)));
+    assert_eq!(bank::<NONE>().run([1]).unwrap().expirations, 0);
+}
+
+#[test]
+fn mistakes_with_deadlines_are_named() {
+    for (result, expected) in [
+        (seats::<{ faulty_seats::EXPIRE_PANICS }>(), "panicked: planted"),
+        (seats::<{ faulty_seats::LONGEST_PANICS }>(), "panicked: planted"),
+        (seats::<{ faulty_seats::EXPIRE_FORGOTTEN }>(), "has changed nothing"),
+        (seats::<{ faulty_seats::EXPIRE_ONLY_COUNTS }>(), "`expire` must remove what has expired"),
+        (seats::<{ faulty_seats::ORDER_IN_EXPIRE }>(), ": `ended["),
+        (seats::<{ faulty_seats::ANY_FREE_SEAT }>(), ": `free[]` has"),
+    ] {
+        let text = result.unwrap_err();
+        assert!(text.contains(expected) && text.contains(r#" {"Hold":{"seat":"#), "{text}");
+    }
 }

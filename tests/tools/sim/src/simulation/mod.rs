@@ -1,7 +1,8 @@
 //! Runs the typed state of an application through faults.
 //!
 //! The runs are much shorter than those that test kontiki itself, because users run them without
-//! optimization. `faults.rs` plans them, and `replica.rs` compares the states.
+//! optimization. `faults.rs` plans them, `replica.rs` compares the states, and `jumps.rs` lets
+//! their deadlines pass.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use fastrand::Rng;
 use kontiki::State;
 
 mod faults;
+mod jumps;
 mod replica;
 
 use self::replica::Replicas;
@@ -20,7 +22,8 @@ use crate::run::run_briefly;
 /// their power and are cut off from each other.
 ///
 /// After each command and each restored snapshot, the state of a server must be equal to that of
-/// the others at the same position of the log. Their responses must be equal too.
+/// the others at the same position of the log. Their responses must be equal too. The clock of the
+/// state jumps to its deadlines, so [`State::expire`] is tested however long they are.
 ///
 /// ```
 /// # #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -60,7 +63,9 @@ pub struct Summary {
     pub elections: u64,
     /// How often a server restored a snapshot that contained commands.
     pub restored_snapshots: u64,
-    /// The virtual time of all runs.
+    /// How often [`State::expire`] was called. Each call counts once, although all servers make it.
+    pub expirations: u64,
+    /// The virtual time of all runs, without the jumps to deadlines.
     pub virtual_time: Duration,
 }
 
@@ -77,7 +82,8 @@ pub enum SimulationError {
         /// A description of the defect.
         reason: String,
         /// The commands up to the failure, in the order of the log. Each one is its position, a
-        /// space and its encoding. Bytes other than ASCII are escaped.
+        /// space and its encoding. MessagePack is converted to JSON. In other formats, bytes other
+        /// than ASCII are escaped.
         commands: Vec<String>,
     },
     /// There are no seeds, or no rounds.
@@ -133,6 +139,9 @@ where
             let (options, plan) = faults::draw(seed, self.rounds);
             let replicas = Replicas::new(self.clone());
             let report = run_briefly(&options, &plan, Arc::new(replicas.clone()));
+            if report.violation.is_none() {
+                replicas.expire_the_rest();
+            }
             let record = replicas.take_record();
             // The simulator's own checks see only the consequences of a defect of the state.
             let violation = report.violation.map(|violation| violation.to_string());
@@ -145,6 +154,7 @@ where
             summary.partitions += report.counts.partitions;
             summary.elections += report.counts.elections;
             summary.restored_snapshots += record.restored_snapshots;
+            summary.expirations += record.expirations;
             summary.virtual_time += report.virtual_time;
         }
         if summary.seeds == 0 { Err(SimulationError::NothingToRun) } else { Ok(summary) }
@@ -164,8 +174,9 @@ impl fmt::Display for Summary {
             f,
             "{seeds} seeds, {} virtual seconds: {commands} commands, {crashes} crashes, \
              {partitions} partitions, {elections} elections, \
-             {restored_snapshots} restored snapshots",
-            self.virtual_time.as_secs()
+             {restored_snapshots} restored snapshots, {} expirations",
+            self.virtual_time.as_secs(),
+            self.expirations
         )
     }
 }
@@ -181,7 +192,7 @@ impl fmt::Display for SimulationError {
             writeln!(f, "the last {} of {} commands:", shown.len(), commands.len())?;
         }
         for command in shown {
-            writeln!(f, "  {}", replica::excerpt(command, 0))?;
+            writeln!(f, "  {}", kontiki_values::shorten(command))?;
         }
         write!(f, "repeat it with `.run([{seed}])`")
     }

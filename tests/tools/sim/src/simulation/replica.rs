@@ -1,10 +1,12 @@
 //! The state machines of a simulation. The first one that applies a command stores its result, and
 //! all others must have the same one.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,8 +18,12 @@ use kontiki::typed::{self, Input, Shared};
 use kontiki::{
     BoxError, Chain, Command, LogId, LogTime, Membership, Snapshot, State, StateMachine,
 };
+use kontiki_values::{excerpt, of_values, readable, shorten};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::Simulation;
+use super::jumps::{Jumps, NEVER, at_time, without_offset};
 use crate::kit::Workload;
 
 /// Creates and compares the state machines of one run. Clones share their results.
@@ -32,6 +38,9 @@ struct Results<S> {
     applied: BTreeMap<u64, (S, Bytes)>,
     /// The state after each deadline and membership change, by index.
     notified: BTreeMap<u64, S>,
+    jumps: Jumps,
+    /// The latest time that a state has seen.
+    now: LogTime,
     record: Record,
 }
 
@@ -43,6 +52,7 @@ pub(super) struct Record {
     /// The commands up to this defect.
     pub(super) commands: Vec<String>,
     pub(super) restored_snapshots: u64,
+    pub(super) expirations: u64,
 }
 
 impl<S> Replicas<S>
@@ -51,8 +61,8 @@ where
     S::Response: Debug + PartialEq,
 {
     pub(super) fn new(simulation: Simulation<S>) -> Self {
-        let (applied, notified, record) = Default::default();
-        let results = Results { applied, notified, record };
+        let (applied, notified, jumps, now, record) = Default::default();
+        let results = Results { applied, notified, jumps, now, record };
         let replicas = Self { simulation, results: Arc::new(Mutex::new(results)) };
         let initial = replicas.check_invariants(&replicas.simulation.initial, "at the start");
         replicas.lock().record.problem = initial.err();
@@ -63,20 +73,58 @@ where
         std::mem::take(&mut self.lock().record)
     }
 
+    /// Lets the deadlines expire that are left at the end of a run. During the run, short ones may
+    /// have hidden them.
+    pub(super) fn expire_the_rest(&self) {
+        let result = catch_unwind(AssertUnwindSafe(|| self.expire_all()));
+        let panicked = |panic: Box<_>| Err(format!("`expire` panicked: {}", panic_text(&*panic)));
+        if let Err(problem) = result.unwrap_or_else(panicked) {
+            self.lock().record.problem.get_or_insert(problem);
+        }
+    }
+
+    fn expire_all(&self) -> Result<(), String> {
+        let results = self.lock();
+        let (mut now, (last, state)) = (results.now, results.state_at(u64::MAX));
+        let mut state = state.unwrap_or(&self.simulation.initial).clone();
+        drop(results);
+        let mut calls_for_deadline = 0;
+        for index in (last + 1..).take(MAX_LAST_CALLS) {
+            let Some(deadline) = state.next_deadline().filter(|time| *time < NEVER) else { break };
+            now = now.max(deadline);
+            now.scope(|| state.expire(LogId { term: 1, index }, now));
+            self.lock().record.expirations += 1;
+            self.check_invariants(&state, "after `expire` at the end of the run")?;
+            let has_moved = state.next_deadline() != Some(deadline);
+            calls_for_deadline = if has_moved { 0 } else { calls_for_deadline + 1 };
+        }
+        if calls_for_deadline < MAX_LAST_CALLS / 2 {
+            return Ok(());
+        }
+        Err(format!("`expire` was called {calls_for_deadline} times, but {NOT_MOVED}"))
+    }
+
     /// Lists a command, unless another server has begun to apply it.
     fn begin(&self, command: &Command) {
         let mut results = self.lock();
         if results.record.problem.is_none() && !results.applied.contains_key(&command.log_id.index)
         {
-            let text = command.data.escape_ascii().to_string().replace("\\\"", "\"");
-            results.record.commands.push(format!("{} {text}", command.log_id));
+            results.record.commands.push(format!("{} {}", command.log_id, readable(&command.data)));
         }
     }
 
-    fn check_applied(&self, at: LogId, state: &S, response: &Bytes) -> Result<(), String> {
+    fn check_applied(
+        &self,
+        at: LogId,
+        now: LogTime,
+        state: &S,
+        response: &Bytes,
+    ) -> Result<(), String> {
         let mut results = self.lock();
         let Some((first, first_response)) = results.applied.get(&at.index) else {
             results.applied.insert(at.index, (state.clone(), response.clone()));
+            results.jumps.after_command(at.index, now, state.next_deadline());
+            results.now = now;
             self.check_invariants(state, &format!("after command {at}"))?;
             return decode::<S>(at, response).map(drop);
         };
@@ -93,6 +141,21 @@ where
         };
         results.end_commands_at(at);
         Err(format!("two servers have different {difference}; {NOT_DETERMINISTIC}"))
+    }
+
+    /// Checks the state after a call of `expire` at the time `now`.
+    fn check_expired(&self, at: LogId, now: LogTime, state: &S) -> Result<(), String> {
+        let mut results = self.lock();
+        if !results.notified.contains_key(&at.index) {
+            results.record.expirations += 1;
+            results.now = now;
+            let before = results.state_at(at.index).1.unwrap_or(&self.simulation.initial);
+            if state == before && state.next_deadline() == before.next_deadline() {
+                return Err(format!("`expire` at {at} has changed nothing, and {NOT_MOVED}"));
+            }
+        }
+        drop(results);
+        self.check_notified(at, "expire", state)
     }
 
     /// Checks the state after a call of the method `name`, which has no command.
@@ -112,10 +175,8 @@ where
 
     fn check_restored(&self, at: LogId, state: &S) -> Result<(), String> {
         let mut results = self.lock();
-        let command = results.applied.range(..=at.index).next_back().map(|(at, one)| (at, &one.0));
-        let both = command.into_iter().chain(results.notified.range(..=at.index).next_back());
-        let saved = both.max_by_key(|(at, _)| **at).map_or(&self.simulation.initial, |last| last.1);
-        let has_commands = command.is_some();
+        let saved = results.state_at(at.index).1.unwrap_or(&self.simulation.initial);
+        let has_commands = results.applied.range(..=at.index).next().is_some();
         if state != saved {
             let difference = difference(state, saved);
             results.end_commands_at(at);
@@ -131,7 +192,7 @@ where
     fn check_invariants(&self, state: &S, when: &str) -> Result<(), String> {
         let violated = self.simulation.invariants.iter().find(|(_, holds)| !holds(state));
         let Some((name, _)) = violated else { return Ok(()) };
-        let state = excerpt(&format!("{state:?}"), 0);
+        let state = shorten(&format!("{state:?}"));
         Err(format!("the invariant \"{name}\" is violated {when}: {state}"))
     }
 
@@ -142,11 +203,10 @@ where
         what: impl FnOnce() -> String,
         code: impl Future<Output = Result<T, String>>,
     ) -> Result<T, BoxError> {
-        let result = AssertUnwindSafe(code).catch_unwind().await.unwrap_or_else(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            Err(format!("{} panicked: {}", what(), text.unwrap_or("no message")))
-        });
+        let result = AssertUnwindSafe(code)
+            .catch_unwind()
+            .await
+            .unwrap_or_else(|panic| Err(format!("{} panicked: {}", what(), panic_text(&*panic))));
         result.map_err(|problem| self.lock().record.problem.get_or_insert(problem).clone().into())
     }
 
@@ -156,6 +216,13 @@ where
 }
 
 impl<S> Results<S> {
+    /// Returns the last state up to `index`, and its position. `None` is the initial state.
+    fn state_at(&self, index: u64) -> (u64, Option<&S>) {
+        let command = self.applied.range(..=index).next_back().map(|(at, one)| (at, &one.0));
+        let both = command.into_iter().chain(self.notified.range(..=index).next_back());
+        both.max_by_key(|(at, _)| **at).map_or((0, None), |(at, state)| (*at, Some(state)))
+    }
+
     /// Drops the commands after the first defect, which other servers may have applied already.
     fn end_commands_at(&mut self, at: LogId) {
         if self.record.problem.is_none() {
@@ -171,7 +238,7 @@ where
 {
     fn machine(&self) -> Box<dyn StateMachine> {
         let (inner, state) = typed::machine(self.simulation.initial.clone());
-        Box::new(Replica { inner, state, all: self.clone() })
+        Box::new(Replica { inner, state, all: self.clone(), offset: Duration::ZERO })
     }
 
     fn command(&self, rng: &mut fastrand::Rng) -> Bytes {
@@ -190,6 +257,8 @@ struct Replica<S: State> {
     inner: Box<dyn StateMachine>,
     state: Shared<S>,
     all: Replicas<S>,
+    /// The time by which the clock of the state is ahead of that of the log.
+    offset: Duration,
 }
 
 #[async_trait]
@@ -201,38 +270,42 @@ where
     /// Returns the response of the first server, because the simulator compares their bytes, and
     /// equal responses may have different encodings.
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        let Self { inner, state, all } = self;
+        let Self { inner, state, all, offset } = self;
         let mut responses = Vec::with_capacity(commands.len());
         for command in commands {
-            let at = command.log_id;
+            let (at, now) = (command.log_id, LogTime::now() + *offset);
             all.begin(&command);
             let apply = async {
-                let applied = inner.apply(vec![command]).await;
+                let applied = at_time(now, inner.apply(vec![command])).await;
                 let applied =
                     applied.map_err(|error| format!("command {at} failed: {}", Chain(&*error)))?;
-                state.read(|state| all.check_applied(at, state, &applied[0]))
+                state.read(|state| all.check_applied(at, now, state, &applied[0]))
             };
             all.watch(|| format!("command {at}"), apply).await?;
-            responses.push(all.lock().applied[&at.index].1.clone());
+            let results = all.lock();
+            responses.push(results.applied[&at.index].1.clone());
+            *offset = results.jumps.offset_at(at.index);
         }
         Ok(responses)
     }
 
     fn next_deadline(&self) -> Option<LogTime> {
-        self.inner.next_deadline()
+        self.inner.next_deadline().map(|deadline| without_offset(deadline, self.offset))
     }
 
     async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
-        let Self { inner, state, all } = self;
+        let Self { inner, state, all, offset } = self;
+        let now = now + *offset;
         let call = async {
-            inner.expire(at, now).await.map_err(|error| Chain(&*error).to_string())?;
-            state.read(|state| all.check_notified(at, "expire", state))
+            let expired = at_time(now, inner.expire(at, now)).await;
+            expired.map_err(|error| Chain(&*error).to_string())?;
+            state.read(|state| all.check_expired(at, now, state))
         };
         all.watch(|| format!("`expire` at {at}"), call).await
     }
 
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
-        let Self { inner, state, all } = self;
+        let Self { inner, state, all, .. } = self;
         let call = async {
             inner.membership_changed(at, new).await.map_err(|error| Chain(&*error).to_string())?;
             state.read(|state| all.check_notified(at, "membership_changed", state))
@@ -250,7 +323,8 @@ where
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
-        let Self { inner, state, all } = self;
+        let Self { inner, state, all, offset } = self;
+        *offset = all.lock().jumps.offset_at(meta.log_id.index);
         let restore = async {
             inner.restore(meta, from).await.map_err(|error| Chain(&*error).to_string())?;
             state.read(|state| all.check_restored(meta.log_id, state))
@@ -271,30 +345,27 @@ impl Snapshot for Encoded {
     }
 }
 
-/// Returns the part of a text that begins at the character `from`, if it is long.
-pub(super) fn excerpt(text: &str, from: usize) -> String {
-    let mut rest = text.chars().skip(from);
-    let part: String = rest.by_ref().take(EXCERPT_CHARS).collect();
-    let dots = |is_cut| if is_cut { "..." } else { "" };
-    format!("{}{part}{}", dots(from > 0), dots(rest.next().is_some()))
+/// Names the field in which two different values differ.
+fn difference<T: Debug + DeserializeOwned + PartialEq + Serialize>(own: &T, first: &T) -> String {
+    of_values(own, first).unwrap_or_else(|| "a NaN is not equal to itself".to_owned())
 }
 
-/// Shows two values around their first difference.
-fn difference(own: &impl Debug, first: &impl Debug) -> String {
-    let (own, first) = (format!("{own:?}"), format!("{first:?}"));
-    let same = own.chars().zip(first.chars()).take_while(|(one, two)| one == two).count();
-    let from = same.saturating_sub(EXCERPT_CHARS / 2);
-    format!("`{}` instead of `{}`", excerpt(&own, from), excerpt(&first, from))
+fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
 fn decode<S: State>(at: LogId, response: &[u8]) -> Result<S::Response, String> {
     S::decode(Input::Bytes(response)).map_err(|error| {
-        let response = excerpt(&String::from_utf8_lossy(response).replace('\0', ""), 0);
+        let response = excerpt(response.strip_prefix(b"\0").unwrap_or(response));
         format!("the response to command {at}, `{response}`, cannot be decoded: {}", Chain(&*error))
     })
 }
 
-const EXCERPT_CHARS: usize = 200;
+/// The number of calls of `expire` after the end of a run. A periodic deadline would never end.
+const MAX_LAST_CALLS: usize = 2_000;
+const NOT_MOVED: &str = "`next_deadline` still returns the same time, so a leader would append an \
+    entry at each tick; `expire` must remove what has expired";
 const NOT_DETERMINISTIC: &str = "`apply` must not depend on the clock, on random numbers, on the \
     order of a `HashMap` or `HashSet`, or on fields that a snapshot omits";
 const NOT_SAVED: &str =
