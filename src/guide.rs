@@ -36,6 +36,7 @@ pages! {
     service => "service.md",
     simulator => "simulator.md",
     sizing => "sizing.md",
+    smol => "smol.md",
     state_machines => "state_machines.md",
     testing => "testing.md",
     time => "time.md",

@@ -377,6 +377,19 @@ fn runtime_adapters_and_the_readme_are_short() {
     }
 }
 
+/// Blocks with the language `rs` are no doctests, because they need crates that the first command
+/// of the README must not compile. An example that is tested must contain each of them.
+#[test]
+fn code_that_is_no_doctest_comes_from_an_example() {
+    let examples = rust().into_iter().filter(|(path, _)| path.starts_with("examples"));
+    let examples: Vec<String> = examples.map(|(_, text)| text).collect();
+    each(sources(&["docs"], ".md"), |_, text| {
+        let blocks = text.split("```rs\n").skip(1).filter_map(|rest| rest.split("```").next());
+        let missing = blocks.filter(|code| !examples.iter().any(|example| example.contains(code)));
+        missing.map(|code| format!("no example contains {:?}", code.lines().next())).collect()
+    });
+}
+
 #[test]
 fn every_feature_is_documented() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();

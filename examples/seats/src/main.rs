@@ -1,0 +1,76 @@
+//! A reservation service on smol. `docs/guide/smol.md` in kontiki's repository explains it.
+
+mod state;
+
+use std::time::Duration;
+
+use async_signal::{Signal, Signals};
+use clap::Parser;
+use kontiki::service::{HttpError, HttpResult, Request, StatusCode, json, read_json};
+use kontiki::{Node, ReadError, operator::TokenList, runtime::Smol};
+use kontiki_transport_tcp::ServerOptions;
+use smol::stream::StreamExt as _;
+use state::{Command, Seats, View};
+
+#[derive(Parser)]
+struct Options {
+    #[command(flatten)]
+    server: ServerOptions,
+    /// The address for clients and operators.
+    #[arg(long, default_value = "127.0.0.1:8080")]
+    http: String,
+    /// The token for the operator API and the console.
+    #[arg(long, env = "OPERATOR_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+}
+
+fn main() -> Result<(), kontiki::Error> {
+    tracing_subscriber::fmt::init();
+    let Options { server, http, token } = Options::parse();
+    let sigterm = cfg!(unix).then_some(Signal::Term);
+    let mut signals = Signals::new([Signal::Int].into_iter().chain(sigterm))?;
+    smol::block_on(async {
+        let node = server.apply(Node::builder(Smol::new(), Seats::default()));
+        let node = node.exactly_once().start().await?;
+        node.spawn_while_leading(|node, _| confirm_bookings(node));
+        let service = node.http_service(http).routes(routes).operator_api(TokenList::new(token));
+        Ok(service.bind().await?.run_until(signals.next()).await?)
+    })
+}
+
+async fn routes(node: Node<Seats>, request: Request) -> HttpResult {
+    let path: Vec<&str> = request.uri().path().split('/').collect();
+    let ["", "seats", seat, ref action @ ..] = path[..] else { return Err(HttpError::not_found()) };
+    let seat = seat.parse().map_err(HttpError::bad_request)?;
+    let view = |seats: &Seats| seats.view(seat, node.log_time());
+    let command = match (request.method().as_str(), action) {
+        ("GET", []) => return json(&node.read(view).await?),
+        ("GET", ["free"]) => {
+            let is_free = |seats: &Seats| (view(seats) == View::Free).then_some(());
+            return match node.wait_until(Duration::from_secs(30), is_free).await {
+                Err(ReadError::ConditionNotMet) => json(&false),
+                result => json(&result.map(|()| true)?),
+            };
+        }
+        ("POST", ["hold"]) => {
+            read_json(request).await.map(|(by, seconds)| Command::Hold { seat, by, seconds })?
+        }
+        ("POST", ["book"]) => Command::Book { seat, by: read_json(request).await? },
+        _ => return Err(HttpError::not_found()),
+    };
+    node.propose(&command).await?.map_err(|reason| HttpError::new(StatusCode::CONFLICT, reason))?;
+    json(&"ok")
+}
+
+/// Runs on the leader. After a failure, the next leader may repeat a confirmation.
+async fn confirm_bookings(node: Node<Seats>) {
+    loop {
+        if let Ok((seat, owner)) = node.wait_until(Duration::MAX, Seats::unconfirmed).await {
+            println!("seat {seat} is booked for {owner}"); // A real service would send a mail.
+            if node.propose(&Command::Confirmed { seat }).await.is_ok() {
+                continue;
+            }
+        }
+        smol::Timer::after(Duration::from_secs(1)).await;
+    }
+}
