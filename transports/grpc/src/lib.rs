@@ -4,7 +4,7 @@
 //! ```no_run
 //! # async fn example<S: kontiki::State>(state: S) -> Result<(), Box<dyn std::error::Error>> {
 //! use kontiki::{Node, runtime::Tokio};
-//! use kontiki_transport_grpc::Grpc;
+//! use kontiki_transport_grpc::{Grpc, serve_until};
 //!
 //! let grpc = Grpc::new(kontiki::read_text("/etc/flags/secret")?).advertise("db-1:50051");
 //! let server = tonic::transport::Server::builder().add_service(grpc.service());
@@ -13,14 +13,9 @@
 //!     .transport(grpc)
 //!     .cluster(["db-1:50051", "db-2:50051", "db-3:50051"]);
 //! let node = node.exactly_once().start().await?;
-//! // Stop the node first. tonic waits for open calls, and those of the peers end with the node.
-//! node.spawn(async |node| {
-//!     let _ = tokio::signal::ctrl_c().await;
-//!     let _ = node.shutdown().await;
-//! });
-//! let stopped = async { drop(node.stopped().await) };
-//! server.serve_with_shutdown("0.0.0.0:50051".parse()?, stopped).await?;
-//! Ok(node.shutdown().await?) // Returns the reason if the node has failed.
+//! let address = "0.0.0.0:50051".parse()?;
+//! let serve = |stop| server.serve_with_shutdown(address, stop);
+//! Ok(serve_until(node.raft(), tokio::signal::ctrl_c(), serve).await?)
 //! # }
 //! ```
 //!
@@ -41,7 +36,9 @@ mod client;
 mod codec;
 mod secret;
 mod server;
+mod shutdown;
 mod socket;
+mod status;
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -57,6 +54,8 @@ use tonic::{Request, Status};
 use self::client::GrpcNet;
 use self::secret::Secret;
 pub use self::server::GrpcService;
+pub use self::shutdown::serve_until;
+pub use self::status::status;
 
 /// The settings of the transport. Add [`service`](Self::service) to your tonic server, and pass the
 /// settings to `kontiki::Builder::transport`.
@@ -79,7 +78,7 @@ impl Grpc {
     ///
     /// Both ends prove at the start of each call that they know the secret, which is never sent.
     /// This does not encrypt or sign the data. Use [TLS](Self::endpoint) if others can read or
-    /// change the traffic.
+    /// change the traffic, or can listen on the address of a stopped server and relay the proofs.
     #[must_use]
     pub fn new(secret: impl AsRef<[u8]>) -> Self {
         Self { secret: Some(Secret::new(secret.as_ref())), ..Self::without_secret() }

@@ -8,7 +8,8 @@ use kontiki::runtime::{BoxFuture, Runtime, Smol, Tokio};
 use kontiki::transport::Bind as _;
 use kontiki::{Config, Node};
 use kontiki_conformance::{Fixture, Server, TransportFixture, Violation};
-use kontiki_transport_grpc::{Grpc, TransportConfig};
+use kontiki_transport_grpc::{Grpc, TransportConfig, serve_until};
+use tokio::io::AsyncWriteExt as _;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::server::{Router, TcpIncoming};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity, ServerTlsConfig};
@@ -79,6 +80,7 @@ fn add_token(mut request: Request<()>) -> Result<Request<()>, Status> {
 /// Returns the settings of mutual TLS with a new certificate.
 fn mutual_tls() -> (ServerTlsConfig, ClientTlsConfig) {
     // Another test may have installed it.
+    #[allow(deprecated, reason = "only newer versions of rustls deprecate it")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let new = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let identity = Identity::from_pem(new.cert.pem(), new.signing_key.serialize_pem());
@@ -115,19 +117,53 @@ async fn cluster_uses_tls_and_interceptors_and_shuts_down_with_its_servers() {
         let builder = builder.in_memory().transport(grpc.advertise(address)).cluster(&addresses);
         let patient = |config: &mut Config| config.request_timeout = LIMIT;
         let node = builder.exactly_once().configure(patient).start().await.unwrap();
-        let stopped = node.clone();
-        let stopped = async move { drop(stopped.stopped().await) };
-        servers.push((node, tokio::spawn(server.serve_with_incoming_shutdown(incoming, stopped))));
+        let (raft, (stop, signal)) = (node.raft().clone(), tokio::sync::oneshot::channel::<()>());
+        let serve = |stopped| server.serve_with_incoming_shutdown(incoming, stopped);
+        servers.push((
+            node,
+            (stop, tokio::spawn(async move { serve_until(&raft, signal, serve).await })),
+        ));
     }
     for (count, (node, _)) in (1..).zip(&servers) {
         node.ready(LIMIT).await.unwrap();
         assert_eq!(node.propose(&"x".repeat(200_000)).await, Ok(count));
     }
     // The other servers still run while the first ones wait for their open calls.
-    for (node, server) in servers {
-        node.shutdown().await.unwrap();
+    for (node, (stop, server)) in servers {
+        drop(stop);
         tokio::time::timeout(LIMIT, server).await.unwrap().unwrap().unwrap();
+        assert!(node.status().stop_reason.is_some());
     }
+}
+
+async fn single_server() -> (Node<()>, Router) {
+    let grpc = Grpc::new(SECRET).advertise("127.0.0.1:9");
+    let server = tonic::transport::Server::builder().add_service(grpc.service());
+    let builder = Node::builder(Tokio::current(), ()).in_memory().transport(grpc);
+    (builder.start().await.unwrap(), server)
+}
+
+/// The client begins HTTP/2, and then never reads, like a server that has lost its power.
+#[tokio::test]
+async fn shutdown_does_not_wait_for_a_frozen_peer() {
+    let ((node, server), (incoming, address)) = (single_server().await, listen());
+    let mut frozen = tokio::net::TcpStream::connect(address).await.unwrap();
+    frozen.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    let signal = async {
+        // The server has sent its settings. From now on, the clock jumps.
+        frozen.readable().await.unwrap();
+        tokio::time::pause();
+    };
+    let serve = |stop| server.serve_with_incoming_shutdown(incoming, stop);
+    tokio::time::timeout(LIMIT, serve_until(node.raft(), signal, serve)).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn port_in_use_stops_the_node() {
+    let ((node, server), (_in_use, address)) = (single_server().await, listen());
+    let serve = |stop| server.serve_with_shutdown(address.parse().unwrap(), stop);
+    assert!(serve_until(node.raft(), std::future::pending::<()>(), serve).await.is_err());
+    assert!(node.status().stop_reason.is_some());
 }
 
 /// All tasks run on the thread of the test, whose log lines it can read.
