@@ -2,8 +2,10 @@
 
 use std::future::ready;
 use std::io;
+use std::time::Duration;
 
-use async_tungstenite::{WebSocketStream, accept_async, client_async};
+use async_tungstenite::tungstenite::protocol::WebSocketConfig;
+use async_tungstenite::{WebSocketStream, accept_async_with_config, client_async_with_config};
 use futures::TryStreamExt as _;
 use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Smol};
 use kontiki_transport_tcp::message_stream;
@@ -15,7 +17,9 @@ pub struct WebSockets(Smol);
 #[async_trait::async_trait]
 impl Net for WebSockets {
     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        let upgraded = client_async(format!("ws://{address}/"), self.0.dial(address).await?);
+        let socket = self.0.dial(address).await?;
+        socket.set_max_unacknowledged(Duration::from_secs(10));
+        let upgraded = client_async_with_config(format!("ws://{address}/"), socket, limits());
         Ok(as_bytes(upgraded.await.map_err(io::Error::other)?.0))
     }
 
@@ -33,12 +37,21 @@ impl Listener for Upgrading {
     }
 
     fn handshake(&self, stream: BoxStream) -> BoxFuture<'static, io::Result<BoxStream>> {
-        Box::pin(async { accept_async(stream).await.map(as_bytes).map_err(io::Error::other) })
+        let inner = self.0.handshake(stream);
+        Box::pin(async {
+            let upgraded = accept_async_with_config(inner.await?, limits()).await;
+            upgraded.map(as_bytes).map_err(io::Error::other)
+        })
     }
 
     fn local_address(&self) -> io::Result<String> {
         self.0.local_address()
     }
+}
+
+/// By default, each unknown client could occupy 64 MiB of memory.
+fn limits() -> Option<WebSocketConfig> {
+    Some(WebSocketConfig::default().max_message_size(Some(64 << 10)).max_frame_size(Some(64 << 10)))
 }
 
 fn as_bytes(socket: WebSocketStream<BoxStream>) -> BoxStream {

@@ -1,8 +1,9 @@
 //! Turns a connection that carries messages into one that carries bytes.
 
 use std::io::{self, IoSlice};
+use std::marker::PhantomData;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::io::{AsyncRead, AsyncWrite};
@@ -17,12 +18,15 @@ use kontiki::runtime::{BoxStream, boxed_stream};
 /// one direction, so the connection itself need not support this. Both ends must use this function,
 /// and `connection` must return only messages that the other end has sent: filter out pings.
 ///
-/// Two tasks may read and write at the same time, so `connection` must wake each of them.
+/// Two tasks may read and write at the same time, so `connection` must wake each of them. It
+/// should reject messages of more than 64 KiB, which only unknown hosts send. The result ignores
+/// [`set_max_unacknowledged`](kontiki::runtime::Stream::set_max_unacknowledged), so call that on a
+/// socket that you have dialed, before you wrap it.
 pub fn message_stream<M, E>(
     connection: impl Stream<Item = Result<M, E>> + Sink<M, Error = E> + Send + 'static,
 ) -> BoxStream
 where
-    M: From<Bytes> + Into<Bytes>,
+    M: From<Bytes> + Into<Bytes> + 'static,
     E: Into<BoxError>,
 {
     boxed_stream(MessageStream {
@@ -31,10 +35,11 @@ where
         has_input_ended: false,
         output: BytesMut::new(),
         has_output_ended: false,
+        message: PhantomData,
     })
 }
 
-struct MessageStream<C> {
+struct MessageStream<C: Sink<M, Error: Into<BoxError>>, M: From<Bytes>> {
     connection: Pin<Box<C>>,
     /// The rest of the last message.
     input: Bytes,
@@ -42,14 +47,10 @@ struct MessageStream<C> {
     /// The beginning of the next message.
     output: BytesMut,
     has_output_ended: bool,
+    message: PhantomData<fn(M)>,
 }
 
-impl<C, M, E> MessageStream<C>
-where
-    C: Stream<Item = Result<M, E>> + Sink<M, Error = E>,
-    M: From<Bytes>,
-    E: Into<BoxError>,
-{
+impl<C: Sink<M, Error: Into<BoxError>>, M: From<Bytes>> MessageStream<C, M> {
     /// Passes the collected bytes to the connection as one message, even if there are none.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.connection.as_mut().poll_ready(cx)).map_err(failure)?;
@@ -58,10 +59,20 @@ where
     }
 }
 
-impl<C, M, E> AsyncRead for MessageStream<C>
+/// Tries once to end the output. The peer then reads the end of the stream, as with TCP, where a
+/// WebSocket would report an error.
+impl<C: Sink<M, Error: Into<BoxError>>, M: From<Bytes>> Drop for MessageStream<C, M> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            let _ = Pin::new(self).poll_close(&mut Context::from_waker(Waker::noop()));
+        }
+    }
+}
+
+impl<C, M, E> AsyncRead for MessageStream<C, M>
 where
-    C: Stream<Item = Result<M, E>>,
-    M: Into<Bytes>,
+    C: Stream<Item = Result<M, E>> + Sink<M, Error = E>,
+    M: From<Bytes> + Into<Bytes>,
     E: Into<BoxError>,
 {
     fn poll_read(
@@ -80,12 +91,7 @@ where
     }
 }
 
-impl<C, M, E> AsyncWrite for MessageStream<C>
-where
-    C: Stream<Item = Result<M, E>> + Sink<M, Error = E>,
-    M: From<Bytes>,
-    E: Into<BoxError>,
-{
+impl<C: Sink<M, Error: Into<BoxError>>, M: From<Bytes>> AsyncWrite for MessageStream<C, M> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
