@@ -37,13 +37,14 @@ fn hash_collections_fail_only_if_their_order_has_an_effect() {
     assert_eq!(failures(seats::<{ faulty_seats::NONE }>()), BTreeMap::new());
     let name = "replicas_write_same_snapshot";
     let text = &failures(seats::<{ faulty_seats::NONE }>().with_equal_snapshots())[name];
-    assert!(text.contains("`free[") && !text.contains("\\x"), "{text}");
+    assert!(text.contains(r#""held":{"#) && !text.contains("\\x"), "{text}");
     let text = &failures(seats::<{ faulty_seats::ANY_FREE_SEAT }>())["deadlines_expire"];
     assert!(text.contains("`free[]` has"), "{text}");
 }
 
 #[test]
 fn mistakes_with_deadlines_are_named() {
+    assert_eq!(failures(seats::<{ faulty_seats::ROUNDS_UP }>()), BTreeMap::new());
     for (failures, expected) in [
         (failures(seats::<{ faulty_seats::EXPIRE_PANICS }>()), "`expire` panicked: planted"),
         (failures(seats::<{ faulty_seats::LONGEST_PANICS }>()), "`expire` panicked: planted"),
@@ -129,7 +130,9 @@ impl<const MISTAKE: u8> State for New<MISTAKE> {
     }
 
     fn membership_changed(&mut self, _: LogId, membership: &Membership) {
-        if MISTAKE == ONLY_MEMBERSHIP && membership.version().application >= 2 {
+        // The mistake `NO_NEEDS` had this method in its first version already.
+        let is_new = MISTAKE == ONLY_MEMBERSHIP && membership.version().application >= 2;
+        if is_new || MISTAKE == NO_NEEDS {
             self.meals = membership.members().count() as u32;
         }
     }

@@ -25,6 +25,8 @@ pub(crate) const ORDER_IN_EXPIRE: u8 = 4;
 pub(crate) const ANY_FREE_SEAT: u8 = 5;
 /// Only the hold of the last seat, which lasts for years, causes the panic.
 pub(crate) const LONGEST_PANICS: u8 = 6;
+/// No mistake: a hold ends only in the second after its deadline.
+pub(crate) const ROUNDS_UP: u8 = 7;
 
 #[derive(Deserialize, Serialize)]
 pub(crate) enum Command {
@@ -60,8 +62,13 @@ impl<const DEFECT: u8> State for Seats<DEFECT> {
     }
 
     fn expire(&mut self, _: LogId, now: LogTime) {
-        let mut ended: Vec<u32> =
-            self.held.iter().filter(|(_, end)| **end <= now).map(|(seat, _)| *seat).collect();
+        let delay = Duration::from_secs(u64::from(DEFECT == ROUNDS_UP));
+        let mut ended: Vec<u32> = self
+            .held
+            .iter()
+            .filter(|(_, end)| **end + delay <= now)
+            .map(|(seat, _)| *seat)
+            .collect();
         match DEFECT {
             EXPIRE_PANICS => panic!("planted"),
             LONGEST_PANICS => assert!(!ended.contains(&39), "planted"),

@@ -96,20 +96,19 @@ where
         Self { has_equal_snapshots: true, ..self }
     }
 
-    /// Returns whether `membership_changed` has an effect at the newest version. Adding this method
-    /// requires a new version, but no new command.
-    fn uses_membership(&self) -> bool {
-        let members = |ids: &[u64]| {
-            let members = ids.iter().map(|&id| Member::voter(id.into(), format!("server-{id}")));
-            Membership::for_test(members, S::VERSION)
-        };
+    /// Returns whether `membership_changed` has another effect at the newest version than before.
+    /// Adding this method requires a new version, but no new command.
+    fn adds_membership_changed(&self) -> bool {
         let mut state = self.initial.clone();
         (1..=COMMANDS).any(|index| {
             let at = LogId { term: 1, index };
             apply(&mut state, at, (self.command)(index));
-            let before = state.clone();
-            state.membership_changed(at, &members(if index % 2 == 0 { &[1, 2] } else { &[1] }));
-            of_values(&state, &before).is_some()
+            let member = |id: u64| Member::voter(id.into(), format!("server-{id}"));
+            let members = |version| Membership::for_test((1..=1 + index % 2).map(member), version);
+            let mut old = state.clone();
+            old.membership_changed(at, &members(S::VERSION - 1));
+            state.membership_changed(at, &members(S::VERSION));
+            of_values(&state, &old).is_some()
         })
     }
 }
@@ -176,7 +175,7 @@ where
         } else if highest < version
             && version > 1
             && self.has_new_commands
-            && !self.uses_membership()
+            && !self.adds_membership_changed()
         {
             format!(
                 "`VERSION` is {version}, but `needs` returns at most {highest} for the generated \

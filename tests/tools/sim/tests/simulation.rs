@@ -182,6 +182,7 @@ fn clock_jumps_to_long_deadlines_and_the_summary_counts_them() {
     let summary = seats::<{ faulty_seats::NONE }>().unwrap();
     assert!(summary.expirations >= 30 && summary.virtual_time.as_secs() < 120, "{summary}");
     assert!(summary.to_string().ends_with(&format!(", {} expirations", summary.expirations)));
+    assert!(seats::<{ faulty_seats::ROUNDS_UP }>().unwrap().expirations >= 30);
     assert_eq!(bank::<NONE>().run([1]).unwrap().expirations, 0);
 }
 
@@ -190,7 +191,7 @@ fn mistakes_with_deadlines_are_named() {
     for (result, expected) in [
         (seats::<{ faulty_seats::EXPIRE_PANICS }>(), "panicked: planted"),
         (seats::<{ faulty_seats::LONGEST_PANICS }>(), "panicked: planted"),
-        (seats::<{ faulty_seats::EXPIRE_FORGOTTEN }>(), "has changed nothing"),
+        (seats::<{ faulty_seats::EXPIRE_FORGOTTEN }>(), "`expire` must remove what has"),
         (seats::<{ faulty_seats::EXPIRE_ONLY_COUNTS }>(), "`expire` must remove what has expired"),
         (seats::<{ faulty_seats::ORDER_IN_EXPIRE }>(), ": `ended["),
         (seats::<{ faulty_seats::ANY_FREE_SEAT }>(), ": `free[]` has"),

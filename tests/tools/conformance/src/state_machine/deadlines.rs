@@ -33,14 +33,21 @@ pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> C
         both.apply(first).await?;
         // Several deadlines pass together if the call is late.
         if round % 4 == 3 && both.jump(Duration::from_secs(round as u64 / 4 % 2)).await? {
+            both.compare().await?;
             both.restore_second().await?;
         }
     }
     // So far, short deadlines may have hidden long ones.
-    for _ in 0..MAX_JUMPS {
-        if !both.jump(Duration::ZERO).await? {
-            break;
+    let mut jumps = 0;
+    while jumps < MAX_JUMPS && both.jump(Duration::ZERO).await? {
+        jumps += 1;
+        if jumps <= MAX_COMPARED_JUMPS || jumps.is_multiple_of(MAX_COMPARED_JUMPS) {
+            both.compare().await?;
         }
+    }
+    if jumps == MAX_JUMPS {
+        let time = both.now.saturating_duration_since(LogTime::ZERO);
+        println!("deadlines_expire: a deadline is periodic, so the test ends after {time:.0?}");
     }
     if both.expirations == 0 {
         return not_applicable("0 expirations: no command has created a deadline");
@@ -81,8 +88,10 @@ impl Replicas<'_> {
                 call(self.now, "`expire`", machine.expire(at, self.now)).await?;
             }
             if self.machines[0].next_deadline() != Some(deadline) {
-                return self.compare().await.map(|()| true);
+                return Ok(true);
             }
+            // A state may wait until the deadline is in the past.
+            self.now += TICK;
         }
         Err(Violation::new(format!(
             "`next_deadline` still returns the same time after {MAX_CALLS} calls of `expire`, so \
@@ -129,7 +138,11 @@ async fn call<T>(
 /// The number of commands that have the same time.
 const BATCH: u64 = 4;
 /// The number of jumps after the last command. A periodic deadline would never end.
-const MAX_JUMPS: u64 = 500;
+const MAX_JUMPS: u64 = 10_000;
+/// After this many of these jumps, the states are compared only now and then.
+const MAX_COMPARED_JUMPS: u64 = 500;
+/// The time after which a node calls `expire` again, by default.
+const TICK: Duration = Duration::from_millis(50);
 /// A state may remove only a part of what has expired in each call.
 const MAX_CALLS: u64 = 10_000;
 /// Half of the clock's range, 292 years. Later deadlines come from extreme values in commands, and

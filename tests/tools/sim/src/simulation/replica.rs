@@ -41,6 +41,8 @@ struct Results<S> {
     jumps: Jumps,
     /// The latest time that a state has seen.
     now: LogTime,
+    /// The latest term that a state has seen.
+    term: u64,
     record: Record,
 }
 
@@ -61,8 +63,8 @@ where
     S::Response: Debug + PartialEq,
 {
     pub(super) fn new(simulation: Simulation<S>) -> Self {
-        let (applied, notified, jumps, now, record) = Default::default();
-        let results = Results { applied, notified, jumps, now, record };
+        let (applied, notified, jumps, now, term, record) = Default::default();
+        let results = Results { applied, notified, jumps, now, term, record };
         let replicas = Self { simulation, results: Arc::new(Mutex::new(results)) };
         let initial = replicas.check_invariants(&replicas.simulation.initial, "at the start");
         replicas.lock().record.problem = initial.err();
@@ -85,14 +87,16 @@ where
 
     fn expire_all(&self) -> Result<(), String> {
         let results = self.lock();
-        let (mut now, (last, state)) = (results.now, results.state_at(u64::MAX));
+        let (mut now, term, (last, state)) =
+            (results.now, results.term, results.state_at(u64::MAX));
         let mut state = state.unwrap_or(&self.simulation.initial).clone();
         drop(results);
         let mut calls_for_deadline = 0;
         for index in (last + 1..).take(MAX_LAST_CALLS) {
             let Some(deadline) = state.next_deadline().filter(|time| *time < NEVER) else { break };
-            now = now.max(deadline);
-            now.scope(|| state.expire(LogId { term: 1, index }, now));
+            // A state may wait until the deadline is in the past.
+            now = now.max(deadline) + TICK;
+            now.scope(|| state.expire(LogId { term, index }, now));
             self.lock().record.expirations += 1;
             self.check_invariants(&state, "after `expire` at the end of the run")?;
             let has_moved = state.next_deadline() != Some(deadline);
@@ -124,7 +128,7 @@ where
         let Some((first, first_response)) = results.applied.get(&at.index) else {
             results.applied.insert(at.index, (state.clone(), response.clone()));
             results.jumps.after_command(at.index, now, state.next_deadline());
-            results.now = now;
+            (results.now, results.term) = (now, at.term);
             self.check_invariants(state, &format!("after command {at}"))?;
             return decode::<S>(at, response).map(drop);
         };
@@ -150,7 +154,8 @@ where
             results.record.expirations += 1;
             results.now = now;
             let before = results.state_at(at.index).1.unwrap_or(&self.simulation.initial);
-            if state == before && state.next_deadline() == before.next_deadline() {
+            let is_overdue = state.next_deadline().is_some_and(|end| end + MAX_OVERDUE < now);
+            if is_overdue && state == before && state.next_deadline() == before.next_deadline() {
                 return Err(format!("`expire` at {at} has changed nothing, and {NOT_MOVED}"));
             }
         }
@@ -161,6 +166,7 @@ where
     /// Checks the state after a call of the method `name`, which has no command.
     fn check_notified(&self, at: LogId, name: &str, state: &S) -> Result<(), String> {
         let mut results = self.lock();
+        results.term = results.term.max(at.term);
         let first = results.notified.entry(at.index).or_insert_with(|| state.clone());
         if state == first {
             return self.check_invariants(state, &format!("after `{name}` at {at}"));
@@ -363,7 +369,11 @@ fn decode<S: State>(at: LogId, response: &[u8]) -> Result<S::Response, String> {
 }
 
 /// The number of calls of `expire` after the end of a run. A periodic deadline would never end.
-const MAX_LAST_CALLS: usize = 2_000;
+const MAX_LAST_CALLS: usize = 10_000;
+/// The time after which a node calls `expire` again, by default.
+const TICK: Duration = Duration::from_millis(50);
+/// The time after its deadline within which `expire` must have an effect. A node then warns, too.
+const MAX_OVERDUE: Duration = Duration::from_secs(5);
 const NOT_MOVED: &str = "`next_deadline` still returns the same time, so a leader would append an \
     entry at each tick; `expire` must remove what has expired";
 const NOT_DETERMINISTIC: &str = "`apply` must not depend on the clock, on random numbers, on the \
