@@ -1,15 +1,17 @@
 //! Tells the operator what to do after a command has stopped the server.
 
-use crate::common::id::LogId;
-use crate::membership::Membership;
+use crate::common::id::{LogId, NodeId};
+use crate::membership::{Member, Membership};
 
-/// Returns the advice after one of the commands in `failed` has failed on a server that supports
-/// the application version `own`.
+/// Returns the advice after one of the commands in `failed` has failed on the server `id`, which
+/// supports the application version `own`.
 ///
 /// A server with a newer release may have applied the command already. If the older servers dropped
 /// it, the replicas would diverge.
-pub(super) fn advice(failed: &[LogId], own: u32, membership: &Membership) -> String {
-    if let Some(newer) = membership.all_members().find(|member| member.version.application > own) {
+pub(super) fn advice(failed: &[LogId], id: NodeId, own: u32, membership: &Membership) -> String {
+    // After a rollback, the membership still has the newer version of this server.
+    let is_newer = |member: &&Member| member.id != id && member.version.application > own;
+    if let Some(newer) = membership.all_members().find(is_newer) {
         let (name, version) = (newer.label(), newer.version.application);
         return format!(
             "the member {name} supports version {version} of the commands, and this server only \

@@ -66,7 +66,11 @@ fn add_free_flags(command: Command) -> Command {
             other.get_long() == Some(name)
                 || other.get_all_aliases().is_some_and(|all| all.contains(&name))
         };
-        if command.get_arguments().any(has_name) { command } else { command.arg(flag) }
+        if command.get_arguments().any(has_name) {
+            command
+        } else {
+            command.arg(flag.group("ServerOptions"))
+        }
     })
 }
 
@@ -137,6 +141,17 @@ mod tests {
         };
         assert_eq!(Plain::parse_from(line.split(' ')).server, expected);
         assert_eq!(Plain::parse_from(["program"]).server, ServerOptions::default());
+    }
+
+    #[test]
+    fn each_flag_selects_optional_options() {
+        #[derive(Parser)]
+        struct Optional {
+            #[command(flatten)]
+            server: Option<ServerOptions>,
+        }
+        assert_eq!(Optional::parse_from(["program"]).server, None);
+        assert!(Optional::parse_from(["program", "--exactly-once"]).server.unwrap().exactly_once);
     }
 
     #[test]

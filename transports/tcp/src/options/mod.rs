@@ -23,7 +23,8 @@ use crate::Tcp;
 /// It does not depend on the type of the state, so `main` can read it and pass it on. It implements
 /// `serde::Deserialize`, and with the feature `clap` also `clap::Args`. Each flag has the name of
 /// its field, such as `--data-dir`. If the application has its own `--witness`,
-/// `--witness-token-file` or `--exactly-once`, that flag stays the application's.
+/// `--witness-token-file` or `--exactly-once`, that flag stays the application's. These three flags
+/// use `Command::defer`, so the command must not be deferred itself.
 ///
 /// ```no_run
 /// # async fn start<S: kontiki::State>(state: S) -> Result<(), kontiki::Error> {
