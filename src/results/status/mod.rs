@@ -209,7 +209,8 @@ impl fmt::Display for Health {
             Self::CatchingUp => f.write_str("catching up with the leader after a restart"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
             Self::Joining(None) => f.write_str(
-                "not part of a cluster yet; list the other servers in Builder::cluster, \
+                "not part of a cluster yet; unless the server has just started, \
+                 list the other servers in Builder::cluster, \
                  or call Builder::single_server for a cluster of one server",
             ),
             Self::Joining(Some(error)) => write!(f, "joining a cluster: {}", Chain(error)),

@@ -131,6 +131,9 @@ pub mod transport;
 mod typed_state;
 pub mod witness;
 
+/// The argument of the functions that return random commands.
+pub use fastrand::Rng;
+
 pub use self::disk::Disk;
 pub use self::files::FilesFixture;
 pub use self::kills::KillTest;
@@ -342,7 +345,7 @@ impl<T> Required<T> for Option<T> {
 /// Returns test data that is different for each seed.
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len.min(PATTERN_PERIOD)];
-    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    Rng::with_seed(seed).fill(&mut bytes);
     // A debug build would need seconds to generate all bytes of the longest messages.
     while bytes.len() < len {
         bytes.extend_from_within(..bytes.len().min(len - bytes.len()));
