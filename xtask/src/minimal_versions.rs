@@ -8,7 +8,10 @@ use crate::project::{self, read, write};
 use crate::steps::{packages, run};
 
 pub(crate) fn check() -> Result<(), String> {
-    compile_all()?;
+    compile(|name| name != GRPC, |manifest| manifest)?;
+    // tonic needs a newer tokio, which must not raise the minimum of the other packages.
+    let with_newer_tokio = |manifest: String| manifest.replace(TOKIO, TOKIO_OF_TONIC);
+    compile(|_| true, with_newer_tokio)?;
     test_oldest_rusqlite()
 }
 
@@ -27,7 +30,9 @@ fn test_oldest_rusqlite() -> Result<(), String> {
     run(test.arg(project::target()?.join("minimal-versions")))
 }
 
-fn compile_all() -> Result<(), String> {
+/// Checks the published packages that `is_selected` accepts, after `change` has edited each
+/// manifest.
+fn compile(is_selected: fn(&str) -> bool, change: fn(String) -> String) -> Result<(), String> {
     let Copy(copy) = Copy::of_sources()?;
     let root = std::env::current_dir().map_err(|error| error.to_string())?;
     let mut check = project::cargo(&copy, "check --all-features --target-dir")?;
@@ -37,12 +42,12 @@ fn compile_all() -> Result<(), String> {
         let manifest = Path::new(field("manifest_path")).strip_prefix(&root);
         let manifest = copy.join(manifest.map_err(|error| error.to_string())?);
         // Tests and examples must not raise the versions, and the build of `raft` needs its own.
-        let is_published = package["publish"].is_null();
+        let is_published = package["publish"].is_null() && is_selected(field("name"));
         let dropped = match is_published || field("name") == "protobuf-build" {
             true => &["dev-dependencies]"][..],
             false => &["dependencies]", "dev-dependencies]", "features]", "target."],
         };
-        write(&manifest, &without_sections(&read(&manifest)?, dropped))?;
+        write(&manifest, &change(without_sections(&read(&manifest)?, dropped)))?;
         if is_published {
             check.args(["--package", field("name")]);
         }
@@ -57,3 +62,7 @@ fn without_sections(manifest: &str, starts: &[&str]) -> String {
     let is_kept = |section: &&str| !starts.iter().any(|start| section.starts_with(start));
     manifest.split("\n[").filter(is_kept).collect::<Vec<_>>().join("\n[")
 }
+
+const GRPC: &str = "kontiki-transport-grpc";
+const TOKIO: &str = "tokio = { version = \"1.32\"";
+const TOKIO_OF_TONIC: &str = "tokio = { version = \"1.38\"";

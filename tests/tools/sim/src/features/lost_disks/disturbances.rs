@@ -124,7 +124,7 @@ impl Run {
             (Disturbance::SetTarget, ..) if cluster.running_members().len() >= 3 => {
                 let mut rng = Rng::with_seed(random);
                 for group in 1..=cluster.options.groups {
-                    let servers = rng.choose_multiple(cluster.running_members(), 3);
+                    let servers = rng.choose_multiple(cluster.running_members().iter().copied(), 3);
                     self.fault(Fault::PlaceGroup { group, servers }, now);
                 }
             }
