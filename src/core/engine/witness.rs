@@ -1,21 +1,21 @@
-//! Connects the engine with the deputy of the witness. `src/core/witness` has the rules.
+//! Connects the engine with the proxy of the witness. `src/core/witness` has the rules.
 
 use super::{Engine, convert};
 use crate::common::id::LogId;
-use crate::core::witness::{Deputy, NonVoter, Operation, Outcome, Partner, View};
+use crate::core::witness::{NonVoter, Operation, Outcome, Partner, View, WitnessProxy};
 use crate::error::StopReason;
 use crate::transport::{RaftKind, RaftMessage};
 
 /// Exists while the membership has a witness.
 pub(super) struct Witness {
-    deputy: Deputy,
+    proxy: WitnessProxy,
     /// Exists while this server leads.
     partner: Option<Partner>,
 }
 
 impl Engine {
-    pub(crate) fn deputy(&self) -> Option<(&Deputy, View)> {
-        Some((&self.witness.as_ref()?.deputy, self.view()))
+    pub(crate) fn proxy(&self) -> Option<(&WitnessProxy, View)> {
+        Some((&self.witness.as_ref()?.proxy, self.view()))
     }
 
     pub(crate) fn next_witness_operation(&mut self, attempt: u64, check: u64) -> Option<Operation> {
@@ -23,9 +23,9 @@ impl Engine {
             return None;
         }
         let view = self.view();
-        let deputy = &mut self.witness.as_mut()?.deputy;
-        let operation = deputy.next_operation(&view, attempt, check);
-        if !deputy.responses.is_empty() {
+        let proxy = &mut self.witness.as_mut()?.proxy;
+        let operation = proxy.next_operation(&view, attempt, check);
+        if !proxy.responses.is_empty() {
             self.guarded(|_| {});
         }
         operation
@@ -34,7 +34,7 @@ impl Engine {
     pub(crate) fn handle_witness_outcome(&mut self, id: u64, outcome: Outcome) {
         self.guarded(|engine| {
             let view = engine.view();
-            let Some(witness) = engine.witness.as_mut().filter(|one| one.deputy.witness == id)
+            let Some(witness) = engine.witness.as_mut().filter(|one| one.proxy.witness == id)
             else {
                 return;
             };
@@ -43,26 +43,26 @@ impl Engine {
                 Outcome::Read(record, _) if record.is_final() && engine.raw.raft.promotable() => {
                     engine.stop_reason = Some(StopReason::Recovered);
                 }
-                outcome => witness.deputy.handle_outcome(outcome, &view),
+                outcome => witness.proxy.handle_outcome(outcome, &view),
             }
         });
     }
 
     pub(super) fn is_witness(&self, id: u64) -> bool {
-        self.witness.as_ref().is_some_and(|one| one.deputy.witness == id)
+        self.witness.as_ref().is_some_and(|one| one.proxy.witness == id)
     }
 
     pub(super) fn send_to_witness(&mut self, message: RaftMessage) {
         let view = View { is_transfer: message.context == raft::CAMPAIGN_TRANSFER, ..self.view() };
         if let Some(witness) = &mut self.witness {
-            witness.deputy.handle_message(message, &view);
+            witness.proxy.handle_message(message, &view);
         }
     }
 
     pub(super) fn tick_witness(&mut self) {
-        let Some((_, view)) = self.deputy() else { return };
+        let Some((_, view)) = self.proxy() else { return };
         let Some(witness) = &mut self.witness else { return };
-        witness.deputy.tick(&view);
+        witness.proxy.tick(&view);
         if let Some(partner) = &mut witness.partner {
             partner.tick(self.raw.raft.raft_log.last_index());
         }
@@ -77,7 +77,7 @@ impl Engine {
             && self.history.current().has_majority(is_pair)
             && let Some(witness) = &mut self.witness
         {
-            witness.deputy.handle_rejection();
+            witness.proxy.handle_rejection();
         }
         if let Some(partner) = self.witness.as_mut().and_then(|one| one.partner.as_mut())
             && matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse)
@@ -87,7 +87,7 @@ impl Engine {
         }
     }
 
-    /// Shows the deputy the state of the engine, and passes its responses on. Returns whether there
+    /// Shows the proxy the state of the engine, and passes its responses on. Returns whether there
     /// were any. They bypass the checks and the promises of other messages (D8).
     pub(super) fn serve_witness(&mut self) -> bool {
         // D15: the old half of a joint configuration may need the witness.
@@ -97,14 +97,14 @@ impl Engine {
         };
         let own_id = self.raw.raft.id;
         if !self.is_witness(id) {
-            let deputy = Deputy::new(id, own_id, self.election_ticks as u64);
-            self.witness = Some(Box::new(Witness { deputy, partner: None }));
+            let proxy = WitnessProxy::new(id, own_id, self.election_ticks as u64);
+            self.witness = Some(Box::new(Witness { proxy, partner: None }));
         }
         self.observe_partner(id);
         let view = self.view();
-        let Some(Witness { deputy, .. }) = self.witness.as_deref_mut() else { return false };
-        deputy.observe(&view);
-        let responses = std::mem::take(&mut deputy.responses);
+        let Some(Witness { proxy, .. }) = self.witness.as_deref_mut() else { return false };
+        proxy.observe(&view);
+        let responses = std::mem::take(&mut proxy.responses);
         let has_responses = !responses.is_empty();
         for response in responses {
             // Raft tolerates lost messages.

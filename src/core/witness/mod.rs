@@ -1,6 +1,6 @@
 //! The witness: an ordinary voter of Raft whose log nobody stores.
 //!
-//! On each server, a [`Deputy`] responds to the engine's messages to the witness. One [`Record`] in
+//! On each server, a [`WitnessProxy`] responds to the engine's messages to the witness. One [`Record`] in
 //! a shared object says which server's log contains that of the witness, and where it ends. While
 //! the record is **closed**, the witness is silent, so commits need both servers. While it is
 //! **open** for a leader, the witness acknowledges the entries of this leader. Each response is one
@@ -46,13 +46,13 @@
 //! - D18: the witness stays silent if the other server rejects the candidate, and in the first
 //!   round of pre-votes after a start. Otherwise, it elects a disk that has lost its last writes.
 
-mod deputy;
 mod partner;
+mod proxy;
 mod record;
 
-pub(super) use self::deputy::{Deputy, NonVoter, View};
-pub(crate) use self::deputy::{Operation, Outcome, State};
 pub(super) use self::partner::Partner;
+pub(super) use self::proxy::{NonVoter, View, WitnessProxy};
+pub(crate) use self::proxy::{Operation, Outcome, State};
 pub(crate) use self::record::{ObjectId, Record};
 use super::Core;
 
@@ -75,24 +75,24 @@ impl Core {
 
     /// Returns what this server knows about the record. Only a leader knows anything.
     pub(crate) fn witness_state(&self) -> State {
-        self.engine.deputy().map_or(State::Unknown, |(deputy, view)| deputy.state(&view))
+        self.engine.proxy().map_or(State::Unknown, |(proxy, view)| proxy.state(&view))
     }
 
     /// Returns the record for which the witness refuses to elect this server.
     pub(crate) fn witness_refusal(&self) -> Option<Record> {
-        self.engine.deputy()?.0.refusal
+        self.engine.proxy()?.0.refusal
     }
 
     /// Returns whether this former leader may still have to close the record (D17).
     pub(crate) fn must_release_witness(&self) -> bool {
-        self.engine.deputy().is_some_and(|(deputy, view)| deputy.must_release(&view))
+        self.engine.proxy().is_some_and(|(proxy, view)| proxy.must_release(&view))
     }
 
     /// Returns whether this leader would continue to commit without its witness, and the other
     /// server has worked for a while. That server may respond although its disk hangs, or while it
     /// receives a snapshot.
     pub(crate) fn partner_keeps_up(&self) -> bool {
-        self.engine.deputy().is_none_or(|(_, view)| view.other_keeps_up)
+        self.engine.proxy().is_none_or(|(_, view)| view.other_keeps_up)
     }
 
     /// Records whether the other server has found the object, so that it could get the vote.
@@ -102,10 +102,10 @@ impl Core {
 
     /// Returns whether this leader has a witness, and commits only because of it.
     pub(super) fn is_partner_behind(&self) -> bool {
-        self.engine.deputy().is_some_and(|(_, view)| !view.other_is_current)
+        self.engine.proxy().is_some_and(|(_, view)| !view.other_is_current)
     }
 
     pub(super) fn is_witness_reachable(&self) -> bool {
-        self.engine.deputy().is_some_and(|(deputy, view)| deputy.is_reachable(&view))
+        self.engine.proxy().is_some_and(|(proxy, view)| proxy.is_reachable(&view))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::deputy::View;
+use super::proxy::View;
 
 /// What a leader has observed of the other voters with data, in its term.
 #[derive(Debug)]

@@ -118,7 +118,7 @@ impl Witnessing {
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(turn, problem, self.is_tested, &mut self.attempts);
         let was_ready = turn.shared.status.get(|one| one.witness == Some(WitnessStatus::Ready));
-        let is_replacing = matches!(self.operation, Some((Purpose::Deputy(..), _)));
+        let is_replacing = matches!(self.operation, Some((Purpose::Proxy(..), _)));
         if was_ready && is_replacing && turn.core.is_leader() && self.health.failures == 0 {
             // Otherwise, each regular check would change the status twice.
             return Next::Nothing;
@@ -172,7 +172,7 @@ impl Witnessing {
             Operation::Read => None,
             Operation::Replace { record, .. } => Some(record.number),
         };
-        self.execute(turn, Purpose::Deputy(witness, number), witness, work)
+        self.execute(turn, Purpose::Proxy(witness, number), witness, work)
     }
 
     fn find(&mut self, turn: &Turn) -> Option<Pending> {
@@ -207,11 +207,11 @@ impl Witnessing {
         }
         self.note_health(turn, why, &result);
         match (why, &result) {
-            (Purpose::Deputy(id, Some(number)), Ok(Outcome::Replaced)) => {
+            (Purpose::Proxy(id, Some(number)), Ok(Outcome::Replaced)) => {
                 self.numbers.note(id, number)
             }
             (
-                Purpose::Deputy(id, _) | Purpose::Find(id, _) | Purpose::Watch(id),
+                Purpose::Proxy(id, _) | Purpose::Find(id, _) | Purpose::Watch(id),
                 Ok(Outcome::Read(one, _)),
             ) => {
                 self.numbers.note(id, one.number);
@@ -224,7 +224,7 @@ impl Witnessing {
             (Purpose::Create(id) | Purpose::Verify(id), _) => {
                 self.exchange.successor_prepared(turn, id, is_ok)
             }
-            (Purpose::Deputy(id, _), outcome) => turn.core.handle_witness_outcome(id, outcome),
+            (Purpose::Proxy(id, _), outcome) => turn.core.handle_witness_outcome(id, outcome),
             (Purpose::Find(id, attempt), outcome) => {
                 let number = match outcome {
                     Outcome::Read(record, _) if record.attempt == attempt => Some(record.number),
@@ -248,13 +248,13 @@ impl Witnessing {
         let (now, witness) = (turn.core.ticks(), turn.core.membership().witness());
         let is_current = match purpose {
             Purpose::Create(_) => witness.is_none(),
-            Purpose::Deputy(id, _) | Purpose::Watch(id) => witness == Some(id),
+            Purpose::Proxy(id, _) | Purpose::Watch(id) => witness == Some(id),
             Purpose::Find(id, _) => witness.is_none_or(|own| own == id),
             Purpose::Retire(_) | Purpose::Verify(_) => false,
             Purpose::Test => true,
         };
         if is_current {
-            let is_write = matches!(purpose, Purpose::Deputy(_, Some(_)))
+            let is_write = matches!(purpose, Purpose::Proxy(_, Some(_)))
                 || matches!((purpose, result), (Purpose::Test, Ok(_)));
             self.health.note_problem(result, is_write);
             self.used_at = now;

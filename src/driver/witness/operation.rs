@@ -17,7 +17,7 @@ pub(super) type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>
 pub(super) enum Purpose {
     Create(u64),
     /// An operation of the core, with the number of the record that it writes.
-    Deputy(u64, Option<u64>),
+    Proxy(u64, Option<u64>),
     /// A follower looks for the attempt that the leader has reported.
     Find(u64, u64),
     Retire(u64),

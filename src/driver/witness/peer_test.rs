@@ -5,7 +5,7 @@
 //! without this module ignores the probes.
 //!
 //! A test only reads the record, and writes to the test object, so it cannot affect a vote or a
-//! commit. It runs beside the operations of the deputy, so that it delays no failover.
+//! commit. It runs beside the operations of the proxy, so that it delays no failover.
 
 use std::pin::pin;
 use std::task::{Context, Poll};

@@ -6,7 +6,7 @@ use crate::transport::{RaftKind, RaftMessage};
 
 /// Responds to the messages of the engine in the name of one witness.
 #[derive(Debug)]
-pub(crate) struct Deputy {
+pub(crate) struct WitnessProxy {
     pub(crate) witness: u64,
     own_id: u64,
     election_ticks: u64,
@@ -53,7 +53,7 @@ pub(crate) enum State {
     Closed { attempt: u64 },
 }
 
-/// What the deputy knows about its engine.
+/// What the proxy knows about its engine.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct View {
     pub(crate) term: u64,
@@ -108,7 +108,7 @@ pub(crate) enum Outcome {
     Replaced,
 }
 
-impl Deputy {
+impl WitnessProxy {
     pub(crate) fn new(witness: u64, own_id: u64, election_ticks: u64) -> Self {
         Self {
             witness,
