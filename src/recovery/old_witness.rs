@@ -146,7 +146,7 @@ impl OldWitness {
 async fn read_listed(store: &WitnessStore, id: ObjectId) -> Result<Option<Record>, String> {
     match store.read(id).await {
         Ok((record, ..)) => Ok(Some(record)),
-        Err(problem) if problem.is_lost() => Ok(None),
+        Err(problem) if problem.needs_new_object() => Ok(None),
         Err(problem) => Err(format!("{}: {}", id.name(), problem.reason())),
     }
 }

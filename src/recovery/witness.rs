@@ -136,8 +136,8 @@ pub(super) async fn write_final_record(
     for _ in 0..MAX_ATTEMPTS {
         let (old, written_at, tag) = store.read(id).await.map_err(|one| one.reason().to_owned())?;
         inspect(&old, written_at);
-        let (number, attempt) = (old.number + 1, store.runtime.random());
-        let record = Record { number, attempt, server: 0, is_open: true, ..old };
+        let (number, nonce) = (old.number + 1, store.runtime.random());
+        let record = Record { number, nonce, server: 0, is_open: true, ..old };
         if store.replace(id, Some(&tag), &record).await.map_err(|one| one.reason().to_owned())? {
             return Ok(());
         }

@@ -18,13 +18,13 @@ impl Engine {
         Some((&self.witness.as_ref()?.proxy, self.view()))
     }
 
-    pub(crate) fn next_witness_operation(&mut self, attempt: u64, check: u64) -> Option<Operation> {
+    pub(crate) fn next_witness_operation(&mut self, nonce: u64, check: u64) -> Option<Operation> {
         if self.stop_reason.is_some() || self.installing.is_some() {
             return None;
         }
         let view = self.view();
         let proxy = &mut self.witness.as_mut()?.proxy;
-        let operation = proxy.next_operation(&view, attempt, check);
+        let operation = proxy.next_operation(&view, nonce, check);
         if !proxy.responses.is_empty() {
             self.guarded(|_| {});
         }
@@ -157,11 +157,11 @@ impl Engine {
             knows_leader: raft.leader_id != raft::INVALID_ID,
             non_voter: self.non_voter(),
             is_saved: self.is_log_durable() && self.vote_barrier <= self.durable,
-            durable: raft.raft_log.persisted,
+            durable_index: raft.raft_log.persisted,
             ..View::default()
         };
         if let Some(partner) = partner {
-            partner.describe(&mut view, self.history.current().index);
+            partner.fill_view(&mut view, self.history.current().index);
         }
         view
     }

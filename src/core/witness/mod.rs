@@ -58,14 +58,14 @@ use super::Core;
 
 impl Core {
     /// Returns the next operation on the object of the witness. The caller reports its outcome
-    /// before it takes another one. `attempt` must differ from that of all earlier calls, also in
+    /// before it takes another one. `nonce` must differ from that of all earlier calls, also in
     /// other processes. `check_ticks` is the time between two regular checks.
     pub(crate) fn take_witness_operation(
         &mut self,
-        attempt: u64,
+        nonce: u64,
         check_ticks: u64,
     ) -> Option<Operation> {
-        self.step(|engine| engine.next_witness_operation(attempt, check_ticks))
+        self.step(|engine| engine.next_witness_operation(nonce, check_ticks))
     }
 
     /// Handles the outcome of an operation on the object of `witness`, unless it was removed since.

@@ -10,7 +10,7 @@ pub(crate) struct Partner {
     pub(crate) term: u64,
     election_ticks: u64,
     /// An early entry of the leader's own term.
-    first: u64,
+    own_term_index: u64,
     /// The ticks since the leader has begun to observe.
     ticks: u64,
     servers: BTreeMap<u64, Server>,
@@ -36,8 +36,17 @@ impl Partner {
     /// `last` is the last entry of the leader.
     pub(crate) fn new(term: u64, last: u64, election_ticks: u64) -> Self {
         let (servers, failed_at) = (BTreeMap::new(), None);
-        let (first, recent) = (last, VecDeque::from([last]));
-        Self { term, election_ticks, first, ticks: 0, servers, recent, failed_at, probation: 1 }
+        let (own_term_index, recent) = (last, VecDeque::from([last]));
+        Self {
+            term,
+            election_ticks,
+            own_term_index,
+            ticks: 0,
+            servers,
+            recent,
+            failed_at,
+            probation: 1,
+        }
     }
 
     pub(crate) fn tick(&mut self, last: u64) {
@@ -77,16 +86,16 @@ impl Partner {
     }
 
     /// Completes the view of a leader whose membership is the entry `members`.
-    pub(crate) fn describe(&self, view: &mut View, members: u64) {
+    pub(crate) fn fill_view(&self, view: &mut View, members: u64) {
         let probation = self.probation * self.election_ticks;
         let is_steady = self.failed_at.is_none_or(|at| self.ticks - at > probation);
-        view.first = self.first;
-        view.other = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
+        view.own_term_index = self.own_term_index;
+        view.other_matched = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
         view.other_works = self.works();
         view.other_knows_members = self.servers.values().all(|one| one.commit >= members);
         // With a lower limit than that of `works`, a pair on a distant link would never close the
         // record again: while the witness acknowledges entries, nothing slows the leader down.
-        let lacks_few = self.recent.front().is_some_and(|recent| view.other >= *recent);
+        let lacks_few = self.recent.front().is_some_and(|recent| view.other_matched >= *recent);
         view.other_is_current = view.other_works && lacks_few;
         view.other_keeps_up = is_steady && view.other_is_current && view.other_knows_members;
     }
@@ -96,7 +105,7 @@ impl Partner {
         let is_recent = |tick| self.ticks - tick < self.limit();
         self.servers.values().all(|one| {
             is_recent(one.heard_at.min(one.advanced_at))
-                && (one.matched >= self.first || is_recent(0))
+                && (one.matched >= self.own_term_index || is_recent(0))
         })
     }
 

@@ -10,19 +10,19 @@ pub(crate) struct WitnessProxy {
     pub(crate) witness: u64,
     own_id: u64,
     election_ticks: u64,
-    /// The term of `state` and `acked`.
+    /// The term of `state` and `acked_index`.
     term: u64,
     state: State,
     /// The last entry that the witness has acknowledged.
-    acked: u64,
+    acked_index: u64,
     /// The last replacement, while its outcome is unknown.
-    written: Option<Record>,
+    unconfirmed: Option<Record>,
     /// The last record that was read and its tag, unless this server has replaced it since.
-    known: Option<(Record, String)>,
-    /// Whether `known` was read just now.
+    last_read: Option<(Record, String)>,
+    /// Whether `last_read` was read just now.
     is_fresh: bool,
     /// The highest number in a record that this process has read or confirmed.
-    highest: u64,
+    highest_number: u64,
     /// The last request for a vote, and the ticks for which it still waits for the other server.
     request: Option<(RaftMessage, u64)>,
     /// The ticks until the next operation after a rejected vote.
@@ -50,7 +50,7 @@ pub(crate) enum State {
     /// server is about to reach it.
     Open { is_closing: bool },
     /// Commits need both servers, and either one can lead.
-    Closed { attempt: u64 },
+    Closed { nonce: u64 },
 }
 
 /// What the proxy knows about its engine.
@@ -67,11 +67,11 @@ pub(crate) struct View {
     /// Whether the term, the vote and the whole log are durable.
     pub(crate) is_saved: bool,
     /// The last durable entry.
-    pub(crate) durable: u64,
+    pub(crate) durable_index: u64,
     /// An early entry of this leader's own term.
-    pub(crate) first: u64,
+    pub(crate) own_term_index: u64,
     /// The last entry that the other server has acknowledged.
-    pub(crate) other: u64,
+    pub(crate) other_matched: u64,
     /// Whether the other server responds and acknowledges new entries.
     pub(crate) other_works: bool,
     /// Whether it works and lacks few entries, so that commits would continue without the witness.
@@ -116,11 +116,11 @@ impl WitnessProxy {
             election_ticks,
             term: 0,
             state: State::Unknown,
-            acked: 0,
-            written: None,
-            known: None,
+            acked_index: 0,
+            unconfirmed: None,
+            last_read: None,
             is_fresh: false,
-            highest: 0,
+            highest_number: 0,
             request: None,
             pause: 0,
             age: 0,
@@ -172,7 +172,7 @@ impl WitnessProxy {
     /// Follows the engine, and acknowledges its new entries. Call this after each input.
     pub(crate) fn observe(&mut self, view: &View) {
         if self.term != view.term {
-            (self.term, self.state, self.acked) = (view.term, State::Unknown, 0);
+            (self.term, self.state, self.acked_index) = (view.term, State::Unknown, 0);
         }
         if !view.campaigns {
             self.request = None;
@@ -185,9 +185,9 @@ impl WitnessProxy {
         let is_closing = view.other_works && (is_closing || view.other_keeps_up);
         self.state = State::Open { is_closing };
         // D4: after a crash, this server gets the vote, so it must have what the witness has.
-        let last = view.durable;
-        if !is_closing && last >= view.first && last > self.acked {
-            self.acked = last;
+        let last = view.durable_index;
+        if !is_closing && last >= view.own_term_index && last > self.acked_index {
+            self.acked_index = last;
             self.respond(RaftKind::AppendResponse, view.term).log_id.index = last;
         }
     }
@@ -202,7 +202,7 @@ impl WitnessProxy {
 
     /// Returns whether the witness acknowledges entries, or probably would if it had to.
     pub(crate) fn is_reachable(&self, view: &View) -> bool {
-        self.is_open(view) || self.highest > 0 && !self.has_failed
+        self.is_open(view) || self.highest_number > 0 && !self.has_failed
     }
 
     /// Returns whether this process has led, no longer votes, and may have left the record open.
@@ -211,24 +211,24 @@ impl WitnessProxy {
     }
 
     /// Returns the next operation. The outcome of the previous one must have been reported.
-    /// `attempt` is new for each call, and `check_ticks` is the time between two regular checks.
+    /// `nonce` is new for each call, and `check_ticks` is the time between two regular checks.
     pub(crate) fn next_operation(
         &mut self,
         view: &View,
-        attempt: u64,
+        nonce: u64,
         check_ticks: u64,
     ) -> Option<Operation> {
         let is_fresh = std::mem::take(&mut self.is_fresh);
         if let Some(own) = view.non_voter {
-            let read = self.known.take().filter(|_| is_fresh);
-            return self.release(read, own, view.term, attempt);
+            let read = self.last_read.take().filter(|_| is_fresh);
+            return self.release(read, own, view.term, nonce);
         }
         if self.pause > 0 || !self.has_work(view, self.has_failed || self.age >= check_ticks) {
             return None;
         }
         let is_pre_vote = self.request.iter().any(|(one, _)| one.kind == RaftKind::PreVote);
         let needs_read = !is_fresh && (is_pre_vote || self.stays_open(view));
-        let Some((old, tag)) = self.known.clone().filter(|_| !needs_read) else {
+        let Some((old, tag)) = self.last_read.clone().filter(|_| !needs_read) else {
             return Some(Operation::Read);
         };
         let (end, is_open) = match view.leads {
@@ -236,11 +236,11 @@ impl WitnessProxy {
             false => self.vote(&old, view)?,
         };
         // D10: if a content returned, so would its tag, and a late write could succeed.
-        let (number, term, server) = (self.highest + 1, view.term, self.own_id);
-        let record = Record { number, attempt, term, server, end, is_open };
+        let (number, term, server) = (self.highest_number + 1, view.term, self.own_id);
+        let record = Record { number, nonce, term, server, end, is_open };
         // D5: from now on, the record may change at any time, also much later.
         self.state = State::Unknown;
-        (self.written, self.known) = (Some(record), None);
+        (self.unconfirmed, self.last_read) = (Some(record), None);
         Some(Operation::Replace { tag, record })
     }
 
@@ -249,12 +249,12 @@ impl WitnessProxy {
         let confirmed = match outcome {
             // D6: the replacement may be lost, or take effect later.
             Outcome::Unknown => None,
-            Outcome::Replaced => self.written.take(),
+            Outcome::Replaced => self.unconfirmed.take(),
             Outcome::Read(record, tag) => {
-                self.highest = self.highest.max(record.number);
-                (self.known, self.is_fresh) = (Some((record, tag)), true);
+                self.highest_number = self.highest_number.max(record.number);
+                (self.last_read, self.is_fresh) = (Some((record, tag)), true);
                 // D6: an earlier open record proves nothing, because a close may be on its way.
-                self.written.take_if(|written| *written == record)
+                self.unconfirmed.take_if(|written| *written == record)
             }
         };
         if let Some(record) = confirmed {
@@ -264,14 +264,14 @@ impl WitnessProxy {
 
     /// Handles a record that this server has written for certain.
     fn confirm(&mut self, record: &Record, view: &View) {
-        self.highest = self.highest.max(record.number);
+        self.highest_number = self.highest_number.max(record.number);
         if record.term != view.term {
             return;
         }
         self.age = 0;
         self.state = match record.is_open {
             true => State::Open { is_closing: false },
-            false => State::Closed { attempt: record.attempt },
+            false => State::Closed { nonce: record.nonce },
         };
         let is_vote = |one: &RaftMessage| one.kind == RaftKind::Vote && one.term == record.term;
         if self.request.take_if(|(one, _)| is_vote(one)).is_some() {
@@ -299,8 +299,10 @@ impl WitnessProxy {
 
     /// Returns whether the other server could lead with all that the witness has acknowledged (D3).
     fn may_close(&self, view: &View) -> bool {
-        let needed = self.acked.max(view.first);
-        view.other_works && view.other_knows_members && view.other.min(view.durable) >= needed
+        let needed = self.acked_index.max(view.own_term_index);
+        view.other_works
+            && view.other_knows_members
+            && view.other_matched.min(view.durable_index) >= needed
     }
 
     /// Returns the end of the record that replaces `old`, and whether it is open.
@@ -319,7 +321,7 @@ impl WitnessProxy {
         if self.stays_open(view) || !view.other_works {
             return Some((old.end, true));
         }
-        Some((LogId { term: view.term, index: view.other.min(view.durable) }, false))
+        Some((LogId { term: view.term, index: view.other_matched.min(view.durable_index) }, false))
     }
 
     /// Responds to the request for a vote, or returns the record that is the vote.
@@ -340,7 +342,7 @@ impl WitnessProxy {
         self.respond(kind, term).reject = !is_granted;
         self.request = None;
         if !is_granted {
-            (self.known, self.pause) = (None, self.pause_ticks());
+            (self.last_read, self.pause) = (None, self.pause_ticks());
         }
         None
     }
@@ -352,7 +354,7 @@ impl WitnessProxy {
         read: Option<(Record, String)>,
         own: NonVoter,
         term: u64,
-        attempt: u64,
+        nonce: u64,
     ) -> Option<Operation> {
         let Some((old, tag)) = read else {
             return (!self.has_released).then_some(Operation::Read);
@@ -368,8 +370,8 @@ impl WitnessProxy {
         // when it stepped down. A successor has this entry. If a restarted server has followed a
         // later leader, its commit index may be lower, but its log still has all these entries.
         let end = if [term, own.led_term].contains(&old.term) { own.committed } else { own.last };
-        let (number, end) = (self.highest + 1, end.max(old.end));
-        let record = Record { number, attempt, end, is_open: false, ..old };
+        let (number, end) = (self.highest_number + 1, end.max(old.end));
+        let record = Record { number, nonce, end, is_open: false, ..old };
         Some(Operation::Replace { tag, record })
     }
 

@@ -13,7 +13,7 @@ pub(crate) struct Record {
     /// Increases with each replacement, so that an old read or a restored copy is noticed.
     pub(crate) number: u64,
     /// Differs for each attempt to write. A tag may be a hash, so no content must ever return.
-    pub(crate) attempt: u64,
+    pub(crate) nonce: u64,
     /// The term of the witness.
     pub(crate) term: u64,
     /// The server that it has voted for, or follows.
@@ -24,7 +24,7 @@ pub(crate) struct Record {
     pub(crate) is_open: bool,
 }
 
-fields! { Record { number, attempt, term, server, end, is_open } }
+fields! { Record { number, nonce, term, server, end, is_open } }
 
 /// Identifies the object of one witness.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -87,7 +87,7 @@ mod tests {
     fn encoding_does_not_change_and_all_damage_is_found() {
         let id = ObjectId { cluster: ClusterId::from_bytes([1; 16]), witness: 2 };
         let end = LogId { term: 7, index: 8 };
-        let record = Record { number: 3, attempt: 4, term: 5, server: 6, end, is_open: true };
+        let record = Record { number: 3, nonce: 4, term: 5, server: 6, end, is_open: true };
         let content = id.encode(&record, 9);
         let numbers = [2_u64, 3, 4, 5, 6, 7, 8].map(u64::to_le_bytes).concat();
         let expected = [&b"KTKWITN1"[..], &[1; 16], &numbers, &[1], &9_u64.to_le_bytes()].concat();

@@ -6,7 +6,7 @@
 use futures::FutureExt as _;
 
 use super::object::Problem;
-use super::operation::{Attempts, Pending, Purpose, open, watch_ticks};
+use super::operation::{Nonces, Pending, Purpose, open, watch_ticks};
 use super::sharing::Sharing;
 use crate::core::witness::{Operation, Outcome};
 use crate::driver::messages::{ChangeRequest, Next, Responder};
@@ -23,7 +23,7 @@ pub(super) struct Exchange {
 #[derive(Clone, Copy)]
 struct Successor {
     id: u64,
-    attempt: u64,
+    nonce: u64,
     term: u64,
     /// The tick at which its object was created, or at which this leader has last found it.
     seen_at: Option<u64>,
@@ -47,10 +47,10 @@ impl Exchange {
         turn: &Turn,
         problem: Option<&Problem>,
         is_tested: bool,
-        attempts: &mut Attempts,
+        nonces: &mut Nonces,
     ) {
         let (core, members) = (&turn.core, turn.core.membership());
-        let is_lost = members.has_witness() && problem.is_some_and(Problem::is_lost);
+        let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
         // An id that the membership has had is never used again (D14).
         self.successor = self.successor.filter(|new| {
             new.term == core.term()
@@ -61,9 +61,9 @@ impl Exchange {
         if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
             self.successor = None;
         } else if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {
-            let (id, attempt) = (turn.env.runtime.random() | 1 << 63, attempts.draw(turn));
+            let (id, nonce) = (turn.env.runtime.random() | 1 << 63, nonces.draw(turn));
             let term = core.term();
-            self.successor = Some(Successor { id, attempt, term, seen_at: None, is_found: false });
+            self.successor = Some(Successor { id, nonce, term, seen_at: None, is_found: false });
         }
     }
 
@@ -79,7 +79,7 @@ impl Exchange {
         let (store, id) = open(turn, new.id)?;
         let Some(seen_at) = new.seen_at else {
             let create =
-                async move { store.create(id, new.attempt).await.map(|()| Outcome::Replaced) };
+                async move { store.create(id, new.nonce).await.map(|()| Outcome::Replaced) };
             return Some((Purpose::Create(new.id), create.boxed()));
         };
         // The object may be below a folder that was mounted since.
@@ -104,7 +104,7 @@ impl Exchange {
     /// Returns `None` if there is no such object.
     pub(super) fn add_successor(&mut self, turn: &mut Turn, sharing: &mut Sharing) -> Option<Next> {
         let new = self.successor.as_mut().filter(|new| new.seen_at.is_some())?;
-        sharing.report(turn, new.id, new.attempt, false);
+        sharing.report(turn, new.id, new.nonce, false);
         new.is_found |= sharing.is_shared(turn, new.id) == Some(true);
         // A leader that works alone commits the removal of a lost witness by itself, but each later
         // commit needs the other server. Waiting only keeps the pair as it is.

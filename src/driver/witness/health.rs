@@ -20,7 +20,7 @@ impl Health {
     /// Records the result of an operation that concerns the current witness.
     pub(super) fn note_problem(&mut self, result: &Result<Outcome, Problem>, is_write: bool) {
         match result {
-            Err(problem) if problem.is_lost() => self.failed_writes = 0,
+            Err(problem) if problem.needs_new_object() => self.failed_writes = 0,
             Err(_) => self.failed_writes = self.failed_writes.saturating_add(is_write.into()),
             Ok(_) if is_write => self.failed_writes = 0,
             // A store that is full or read-only still serves reads.

@@ -23,7 +23,7 @@ use self::exchange::{Exchange, cancel_without_store};
 use self::health::Health;
 use self::numbers::RecordNumbers;
 use self::object::Problem;
-use self::operation::{Attempts, Pending, Purpose, check_ticks, is_voter, open, test, watch_ticks};
+use self::operation::{Nonces, Pending, Purpose, check_ticks, is_voter, open, test, watch_ticks};
 use self::peer_test::PeerTest;
 use self::sharing::{Sharing, WitnessMessage};
 use super::messages::Next;
@@ -39,7 +39,7 @@ pub(super) struct Witnessing {
     is_tested: bool,
     health: Health,
     numbers: RecordNumbers,
-    attempts: Attempts,
+    nonces: Nonces,
     /// The witness of the membership at the last tick.
     current: Option<u64>,
     /// The tick at which this server has last used the object of the current witness.
@@ -116,7 +116,7 @@ impl Witnessing {
         self.numbers.tick(turn.core.ticks(), watch_ticks(turn));
         self.exchange.note_removal(turn);
         let problem = self.health.problem.as_ref();
-        self.exchange.select_successor(turn, problem, self.is_tested, &mut self.attempts);
+        self.exchange.select_successor(turn, problem, self.is_tested, &mut self.nonces);
         let was_ready = turn.shared.status.get(|one| one.witness == Some(WitnessStatus::Ready));
         let is_replacing = matches!(self.operation, Some((Purpose::Proxy(..), _)));
         if was_ready && is_replacing && turn.core.is_leader() && self.health.failures == 0 {
@@ -129,11 +129,11 @@ impl Witnessing {
             return next;
         }
         if let Some(id) = witness.filter(|_| turn.core.is_leader()) {
-            let attempt = match turn.core.witness_state() {
-                State::Closed { attempt } => attempt,
+            let nonce = match turn.core.witness_state() {
+                State::Closed { nonce } => nonce,
                 _ => 0,
             };
-            self.sharing.report(turn, id, attempt, is_ready);
+            self.sharing.report(turn, id, nonce, is_ready);
         }
         Next::Nothing
     }
@@ -166,8 +166,8 @@ impl Witnessing {
         if turn.core.leader() == 0 && is_voter(turn) && turn.shared.check_member().is_err() {
             return None;
         }
-        let attempt = self.attempts.draw(turn);
-        let work = turn.core.take_witness_operation(attempt, check_ticks(turn))?;
+        let nonce = self.nonces.draw(turn);
+        let work = turn.core.take_witness_operation(nonce, check_ticks(turn))?;
         let number = match &work {
             Operation::Read => None,
             Operation::Replace { record, .. } => Some(record.number),
@@ -177,8 +177,8 @@ impl Witnessing {
 
     fn find(&mut self, turn: &Turn) -> Option<Pending> {
         // The report is from the time before this server's election.
-        let (witness, attempt) = self.sharing.take_wanted().filter(|_| !turn.core.is_leader())?;
-        self.execute(turn, Purpose::Find(witness, attempt), witness, Operation::Read)
+        let (witness, nonce) = self.sharing.take_wanted().filter(|_| !turn.core.is_leader())?;
+        self.execute(turn, Purpose::Find(witness, nonce), witness, Operation::Read)
     }
 
     /// Reads the object regularly, and repeats that until a problem has ended.
@@ -225,12 +225,12 @@ impl Witnessing {
                 self.exchange.successor_prepared(turn, id, is_ok)
             }
             (Purpose::Proxy(id, _), outcome) => turn.core.handle_witness_outcome(id, outcome),
-            (Purpose::Find(id, attempt), outcome) => {
+            (Purpose::Find(id, nonce), outcome) => {
                 let number = match outcome {
-                    Outcome::Read(record, _) if record.attempt == attempt => Some(record.number),
+                    Outcome::Read(record, _) if record.nonce == nonce => Some(record.number),
                     _ => None,
                 };
-                self.sharing.handle_read(turn, (id, attempt), number);
+                self.sharing.handle_read(turn, (id, nonce), number);
             }
             (Purpose::Test, _) if is_ok => self.is_tested = true,
             (Purpose::Test, _) => self.sharing.refuse(turn),

@@ -52,9 +52,9 @@ impl Store {
     }
 
     /// Creates the object of a new witness, which no membership contains yet.
-    pub(super) async fn create(&self, id: ObjectId, attempt: u64) -> Result<(), Problem> {
+    pub(super) async fn create(&self, id: ObjectId, nonce: u64) -> Result<(), Problem> {
         self.test(id.cluster).await?;
-        let record = Record { number: 1, attempt, ..Record::default() };
+        let record = Record { number: 1, nonce, ..Record::default() };
         // The store may return `false` after a success. The other server checks the content.
         self.replace(id, None, &record).await.map(drop)
     }
@@ -86,11 +86,11 @@ impl Store {
         let (old, _, tag) = match self.read(id).await {
             // The real object may return with the mount of its share.
             Err(Problem::Missing | Problem::Outdated) => return Ok(false),
-            Err(problem) if problem.is_lost() => return Ok(true),
+            Err(problem) if problem.needs_new_object() => return Ok(true),
             read => read?,
         };
-        let (number, attempt) = (old.number + 1, self.runtime.random());
-        let record = Record { number, attempt, server: 0, is_open: true, ..old };
+        let (number, nonce) = (old.number + 1, self.runtime.random());
+        let record = Record { number, nonce, server: 0, is_open: true, ..old };
         Ok(old.is_final() || self.replace(id, Some(&tag), &record).await?)
     }
 
@@ -172,7 +172,7 @@ impl Problem {
         }
     }
 
-    pub(crate) fn is_lost(&self) -> bool {
+    pub(crate) fn needs_new_object(&self) -> bool {
         !matches!(self, Self::Unreachable(_))
     }
 }

@@ -18,7 +18,7 @@ pub(super) enum Purpose {
     Create(u64),
     /// An operation of the core, with the number of the record that it writes.
     Proxy(u64, Option<u64>),
-    /// A follower looks for the attempt that the leader has reported.
+    /// A follower looks for the nonce that the leader has reported.
     Find(u64, u64),
     Retire(u64),
     Test,
@@ -28,11 +28,11 @@ pub(super) enum Purpose {
     Watch(u64),
 }
 
-/// The number of attempts that this process has drawn.
+/// The number of nonces that this process has drawn.
 #[derive(Default)]
-pub(super) struct Attempts(u64);
+pub(super) struct Nonces(u64);
 
-impl Attempts {
+impl Nonces {
     /// Returns a number that is not 0, and that no other process draws.
     pub(super) fn draw(&mut self, turn: &Turn) -> u64 {
         self.0 += 1;

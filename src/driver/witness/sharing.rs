@@ -1,6 +1,6 @@
 //! Checks that both servers use the same object.
 //!
-//! The leader reports the attempt in a record that it has written, and the other server looks for
+//! The leader reports the nonce in a record that it has written, and the other server looks for
 //! it. This finds a folder that is not mounted, a copy of the store, and a missing setting.
 
 use bytes::Bytes;
@@ -15,14 +15,14 @@ use crate::membership::Role;
 /// The content of a probe. Only servers that support witnesses receive it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum WitnessMessage {
-    /// From the leader, once in each election timeout. `attempt` is 0 unless the record is closed.
-    Report { witness: u64, attempt: u64, is_ready: bool },
+    /// From the leader, once in each election timeout. `nonce` is 0 unless the record is closed.
+    Report { witness: u64, nonce: u64, is_ready: bool },
     /// The response, and the result of each read.
     Found { witness: u64, is_found: bool },
 }
 
 variants! { WitnessMessage, "message about the witness" {
-    [9, witness, attempt, is_ready] => Self::Report { witness, attempt, is_ready },
+    [9, witness, nonce, is_ready] => Self::Report { witness, nonce, is_ready },
     [10, witness, is_found] => Self::Found { witness, is_found },
 }}
 
@@ -41,9 +41,9 @@ impl WitnessMessage {
 pub(super) struct Sharing {
     /// The last report of this leader, and its tick.
     sent: Option<(WitnessMessage, u64)>,
-    /// The last response: its sender, the witness, and whether the attempt was found.
+    /// The last response: its sender, the witness, and whether the nonce was found.
     response: Option<(NodeId, u64, bool)>,
-    /// The witness and the attempt that this follower has to look for.
+    /// The witness and the nonce that this follower has to look for.
     wanted: Option<(u64, u64)>,
     found: Option<Found>,
     /// The tick of the last report, and whether it said that the witness is ready.
@@ -54,22 +54,22 @@ pub(super) struct Sharing {
 #[derive(Clone, Copy, Debug)]
 struct Found {
     witness: u64,
-    attempt: u64,
+    nonce: u64,
     number: u64,
     tick: u64,
 }
 
 impl Sharing {
     /// Reports a record as the leader, if it is new or the last report is old.
-    pub(super) fn report(&mut self, turn: &mut Turn, witness: u64, attempt: u64, is_ready: bool) {
+    pub(super) fn report(&mut self, turn: &mut Turn, witness: u64, nonce: u64, is_ready: bool) {
         let (report, now) =
-            (WitnessMessage::Report { witness, attempt, is_ready }, turn.core.ticks());
+            (WitnessMessage::Report { witness, nonce, is_ready }, turn.core.ticks());
         let interval = turn.env.ticks.election as u64;
         if self.sent.is_none_or(|(last, at)| last != report || now >= at + interval) {
             self.sent = Some((report, now));
             report.send(turn);
-            // A learner needs only the status. Without an attempt, it does not read or respond.
-            let status = WitnessMessage::Report { witness, attempt: 0, is_ready };
+            // A learner needs only the status. Without a nonce, it does not read or respond.
+            let status = WitnessMessage::Report { witness, nonce: 0, is_ready };
             turn.send_probes(&encode(&status), |member| member.role == Role::Learner);
         }
     }
@@ -88,34 +88,34 @@ impl Sharing {
                 self.response = Some((from, witness, is_found));
             }
             WitnessMessage::Report { .. } if from.raft_id() != turn.core.leader() => {}
-            WitnessMessage::Report { witness, attempt, is_ready } => {
+            WitnessMessage::Report { witness, nonce, is_ready } => {
                 self.reported = Some((now, is_ready));
                 // An election or the return of a server is no reason to read again. But the server
                 // must see a later number than the first one, to recognize a copy of that record.
                 let is_found = self.found.is_some_and(|known| {
                     let is_recent = known.number > FIRST && now - known.tick < check_ticks;
-                    known.witness == witness && (known.attempt == attempt || is_recent)
+                    known.witness == witness && (known.nonce == nonce || is_recent)
                 });
-                if attempt == 0 {
+                if nonce == 0 {
                     self.wanted = None;
                 } else if is_found || turn.env.config.witness.is_none() {
                     WitnessMessage::Found { witness, is_found }.send(turn);
                 } else {
-                    self.wanted = Some((witness, attempt));
+                    self.wanted = Some((witness, nonce));
                 }
             }
         }
     }
 
-    /// Returns the witness whose object this follower has to read, and the expected attempt.
+    /// Returns the witness whose object this follower has to read, and the expected nonce.
     pub(super) fn take_wanted(&mut self) -> Option<(u64, u64)> {
         self.wanted.take()
     }
 
-    /// `number` is that of the record, if it has the wanted attempt.
+    /// `number` is that of the record, if it has the wanted nonce.
     pub(super) fn handle_read(&mut self, turn: &mut Turn, wanted: (u64, u64), number: Option<u64>) {
-        let ((witness, attempt), tick) = (wanted, turn.core.ticks());
-        self.found = number.map(|number| Found { witness, attempt, number, tick });
+        let ((witness, nonce), tick) = (wanted, turn.core.ticks());
+        self.found = number.map(|number| Found { witness, nonce, number, tick });
         WitnessMessage::Found { witness, is_found: number.is_some() }.send(turn);
     }
 

@@ -47,7 +47,7 @@ impl Witnessing {
         }
         if let Some(problem) = &self.health.problem {
             let reason = problem.reason().to_owned();
-            return Some(match problem.is_lost() {
+            return Some(match problem.needs_new_object() {
                 true => WitnessStatus::Lost { reason },
                 false => WitnessStatus::Unreachable { reason },
             });
