@@ -41,7 +41,7 @@ impl Core {
             (self.membership(), &self.confirmations);
         // While the record is open, the witness elects no other server.
         let witness = membership.witness();
-        let witness = witness.filter(|_| matches!(self.witness_state(), State::Open { .. }));
+        let witness = witness.filter(|_| matches!(self.witness_state(), State::Solo { .. }));
         let has_stored = |id| *index == membership.index && members.contains(&id);
         let has_confirmed = |id| id == self.raft_id() || Some(id) == witness || has_stored(id);
         self.is_membership_durable() && membership.has_majority(has_confirmed)

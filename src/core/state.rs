@@ -161,7 +161,7 @@ impl Core {
     /// Returns whether the other servers can elect a leader without this one.
     pub(crate) fn is_replaceable(&self) -> bool {
         let witness = self.membership().witness().filter(|_| self.is_witness_shared);
-        let witness = witness.filter(|_| matches!(self.witness_state(), State::Closed { .. }));
+        let witness = witness.filter(|_| matches!(self.witness_state(), State::InSync { .. }));
         let can_vote = |id| Some(id) == witness || id != self.raft_id() && self.is_reachable(id);
         self.membership().has_majority(can_vote)
     }

@@ -48,9 +48,9 @@ pub(crate) enum State {
     Unknown,
     /// Only this server can replace the record. The witness acknowledges entries, unless the other
     /// server is about to reach it.
-    Open { is_closing: bool },
+    Solo { is_resyncing: bool },
     /// Commits need both servers, and either one can lead.
-    Closed { nonce: u64 },
+    InSync { nonce: u64 },
 }
 
 /// What the proxy knows about its engine.
@@ -156,7 +156,7 @@ impl WitnessProxy {
             }
             RaftKind::PreVote | RaftKind::Vote => self.request = Some((message, WAIT_FOR_OTHER)),
             // D8: while the record is closed, the other server may have been elected.
-            RaftKind::Heartbeat if self.is_open(view) => {
+            RaftKind::Heartbeat if self.is_solo(view) => {
                 self.respond(RaftKind::HeartbeatResponse, message.term).context = message.context;
             }
             _ => {}
@@ -181,12 +181,12 @@ impl WitnessProxy {
         self.has_released &= !view.campaigns;
         self.refusal.take_if(|_| view.knows_leader);
         // D1: unless the record is open, the other server gets the vote without these entries.
-        let State::Open { is_closing } = self.state(view) else { return };
-        let is_closing = view.other_works && (is_closing || view.other_keeps_up);
-        self.state = State::Open { is_closing };
+        let State::Solo { is_resyncing } = self.state(view) else { return };
+        let is_resyncing = view.other_works && (is_resyncing || view.other_keeps_up);
+        self.state = State::Solo { is_resyncing };
         // D4: after a crash, this server gets the vote, so it must have what the witness has.
         let last = view.durable_index;
-        if !is_closing && last >= view.own_term_index && last > self.acked_index {
+        if !is_resyncing && last >= view.own_term_index && last > self.acked_index {
             self.acked_index = last;
             self.respond(RaftKind::AppendResponse, view.term).log_id.index = last;
         }
@@ -196,13 +196,13 @@ impl WitnessProxy {
         if view.leads && self.term == view.term { self.state } else { State::Unknown }
     }
 
-    pub(crate) fn is_open(&self, view: &View) -> bool {
-        matches!(self.state(view), State::Open { .. })
+    pub(crate) fn is_solo(&self, view: &View) -> bool {
+        matches!(self.state(view), State::Solo { .. })
     }
 
     /// Returns whether the witness acknowledges entries, or probably would if it had to.
     pub(crate) fn is_reachable(&self, view: &View) -> bool {
-        self.is_open(view) || self.highest_number > 0 && !self.has_failed
+        self.is_solo(view) || self.highest_number > 0 && !self.has_failed
     }
 
     /// Returns whether this process has led, no longer votes, and may have left the record open.
@@ -227,17 +227,17 @@ impl WitnessProxy {
             return None;
         }
         let is_pre_vote = self.request.iter().any(|(one, _)| one.kind == RaftKind::PreVote);
-        let needs_read = !is_fresh && (is_pre_vote || self.stays_open(view));
+        let needs_read = !is_fresh && (is_pre_vote || self.stays_solo(view));
         let Some((old, tag)) = self.last_read.clone().filter(|_| !needs_read) else {
             return Some(Operation::Read);
         };
-        let (end, is_open) = match view.leads {
+        let (end, is_solo) = match view.leads {
             true => self.lead(&old, view)?,
             false => self.vote(&old, view)?,
         };
         // D10: if a content returned, so would its tag, and a late write could succeed.
         let (number, term, server) = (self.highest_number + 1, view.term, self.own_id);
-        let record = Record { number, nonce, term, server, end, is_open };
+        let record = Record { number, nonce, term, server, end, is_solo };
         // D5: from now on, the record may change at any time, also much later.
         self.state = State::Unknown;
         (self.unconfirmed, self.last_read) = (Some(record), None);
@@ -269,9 +269,9 @@ impl WitnessProxy {
             return;
         }
         self.age = 0;
-        self.state = match record.is_open {
-            true => State::Open { is_closing: false },
-            false => State::Closed { nonce: record.nonce },
+        self.state = match record.is_solo {
+            true => State::Solo { is_resyncing: false },
+            false => State::InSync { nonce: record.nonce },
         };
         let is_vote = |one: &RaftMessage| one.kind == RaftKind::Vote && one.term == record.term;
         if self.request.take_if(|(one, _)| is_vote(one)).is_some() {
@@ -282,23 +282,23 @@ impl WitnessProxy {
     fn has_work(&self, view: &View, is_check_due: bool) -> bool {
         match self.state(view) {
             _ if !view.leads => self.request.iter().any(|(_, ticks)| *ticks == 0),
-            State::Open { .. } => is_check_due || !self.stays_open(view),
+            State::Solo { .. } => is_check_due || !self.stays_solo(view),
             _ if !view.other_works => true,
             // D12: the check moves the end, so that an old image of a disk gets no vote.
-            State::Closed { .. } => is_check_due && self.may_close(view),
+            State::InSync { .. } => is_check_due && self.may_resync(view),
             // D9: a late write of an earlier term could open a record that seems closed.
-            State::Unknown => self.may_close(view),
+            State::Unknown => self.may_resync(view),
         }
     }
 
     /// Returns whether the record is open, and an operation could only check it.
-    fn stays_open(&self, view: &View) -> bool {
-        let State::Open { is_closing } = self.state(view) else { return false };
-        !(is_closing && self.may_close(view))
+    fn stays_solo(&self, view: &View) -> bool {
+        let State::Solo { is_resyncing } = self.state(view) else { return false };
+        !(is_resyncing && self.may_resync(view))
     }
 
     /// Returns whether the other server could lead with all that the witness has acknowledged (D3).
-    fn may_close(&self, view: &View) -> bool {
+    fn may_resync(&self, view: &View) -> bool {
         let needed = self.acked_index.max(view.own_term_index);
         view.other_works
             && view.other_knows_members
@@ -312,13 +312,13 @@ impl WitnessProxy {
             self.respond(RaftKind::AppendResponse, old.term);
             return None;
         }
-        let is_own = old.is_open && (old.term, old.server) == (view.term, self.own_id);
+        let is_own = old.is_solo && (old.term, old.server) == (view.term, self.own_id);
         // The regular check of an open record only reads it.
-        if self.stays_open(view) && is_own {
+        if self.stays_solo(view) && is_own {
             self.age = 0;
             return None;
         }
-        if self.stays_open(view) || !view.other_works {
+        if self.stays_solo(view) || !view.other_works {
             return Some((old.end, true));
         }
         Some((LogId { term: view.term, index: view.other_matched.min(view.durable_index) }, false))
@@ -328,7 +328,7 @@ impl WitnessProxy {
     fn vote(&mut self, old: &Record, view: &View) -> Option<(LogId, bool)> {
         let (request, _) = self.request.as_ref()?;
         // D2: the server of an open record may have committed entries after its end.
-        let may_follow = !old.is_open || old.server == self.own_id;
+        let may_follow = !old.is_solo || old.server == self.own_id;
         let waits = !may_follow || request.log_id < old.end;
         self.refusal = waits.then_some(*old);
         let is_granted = !waits && request.term > old.term;
@@ -361,7 +361,7 @@ impl WitnessProxy {
         };
         // A learner whose log ends before the term of the record is an old image of the voter. It
         // does not know which entries the witness has.
-        if !old.is_open || old.server != self.own_id || own.committed.term < old.term {
+        if !old.is_solo || old.server != self.own_id || own.committed.term < old.term {
             self.has_released = true;
             return None;
         }
@@ -371,7 +371,7 @@ impl WitnessProxy {
         // later leader, its commit index may be lower, but its log still has all these entries.
         let end = if [term, own.led_term].contains(&old.term) { own.committed } else { own.last };
         let (number, end) = (self.highest_number + 1, end.max(old.end));
-        let record = Record { number, nonce, end, is_open: false, ..old };
+        let record = Record { number, nonce, end, is_solo: false, ..old };
         Some(Operation::Replace { tag, record })
     }
 

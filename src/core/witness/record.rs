@@ -21,10 +21,10 @@ pub(crate) struct Record {
     /// The last entry that the witness has for certain.
     pub(crate) end: LogId,
     /// Whether it may have more entries of `server`, which can then commit alone.
-    pub(crate) is_open: bool,
+    pub(crate) is_solo: bool,
 }
 
-fields! { Record { number, nonce, term, server, end, is_open } }
+fields! { Record { number, nonce, term, server, end, is_solo } }
 
 /// Identifies the object of one witness.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -36,7 +36,7 @@ pub(crate) struct ObjectId {
 impl Record {
     /// Returns whether the cluster was recovered from one server. No server replaces such a record.
     pub(crate) fn is_final(&self) -> bool {
-        self.is_open && self.server == 0
+        self.is_solo && self.server == 0
     }
 }
 
@@ -87,7 +87,7 @@ mod tests {
     fn encoding_does_not_change_and_all_damage_is_found() {
         let id = ObjectId { cluster: ClusterId::from_bytes([1; 16]), witness: 2 };
         let end = LogId { term: 7, index: 8 };
-        let record = Record { number: 3, nonce: 4, term: 5, server: 6, end, is_open: true };
+        let record = Record { number: 3, nonce: 4, term: 5, server: 6, end, is_solo: true };
         let content = id.encode(&record, 9);
         let numbers = [2_u64, 3, 4, 5, 6, 7, 8].map(u64::to_le_bytes).concat();
         let expected = [&b"KTKWITN1"[..], &[1; 16], &numbers, &[1], &9_u64.to_le_bytes()].concat();

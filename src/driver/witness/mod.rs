@@ -130,7 +130,7 @@ impl Witnessing {
         }
         if let Some(id) = witness.filter(|_| turn.core.is_leader()) {
             let nonce = match turn.core.witness_state() {
-                State::Closed { nonce } => nonce,
+                State::InSync { nonce } => nonce,
                 _ => 0,
             };
             self.sharing.report(turn, id, nonce, is_ready);

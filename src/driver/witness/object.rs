@@ -90,7 +90,7 @@ impl Store {
             read => read?,
         };
         let (number, nonce) = (old.number + 1, self.runtime.random());
-        let record = Record { number, nonce, server: 0, is_open: true, ..old };
+        let record = Record { number, nonce, server: 0, is_solo: true, ..old };
         Ok(old.is_final() || self.replace(id, Some(&tag), &record).await?)
     }
 

@@ -125,7 +125,7 @@ impl Store {
         let verify = async {
             // First, so that nothing is written below a mount point.
             let (record, ..) = self.read(id).await.map_err(|error| error.reason().to_owned())?;
-            if record.is_open || record.term != term {
+            if record.is_solo || record.term != term {
                 return Err(
                     "its record does not confirm that both servers have all commands".into()
                 );

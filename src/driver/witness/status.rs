@@ -14,7 +14,7 @@ impl Witnessing {
     pub(super) fn publish(&self, turn: &Turn) -> Option<WitnessStatus> {
         let new =
             if is_voter(turn) { self.status_of_voter(turn) } else { self.status_of_learner(turn) };
-        let is_alone = matches!(turn.core.witness_state(), State::Open { .. });
+        let is_alone = matches!(turn.core.witness_state(), State::Solo { .. });
         let (old, since) = turn.shared.status.get(|one| (one.witness.clone(), one.alone_since));
         if (&old, since.is_some()) == (&new, is_alone) {
             return new;
@@ -56,13 +56,13 @@ impl Witnessing {
         let is_shared = id.and_then(|id| self.sharing.is_shared(turn, id));
         let (state, is_shared) = (core.witness_state(), is_shared.filter(|_| core.is_leader()));
         Some(match (state, witness, core.witness_refusal()) {
-            (State::Open { .. }, ..) => WitnessStatus::Alone,
+            (State::Solo { .. }, ..) => WitnessStatus::Alone,
             _ if is_shared == Some(false) => WitnessStatus::NotShared { server: other_voter(turn) },
             (_, None, _) => WitnessStatus::NotAdded,
             (.., Some(record)) => WitnessStatus::Waits { server: awaited_server(turn, &record) },
             // An operator restarts a server in this status, perhaps without the share.
             (_, Some(id), _) if !self.numbers.rejects_first_record(id) => WitnessStatus::NotReady,
-            (State::Closed { .. }, ..) if is_shared == Some(true) => WitnessStatus::Ready,
+            (State::InSync { .. }, ..) if is_shared == Some(true) => WitnessStatus::Ready,
             (_, Some(id), _) if self.is_ready_for_follower(turn, id) => WitnessStatus::Ready,
             _ => WitnessStatus::NotReady,
         })
@@ -77,7 +77,7 @@ impl Witnessing {
 
 /// Returns the name of the server that has the entries for which the witness refuses its vote.
 fn awaited_server(turn: &Turn, record: &Record) -> String {
-    if !record.is_open || record.server == turn.core.raft_id() {
+    if !record.is_solo || record.server == turn.core.raft_id() {
         return other_voter(turn);
     }
     let member = turn.core.membership().by_raft_id(record.server);
