@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::change::Step;
 use super::{
-    AutopilotConfig, Change, Leaving, LostDiskStep, Member, Membership, Role, Seat, SeatState,
-    ServerHealth, StepKind, Tombstone,
+    AutopilotConfig, Change, Leaving, LostDiskStep, Member, Membership, Role, ServerHealth,
+    SlotState, StepKind, Tombstone, WitnessSlot,
 };
 use crate::common::codec::{
     Encoder, Field, Nanos, Rest, conversions, encode, fields, invalid, read, read_version, variants,
@@ -38,11 +38,11 @@ impl Membership {
             out.put(&after);
         }
         // The changes that have caused these fields have also made those above necessary.
-        if self.vacant.is_some() || self.seat.is_some() {
+        if self.vacant.is_some() || self.witness_slot.is_some() {
             out.put(&self.vacant.clone().unwrap_or_default());
         }
-        if let Some(seat) = &self.seat {
-            out.put(seat);
+        if let Some(slot) = &self.witness_slot {
+            out.put(slot);
         }
         out.into_bytes()
     }
@@ -94,18 +94,18 @@ impl Membership {
         }
         let has_places = (Version::PLACES..=Version::KONTIKI).contains(&membership.version.kontiki);
         if has_places && !bytes.is_empty() {
-            membership.read_vacancy_and_seat(bytes)?;
+            membership.read_vacancy_and_witness_slot(bytes)?;
         }
         Ok(membership)
     }
 
-    /// Before a seat, an empty name means that no place is vacant.
-    fn read_vacancy_and_seat(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
+    /// Before the slot of a witness, an empty name means that no place is vacant.
+    fn read_vacancy_and_witness_slot(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
         let name: String = read(bytes)?;
         if self.version.kontiki >= Version::WITNESS && !bytes.is_empty() {
-            self.seat = Some(read(bytes)?);
+            self.witness_slot = Some(read(bytes)?);
         }
-        self.vacant = (!name.is_empty() || self.seat.is_none()).then_some(name);
+        self.vacant = (!name.is_empty() || self.witness_slot.is_none()).then_some(name);
         Ok(())
     }
 
@@ -134,7 +134,7 @@ impl Member {
 }
 
 fields! { Member { id, role, name, address, metadata, priority, version } }
-fields! { Seat { id, state, is_outgoing } }
+fields! { WitnessSlot { id, state, is_outgoing } }
 fields! { Step { kind, id } }
 fields! { AutopilotConfig {
     cleanup_dead_servers, enable_redundancy_zones, disable_upgrade_migration,
@@ -144,7 +144,7 @@ fields! { AutopilotConfig {
 
 variants! { Role, "role" { [0] => Self::Learner, [1] => Self::Voter } }
 variants! { Leaving, "target" { [0] => Self::Cluster, [1] => Self::Voters } }
-variants! { SeatState, "state of the witness" {
+variants! { SlotState, "state of the witness" {
     [0] => Self::Voter, [1] => Self::Wanted, [2] => Self::Removed,
 }}
 variants! { ServerHealth, "health" {

@@ -37,7 +37,7 @@ pub(crate) use self::formation::{
 pub use self::place::{LostDisk, LostDiskStep};
 pub use self::witness::WitnessStatus;
 pub(crate) use self::witness::WitnessStep;
-use self::witness::{Seat, SeatState};
+use self::witness::{SlotState, WitnessSlot};
 
 /// The members of a cluster at one index of the log.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -67,7 +67,7 @@ pub struct Membership {
     /// until the voters change again.
     pub(crate) vacant: Option<String>,
     /// `None` if the cluster never had a witness.
-    pub(crate) seat: Option<Seat>,
+    pub(crate) witness_slot: Option<WitnessSlot>,
 }
 
 /// What happens to a member when the target is reached.

@@ -12,16 +12,16 @@ use crate::common::version::Version;
 
 /// The newest witness of a cluster that has or had one.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Seat {
+pub(crate) struct WitnessSlot {
     /// Its id in the engine. Each new object gets another one.
     pub(crate) id: u64,
-    pub(crate) state: SeatState,
+    pub(crate) state: SlotState,
     /// Whether it votes in the old half of a joint configuration.
     pub(crate) is_outgoing: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum SeatState {
+pub(crate) enum SlotState {
     Voter,
     /// It was removed, and the leader adds a new one.
     Wanted,
@@ -133,11 +133,11 @@ impl Membership {
 
     /// Returns the witness of the new configuration.
     pub(crate) fn voting_witness(&self) -> Option<u64> {
-        self.seat.filter(|seat| seat.state == SeatState::Voter).map(|seat| seat.id)
+        self.witness_slot.filter(|slot| slot.state == SlotState::Voter).map(|slot| slot.id)
     }
 
     pub(crate) fn outgoing_witness(&self) -> Option<u64> {
-        self.seat.filter(|seat| seat.is_outgoing && self.is_joint()).map(|seat| seat.id)
+        self.witness_slot.filter(|slot| slot.is_outgoing && self.is_joint()).map(|slot| slot.id)
     }
 
     /// Returns the witness that votes in either half of the configuration.
@@ -147,17 +147,17 @@ impl Membership {
 
     /// Returns the last witness that the cluster had, also if it was removed.
     pub(crate) fn newest_witness(&self) -> Option<u64> {
-        self.seat.map(|seat| seat.id)
+        self.witness_slot.map(|slot| slot.id)
     }
 
     /// Returns whether a leader with a store should add a witness.
     pub(crate) fn wants_witness(&self) -> bool {
-        self.seat.is_none_or(|seat| seat.state == SeatState::Wanted)
+        self.witness_slot.is_none_or(|slot| slot.state == SlotState::Wanted)
     }
 
     /// Returns whether the cluster has a witness, or gets a new one instead of a removed one.
     pub(super) fn keeps_witness(&self) -> bool {
-        self.seat.is_some_and(|seat| seat.state != SeatState::Removed)
+        self.witness_slot.is_some_and(|slot| slot.state != SlotState::Removed)
     }
 
     /// Returns whether there are two voters that have a witness, or get a new one.
@@ -195,16 +195,17 @@ impl Membership {
         let (mut after, mut steps) = (self.clone(), Vec::new());
         match step {
             WitnessStep::RaiseVersion => after.version.kontiki = Version::WITNESS,
-            WitnessStep::Vacate => steps.extend(after.remove_witness(SeatState::Wanted)),
+            WitnessStep::Vacate => steps.extend(after.remove_witness(SlotState::Wanted)),
             WitnessStep::Add(id) => {
                 if self.by_raft_id(id).is_some() {
                     return Err(MembershipError::UsedId { id: NodeId::from(id) });
                 }
                 if after.has_first_autopilot() {
-                    // The encoding contains the seat only after these settings.
+                    // The encoding contains the slot only after these settings.
                     after.autopilot_index = 0;
                 }
-                after.seat = Some(Seat { id, state: SeatState::Voter, is_outgoing: false });
+                after.witness_slot =
+                    Some(WitnessSlot { id, state: SlotState::Voter, is_outgoing: false });
                 steps.push(Step { kind: StepKind::Voter, id });
             }
         }
@@ -212,8 +213,10 @@ impl Membership {
     }
 
     /// Plans that the cluster forgets a witness that was removed.
-    pub(crate) fn plan_without_seat(&self) -> Result<Option<ChangeRecord>, MembershipError> {
-        self.record_of(Self { seat: None, ..self.clone() }, Vec::new())
+    pub(crate) fn plan_without_witness_slot(
+        &self,
+    ) -> Result<Option<ChangeRecord>, MembershipError> {
+        self.record_of(Self { witness_slot: None, ..self.clone() }, Vec::new())
     }
 
     /// Lets the leader add a new witness, if the last one was removed.
@@ -223,16 +226,18 @@ impl Membership {
         if self.voters().count() != 2 && !is_waiting {
             return Err(MembershipError::WitnessNeedsPair);
         }
-        if let Some(seat) = self.seat.as_mut().filter(|seat| seat.state == SeatState::Removed) {
-            seat.state = SeatState::Wanted;
+        if let Some(slot) =
+            self.witness_slot.as_mut().filter(|slot| slot.state == SlotState::Removed)
+        {
+            slot.state = SlotState::Wanted;
         }
         Ok(())
     }
 
     /// Returns no step if no witness votes.
-    pub(super) fn remove_witness(&mut self, state: SeatState) -> Option<Step> {
+    pub(super) fn remove_witness(&mut self, state: SlotState) -> Option<Step> {
         let id = self.voting_witness();
-        self.seat.as_mut()?.state = state;
+        self.witness_slot.as_mut()?.state = state;
         Some(Step { kind: StepKind::Remove, id: id? })
     }
 

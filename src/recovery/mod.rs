@@ -367,9 +367,9 @@ fn removals(
     if let Some(record) = membership.plan(&Change::RemoveWitness)? {
         membership = append(&membership, Some(record));
     }
-    if membership.seat.is_some() {
+    if membership.witness_slot.is_some() {
         // The new cluster gets a witness like any other one.
-        let record = membership.plan_without_seat()?;
+        let record = membership.plan_without_witness_slot()?;
         membership = append(&membership, record);
     }
     if membership.member(id).is_some_and(|member| member.role == Role::Learner) {

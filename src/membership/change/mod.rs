@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     AutopilotConfig, Leaving, MAX_MEMBERSHIP_BYTES, Member, Membership, MembershipError, Role,
-    SeatState, Tombstone, WitnessStep,
+    SlotState, Tombstone, WitnessStep,
 };
 use crate::common::codec::{Encoder, decode, encode, invalid, read};
 use crate::common::id::NodeId;
@@ -289,17 +289,17 @@ impl Membership {
                 vec![after.insert(Member { role, ..member.clone() })?]
             }
             Change::AddWitness => after.want_witness().map(|()| Vec::new())?,
-            Change::RemoveWitness => Vec::from_iter(after.remove_witness(SeatState::Removed)),
+            Change::RemoveWitness => Vec::from_iter(after.remove_witness(SlotState::Removed)),
             Change::RemoveWithWitness(id) => {
                 let step = after.remove(*id)?;
                 // The pair would otherwise stay without a witness after the return of the server.
                 let state =
-                    if after.keeps_witness() { SeatState::Wanted } else { SeatState::Removed };
+                    if after.keeps_witness() { SlotState::Wanted } else { SlotState::Removed };
                 [step].into_iter().chain(after.remove_witness(state)).collect()
             }
             Change::ReplaceWitness(id) => {
                 let step = after.set_role(*id, Role::Voter)?;
-                [step].into_iter().chain(after.remove_witness(SeatState::Removed)).collect()
+                [step].into_iter().chain(after.remove_witness(SlotState::Removed)).collect()
             }
         };
         if matches!(change, Change::SetTarget(_)) {
@@ -365,8 +365,8 @@ impl Membership {
         if record.is_some_and(ChangeRecord::is_joint) {
             after.outgoing = self.voters().map(|old| (old.id, old.clone())).collect();
         }
-        if let Some(seat) = &mut after.seat {
-            seat.is_outgoing = !after.outgoing.is_empty() && self.has_witness();
+        if let Some(slot) = &mut after.witness_slot {
+            slot.is_outgoing = !after.outgoing.is_empty() && self.has_witness();
         }
         let new = after.tombstones.iter_mut().filter(|removed| removed.index == 0);
         new.for_each(|removed| removed.index = index);
