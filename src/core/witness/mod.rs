@@ -49,11 +49,13 @@
 mod partner;
 mod proxy;
 mod record;
+mod view;
 
 pub(super) use self::partner::Partner;
-pub(super) use self::proxy::{NonVoter, View, WitnessProxy};
+pub(super) use self::proxy::WitnessProxy;
 pub(crate) use self::proxy::{Operation, Outcome, State};
 pub(crate) use self::record::{ObjectId, Record};
+pub(super) use self::view::{NonVoter, View};
 use super::Core;
 
 impl Core {

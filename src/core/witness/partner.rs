@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::proxy::View;
+use super::view::View;
 
 /// What a leader has observed of the other voters with data, in its term.
 #[derive(Debug)]

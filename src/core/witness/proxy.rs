@@ -1,6 +1,7 @@
 //! The protocol of the witness. Comments refer to the rules in `mod.rs`.
 
 use super::record::Record;
+use super::view::{NonVoter, View};
 use crate::common::id::LogId;
 use crate::transport::{RaftKind, RaftMessage};
 
@@ -51,44 +52,6 @@ pub(crate) enum State {
     Solo { is_resyncing: bool },
     /// Commits need both servers, and either one can lead.
     InSync { nonce: u64 },
-}
-
-/// What the proxy knows about its engine.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct View {
-    pub(crate) term: u64,
-    pub(crate) leads: bool,
-    pub(crate) campaigns: bool,
-    /// Whether the message is part of a campaign that the previous leader has requested.
-    pub(crate) is_transfer: bool,
-    pub(crate) knows_leader: bool,
-    /// Exists if this server votes in neither half of its newest committed membership.
-    pub(crate) non_voter: Option<NonVoter>,
-    /// Whether the term, the vote and the whole log are durable.
-    pub(crate) is_saved: bool,
-    /// The last durable entry.
-    pub(crate) durable_index: u64,
-    /// An early entry of this leader's own term.
-    pub(crate) own_term_index: u64,
-    /// The last entry that the other server has acknowledged.
-    pub(crate) other_matched: u64,
-    /// Whether the other server responds and acknowledges new entries.
-    pub(crate) other_works: bool,
-    /// Whether it works and lacks few entries, so that commits would continue without the witness.
-    pub(crate) other_is_current: bool,
-    /// Whether it has worked for a while, lacks few entries, and knows the membership.
-    pub(crate) other_keeps_up: bool,
-    /// Whether it has stored the commit of the membership.
-    pub(crate) other_knows_members: bool,
-}
-
-/// The log of a learner or a removed server, which may have been a voter.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NonVoter {
-    pub(crate) committed: LogId,
-    pub(crate) last: LogId,
-    /// The last term in which this process has led, or 0.
-    pub(crate) led_term: u64,
 }
 
 /// An operation on the object.
