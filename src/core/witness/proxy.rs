@@ -71,6 +71,16 @@ pub(crate) enum Outcome {
     Replaced,
 }
 
+/// What the proxy does with the record that it has read.
+enum Decision {
+    /// The record stays as it is. A response to the engine, if any, is already queued.
+    Keep,
+    /// This server becomes the only one that may commit and be elected.
+    WriteSolo,
+    /// Both servers have all entries up to `end`, and either one may be elected.
+    WriteInSync { end: LogId },
+}
+
 impl WitnessProxy {
     pub(crate) fn new(witness: u64, own_id: u64, election_ticks: u64) -> Self {
         Self {
@@ -194,9 +204,11 @@ impl WitnessProxy {
         let Some((old, tag)) = self.last_read.clone().filter(|_| !needs_read) else {
             return Some(Operation::Read);
         };
-        let (end, is_solo) = match view.leads {
-            true => self.lead(&old, view)?,
-            false => self.vote(&old, view)?,
+        let decision = if view.leads { self.lead(&old, view) } else { self.vote(&old, view) };
+        let (end, is_solo) = match decision {
+            Decision::Keep => return None,
+            Decision::WriteSolo => (old.end, true),
+            Decision::WriteInSync { end } => (end, false),
         };
         // D10: if a content returned, so would its tag, and a late write could succeed.
         let (number, term, server) = (self.highest_number + 1, view.term, self.own_id);
@@ -268,36 +280,38 @@ impl WitnessProxy {
             && view.other_matched.min(view.durable_index) >= needed
     }
 
-    /// Returns the end of the record that replaces `old`, and whether it is open.
-    fn lead(&mut self, old: &Record, view: &View) -> Option<(LogId, bool)> {
+    /// Decides as the leader what happens to the record `old`.
+    fn lead(&mut self, old: &Record, view: &View) -> Decision {
         // D11: the other server may lead with this record, so this leader steps down.
         if old.term > view.term {
             self.respond(RaftKind::AppendResponse, old.term);
-            return None;
+            return Decision::Keep;
         }
         let is_own = old.is_solo && (old.term, old.server) == (view.term, self.own_id);
         // The regular check of an open record only reads it.
         if self.stays_solo(view) && is_own {
             self.age = 0;
-            return None;
+            return Decision::Keep;
         }
         if self.stays_solo(view) || !view.other_works {
-            return Some((old.end, true));
+            return Decision::WriteSolo;
         }
-        Some((LogId { term: view.term, index: view.other_matched.min(view.durable_index) }, false))
+        let index = view.other_matched.min(view.durable_index);
+        Decision::WriteInSync { end: LogId { term: view.term, index } }
     }
 
     /// Responds to the request for a vote, or returns the record that is the vote.
-    fn vote(&mut self, old: &Record, view: &View) -> Option<(LogId, bool)> {
-        let (request, _) = self.request.as_ref()?;
+    fn vote(&mut self, old: &Record, view: &View) -> Decision {
+        let Some((request, _)) = &self.request else { return Decision::Keep };
         // D2: the server of an open record may have committed entries after its end.
-        let may_follow = !old.is_solo || old.server == self.own_id;
-        let waits = !may_follow || request.log_id < old.end;
-        self.refusal = waits.then_some(*old);
-        let is_granted = !waits && request.term > old.term;
+        let is_solo_for_other = old.is_solo && old.server != self.own_id;
+        let is_behind = request.log_id < old.end;
+        let may_lack_entries = is_solo_for_other || is_behind;
+        self.refusal = may_lack_entries.then_some(*old);
+        let is_granted = !may_lack_entries && request.term > old.term;
         let kind = match request.kind {
             // D7: both servers may read the same record, but only one can replace it.
-            RaftKind::Vote if is_granted => return Some((old.end, true)),
+            RaftKind::Vote if is_granted => return Decision::WriteSolo,
             RaftKind::Vote => RaftKind::VoteResponse,
             _ => RaftKind::PreVoteResponse,
         };
@@ -307,7 +321,7 @@ impl WitnessProxy {
         if !is_granted {
             (self.last_read, self.pause) = (None, self.pause_ticks());
         }
-        None
+        Decision::Keep
     }
 
     /// Closes a record that is open for this server, which can no longer lead (D17). The remaining
