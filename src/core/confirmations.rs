@@ -39,7 +39,7 @@ impl Core {
     pub(crate) fn is_membership_confirmed(&self) -> bool {
         let (membership, Confirmations { index, members }) =
             (self.membership(), &self.confirmations);
-        // While the record is open, the witness elects no other server.
+        // While the record is solo, the witness elects no other server.
         let witness = membership.witness();
         let witness = witness.filter(|_| matches!(self.witness_state(), State::Solo { .. }));
         let has_stored = |id| *index == membership.index && members.contains(&id);

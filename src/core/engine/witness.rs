@@ -1,4 +1,4 @@
-//! Connects the engine with the proxy of the witness. `src/core/witness` has the rules.
+//! Connects the engine with the proxy of the witness. `src/core/witness` has the protocol.
 
 use super::{Engine, convert};
 use crate::common::id::LogId;
@@ -39,7 +39,9 @@ impl Engine {
                 return;
             };
             match outcome {
-                // D16. A learner that has not received the removal yet cannot lead, and continues.
+                // The cluster has continued without this witness, so this voter has outdated data,
+                // for example from an old disk image. It stops, so that it cannot take part in a
+                // split brain. A learner cannot lead, and continues until it receives the removal.
                 Outcome::Read(record, _) if record.is_final() && engine.raw.raft.promotable() => {
                     engine.stop_reason = Some(StopReason::Recovered);
                 }
@@ -88,9 +90,11 @@ impl Engine {
     }
 
     /// Shows the proxy the state of the engine, and passes its responses on. Returns whether there
-    /// were any. They bypass the checks and the promises of other messages (D8).
+    /// were any. They go directly to the engine, so that they never extend a lease: the witness
+    /// does not promise to withhold its vote, and a lease read could return stale data.
     pub(super) fn serve_witness(&mut self) -> bool {
-        // D15: the old half of a joint configuration may need the witness.
+        // The witness responds while it votes in either half of a joint configuration. Otherwise,
+        // one failure during its removal would leave the old half without a quorum.
         let Some(id) = self.history.current().witness() else {
             self.witness = None;
             return false;

@@ -1,50 +1,41 @@
-//! The witness: an ordinary voter of Raft whose log nobody stores.
+//! The witness: a tiebreaker that lets two servers survive one failure.
 //!
-//! On each server, a [`WitnessProxy`] responds to the engine's messages to the witness. One [`Record`] in
-//! a shared object says which server's log contains that of the witness, and where it ends. While
-//! the record is **closed**, the witness is silent, so commits need both servers. While it is
-//! **open** for a leader, the witness acknowledges the entries of this leader. Each response is one
-//! that a real voter could give, and a voter may always be silent, so the proof of Raft holds.
+//! For Raft, the witness is an ordinary third voter. But no process runs it, and nobody stores its
+//! log. Its whole state is one [`Record`] in a shared object that supports compare-and-swap. On
+//! each server, a [`WitnessProxy`] responds to the messages that the Raft engine sends to it.
 //!
-//! A replacement is **confirmed** if the store has returned `true` for the last one that this
-//! process has sent, or if a later read returns exactly this record. The rules, each with the
-//! result of its violation:
+//! The record has the witness's term and vote, and is in one of two states:
 //!
-//! - D1: the witness acknowledges entries only after the record is confirmed to be open. Otherwise,
-//!   the other server gets the vote without them.
-//! - D2: while the record is open, the witness votes only for its server. The same result.
-//! - D3: the record is closed only when both servers have all acknowledged entries, one of the
-//!   leader's own term, which covers earlier terms and processes, and the commit of the membership.
-//!   Otherwise, the other server leads without commands, or needs a server that was deleted.
-//! - D4: the witness acknowledges only entries on the leader's own disk, from its own term on.
-//!   Otherwise, the leader returns without a committed entry, and gets the vote.
-//! - D5: from the moment when a replacement is sent, the witness is silent until it is confirmed.
-//!   Otherwise, a late close forgets entries.
-//! - D6: no response is no success, and a read of an earlier open record confirms nothing.
-//! - D7: a vote is requested only when the term, the own vote and the log are durable, and it is
-//!   the replacement itself. Otherwise, a term has two leaders.
-//! - D8: the witness confirms reads and the quorum only while the record is open for this leader,
-//!   and never takes part in a lease. Otherwise, a replaced leader returns old data.
-//! - D9: each new leader closes the record once. Otherwise, a late write of an earlier term opens
-//!   it, and the other server must wait although it has everything.
-//! - D10: no content ever returns. Otherwise, its tag does, and a late write succeeds.
-//! - D11: a leader never replaces a record of a later term. Otherwise, two leaders commit.
-//! - D12: the regular check of a closed record moves its end. Otherwise, an old image of a disk
-//!   gets the vote.
-//! - D13: a lower number than this server has seen, also before a restart, is an old read or an old
-//!   copy of the object. It grants nothing, and no record replaces it (`src/driver/witness`).
-//!   Otherwise, one server leads with the copy, and the other one with the original.
-//! - D14: an object is created once, in one place. A lost one would forget that a server has worked
-//!   alone, and one below a mount point would stay valid. Each creation has a new witness.
-//! - D15: the witness responds while it votes in either half of a joint configuration. Otherwise,
-//!   one failure during its removal stops the cluster.
-//! - D16: a [final](Record::is_final) record stops a voter. The leader writes it when all voters
-//!   have stored the removal of the witness. Otherwise, an old image of a disk gets the vote at any
-//!   later time. Before, a voter may still need the witness, and would stop.
-//! - D17: a server that no longer votes closes a record that is open for it. Otherwise, the
-//!   remaining pair tolerates no failure.
-//! - D18: the witness stays silent if the other server rejects the candidate, and in the first
-//!   round of pre-votes after a start. Otherwise, it elects a disk that has lost its last writes.
+//! - **In sync** is the normal state. The witness acknowledges no entries, so commits need both
+//!   servers. It votes for either server whose log reaches the `end` of the record.
+//! - **Solo** is the degraded state, for one server. The witness acknowledges the entries on that
+//!   server's disk, which thereby is its log, and votes for no other server. A vote of the witness
+//!   also makes the record solo. A **resync** returns to the normal state.
+//!
+//! A write is **confirmed** if the store has returned `true` for the last compare-and-swap of this
+//! process, or if a later read returns exactly the record that it wrote.
+//!
+//! # Why this is safe
+//!
+//! Each response is one that a real voter could give, and a voter may always be silent. So Raft's
+//! safety proof holds. It needs three things from a voter:
+//!
+//! 1. *One vote per term.* A vote counts only when the record with its term is confirmed. Of two
+//!    candidates that have read the same record, only one wins the compare-and-swap.
+//! 2. *No acknowledgement after a vote in a later term.* The witness acknowledges entries only
+//!    while the record is confirmed to be solo for the leader, and then it votes for no other
+//!    server. Before the leader sends a write that could end this state, the witness falls silent.
+//!    A leader that finds a record of a later term steps down.
+//! 3. *No vote for a candidate that lacks an acknowledged entry.* A solo record elects only the
+//!    server whose disk has these entries. A resync waits until the other server has them all.
+//!
+//! All three assume that there is only one object, and that it never returns to an earlier content.
+//! `src/driver/witness` protects that assumption: an object is created once and never again
+//! (`exchange.rs`), and an old copy of it grants nothing (`numbers.rs`, `object.rs`). A removed
+//! witness gets a [final](Record::is_final) record.
+//!
+//! The witness never takes part in a lease, because it does not promise to withhold its vote for
+//! any time.
 
 mod partner;
 mod proxy;
@@ -85,7 +76,7 @@ impl Core {
         self.engine.proxy()?.0.refusal
     }
 
-    /// Returns whether this former leader may still have to close the record (D17).
+    /// Returns whether this former leader may still have to end the solo state of the record.
     pub(crate) fn must_release_witness(&self) -> bool {
         self.engine.proxy().is_some_and(|(proxy, view)| proxy.must_release(&view))
     }

@@ -93,8 +93,8 @@ impl Partner {
         view.other_matched = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
         view.other_works = self.works();
         view.other_knows_members = self.servers.values().all(|one| one.commit >= members);
-        // With a lower limit than that of `works`, a pair on a distant link would never close the
-        // record again: while the witness acknowledges entries, nothing slows the leader down.
+        // With a lower limit than that of `works`, a pair on a distant link would never resync
+        // again: while the witness acknowledges entries, nothing slows the leader down.
         let lacks_few = self.recent.front().is_some_and(|recent| view.other_matched >= *recent);
         view.other_is_current = view.other_works && lacks_few;
         view.other_keeps_up = is_steady && view.other_is_current && view.other_knows_members;

@@ -1,11 +1,11 @@
-//! The protocol of the witness. Comments refer to the rules in `mod.rs`.
+//! The protocol of the witness. `mod.rs` explains its terms, and why it is safe.
 
 use super::record::Record;
 use super::view::{NonVoter, View};
 use crate::common::id::LogId;
 use crate::transport::{RaftKind, RaftMessage};
 
-/// Responds to the messages of the engine in the name of one witness.
+/// Responds to the messages of the Raft engine in the name of one witness.
 #[derive(Debug)]
 pub(crate) struct WitnessProxy {
     pub(crate) witness: u64,
@@ -16,7 +16,7 @@ pub(crate) struct WitnessProxy {
     state: State,
     /// The last entry that the witness has acknowledged.
     acked_index: u64,
-    /// The last replacement, while its outcome is unknown.
+    /// The record of the last compare-and-swap, until its success is confirmed.
     unconfirmed: Option<Record>,
     /// The last record that was read and its tag, unless this server has replaced it since.
     last_read: Option<(Record, String)>,
@@ -24,7 +24,8 @@ pub(crate) struct WitnessProxy {
     is_fresh: bool,
     /// The highest number in a record that this process has read or confirmed.
     highest_number: u64,
-    /// The last request for a vote, and the ticks for which it still waits for the other server.
+    /// This server's pending request for the witness's vote or pre-vote, and the ticks for which
+    /// the proxy still delays it, so that the other server can respond first.
     request: Option<(RaftMessage, u64)>,
     /// The ticks until the next operation after a rejected vote.
     pause: u64,
@@ -34,7 +35,7 @@ pub(crate) struct WitnessProxy {
     has_failed: bool,
     /// Whether this process has neither known a leader nor completed a round of pre-votes.
     is_starting: bool,
-    /// Whether this server no longer votes, and has made sure that the record is not open for it.
+    /// Whether this server no longer votes, and has made sure that the record is not solo for it.
     has_released: bool,
     /// The record for which the witness has refused to vote, because this server may lack entries.
     pub(crate) refusal: Option<Record>,
@@ -45,16 +46,17 @@ pub(crate) struct WitnessProxy {
 /// What the leader of a term knows about the record.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum State {
-    /// Nothing is certain. The witness is silent.
+    /// The record may be in either state, so the witness acknowledges nothing.
     Unknown,
-    /// Only this server can replace the record. The witness acknowledges entries, unless the other
-    /// server is about to reach it.
+    /// The witness votes only for this server, and acknowledges its entries. It pauses that while
+    /// `is_resyncing`, so that the other server can catch up with the last acknowledged entry.
     Solo { is_resyncing: bool },
-    /// Commits need both servers, and either one can lead.
+    /// Commits need both servers, and either one can be elected. `nonce` identifies the record.
     InSync { nonce: u64 },
 }
 
-/// An operation on the object.
+/// An operation on the object. `Replace` is a compare-and-swap: it writes `record` only if the
+/// object still has `tag`.
 #[derive(Debug)]
 pub(crate) enum Operation {
     Read,
@@ -64,8 +66,8 @@ pub(crate) enum Operation {
 /// The result of an [`Operation`].
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// There was an error, no response or no valid record, or a replacement has returned `false`.
-    /// A record with a lower number than this server has seen is not valid (D13).
+    /// There was an error, no response or no valid record, or a compare-and-swap has returned
+    /// `false`, which a store may also do after a success that it has retried.
     Unknown,
     Read(Record, String),
     Replaced,
@@ -108,27 +110,33 @@ impl WitnessProxy {
     pub(crate) fn tick(&mut self, view: &View) {
         self.age += 1;
         self.pause = self.pause.saturating_sub(1);
-        // D7: a candidate that forgets its own vote in a crash could give it to the other server.
+        // The request waits until the candidate's own vote is durable. If a crash erased that vote
+        // after the candidate had won with the witness, it could also vote for the other server,
+        // and the term would have two leaders.
         if let Some((_, ticks)) = self.request.as_mut().filter(|_| view.is_saved) {
             *ticks = ticks.saturating_sub(1);
         }
     }
 
-    /// Takes a message of the engine to the witness. Entries are acknowledged without one.
+    /// Handles a message from the engine to the witness. The engine sends no entries to it:
+    /// [`observe`](Self::observe) acknowledges them.
     pub(crate) fn handle_message(&mut self, message: RaftMessage, view: &View) {
         match message.kind {
-            // D18: after a power failure of both servers, this disk may have lost writes. The other
-            // server gets a whole round to start, connect and object.
+            // The first round of pre-votes is ignored. After a power failure of both servers, this
+            // disk may have lost committed entries, which the witness cannot know. The other server
+            // gets an election timeout to start, connect and reject this candidate.
             RaftKind::PreVote if self.is_starting => self.is_starting = false,
-            // The vote of the witness opens the record, so the failure of the new leader would stop
-            // the pair until it is closed. In a transfer, the other server has just asked for this
-            // election, and its vote only needs a round trip, which may be many ticks.
+            // A vote of the witness makes the record solo, so a failure of the new leader would
+            // stop the pair until the next resync. In a leadership transfer, the other server has
+            // just requested this election, so the proxy waits longer for that server's vote.
             RaftKind::Vote if view.is_transfer => {
                 let ticks = WAIT_FOR_OTHER.max(self.election_ticks * 7 / 10);
                 self.request = Some((message, ticks));
             }
             RaftKind::PreVote | RaftKind::Vote => self.request = Some((message, WAIT_FOR_OTHER)),
-            // D8: while the record is closed, the other server may have been elected.
+            // Responses to heartbeats confirm ReadIndex and CheckQuorum. Unless the record is solo
+            // for this leader, the witness may have elected the other server, and a response would
+            // let this deposed leader serve stale reads.
             RaftKind::Heartbeat if self.is_solo(view) => {
                 self.respond(RaftKind::HeartbeatResponse, message.term).context = message.context;
             }
@@ -136,8 +144,11 @@ impl WitnessProxy {
         }
     }
 
-    /// Drops the request for a vote, because the other server has rejected it (D18). That server
-    /// may have commands that the witness lacks, and needs only this one's vote to lead.
+    /// Drops the request for a vote, because the other server has rejected the candidate.
+    ///
+    /// If the candidate's disk has lost its last writes, only the other server still has these
+    /// committed entries, and a vote of the witness would discard them. The pair stays available,
+    /// because the other server can be elected with this server's vote.
     pub(crate) fn handle_rejection(&mut self) {
         self.request = None;
     }
@@ -153,11 +164,13 @@ impl WitnessProxy {
         self.is_starting &= !view.knows_leader;
         self.has_released &= !view.campaigns;
         self.refusal.take_if(|_| view.knows_leader);
-        // D1: unless the record is open, the other server gets the vote without these entries.
+        // Acknowledgements need a confirmed solo record. With any other record, the witness could
+        // elect the other server, which lacks the entries that these acknowledgements commit.
         let State::Solo { is_resyncing } = self.state(view) else { return };
         let is_resyncing = view.other_works && (is_resyncing || view.other_keeps_up);
         self.state = State::Solo { is_resyncing };
-        // D4: after a crash, this server gets the vote, so it must have what the witness has.
+        // The witness stores no entries: this server's disk is its log. If it acknowledged an entry
+        // before the fsync, this server could crash, lose the committed entry and be elected again.
         let last = view.durable_index;
         if !is_resyncing && last >= view.own_term_index && last > self.acked_index {
             self.acked_index = last;
@@ -178,7 +191,7 @@ impl WitnessProxy {
         self.is_solo(view) || self.highest_number > 0 && !self.has_failed
     }
 
-    /// Returns whether this process has led, no longer votes, and may have left the record open.
+    /// Returns whether this process has led, no longer votes, and may have left the record solo.
     pub(crate) fn must_release(&self, view: &View) -> bool {
         !self.has_released && view.non_voter.is_some_and(|own| own.led_term > 0)
     }
@@ -210,10 +223,14 @@ impl WitnessProxy {
             Decision::WriteSolo => (old.end, true),
             Decision::WriteInSync { end } => (end, false),
         };
-        // D10: if a content returned, so would its tag, and a late write could succeed.
+        // The number and the nonce make each content unique. A tag may be a hash of the content, so
+        // with a repeated content, a delayed compare-and-swap could still succeed (the ABA
+        // problem).
         let (number, term, server) = (self.highest_number + 1, view.term, self.own_id);
         let record = Record { number, nonce, term, server, end, is_solo };
-        // D5: from now on, the record may change at any time, also much later.
+        // The write may take effect at any time from now on, even after a timeout. If the witness
+        // continued to acknowledge entries, a delayed in-sync record would not cover them, and the
+        // other server could be elected without them.
         self.state = State::Unknown;
         (self.unconfirmed, self.last_read) = (Some(record), None);
         Some(Operation::Replace { tag, record })
@@ -222,13 +239,15 @@ impl WitnessProxy {
     pub(crate) fn handle_outcome(&mut self, outcome: Outcome, view: &View) {
         self.has_failed = matches!(outcome, Outcome::Unknown);
         let confirmed = match outcome {
-            // D6: the replacement may be lost, or take effect later.
+            // The write may be lost. If it counted as a success, this server would commit or lead
+            // while the stored record still lets the witness elect the other server.
             Outcome::Unknown => None,
             Outcome::Replaced => self.unconfirmed.take(),
             Outcome::Read(record, tag) => {
                 self.highest_number = self.highest_number.max(record.number);
                 (self.last_read, self.is_fresh) = (Some((record, tag)), true);
-                // D6: an earlier open record proves nothing, because a close may be on its way.
+                // Only the record of the last write is a confirmation. An earlier solo record of
+                // this server is none, because a delayed in-sync record may still replace it.
                 self.unconfirmed.take_if(|written| *written == record)
             }
         };
@@ -240,6 +259,7 @@ impl WitnessProxy {
     /// Handles a record that this server has written for certain.
     fn confirm(&mut self, record: &Record, view: &View) {
         self.highest_number = self.highest_number.max(record.number);
+        // A vote or a solo record of an earlier term grants nothing in this term.
         if record.term != view.term {
             return;
         }
@@ -254,25 +274,34 @@ impl WitnessProxy {
         }
     }
 
+    /// Returns whether the object must be read or written now.
     fn has_work(&self, view: &View, is_check_due: bool) -> bool {
         match self.state(view) {
             _ if !view.leads => self.request.iter().any(|(_, ticks)| *ticks == 0),
             State::Solo { .. } => is_check_due || !self.stays_solo(view),
             _ if !view.other_works => true,
-            // D12: the check moves the end, so that an old image of a disk gets no vote.
+            // The regular check advances the end of the record. Otherwise, a server that was
+            // restored from an old disk image would be elected, and newer entries would be lost.
             State::InSync { .. } => is_check_due && self.may_resync(view),
-            // D9: a late write of an earlier term could open a record that seems closed.
+            // Each new leader writes once, even if the record seems in sync. That changes the tag,
+            // so a delayed write of an earlier term fails. It would make the record solo, and the
+            // other server could not take over although it has all entries.
             State::Unknown => self.may_resync(view),
         }
     }
 
-    /// Returns whether the record is open, and an operation could only check it.
+    /// Returns whether the record is solo for this leader, and no resync is possible yet.
     fn stays_solo(&self, view: &View) -> bool {
         let State::Solo { is_resyncing } = self.state(view) else { return false };
         !(is_resyncing && self.may_resync(view))
     }
 
-    /// Returns whether the other server could lead with all that the witness has acknowledged (D3).
+    /// Returns whether an in-sync record is safe, which lets the witness elect the other server.
+    ///
+    /// That server must have each entry that was committed with the witness, or its election would
+    /// lose it. `acked_index` covers this term. An entry of the leader's own term covers earlier
+    /// terms and processes, by Raft's log matching property. The other server must also know that
+    /// the membership is committed, or it could wait for the vote of a server that was deleted.
     fn may_resync(&self, view: &View) -> bool {
         let needed = self.acked_index.max(view.own_term_index);
         view.other_works
@@ -282,13 +311,14 @@ impl WitnessProxy {
 
     /// Decides as the leader what happens to the record `old`.
     fn lead(&mut self, old: &Record, view: &View) -> Decision {
-        // D11: the other server may lead with this record, so this leader steps down.
+        // The witness has voted in a later term, so this leader steps down. If it overwrote that
+        // vote with a solo record, both servers would commit with the witness (split brain).
         if old.term > view.term {
             self.respond(RaftKind::AppendResponse, old.term);
             return Decision::Keep;
         }
         let is_own = old.is_solo && (old.term, old.server) == (view.term, self.own_id);
-        // The regular check of an open record only reads it.
+        // The regular check of a solo record only reads it.
         if self.stays_solo(view) && is_own {
             self.age = 0;
             return Decision::Keep;
@@ -300,17 +330,22 @@ impl WitnessProxy {
         Decision::WriteInSync { end: LogId { term: view.term, index } }
     }
 
-    /// Responds to the request for a vote, or returns the record that is the vote.
+    /// Decides the pending request for a vote or pre-vote by the record `old`. Responds at once,
+    /// except to grant a vote: [`confirm`](Self::confirm) does that when the vote is stored.
     fn vote(&mut self, old: &Record, view: &View) -> Decision {
         let Some((request, _)) = &self.request else { return Decision::Keep };
-        // D2: the server of an open record may have committed entries after its end.
+        // The other server may have committed any number of entries alone, which this one lacks.
         let is_solo_for_other = old.is_solo && old.server != self.own_id;
+        // Raft's election restriction: the candidate's log must be at least as up to date as the
+        // witness's, or its election would lose committed entries.
         let is_behind = request.log_id < old.end;
         let may_lack_entries = is_solo_for_other || is_behind;
         self.refusal = may_lack_entries.then_some(*old);
+        // The witness votes once per term, because a second vote could elect a second leader.
         let is_granted = !may_lack_entries && request.term > old.term;
         let kind = match request.kind {
-            // D7: both servers may read the same record, but only one can replace it.
+            // The vote is the compare-and-swap itself. Both candidates may have read the same
+            // record, so a vote that followed from the read alone could elect both of them.
             RaftKind::Vote if is_granted => return Decision::WriteSolo,
             RaftKind::Vote => RaftKind::VoteResponse,
             _ => RaftKind::PreVoteResponse,
@@ -324,8 +359,9 @@ impl WitnessProxy {
         Decision::Keep
     }
 
-    /// Closes a record that is open for this server, which can no longer lead (D17). The remaining
-    /// servers would otherwise never get the vote. `read` is the record, if it was read just now.
+    /// Replaces a record that is solo for this server, which is no longer a voter, with an in-sync
+    /// record. Otherwise, the witness would never vote for the remaining servers, and they would
+    /// tolerate no failure. `read` is the record, if it was read just now.
     fn release(
         &mut self,
         read: Option<(Record, String)>,
@@ -336,8 +372,9 @@ impl WitnessProxy {
         let Some((old, tag)) = read else {
             return (!self.has_released).then_some(Operation::Read);
         };
-        // A learner whose log ends before the term of the record is an old image of the voter. It
-        // does not know which entries the witness has.
+        // A learner whose log ends before the term of the record was restored from an old disk
+        // image of the voter. It does not know which entries the witness has acknowledged, so the
+        // end that it wrote could omit committed entries.
         if !old.is_solo || old.server != self.own_id || own.committed.term < old.term {
             self.has_released = true;
             return None;
@@ -362,6 +399,6 @@ impl WitnessProxy {
     }
 }
 
-/// The other server gets a whole tick to respond to a candidate. Otherwise, each election would use
-/// the object.
+/// The ticks for which a request for a vote is delayed, so that the other server has a whole tick
+/// to respond first. Otherwise, each election would write the object and make the record solo.
 const WAIT_FOR_OTHER: u64 = 2;

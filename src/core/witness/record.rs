@@ -7,12 +7,13 @@ use crate::common::codec::{Encoder, Field, decode, fields};
 use crate::common::id::{ClusterId, LogId};
 use crate::error::DecodeError;
 
-/// All that a witness remembers: which server's log contains its own, and where that ends.
+/// The whole state of a witness: its term, its vote, and which server's log stands for its own.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Record {
     /// Increases with each replacement, so that an old read or a restored copy is noticed.
     pub(crate) number: u64,
-    /// Differs for each attempt to write. A tag may be a hash, so no content must ever return.
+    /// Differs for each attempt to write. A tag may be a hash of the content, so a repeated content
+    /// would let a delayed compare-and-swap succeed.
     pub(crate) nonce: u64,
     /// The term of the witness.
     pub(crate) term: u64,
@@ -20,7 +21,8 @@ pub(crate) struct Record {
     pub(crate) server: u64,
     /// The last entry that the witness has for certain.
     pub(crate) end: LogId,
-    /// Whether it may have more entries of `server`, which can then commit alone.
+    /// Whether `server` may commit alone, so that the witness may have acknowledged entries after
+    /// `end`.
     pub(crate) is_solo: bool,
 }
 
@@ -34,7 +36,8 @@ pub(crate) struct ObjectId {
 }
 
 impl Record {
-    /// Returns whether the cluster was recovered from one server. No server replaces such a record.
+    /// Returns whether the witness was removed, or the cluster was recovered from one server. Such
+    /// a record is solo for nobody, so it grants no vote, and no server replaces it.
     pub(crate) fn is_final(&self) -> bool {
         self.is_solo && self.server == 0
     }

@@ -105,7 +105,7 @@ impl Places {
         let membership = turn.core.membership();
         let Some(old) = membership.place_for(joiner) else { return };
         let silent = turn.network.silence.silent();
-        // A witness whose record is open for the lost server does not help.
+        // A witness whose record is solo for the lost server does not help.
         let responds = |raft_id| {
             Some(raft_id) != turn.network.silence.useless_witness
                 && !silent.iter().any(|id| id.raft_id() == raft_id)

@@ -51,7 +51,8 @@ impl Exchange {
     ) {
         let (core, members) = (&turn.core, turn.core.membership());
         let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
-        // An id that the membership has had is never used again (D14).
+        // An id that the membership has had is never used again. A new object under an old id would
+        // forget that a server has committed alone, and elect the server that lacks these entries.
         self.successor = self.successor.filter(|new| {
             new.term == core.term()
                 && members.newest_witness() != Some(new.id)
@@ -94,8 +95,9 @@ impl Exchange {
         let Some(new) = self.successor.as_mut().filter(|new| new.id == id) else { return };
         new.seen_at = Some(turn.core.ticks());
         if !exists {
-            // D14: the object may exist in a place that is hidden now. With the same id in a second
-            // place, that copy would grant every vote once it is visible again.
+            // The next attempt gets a new id, because this object may exist in a directory that a
+            // mount now hides. If the id were created again, the hidden copy would grant every vote
+            // once it is visible again.
             self.successor = None;
         }
     }
@@ -129,7 +131,8 @@ impl Exchange {
         }
     }
 
-    /// Writes the final record of a removed witness (D16).
+    /// Writes the final record of a removed witness. Otherwise, its object would elect a server
+    /// that is restored from an old disk image at any later time, which causes split brain.
     pub(super) fn retire(&self, turn: &Turn) -> Option<Pending> {
         let old =
             self.retirement.filter(|old| old.due_at.is_some_and(|at| turn.core.ticks() >= at))?;

@@ -84,8 +84,8 @@ impl Witnessing {
         true
     }
 
-    /// Closes the record before a former leader shuts down (D17). Applications stop a server as
-    /// soon as it is removed, and the remaining pair could not get the vote without it.
+    /// Ends the solo state of the record before a former leader shuts down. Applications stop a
+    /// server as soon as it is removed, and the witness would never vote for the remaining pair.
     pub(super) async fn release(&mut self, turn: &mut Turn) {
         if turn.env.config.witness.is_none() || !turn.core.must_release_witness() {
             return;
@@ -218,7 +218,8 @@ impl Witnessing {
             }
             _ => {}
         }
-        // D14: a missing object is an unknown outcome like any other.
+        // A missing object is an unknown outcome like any other, and is never created again: the
+        // new one would not know that a server has committed alone.
         let (is_ok, outcome) = (result.is_ok(), result.unwrap_or(Outcome::Unknown));
         match (why, outcome) {
             (Purpose::Create(id) | Purpose::Verify(id), _) => {

@@ -1,4 +1,4 @@
-//! Remembers the highest record number of each witness across restarts (D13).
+//! Remembers the highest record number of each witness across restarts.
 //!
 //! A server that starts before its share is mounted may find an old copy of the object below the
 //! mount point. Only this number tells the copy from the original. It is in a file of its own,

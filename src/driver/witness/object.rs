@@ -116,7 +116,7 @@ impl Store {
         self.limited(self.witness.replace(&id.name(), tag, content)).await
     }
 
-    /// Handles a record that is older than a known one (D13).
+    /// Handles a record that is older than one that this server has seen.
     ///
     /// If the read was merely old, its tag is outdated, and this replacement fails. Otherwise, the
     /// object is an old copy. The other server may not know the newer number, and could get the

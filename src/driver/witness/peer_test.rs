@@ -117,10 +117,10 @@ impl PeerTest {
 }
 
 impl Store {
-    /// Checks that the record is closed in `term`, and that the store accepts writes.
+    /// Checks that the record is in sync in `term`, and that the store accepts writes.
     ///
-    /// An open record elects only its own server. A record of another term may be a copy, or be
-    /// opened by a late write. A store that only permits reads lets no server open the record.
+    /// A solo record elects only its own server. A record of another term may be a copy, or a
+    /// delayed write may make it solo. With a read-only store, no server can continue alone.
     pub(crate) async fn verify(&self, id: ObjectId, term: u64) -> Result<(), String> {
         let verify = async {
             // First, so that nothing is written below a mount point.

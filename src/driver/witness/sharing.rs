@@ -15,7 +15,7 @@ use crate::membership::Role;
 /// The content of a probe. Only servers that support witnesses receive it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum WitnessMessage {
-    /// From the leader, once in each election timeout. `nonce` is 0 unless the record is closed.
+    /// From the leader, once in each election timeout. `nonce` is 0 unless the record is in sync.
     Report { witness: u64, nonce: u64, is_ready: bool },
     /// The response, and the result of each read.
     Found { witness: u64, is_found: bool },
