@@ -201,7 +201,8 @@ impl Membership {
                     return Err(MembershipError::UsedId { id: NodeId::from(id) });
                 }
                 if after.has_first_autopilot() {
-                    // The encoding contains the slot only after these settings.
+                    // The slot is encoded after the settings of autopilot. They are omitted while
+                    // they have their first index, so this makes the encoding contain them.
                     after.autopilot_index = 0;
                 }
                 after.witness_slot =
@@ -242,8 +243,8 @@ impl Membership {
     }
 
     /// Returns an error if a witness would vote with more or fewer than two servers, now or on the
-    /// way to a target. One server and a witness would always have one copy. With three, the
-    /// record could not say which ones have a command.
+    /// way to a target. With one server, each commit would be on a single disk. With three,
+    /// the record could not say which of them have an entry.
     pub(super) fn check_pair(&self) -> Result<(), MembershipError> {
         let stays = self.voters().any(|voter| !self.leaving.contains_key(&voter.id));
         let has_valid_target = || stays && self.target().voters().count() == 2;

@@ -26,6 +26,7 @@ impl Engine {
         let proxy = &mut self.witness.as_mut()?.proxy;
         let operation = proxy.next_operation(&view, nonce, check);
         if !proxy.responses.is_empty() {
+            // Each input, even an empty one, passes the responses to the engine.
             self.guarded(|_| {});
         }
         operation
@@ -73,7 +74,8 @@ impl Engine {
     pub(super) fn note_partner(&mut self, from: u64, message: &RaftMessage) {
         let is_rejection = message.reject
             && matches!(message.kind, RaftKind::PreVoteResponse | RaftKind::VoteResponse);
-        // In a joint configuration, the sender may be unable to lead with this server's vote alone.
+        // A rejection counts only if the sender and this server form a quorum, so that the sender
+        // can be elected instead. In a joint configuration, they may not.
         let is_pair = |id| id == from || id == self.raw.raft.id;
         if is_rejection
             && self.history.current().has_majority(is_pair)
@@ -125,8 +127,8 @@ impl Engine {
         if !is_leader {
             return;
         }
-        // The engine sends no entries to a voter that receives a snapshot, and this one never
-        // arrives. It would otherwise read them from the disk.
+        // The witness seems to receive a snapshot forever. Otherwise, the engine would read entries
+        // from the disk to send them to it.
         if let Some(progress) = raft.mut_prs().get_mut(witness_id) {
             progress.become_snapshot(u64::MAX);
         }

@@ -1,7 +1,7 @@
 //! The witness: a tiebreaker that lets two servers survive one failure.
 //!
-//! For Raft, the witness is an ordinary third voter. But no process runs it, and nobody stores its
-//! log. Its whole state is one [`Record`] in a shared object that supports compare-and-swap. On
+//! For Raft, the witness is an ordinary third voter. But no process runs it, and it has no log of
+//! its own. Its whole state is one [`Record`] in a shared object that supports compare-and-swap. On
 //! each server, a [`WitnessProxy`] responds to the messages that the Raft engine sends to it.
 //!
 //! The record has the witness's term and vote, and is in one of two states:
@@ -9,8 +9,8 @@
 //! - **In sync** is the normal state. The witness acknowledges no entries, so commits need both
 //!   servers. It votes for either server whose log reaches the `end` of the record.
 //! - **Solo** is the degraded state, for one server. The witness acknowledges the entries on that
-//!   server's disk, which thereby is its log, and votes for no other server. A vote of the witness
-//!   also makes the record solo. A **resync** returns to the normal state.
+//!   server's disk, which stands in for its log, and votes for no other server. A vote of the
+//!   witness also makes the record solo. A **resync** returns to the normal state.
 //!
 //! A write is **confirmed** if the store has returned `true` for the last compare-and-swap of this
 //! process, or if a later read returns exactly the record that it wrote.
@@ -28,11 +28,12 @@
 //!    A leader that finds a record of a later term steps down.
 //! 3. *No vote for a candidate that lacks an acknowledged entry.* A solo record elects only the
 //!    server whose disk has these entries. A resync waits until the other server has them all.
+//!    A server that leaves the voters instead writes an `end` that covers them.
 //!
 //! All three assume that there is only one object, and that it never returns to an earlier content.
 //! `src/driver/witness` protects that assumption: an object is created once and never again
-//! (`exchange.rs`), and an old copy of it grants nothing (`numbers.rs`, `object.rs`). A removed
-//! witness gets a [final](Record::is_final) record.
+//! (`exchange.rs`), and a server that has seen a newer record refuses an old copy (`numbers.rs`,
+//! `object.rs`). A removed witness gets a [final](Record::is_final) record.
 //!
 //! The witness never takes part in a lease, because it does not promise to withhold its vote for
 //! any time.
@@ -50,9 +51,9 @@ pub(super) use self::view::{NonVoter, View};
 use super::Core;
 
 impl Core {
-    /// Returns the next operation on the object of the witness. The caller reports its outcome
-    /// before it takes another one. `nonce` must differ from that of all earlier calls, also in
-    /// other processes. `check_ticks` is the time between two regular checks.
+    /// Returns the next operation on the object of the witness. The caller reports its outcome,
+    /// or drops it, before it takes another one. `nonce` must differ from that of all earlier
+    /// calls, also in other processes. `check_ticks` is the time between two regular checks.
     pub(crate) fn take_witness_operation(
         &mut self,
         nonce: u64,
@@ -81,19 +82,20 @@ impl Core {
         self.engine.proxy().is_some_and(|(proxy, view)| proxy.must_release(&view))
     }
 
-    /// Returns whether this leader would continue to commit without its witness, and the other
-    /// server has worked for a while. That server may respond although its disk hangs, or while it
-    /// receives a snapshot.
+    /// Returns whether this leader would continue to commit without a witness: it has none, or the
+    /// other server has kept up for a while. Responses alone do not show that, because a server
+    /// also responds while its disk hangs, or while it receives a snapshot.
     pub(crate) fn partner_keeps_up(&self) -> bool {
         self.engine.proxy().is_none_or(|(_, view)| view.other_keeps_up)
     }
 
-    /// Records whether the other server has found the object, so that it could get the vote.
+    /// Records whether the witness is ready, so that it could elect the other server.
     pub(crate) fn set_witness_shared(&mut self, is_shared: bool) {
         self.is_witness_shared = is_shared;
     }
 
-    /// Returns whether this leader has a witness, and commits only because of it.
+    /// Returns whether there is a witness, and commits would stall without it because the other
+    /// server lags. Only a leader may rely on the result.
     pub(super) fn is_partner_behind(&self) -> bool {
         self.engine.proxy().is_some_and(|(_, view)| !view.other_is_current)
     }

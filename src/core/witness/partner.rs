@@ -9,7 +9,7 @@ use super::view::View;
 pub(crate) struct Partner {
     pub(crate) term: u64,
     election_ticks: u64,
-    /// An early entry of the leader's own term.
+    /// The leader's last index when it began to observe. That entry is of its own term.
     own_term_index: u64,
     /// The ticks since the leader has begun to observe.
     ticks: u64,
@@ -93,8 +93,8 @@ impl Partner {
         view.other_matched = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
         view.other_works = self.works();
         view.other_knows_members = self.servers.values().all(|one| one.commit >= members);
-        // With a lower limit than that of `works`, a pair on a distant link would never resync
-        // again: while the witness acknowledges entries, nothing slows the leader down.
+        // This permits as much lag as `works` does. With less, a pair on a slow link would never
+        // resync, because nothing slows the leader down while the witness acknowledges entries.
         let lacks_few = self.recent.front().is_some_and(|recent| view.other_matched >= *recent);
         view.other_is_current = view.other_works && lacks_few;
         view.other_keeps_up = is_steady && view.other_is_current && view.other_knows_members;

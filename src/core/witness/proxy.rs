@@ -16,9 +16,11 @@ pub(crate) struct WitnessProxy {
     state: State,
     /// The last entry that the witness has acknowledged.
     acked_index: u64,
-    /// The record of the last compare-and-swap, until its success is confirmed.
+    /// The last record that this server has sent as a leader or candidate, until it is confirmed.
+    /// A server that leaves the voters may confirm it wrongly, which has no effect: it never leads
+    /// or campaigns in that term again.
     unconfirmed: Option<Record>,
-    /// The last record that was read and its tag, unless this server has replaced it since.
+    /// The last record that was read and its tag, while the next compare-and-swap may use them.
     last_read: Option<(Record, String)>,
     /// Whether `last_read` was read just now.
     is_fresh: bool,
@@ -33,9 +35,9 @@ pub(crate) struct WitnessProxy {
     age: u64,
     /// Whether the last operation has failed.
     has_failed: bool,
-    /// Whether this process has neither known a leader nor completed a round of pre-votes.
+    /// Whether this process has neither known a leader nor requested a pre-vote.
     is_starting: bool,
-    /// Whether this server no longer votes, and has made sure that the record is not solo for it.
+    /// Whether this server no longer votes, and has found no solo record that it must and can end.
     has_released: bool,
     /// The record for which the witness has refused to vote, because this server may lack entries.
     pub(crate) refusal: Option<Record>,
@@ -196,7 +198,7 @@ impl WitnessProxy {
         !self.has_released && view.non_voter.is_some_and(|own| own.led_term > 0)
     }
 
-    /// Returns the next operation. The outcome of the previous one must have been reported.
+    /// Returns the next operation. The previous one must have been reported or dropped.
     /// `nonce` is new for each call, and `check_ticks` is the time between two regular checks.
     pub(crate) fn next_operation(
         &mut self,
@@ -284,8 +286,8 @@ impl WitnessProxy {
             // restored from an old disk image would be elected, and newer entries would be lost.
             State::InSync { .. } => is_check_due && self.may_resync(view),
             // Each new leader writes once, even if the record seems in sync. That changes the tag,
-            // so a delayed write of an earlier term fails. It would make the record solo, and the
-            // other server could not take over although it has all entries.
+            // so a delayed write of an earlier term fails. That delayed write could make the record
+            // solo, and the other server could not take over although it has all entries.
             State::Unknown => self.may_resync(view),
         }
     }
@@ -372,17 +374,18 @@ impl WitnessProxy {
         let Some((old, tag)) = read else {
             return (!self.has_released).then_some(Operation::Read);
         };
-        // A learner whose log ends before the term of the record was restored from an old disk
-        // image of the voter. It does not know which entries the witness has acknowledged, so the
-        // end that it wrote could omit committed entries.
+        // A learner that has committed no entry of the record's term may run on an old disk image
+        // of the voter. It does not know which entries the witness has acknowledged, so an end from
+        // its log could omit committed entries.
         if !old.is_solo || old.server != self.own_id || own.committed.term < old.term {
             self.has_released = true;
             return None;
         }
-        // The end must cover each entry that was committed with the witness. Only the leader of the
-        // record's term has counted its acknowledgements, and that leader stored its commit index
-        // when it stepped down. A successor has this entry. If a restarted server has followed a
-        // later leader, its commit index may be lower, but its log still has all these entries.
+        // The witness votes for any candidate that reaches the end, so the end must cover each
+        // entry that was committed with the witness. This server has committed them in the record's
+        // term, and stored its commit index when it stepped down. That index is therefore enough if
+        // this process has led in that term, or is still in it. After a restart and a later term,
+        // the commit index may be lower, but the log still has all these entries.
         let end = if [term, own.led_term].contains(&old.term) { own.committed } else { own.last };
         let (number, end) = (self.highest_number + 1, end.max(old.end));
         let record = Record { number, nonce, end, is_solo: false, ..old };

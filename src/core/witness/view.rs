@@ -11,17 +11,19 @@ pub(crate) struct View {
     /// Whether the message is part of a campaign that the previous leader has requested.
     pub(crate) is_transfer: bool,
     pub(crate) knows_leader: bool,
-    /// Exists if this server votes in neither half of its newest committed membership.
+    /// Exists if this server has applied all committed entries, and votes in neither half of the
+    /// resulting membership.
     pub(crate) non_voter: Option<NonVoter>,
     /// Whether the term, the vote and the whole log are durable.
     pub(crate) is_saved: bool,
     /// The last durable entry.
     pub(crate) durable_index: u64,
-    /// An early entry of this leader's own term.
+    /// The index of an entry of this leader's own term: its last one when it began to observe.
     pub(crate) own_term_index: u64,
     /// The last entry that the other server has acknowledged.
     pub(crate) other_matched: u64,
-    /// Whether the other server responds and acknowledges new entries.
+    /// Whether the other server responds and acknowledges new entries. A new leader assumes so for
+    /// less than an election timeout.
     pub(crate) other_works: bool,
     /// Whether it works and lacks few entries, so that commits would continue without the witness.
     pub(crate) other_is_current: bool,

@@ -74,7 +74,8 @@ impl Exchange {
 
     /// Creates the object of the successor, or reads it while the other server misses it.
     pub(super) fn prepare_successor(&self, turn: &Turn, failures: u32) -> Option<Pending> {
-        // A lost object is read again and again, so its successor takes every other turn.
+        // The reads of a lost object fail and repeat without end. Its successor is prepared after
+        // every second failure, so that neither operation starves the other one.
         let has_turn = turn.core.membership().witness().is_none() || failures % 2 == 1;
         let new = self.successor.filter(|new| has_turn && !new.is_found)?;
         let (store, id) = open(turn, new.id)?;
@@ -83,7 +84,7 @@ impl Exchange {
                 async move { store.create(id, new.nonce).await.map(|()| Outcome::Replaced) };
             return Some((Purpose::Create(new.id), create.boxed()));
         };
-        // The object may be below a folder that was mounted since.
+        // A later mount may hide the object that this leader has created.
         let is_due =
             turn.core.ticks() > seen_at + CREATION_TIMEOUTS * turn.env.ticks.election as u64;
         let read = async move { store.execute(id, Operation::Read, 0).await };
@@ -108,8 +109,8 @@ impl Exchange {
         let new = self.successor.as_mut().filter(|new| new.seen_at.is_some())?;
         sharing.report(turn, new.id, new.nonce, false);
         new.is_found |= sharing.is_shared(turn, new.id) == Some(true);
-        // A leader that works alone commits the removal of a lost witness by itself, but each later
-        // commit needs the other server. Waiting only keeps the pair as it is.
+        // The change waits until the other server keeps up. A solo leader could commit the removal
+        // of a lost witness by itself, but each later commit would stall without the other server.
         if !new.is_found || !turn.core.partner_keeps_up() {
             return Some(Next::Nothing);
         }
@@ -156,8 +157,8 @@ impl Exchange {
     }
 }
 
-/// Lets a pair grow if its leader has no store. It would keep a third server as a learner, for a
-/// witness that never comes.
+/// Cancels the request for a new witness if the leader has no store for it. Otherwise, the leader
+/// would keep a third server as a learner forever, to leave room for that witness.
 pub(super) fn cancel_without_store(turn: &Turn) -> Next {
     let members = turn.core.membership();
     let is_waiting = members.wants_witness() && !members.staging.is_empty() && members.keeps_pair();

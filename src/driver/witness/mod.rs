@@ -176,7 +176,7 @@ impl Witnessing {
     }
 
     fn find(&mut self, turn: &Turn) -> Option<Pending> {
-        // The report is from the time before this server's election.
+        // A leader discards a report that it has received before its election.
         let (witness, nonce) = self.sharing.take_wanted().filter(|_| !turn.core.is_leader())?;
         self.execute(turn, Purpose::Find(witness, nonce), witness, Operation::Read)
     }
@@ -237,7 +237,8 @@ impl Witnessing {
             (Purpose::Test, _) => self.sharing.refuse(turn),
             // The core reads the record again before it uses the tag.
             (Purpose::Watch(_), Outcome::Read(record, _)) if !record.is_final() => {}
-            // A leader must not count a failed witness in a change, and stops at a final record.
+            // The core of a leader must know: a membership change must not rely on a witness that
+            // has failed, and a final record stops the leader.
             (Purpose::Watch(id), outcome) if turn.core.is_leader() => {
                 turn.core.handle_witness_outcome(id, outcome);
             }

@@ -82,8 +82,8 @@ impl RecordNumbers {
         number_of(&self.known, witness)
     }
 
-    /// Returns whether a restarted server would reject the record with which the object was
-    /// created, or this server cannot store that.
+    /// Returns whether a number above [`FIRST`] is on disk, so that a restarted server would reject
+    /// a copy of the first record. If numbers cannot be stored, one in memory is enough.
     pub(super) fn rejects_first_record(&self, witness: u64) -> bool {
         let can_store = self.files.is_some() && self.retry_at.is_none();
         number_of(if can_store { &self.stored } else { &self.known }, witness) > FIRST

@@ -34,7 +34,8 @@ pub(crate) enum Problem {
 impl Store {
     /// Checks that the store obeys conditions, because some proxies drop them.
     ///
-    /// The contents are random. With a copy of a record, such a store would bring an old one back.
+    /// The test writes random bytes to an object of its own. If it wrote a copy of a record, a
+    /// store that ignores conditions could overwrite a newer record with it.
     pub(super) async fn test(&self, cluster: ClusterId) -> Result<(), Problem> {
         let name = ObjectId::test_name(cluster);
         let content = || Bytes::from(format!("{:032x}", self.runtime.random()));
@@ -122,7 +123,7 @@ impl Store {
     /// object is an old copy. The other server may not know the newer number, and could get the
     /// vote while this one works alone. A valid record must not replace the copy either: the
     /// original may still exist elsewhere. The copy therefore becomes a lost object, which grants
-    /// nothing to any release. The loss of an object never affects safety.
+    /// nothing to any version of kontiki. The loss of an object never affects safety.
     async fn invalidate(&self, id: ObjectId, tag: &str) -> Result<Outcome, Problem> {
         let content = [INVALID, &self.runtime.random().to_le_bytes()].concat().into();
         match self.limited(self.witness.replace(&id.name(), Some(tag), content)).await {

@@ -90,8 +90,9 @@ impl Sharing {
             WitnessMessage::Report { .. } if from.raft_id() != turn.core.leader() => {}
             WitnessMessage::Report { witness, nonce, is_ready } => {
                 self.reported = Some((now, is_ready));
-                // An election or the return of a server is no reason to read again. But the server
-                // must see a later number than the first one, to recognize a copy of that record.
+                // A recent read is enough even if the nonce has changed, which saves a read after
+                // each election and resync. It must have found a number above `FIRST`, because only
+                // then can this server recognize a copy of the first record.
                 let is_found = self.found.is_some_and(|known| {
                     let is_recent = known.number > FIRST && now - known.tick < check_ticks;
                     known.witness == witness && (known.nonce == nonce || is_recent)

@@ -60,7 +60,8 @@ impl Witnessing {
             _ if is_shared == Some(false) => WitnessStatus::NotShared { server: other_voter(turn) },
             (_, None, _) => WitnessStatus::NotAdded,
             (.., Some(record)) => WitnessStatus::Waits { server: awaited_server(turn, &record) },
-            // An operator restarts a server in this status, perhaps without the share.
+            // `Ready` tells an operator that a restart is safe. A server that restarts before its
+            // share is mounted needs a stored number to recognize an old copy of the object.
             (_, Some(id), _) if !self.numbers.rejects_first_record(id) => WitnessStatus::NotReady,
             (State::InSync { .. }, ..) if is_shared == Some(true) => WitnessStatus::Ready,
             (_, Some(id), _) if self.is_ready_for_follower(turn, id) => WitnessStatus::Ready,
