@@ -78,7 +78,9 @@ impl Partner {
         if !self.works() {
             self.probation = match self.failed_at.map(|at| (now - at) / self.election_ticks) {
                 Some(worked) if worked < self.probation => self.probation,
-                Some(worked) if worked < FLAPPING => (2 * self.probation).min(MAX_PROBATION),
+                Some(worked) if worked < FLAP_WINDOW_TIMEOUTS => {
+                    (2 * self.probation).min(MAX_PROBATION_TIMEOUTS)
+                }
                 _ => 1,
             };
             self.failed_at = Some(now);
@@ -117,5 +119,5 @@ impl Partner {
 }
 
 /// A link flaps if it fails again within this number of election timeouts.
-const FLAPPING: u64 = 30;
-const MAX_PROBATION: u64 = 8;
+const FLAP_WINDOW_TIMEOUTS: u64 = 30;
+const MAX_PROBATION_TIMEOUTS: u64 = 8;

@@ -219,7 +219,11 @@ impl WitnessProxy {
         let Some((old, tag)) = self.last_read.clone().filter(|_| !needs_read) else {
             return Some(Operation::Read);
         };
-        let decision = if view.leads { self.lead(&old, view) } else { self.vote(&old, view) };
+        let decision = if view.leads {
+            self.decide_as_leader(&old, view)
+        } else {
+            self.decide_vote(&old, view)
+        };
         let (end, is_solo) = match decision {
             Decision::Keep => return None,
             Decision::WriteSolo => (old.end, true),
@@ -312,7 +316,7 @@ impl WitnessProxy {
     }
 
     /// Decides as the leader what happens to the record `old`.
-    fn lead(&mut self, old: &Record, view: &View) -> Decision {
+    fn decide_as_leader(&mut self, old: &Record, view: &View) -> Decision {
         // The witness has voted in a later term, so this leader steps down. If it overwrote that
         // vote with a solo record, both servers would commit with the witness (split brain).
         if old.term > view.term {
@@ -334,7 +338,7 @@ impl WitnessProxy {
 
     /// Decides the pending request for a vote or pre-vote by the record `old`. Responds at once,
     /// except to grant a vote: [`confirm`](Self::confirm) does that when the vote is stored.
-    fn vote(&mut self, old: &Record, view: &View) -> Decision {
+    fn decide_vote(&mut self, old: &Record, view: &View) -> Decision {
         let Some((request, _)) = &self.request else { return Decision::Keep };
         // The other server may have committed any number of entries alone, which this one lacks.
         let is_solo_for_other = old.is_solo && old.server != self.own_id;

@@ -76,8 +76,8 @@ impl Exchange {
     pub(super) fn prepare_successor(&self, turn: &Turn, failures: u32) -> Option<Pending> {
         // The reads of a lost object fail and repeat without end. Its successor is prepared after
         // every second failure, so that neither operation starves the other one.
-        let has_turn = turn.core.membership().witness().is_none() || failures % 2 == 1;
-        let new = self.successor.filter(|new| has_turn && !new.is_found)?;
+        let may_run = turn.core.membership().witness().is_none() || failures % 2 == 1;
+        let new = self.successor.filter(|new| may_run && !new.is_found)?;
         let (store, id) = open(turn, new.id)?;
         let Some(seen_at) = new.seen_at else {
             let create =

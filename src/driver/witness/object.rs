@@ -41,10 +41,10 @@ impl Store {
         let content = || Bytes::from(format!("{:032x}", self.runtime.random()));
         // The other server may test at the same time.
         for _ in 0..MAX_ATTEMPTS {
-            let tag = self.limited(self.witness.read(&name)).await?.map(|(_, tag)| tag);
-            let replace = |tag| self.limited(self.witness.replace(&name, tag, content()));
+            let tag = self.with_timeout(self.witness.read(&name)).await?.map(|(_, tag)| tag);
+            let replace = |tag| self.with_timeout(self.witness.replace(&name, tag, content()));
             if replace(tag.as_deref()).await? && tag.is_some() {
-                let probe = |tag| self.paced(move || replace(tag));
+                let probe = |tag| self.retry_after_pause(move || replace(tag));
                 let is_ignored = probe(tag.as_deref()).await? || probe(None).await?;
                 return if is_ignored { Err(Problem::IgnoresConditions) } else { Ok(()) };
             }
@@ -97,7 +97,7 @@ impl Store {
 
     /// Returns the record, the time at which it was written, and its tag.
     pub(crate) async fn read(&self, id: ObjectId) -> Result<(Record, u64, String), Problem> {
-        let found = self.limited(self.witness.read(&id.name())).await?;
+        let found = self.with_timeout(self.witness.read(&id.name())).await?;
         let (content, tag) = found.ok_or(Problem::Missing)?;
         if content.starts_with(INVALID) {
             return Err(Problem::Outdated);
@@ -114,7 +114,7 @@ impl Store {
     ) -> Result<bool, Problem> {
         let now = self.runtime.wall_clock().duration_since(SystemTime::UNIX_EPOCH);
         let content = id.encode(record, now.unwrap_or_default().as_secs());
-        self.limited(self.witness.replace(&id.name(), tag, content)).await
+        self.with_timeout(self.witness.replace(&id.name(), tag, content)).await
     }
 
     /// Handles a record that is older than one that this server has seen.
@@ -126,7 +126,7 @@ impl Store {
     /// nothing to any version of kontiki. The loss of an object never affects safety.
     async fn invalidate(&self, id: ObjectId, tag: &str) -> Result<Outcome, Problem> {
         let content = [INVALID, &self.runtime.random().to_le_bytes()].concat().into();
-        match self.limited(self.witness.replace(&id.name(), Some(tag), content)).await {
+        match self.with_timeout(self.witness.replace(&id.name(), Some(tag), content)).await {
             Ok(false) => Ok(Outcome::Unknown),
             Ok(true) | Err(_) => Err(Problem::Outdated),
         }
@@ -135,7 +135,7 @@ impl Store {
     /// Retries a replacement of the test that follows another one directly. Some stores, such as
     /// Cloudflare R2, permit one write per second for a name, so the whole test would fail each
     /// time. The replacement has a wrong condition, so a retry changes nothing in a correct store.
-    async fn paced<F>(&self, replace: impl Fn() -> F) -> Result<bool, Problem>
+    async fn retry_after_pause<F>(&self, replace: impl Fn() -> F) -> Result<bool, Problem>
     where
         F: Future<Output = Result<bool, Problem>>,
     {
@@ -150,7 +150,7 @@ impl Store {
         replace().await
     }
 
-    async fn limited<T>(&self, operation: BoxFuture<'_, io::Result<T>>) -> Result<T, Problem> {
+    async fn with_timeout<T>(&self, operation: BoxFuture<'_, io::Result<T>>) -> Result<T, Problem> {
         let timeout = self.runtime.timer(self.runtime.now() + self.timeout);
         let reason = match select(Box::pin(caught(operation)), timeout).await {
             Either::Left((Ok(Ok(result)), _)) => return Ok(result),
