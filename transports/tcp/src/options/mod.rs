@@ -50,8 +50,8 @@ pub struct ServerOptions {
     /// The addresses of the servers that form the cluster. Without them, this server forms one
     /// alone. With them, it needs a directory and a fixed address, too.
     pub cluster: Vec<String>,
-    /// The [witness](kontiki::Config::witness) of a cluster with two servers: a shared directory, or
-    /// with the feature `http-witness` a URL that begins with `http://`.
+    /// The [witness](kontiki::Config::witness) of a cluster with two servers: a shared directory,
+    /// or with the feature `http-witness` a URL that begins with `http://`.
     pub witness: Option<String>,
     /// A file with the token for the URL of the witness.
     pub witness_token_file: Option<PathBuf>,
