@@ -20,6 +20,7 @@ use std::future::poll_fn;
 use std::mem;
 use std::task::{Context, Poll};
 
+mod applying_callers;
 mod catch_up_rounds;
 mod clock;
 mod commands;
@@ -53,6 +54,7 @@ pub(crate) mod start;
 mod task;
 #[cfg(test)]
 mod tests;
+mod time_estimate;
 mod turn;
 mod witness;
 

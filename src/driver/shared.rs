@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use tracing::Span;
 
-use super::commands::applying_callers::ApplyingCallers;
-use super::machine::time_estimate::TimeEstimate;
+use super::applying_callers::ApplyingCallers;
 use super::mailbox::Mailbox;
 use super::messages::{Budget, Call, Inbound, JobDone};
+use super::peers::interrupted_snapshot::InterruptedSnapshot;
 use super::queries::PendingQueries;
 use super::report::status_cell::StatusCell;
-use super::snapshots::interrupted::InterruptedSnapshot;
+use super::time_estimate::TimeEstimate;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, NodeId};
 use crate::common::limits::Limits;

@@ -10,7 +10,6 @@ use std::time::Instant;
 use bytes::Bytes;
 
 mod appended_callers;
-pub(super) mod applying_callers;
 mod forwarded;
 pub(super) mod group_commit;
 mod own;

@@ -7,11 +7,11 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::appended_callers::AppendedCallers;
-use super::applying_callers::ApplyingCallers;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Run};
 use crate::config::Config;
 use crate::core::ApplyJob;
+use crate::driver::applying_callers::ApplyingCallers;
 use crate::driver::messages::{Bundle, ProposeCaller};
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::shared::SharedNode;

@@ -2,11 +2,10 @@
 //! committed entries or a snapshot. `applier.rs`, the task that owns the state machine, executes it
 //! and responds to callers. `dispatch.rs` passes the result to [`Machine`]. Internal entries let
 //! `state_replacement.rs` restore a backup, and `state_comparison.rs` compare the states of the
-//! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start,
-//! and `stalled.rs` watches the task. `disk_failure.rs` classifies its errors, and `advice.rs` says
-//! what helps. `notices.rs` informs the state machine of deadlines and membership changes.
-//! `database.rs` syncs a state in a database. `call_times.rs` reports slow calls.
-//! `time_estimate.rs` has the time for reads.
+//! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start.
+//! `disk_failure.rs` classifies the errors of the state machine, and `advice.rs` says what helps.
+//! `notices.rs` informs it of deadlines and membership changes. `database.rs` handles a state in a
+//! database. `call_times.rs` reports slow calls.
 
 use std::sync::atomic::Ordering;
 
@@ -20,11 +19,9 @@ mod disk_failure;
 mod notices;
 pub(super) mod queue;
 mod replay;
-mod stalled;
 mod state_comparison;
 mod state_replacement;
 pub(super) mod state_test;
-pub(super) mod time_estimate;
 
 use self::queue::ApplyQueue;
 use self::state_comparison::{ComparisonResult, StateComparison};

@@ -3,7 +3,8 @@
 //! `status_cell.rs`, which handles read without the event loop. `timings.rs` measures durations for
 //! `metrics.rs`, which `no_metrics.rs` replaces if the feature `metrics` is disabled.
 //! `peer_gauges.rs` has the metrics about other members, and `lost_disks.rs` lists those without
-//! data. `catch_up.rs` finds out when a restarted server is ready.
+//! data. `catch_up.rs` finds out when a restarted server is ready, and `stalled.rs` when a state
+//! machine hangs.
 
 mod catch_up;
 mod lost_disks;
@@ -12,6 +13,7 @@ pub(super) mod metrics;
 #[cfg(feature = "metrics")]
 mod peer_gauges;
 pub(super) mod reporter;
+mod stalled;
 pub(super) mod status_cell;
 pub(super) mod timings;
 

@@ -1,9 +1,9 @@
 //! Snapshots of this server, and those that the leader sends to others. At the end of a turn,
 //! `schedule.rs` decides whether one is due, with the comparison in `cost.rs`. The task of the
 //! state machine captures the state, and a job writes it (`save.rs`) and checks it
-//! (`read_back.rs`, or else `checked_write.rs`). `send.rs` and `receive.rs` transfer it to a server
-//! that lags behind. `interrupted.rs` keeps the received part if the connection is lost. The task
-//! of the state machine restores a received snapshot. `restore.rs` does so when a node starts.
+//! (`read_back.rs`, or else `checked_write.rs`). `send.rs` transfers it to a server that lags
+//! behind, where `peers/receive_snapshot.rs` stores it. The task of the state machine restores a
+//! received snapshot. `restore.rs` does so when a node starts.
 //!
 //! For a state in a database, the snapshots of this server are only marks. `exports.rs` then
 //! provides the state for transfers and backups.
@@ -14,11 +14,9 @@ use std::time::Duration;
 pub(super) mod checked_write;
 mod cost;
 mod exports;
-pub(super) mod interrupted;
 mod live;
 mod pending_exports;
 mod read_back;
-mod receive;
 pub(super) mod restore;
 pub(super) mod save;
 mod schedule;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use sha2::{Digest as _, Sha256};
 
-use super::interrupted::ReceivedSnapshot;
+use super::interrupted_snapshot::ReceivedSnapshot;
 use crate::common::error_chain::Chain;
 use crate::common::id::NodeId;
 use crate::driver::shared::SharedNode;
@@ -17,7 +17,7 @@ use crate::transport::{ReceivedPart, StreamRejected};
 impl SharedNode {
     /// Stores a snapshot, of which `body` contains the bytes from `from` on. `None` means that the
     /// sender starts at the beginning, but would continue after an earlier part.
-    pub(in crate::driver) async fn receive_snapshot(
+    pub(super) async fn receive_snapshot(
         &self,
         sender: NodeId,
         meta: &SnapshotMeta,
