@@ -70,7 +70,6 @@ pub(crate) struct Core {
     catching_up: BTreeMap<u64, u64>,
     confirmations: Confirmations,
     leases: Leases,
-    is_witness_shared: bool,
 }
 
 /// The state and the configuration from which a node starts.
@@ -120,7 +119,6 @@ impl Core {
             catching_up: BTreeMap::new(),
             confirmations: Confirmations::default(),
             leases: Leases::default(),
-            is_witness_shared: false,
         };
         core.update_positions();
         Ok(core)

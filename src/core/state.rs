@@ -1,7 +1,7 @@
 //! Read access to the state of the core.
 
 use super::Core;
-use super::witness::State;
+use super::witness::{State, WitnessVote};
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions};
 use crate::error::StopReason;
@@ -154,13 +154,13 @@ impl Core {
 
     /// Returns whether the other servers should elect a new leader if the disk of this one does not
     /// respond: they can, and this leader has entries that it could not write or read yet.
-    pub(crate) fn should_be_replaced(&self) -> bool {
-        self.applied.index < self.engine.log().last() && self.is_replaceable()
+    pub(crate) fn should_be_replaced(&self, vote: WitnessVote) -> bool {
+        self.applied.index < self.engine.log().last() && self.is_replaceable(vote)
     }
 
     /// Returns whether the other servers can elect a leader without this one.
-    pub(crate) fn is_replaceable(&self) -> bool {
-        let witness = self.membership().witness().filter(|_| self.is_witness_shared);
+    pub(crate) fn is_replaceable(&self, vote: WitnessVote) -> bool {
+        let witness = self.membership().witness().filter(|_| vote == WitnessVote::Available);
         let witness = witness.filter(|_| matches!(self.witness_state(), State::InSync { .. }));
         let can_vote = |id| Some(id) == witness || id != self.raft_id() && self.is_reachable(id);
         self.membership().has_majority(can_vote)

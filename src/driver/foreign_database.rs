@@ -76,7 +76,7 @@ pub(super) fn spawn_removed(
     removed: Removed,
 ) {
     // No read may find the database fresh enough.
-    shared.update(|status| (status.applied, status.removed) = (0, Some(removed)));
+    shared.update(|node| (node.applied, node.removed) = (0, Some(removed)));
     tracing::warn!(parent: &shared.span, "{NOT_USED}");
     shared.record(EventKind::Removed(removed));
     let task = Box::pin(reject_calls(Arc::clone(shared), Arc::clone(runtime), log, removed));

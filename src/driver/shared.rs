@@ -10,6 +10,7 @@ use tracing::Span;
 use super::applying_callers::ApplyingCallers;
 use super::mailbox::Mailbox;
 use super::messages::{Budget, Call, Inbound, JobDone};
+use super::node_state::NodeState;
 use super::peers::interrupted_snapshot::InterruptedSnapshot;
 use super::queries::PendingQueries;
 use super::report::status_cell::StatusCell;
@@ -86,7 +87,7 @@ impl SharedNode {
     pub(super) fn new(
         config: &Config,
         local: Local,
-        status: Status,
+        status: Arc<StatusCell>,
         snapshots: Arc<dyn SnapshotStore>,
         runtime: Arc<dyn Runtime>,
         decoder: Option<Arc<dyn Decoder>>,
@@ -105,7 +106,7 @@ impl SharedNode {
             max_command_bytes: config.max_command_bytes,
             // While entries are applied, their responses are separate from the earlier ones.
             max_response_bytes: config.max_pending_bytes / 2,
-            status: StatusCell::new(status),
+            status,
             limits: Arc::clone(&config.limits),
             inbound: Mailbox::new(config.max_inbound_messages),
             jobs: Mailbox::new(MAX_JOBS),
@@ -146,7 +147,7 @@ impl SharedNode {
         settings.apply(config)?;
         *is_changed = true;
         drop(shared);
-        if self.status.get(|status| status.is_asleep) {
+        if self.with_state(|node| node.is_asleep) {
             // The node reads the configuration at its next tick. If its mailbox is full, it wakes.
             let _ = self.calls.push(Call::Wake);
         }
@@ -201,30 +202,46 @@ impl SharedNode {
         lock(&self.config).1
     }
 
-    /// Changes the status. Watchers are notified if `change` returns `true`.
-    pub(super) fn publish(&self, change: impl FnOnce(&mut Status) -> bool) {
-        self.status.publish(change);
+    /// Changes the state of the node. Watchers are notified if `change` returns `true`.
+    pub(super) fn publish(&self, change: impl FnOnce(&mut NodeState) -> bool) {
+        self.status.publish(|node, _| change(node));
     }
 
-    /// Changes a counter of the status, without a notification.
-    pub(crate) fn count(&self, change: impl FnOnce(&mut Counters)) {
-        self.update(|status| change(&mut status.counters));
+    /// Changes the state of the node, without a notification.
+    pub(super) fn update(&self, change: impl FnOnce(&mut NodeState)) {
+        self.publish(|node| {
+            change(node);
+            false
+        });
     }
 
-    /// Changes a part of the status that does not wake its watchers.
-    pub(super) fn update(&self, change: impl FnOnce(&mut Status)) {
-        self.publish(|status| {
+    /// Changes the state of the node, and notifies its watchers.
+    pub(super) fn announce(&self, change: impl FnOnce(&mut NodeState)) {
+        self.publish(|node| {
+            change(node);
+            true
+        });
+    }
+
+    /// Changes fields that only the status has, and notifies its watchers.
+    pub(super) fn show(&self, change: impl FnOnce(&mut Status)) {
+        self.status.publish(|_, status| {
+            change(status);
+            true
+        });
+    }
+
+    /// Like [`show`](Self::show), without a notification.
+    pub(super) fn show_quietly(&self, change: impl FnOnce(&mut Status)) {
+        self.status.publish(|_, status| {
             change(status);
             false
         });
     }
 
-    /// Changes the status, and wakes its watchers.
-    pub(super) fn announce(&self, change: impl FnOnce(&mut Status)) {
-        self.publish(|status| {
-            change(status);
-            true
-        });
+    /// Changes a counter of the status, without a notification.
+    pub(crate) fn count(&self, change: impl FnOnce(&mut Counters)) {
+        self.show_quietly(|status| change(&mut status.counters));
     }
 
     /// Records the first applied position that the state does not show yet, if there is one.
@@ -250,7 +267,7 @@ impl SharedNode {
     /// Logs an event with the name of the other server in it, and keeps it for readers.
     pub(crate) fn record(&self, kind: EventKind) {
         let name = kind.other_server().and_then(|id| {
-            self.status.get(|status| Some(status.membership.member(id)?.label().to_owned()))
+            self.with_state(|node| Some(node.membership.member(id)?.label().to_owned()))
         });
         self.record_with(kind, name.unwrap_or_default());
     }
@@ -340,33 +357,32 @@ impl SharedNode {
     pub(super) fn publish_stop(&self) {
         self.applying_callers.fail_all();
         self.release_store();
-        self.publish(|status| {
-            let is_new = status.stop_reason.is_none();
+        self.publish(|node| {
+            let is_new = node.stop_reason.is_none();
             if is_new {
-                status.stop_reason = self.stop_reason().or(Some(StopReason::Shutdown));
-                status.leader = None;
-                status.can_serve = false;
+                node.stop_reason = self.stop_reason().or(Some(StopReason::Shutdown));
+                node.leader = None;
+                node.can_serve = false;
             }
             is_new
         });
     }
 
-    pub(crate) fn status(&self) -> Status {
-        self.watch_state_machine();
-        self.status.get(Status::clone)
+    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&NodeState) -> T) -> T {
+        self.status.with_state(read)
     }
 
     /// Returns an error if the cluster has removed this server.
     pub(crate) fn check_member(&self) -> Result<(), Removed> {
-        self.status.get(|status| status.removed).map_or(Ok(()), Err)
+        self.with_state(|node| node.removed).map_or(Ok(()), Err)
     }
 
-    /// Returns the removal of `node` from the cluster.
+    /// Returns the removal of the server `id` from the cluster.
     ///
     /// Reports a removal only if this server remembers it after a restart: an operator who learns
     /// that a server was removed may delete that server.
-    pub(super) fn removal(&self, node: NodeId) -> Option<Removed> {
-        self.status.get(|status| status.membership.removal(node))
+    pub(super) fn removal(&self, id: NodeId) -> Option<Removed> {
+        self.with_state(|node| node.membership.removal(id))
     }
 
     pub(crate) fn id(&self) -> NodeId {

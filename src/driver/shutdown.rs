@@ -31,13 +31,11 @@ impl Driver {
         self.turn.shared.record(EventKind::Stopped(reason.clone()));
         self.turn.shared.set_stop_reason(reason.clone());
         // Pending writes can take a while to finish, but this server no longer leads.
-        self.turn.shared.announce(|status| {
-            status.role = RaftRole::Follower;
-            status.leader = None;
-            status.no_leader_since = Some(start);
-            status.can_serve = false;
-            status.is_asleep = false;
+        self.turn.shared.status.publish(|node, status| {
+            (node.leader, node.can_serve, node.is_asleep) = (None, false, false);
+            (status.role, status.no_leader_since) = (RaftRole::Follower, Some(start));
             status.silent.clear();
+            true
         });
         self.fail_all(&reason);
         self.turn.shared.inbound.close();

@@ -16,10 +16,12 @@ use super::machine::queue::ApplyQueue;
 use super::machine::state_test::StateTests;
 use super::mailbox::Mailbox;
 use super::messages::{ApplyTask, Budget, Call, Cost, SnapshotKind};
+use super::node_state::NodeState;
 use super::peers::network::Network;
 use super::peers::pending_requests::PendingRequests;
 use super::report::metrics::Metrics;
 use super::report::reporter::Reporter;
+use super::report::status_cell::StatusCell;
 use super::sessions::table::SessionTable;
 use super::snapshots::restore::{Restored, restore, usable_snapshots};
 use super::snapshots::save::prune;
@@ -34,13 +36,14 @@ use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, Ticks};
+use crate::core::witness::WitnessVote;
 use crate::core::{Core, HeadStart, Start, check_split_brain, committed_membership};
 use crate::error::Removed;
 use crate::format_0;
 use crate::membership::Membership;
 use crate::results::database::{DatabaseMismatch, RESET};
 use crate::results::operations::StartError;
-use crate::results::status::{Counters, RaftRole, Status};
+use crate::results::status::Status;
 use crate::runtime::Files;
 use crate::state::companion::Companion;
 use crate::state::machine::StateMachine;
@@ -92,17 +95,17 @@ pub(crate) async fn start(
     let mut core = Core::start(start).map_err(StartError::Inconsistent)?;
     core.give_head_start(if is_in_memory { HeadStart::AtOnce } else { HeadStart::Restart });
     let local = Local { cluster: identity.cluster, group: parts.group, node: identity.node };
-    let mut status = first_status(&core, &local, parts.runtime.now());
+    let mut state = NodeState::at_start(local.node, local.cluster, &core);
     // The state machine may still have to apply the membership again, but that is no joining.
-    status.note_start(membership.member(identity.node).is_some());
+    state.note_start(membership.member(identity.node).is_some());
+    let status = first_status(state, &core, parts.runtime.now());
     let (snapshots, runtime) = (Arc::clone(&parts.snapshots), Arc::clone(&parts.runtime));
     let decoder = parts.state_machine.decoder();
-    let own_budget = || Budget::new(parts.config.max_pending_bytes);
-    let budget = host.as_ref().map_or_else(own_budget, |host| host.budget.part());
+    let budget = budget(&parts.config, host.as_deref());
     let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
     let shared = Arc::new(shared.with_companion(companion));
     if host.is_none() {
-        log_start(&shared, &parts.config, site.path.as_deref(), restored.replayed.last);
+        log_start(&shared, &parts.config, site.path.as_deref(), &core, restored.replayed.last);
     }
     shared.warn_of_ignored(&ignored_settings(&parts, &shared, max_inflight_appends));
     if !identity.cluster.is_nil() && host.is_none() {
@@ -135,7 +138,7 @@ fn start_removed(
     // The core only provides the status.
     let core = Core::start(start).map_err(StartError::Inconsistent)?;
     let local = Local { cluster, group, node };
-    let status = first_status(&core, &local, runtime.now());
+    let status = first_status(NodeState::at_start(node, cluster, &core), &core, runtime.now());
     let budget = Budget::new(config.max_pending_bytes);
     let shared = SharedNode::new(&config, local, status, snapshots, runtime.clone(), None, budget);
     let shared = Arc::new(shared);
@@ -155,6 +158,10 @@ fn check_imported_state(
         true => Err(DatabaseMismatch::NotEmpty),
         false => Ok(()),
     }
+}
+
+fn budget(config: &Config, host: Option<&HostShare>) -> Arc<Budget> {
+    host.map_or_else(|| Budget::new(config.max_pending_bytes), |host| host.budget.part())
 }
 
 fn log_dropped_write(node: NodeId, bytes: u64) {
@@ -210,8 +217,14 @@ fn ignored_settings(
 }
 
 /// Logs what has started, and from which data. The state is that after the position `restored`.
-fn log_start(shared: &SharedNode, config: &Config, directory: Option<&Path>, restored: LogId) {
-    let (cluster, last) = shared.status.get(|status| (status.cluster, status.last));
+fn log_start(
+    shared: &SharedNode,
+    config: &Config,
+    directory: Option<&Path>,
+    core: &Core,
+    restored: LogId,
+) {
+    let (cluster, last) = (shared.local().cluster, core.last());
     tracing::info!(
         parent: &shared.span,
         version = %env!("CARGO_PKG_VERSION"),
@@ -266,43 +279,17 @@ async fn identify(parts: &mut Parts, recovered: &Recovered) -> Result<Identity, 
     Ok(identity)
 }
 
-fn first_status(core: &Core, local: &Local, now: Instant) -> Status {
-    let mut status = Status {
-        id: local.node,
-        cluster: local.cluster,
-        role: RaftRole::Follower,
-        term: core.term(),
-        leader: None,
+fn first_status(state: NodeState, core: &Core, now: Instant) -> Arc<StatusCell> {
+    let status = Status {
         no_leader_since: Some(now),
-        disk_stalled_since: None,
-        can_serve: false,
-        membership: core.membership().clone(),
         base: core.base(),
         last: core.last(),
         log_bytes: core.log_bytes(),
-        commit: core.commit(),
-        applied: core.applied().index,
-        snapshot: core.snapshot().map_or_else(LogId::default, |meta| meta.log_id),
         snapshot_bytes: core.snapshot().map_or(0, |meta| meta.size_bytes),
-        snapshot_error: None,
-        stalled_at: None,
-        progress: Vec::new(),
-        silent: Vec::new(),
-        lost_disks: Vec::new(),
-        witness: None,
-        alone_since: None,
-        removed: None,
-        join_error: None,
-        is_asleep: false,
-        counters: Counters::default(),
-        stop_reason: None,
-        has_joined: false,
-        is_catching_up: false,
-        lag: core.lag(),
         positions: core.positions(),
+        ..Status::new(state.id)
     };
-    status.update_joined();
-    status
+    StatusCell::new(state, status)
 }
 
 /// Restores the sessions, and starts the tasks of the node.
@@ -347,6 +334,7 @@ async fn spawn(
         reporter: Reporter::default(),
         metrics: Metrics::new(&env),
         shutdown: Shutdown::default(),
+        witness_vote: WitnessVote::default(),
         core,
         env,
     };

@@ -12,6 +12,7 @@ use super::report::reporter::Reporter;
 use super::shared::SharedNode;
 use crate::common::id::NodeId;
 use crate::core::Core;
+use crate::core::witness::WitnessVote;
 use crate::error::StopReason;
 use crate::storage::EntryKind;
 
@@ -28,6 +29,8 @@ pub(crate) struct Turn {
     pub(super) reporter: Reporter,
     pub(super) metrics: Metrics,
     pub(super) shutdown: Shutdown,
+    /// What the witness has returned at the last tick.
+    pub(super) witness_vote: WitnessVote,
 }
 
 impl Turn {
@@ -43,6 +46,11 @@ impl Turn {
     /// later.
     pub(super) fn append_internal(&mut self, entry: &InternalEntry) {
         let _ = self.core.handle_proposal(EntryKind::System, vec![entry.encode()]);
+    }
+
+    /// Returns whether the other servers can elect a leader without this server.
+    pub(super) fn is_replaceable(&self) -> bool {
+        self.core.is_replaceable(self.witness_vote)
     }
 
     /// Returns whether the server of a member has failed, as far as the host knows.

@@ -132,8 +132,7 @@ impl Raft {
 
     /// Like [`ensure_version`](Self::ensure_version), but also for kontiki's own data.
     pub(crate) async fn ensure_versions(&self, needs: Version) -> Result<(), ProposeError> {
-        let status = &self.shared().status;
-        let is_active = || status.get(|status| status.membership.version().includes(needs));
+        let is_active = || self.with_state(|node| node.membership.version().includes(needs));
         if is_active() {
             return Ok(());
         }
@@ -141,9 +140,9 @@ impl Raft {
         // This server may not have applied the change of the version yet.
         self.ensure_linearizable().await?;
         while !is_active() {
-            let may_follow = status.get(|status| may_support(&status.membership, needs));
+            let may_follow = self.with_state(|node| may_support(&node.membership, needs));
             if !may_follow || !self.wait_for_change(&mut watch, deadline).await {
-                let active = status.get(|status| status.membership.version());
+                let active = self.with_state(|node| node.membership.version());
                 return Err(ProposeError::NotYet { needs: needs.max(active), active });
             }
         }

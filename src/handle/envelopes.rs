@@ -12,9 +12,9 @@ use super::sessions::Detached;
 use super::units::Results;
 use crate::common::error_chain::Chain;
 use crate::common::version::Version;
+use crate::driver::NodeState;
 use crate::error::NoLeader;
 use crate::results::operations::ProposeError;
-use crate::results::status::Status;
 use crate::state::batch::Batch;
 use crate::state::sessions::COMMAND_HEAD_BYTES;
 use crate::storage::EntryKind;
@@ -67,7 +67,7 @@ impl Raft {
         let max_wait = (MAX_TIMEOUTS * timeout).min(self.handle.request_timeout / 2);
         // The members of a new group begin with the version of the hosts, not with an unknown one.
         let may_be_new = envelopes.replica_since.is_some_and(|at| runtime.now() < at + max_wait);
-        let may_follow = |Status { membership, .. }: &Status| {
+        let may_follow = |NodeState { membership, .. }: &NodeState| {
             may_support(membership, NEEDS) || may_be_new && !membership.is_version_held()
         };
         if !self.uses_envelopes() {
@@ -75,8 +75,7 @@ impl Raft {
             self.ensure_linearizable().await?;
         }
         let end = *envelopes.wait_until.get_or_init(|| runtime.now() + max_wait);
-        while !self.uses_envelopes() && runtime.now() < end && self.shared().status.get(may_follow)
-        {
+        while !self.uses_envelopes() && runtime.now() < end && self.with_state(may_follow) {
             if !self.wait_for_change(&mut watch, end.min(deadline)).await && runtime.now() < end {
                 let reason = self.shared().stop_reason();
                 return Err(reason.map_or_else(|| NoLeader::default().into(), Into::into));
@@ -129,7 +128,7 @@ impl Raft {
         if are_active.load(Ordering::Relaxed) {
             return true;
         }
-        let now = self.shared().status.get(|status| status.membership.version().includes(NEEDS));
+        let now = self.with_state(|node| node.membership.version().includes(NEEDS));
         are_active.fetch_or(now, Ordering::Relaxed);
         now
     }

@@ -67,21 +67,21 @@ impl Raft {
         mut task: impl FnMut(Leadership) -> F,
     ) -> StopReason {
         let mut watch = self.watch();
-        let mut status = self.status();
+        let mut node = self.node_state();
         loop {
-            if let Some(reason) = status.stop_reason {
+            if let Some(reason) = node.stop_reason {
                 return reason;
             }
-            if !status.can_serve {
-                status = watch.changed().await;
+            if !node.can_serve {
+                node = watch.next_state().await;
                 continue;
             }
-            let term = status.term;
+            let term = node.term;
             let lost = async {
                 loop {
-                    let status = watch.changed().await;
-                    if !status.can_serve || status.term != term {
-                        return status;
+                    let node = watch.next_state().await;
+                    if !node.can_serve || node.term != term {
+                        return node;
                     }
                 }
             };
@@ -90,7 +90,7 @@ impl Raft {
                 pending().await
             };
             // The first future is polled first, so the task never continues after the loss.
-            status = select(pin!(lost), pin!(work)).await.factor_first().0;
+            node = select(pin!(lost), pin!(work)).await.factor_first().0;
         }
     }
 }

@@ -35,7 +35,7 @@ use self::reads::LastRead;
 use self::sessions::OwnSession;
 use self::units::UnitLimits;
 use crate::common::id::NodeId;
-use crate::driver::{Call, Events, Rejected, Responder, SharedNode, StatusWatch};
+use crate::driver::{Call, Events, NodeState, Rejected, Responder, SharedNode, StatusWatch};
 use crate::error::StopReason;
 use crate::results::status::Status;
 use crate::runtime::{Net, Runtime};
@@ -110,7 +110,17 @@ impl Raft {
     /// Calls `read` with the status, without a copy of it.
     #[cfg(any(feature = "operator", all(feature = "storage-file", feature = "typed")))]
     pub(crate) fn with_status<T>(&self, read: impl FnOnce(&Status) -> T) -> T {
-        self.shared().status.get(read)
+        self.shared().status.with_status(read)
+    }
+
+    /// Returns the state of the node. Decisions use it instead of the [`status`](Self::status).
+    pub(crate) fn node_state(&self) -> NodeState {
+        self.shared().node_state()
+    }
+
+    /// Calls `read` with the state of the node, without a copy of it.
+    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&NodeState) -> T) -> T {
+        self.shared().with_state(read)
     }
 
     /// Returns the name of this server, or its id if it has none.

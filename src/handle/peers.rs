@@ -52,14 +52,14 @@ impl Peers {
     #[must_use]
     pub fn may_use_version(&self, application: u32) -> bool {
         let needs = Version { kontiki: Version::ENVELOPES, application };
-        self.raft.shared().status.get(|status| {
-            let members = &status.membership;
+        self.raft.with_state(|node| {
+            let members = &node.membership;
             let usable = if members.is_version_held() {
                 members.version()
             } else {
                 members.supported_version()
             };
-            status.removed.is_none() && usable.includes(needs)
+            node.removed.is_none() && usable.includes(needs)
         })
     }
 
@@ -75,8 +75,8 @@ impl Peers {
     /// Returns the reason if the node stops. The state machine must then return from `apply`.
     pub async fn query(&self, content: Bytes) -> Result<BTreeMap<NodeId, Bytes>, StopReason> {
         let (shared, runtime) = (self.raft.shared(), self.raft.runtime());
-        let others = shared.status.get(|status| {
-            status.membership.members().filter(|member| member.id != status.id).count()
+        let others = shared.with_state(|node| {
+            node.membership.members().filter(|member| member.id != node.id).count()
         });
         let number = runtime.random();
         let mut pending = PendingQuery::new(&shared.queries, number, others);

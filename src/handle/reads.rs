@@ -43,7 +43,7 @@ impl Raft {
     #[must_use]
     pub fn log_time(&self) -> LogTime {
         let shared = self.shared();
-        match shared.status.get(|status| status.membership.version().kontiki >= Version::TIME) {
+        match shared.with_state(|node| node.membership.version().kontiki >= Version::TIME) {
             true => shared.log_time.at(self.runtime().now()),
             false => LogTime::ZERO,
         }
@@ -103,8 +103,7 @@ impl Raft {
                 }
                 // Each command has its own position, so at least as many are missing.
                 Freshness::MaxLag(max_lag) if position.has_leader => {
-                    let status = &self.shared().status;
-                    status.get(|status| status.applied + status.lag.saturating_sub(max_lag))
+                    self.with_state(|node| node.applied + node.lag.saturating_sub(max_lag))
                 }
                 // The status changes when there is a leader.
                 Freshness::MaxLag(_) => u64::MAX,

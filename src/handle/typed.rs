@@ -36,7 +36,7 @@ impl Raft {
     }
 
     pub(crate) fn active_version(&self) -> Version {
-        self.shared().status.get(|status| status.membership.version())
+        self.with_state(|node| node.membership.version())
     }
 
     /// Returns whether a version is active. A new cluster activates it within a few ticks, so the

@@ -83,6 +83,16 @@ pub enum WitnessStatus {
     Removed,
 }
 
+impl WitnessStatus {
+    /// Returns whether the witness would not vote for this server in an election.
+    pub(crate) fn cannot_vote(&self) -> bool {
+        matches!(
+            self,
+            Self::Lost { .. } | Self::NotConfigured | Self::Unreachable { .. } | Self::Waits { .. }
+        )
+    }
+}
+
 /// A sentence without a period.
 impl fmt::Display for WitnessStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

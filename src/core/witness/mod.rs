@@ -50,6 +50,19 @@ pub(crate) use self::record::{ObjectId, Record};
 pub(super) use self::view::{NonVoter, View};
 use super::Core;
 
+/// Whether a quorum can count on the vote of the witness. The driver finds this out, because it
+/// depends on the store and on the other server.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) enum WitnessVote {
+    /// Both servers can use the store, so the witness could elect either of them.
+    Available,
+    /// The witness with this id cannot give this server a quorum.
+    Unavailable(u64),
+    /// There is no witness, or neither of the other cases is certain.
+    #[default]
+    Uncertain,
+}
+
 impl Core {
     /// Returns the next operation on the object of the witness. The caller reports its outcome,
     /// or drops it, before it takes another one. `nonce` must differ from that of all earlier
@@ -87,11 +100,6 @@ impl Core {
     /// also responds while its disk hangs, or while it receives a snapshot.
     pub(crate) fn partner_keeps_up(&self) -> bool {
         self.engine.proxy().is_none_or(|(_, view)| view.other_keeps_up)
-    }
-
-    /// Records whether the witness is ready, so that it could elect the other server.
-    pub(crate) fn set_witness_shared(&mut self, is_shared: bool) {
-        self.is_witness_shared = is_shared;
     }
 
     /// Returns whether there is a witness, and commits would stall without it because the other

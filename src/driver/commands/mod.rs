@@ -231,7 +231,7 @@ impl Commands {
             Some(limit) => ProposeError::Overloaded { limit },
             None => ProposeError::NoLeader(NoLeader::default()),
         };
-        let hangs = turn.shared.status.get(|status| status.stalled_at.is_some());
+        let hangs = turn.shared.with_state(|node| node.stalled_at.is_some());
         let commit = if hangs { 0 } else { turn.core.commit() };
         self.own.expire(turn.now, commit, &reason);
     }
@@ -246,7 +246,7 @@ impl Commands {
 /// itself. If the others can continue, this server accepts commands until a write fails, and
 /// stops then. In a host, this would stop all groups, so it lets another server lead instead.
 fn lacks_space(turn: &Turn, is_log_full: bool) -> bool {
-    let is_needed = || turn.env.host.is_some() || !turn.core.is_replaceable();
+    let is_needed = || turn.env.host.is_some() || !turn.is_replaceable();
     is_log_full && turn.core.is_leader() && is_needed()
 }
 

@@ -128,11 +128,11 @@ impl Directory {
 /// Returns whether this server has caught up in the cluster of its old data, so it has all of it.
 fn is_back(turn: &Turn) -> bool {
     let site = &turn.env.site;
-    let votes = turn.shared.status.get(|status| {
-        site.former.as_ref().is_some_and(|former| former.id == status.cluster)
-            && status.removed.is_none()
-            && status.membership.has_final_role(status.id)
-            && status.applied >= status.membership.index()
+    let votes = turn.shared.with_state(|node| {
+        site.former.as_ref().is_some_and(|former| former.id == node.cluster)
+            && node.removed.is_none()
+            && node.membership.has_final_role(node.id)
+            && node.applied >= node.membership.index()
     });
     votes && site.groups_permit(|groups| groups.are_complete())
 }

@@ -55,6 +55,7 @@ impl Driver {
         pass(leadership.prefer_leader(turn, is_changing), turn, leadership, members, reads);
         pass(members.raise_version(turn), turn, leadership, members, reads);
         pass(witness.tick(turn), turn, leadership, members, reads);
+        turn.witness_vote = witness.vote(turn);
         machine.cancel_upload(turn);
         log_time.tick(turn, machine.replacement.blocks_snapshots());
         machine.compare_states(turn);

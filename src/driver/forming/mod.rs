@@ -500,16 +500,12 @@ impl Forming {
     /// Publishes and logs why a server that is started with a list is not part of a cluster yet,
     /// unless the reason has not changed.
     fn report_join_error(&mut self, turn: &Turn, error: Option<JoinError>) {
-        if self.search.is_none() {
+        let Some(search) = self.search.as_mut().filter(|it| it.reported_error != error) else {
             return;
-        }
-        let mut is_new = false;
-        turn.shared.publish(|status| {
-            is_new = status.join_error != error;
-            status.join_error.clone_from(&error);
-            is_new
-        });
-        if let Some(error) = error.filter(|_| is_new) {
+        };
+        search.reported_error.clone_from(&error);
+        turn.shared.show(|status| status.join_error.clone_from(&error));
+        if let Some(error) = error {
             tracing::warn!(error = %Chain(&error), "not part of a cluster yet");
         }
     }
@@ -549,7 +545,7 @@ impl Forming {
             Phase::CatchingUp(catching_up) => catching_up.cluster,
             Phase::Member => turn.shared.local().cluster,
         };
-        Some(Cluster { id, membership: turn.shared.status().membership })
+        Some(Cluster { id, membership: turn.shared.node_state().membership })
     }
 }
 

@@ -109,6 +109,8 @@ pub(super) struct Search {
     pub(super) rejection: Option<JoinError>,
     /// Whether any server has ever responded.
     pub(super) has_response: bool,
+    /// The error that the status shows.
+    pub(super) reported_error: Option<JoinError>,
 }
 
 impl Forming {
@@ -139,6 +141,7 @@ impl Forming {
             ends_at: now,
             rejection: None,
             has_response: false,
+            reported_error: None,
         });
         let only_voter = OnlyVoter::new(core, env, now);
         Self { state, search, checks: 0, orphan, claimed_at: None, only_voter }

@@ -58,14 +58,17 @@ impl LogWriter {
         self.check_space(turn.now);
         let timeout = turn.env.config.election_timeout;
         let stalled_since = self.stalled_since(turn.now, timeout);
-        if turn.shared.status.get(|status| status.disk_stalled_since) != stalled_since {
-            turn.shared.announce(|status| status.disk_stalled_since = stalled_since);
+        if std::mem::replace(&mut self.reported_stall, stalled_since) != stalled_since {
+            turn.shared.show(|status| status.disk_stalled_since = stalled_since);
             turn.shared.record(match stalled_since {
                 Some(_) => EventKind::DiskStalled,
                 None => EventKind::DiskResponds,
             });
         }
-        if stalled_since.is_some() && turn.core.is_leader() && turn.core.should_be_replaced() {
+        if stalled_since.is_some()
+            && turn.core.is_leader()
+            && turn.core.should_be_replaced(turn.witness_vote)
+        {
             turn.reporter.disk_stalled();
             turn.core.hand_over();
         }

@@ -24,6 +24,8 @@ pub(crate) struct LogWriter {
     /// The beginning of the current write of a job, and the time that a slow disk may need for it.
     current: Option<(Instant, Duration)>,
     reader: Arc<dyn LogReader>,
+    /// The beginning of the stalled write that the status shows.
+    pub(super) reported_stall: Option<Instant>,
 }
 
 /// What is written.
@@ -54,6 +56,7 @@ impl LogWriter {
             is_full: false,
             space_checked_at: None,
             current: None,
+            reported_stall: None,
         }
     }
 

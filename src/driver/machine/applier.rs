@@ -555,7 +555,7 @@ impl Applier {
             }));
         }
         let own = self.shared.with_config(|config| config.application_version);
-        let advice = self.shared.status.get(|it| advice(failed, it.id, own, &it.membership));
+        let advice = self.shared.with_state(|it| advice(failed, it.id, own, &it.membership));
         StopReason::StateMachine(format!("{reason}; {advice}").into())
     }
 

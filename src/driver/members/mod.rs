@@ -162,7 +162,7 @@ impl Members {
     /// Responds to the callers whose membership changes were committed or lost.
     pub(super) fn finish_changes(&mut self, turn: &mut Turn, outcomes: Vec<ChangeOutcome>) {
         if turn.reporter.has_membership_changed(&turn.core) {
-            let before = turn.shared.status.get(|status| status.membership.clone());
+            let before = turn.shared.with_state(|node| node.membership.clone());
             turn.network.peers.remember_former_members(&before, turn.core.membership());
         }
         if !outcomes.is_empty() {

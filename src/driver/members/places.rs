@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::autopilot::time;
 use crate::common::codec::{Encoder, Field, Nanos, encode, read, variants};
 use crate::common::id::NodeId;
+use crate::core::witness::WitnessVote;
 use crate::driver::report::reporter::Source;
 use crate::driver::site::Groups;
 use crate::driver::turn::Turn;
@@ -107,7 +108,7 @@ impl Places {
         let silent = turn.network.silence.silent();
         // A witness whose record is solo for the lost server does not help.
         let responds = |raft_id| {
-            Some(raft_id) != turn.network.silence.useless_witness
+            turn.witness_vote != WitnessVote::Unavailable(raft_id)
                 && !silent.iter().any(|id| id.raft_id() == raft_id)
         };
         if silent.contains(&old.id) && !membership.has_majority(responds) {

@@ -45,7 +45,7 @@ impl Inbox for SharedNode {
         let from = head.from;
         let MessageBody::Raft(message) = head.body else { return Err(StreamRejected::NotNeeded) };
         let Some(meta) = message.snapshot.clone() else { return Err(StreamRejected::NotNeeded) };
-        let is_newer = meta.log_id.index > self.status.get(|status| status.commit);
+        let is_newer = meta.log_id.index > self.with_state(|node| node.commit);
         if message.kind != RaftKind::Snapshot || !is_newer {
             return Err(StreamRejected::NotNeeded);
         }
@@ -73,9 +73,9 @@ impl Inbox for SharedNode {
         }
     }
 
-    fn is_name_of(&self, node: NodeId, name: &str) -> bool {
-        self.status.get(|status| {
-            let known = status.membership.all_members().find(|member| member.id == node);
+    fn is_name_of(&self, id: NodeId, name: &str) -> bool {
+        self.with_state(|node| {
+            let known = node.membership.all_members().find(|member| member.id == id);
             known.is_none_or(|member| member.may_have_name(name))
         })
     }
@@ -84,7 +84,7 @@ impl Inbox for SharedNode {
         // Reports of other senders are ignored, because an unknown host may want to stop this
         // server.
         let is_member =
-            self.status.get(|status| status.membership.all_members().any(|member| member.id == by));
+            self.with_state(|node| node.membership.all_members().any(|member| member.id == by));
         if is_member {
             self.record_removal(removed);
         }
@@ -95,13 +95,13 @@ impl SharedNode {
     /// Stops serving requests, because the cluster has removed this server.
     pub(in crate::driver) fn record_removal(&self, removed: Removed) {
         let mut is_new = false;
-        self.publish(|status| {
+        self.publish(|node| {
             // The other server may be far behind, and this id may have been added again.
-            let outdated = status.membership.index() > removed.index
-                && status.membership.member(status.id).is_some();
-            is_new = status.removed.is_none() && !outdated && !status.cluster.is_nil();
+            let outdated = node.membership.index() > removed.index
+                && node.membership.member(node.id).is_some();
+            is_new = node.removed.is_none() && !outdated && !node.cluster.is_nil();
             if is_new {
-                status.removed = Some(removed);
+                node.removed = Some(removed);
             }
             is_new
         });
@@ -151,51 +151,19 @@ mod tests {
 
     use super::*;
     use crate::common::id::{GroupId, LogId};
-    use crate::common::position::Positions;
     use crate::config::Config;
+    use crate::driver::NodeState;
     use crate::driver::messages::Budget;
+    use crate::driver::report::status_cell::StatusCell;
     use crate::membership::{Member, Membership};
-    use crate::results::status::{Counters, RaftRole, Status};
+    use crate::results::status::Status;
     use crate::storage::{MemorySnapshotStore, SnapshotMeta, SnapshotStore as _};
     use crate::transport::RaftMessage;
 
     fn shared(snapshots: Arc<MemorySnapshotStore>) -> SharedNode {
         let (cluster, node) = (ClusterId::from_random(1, 2), NodeId::from(1));
         let local = Local { cluster, group: GroupId(0), node };
-        let status = Status {
-            id: node,
-            cluster,
-            role: RaftRole::Follower,
-            term: 1,
-            leader: None,
-            no_leader_since: None,
-            disk_stalled_since: None,
-            can_serve: false,
-            membership: Membership::default(),
-            last: LogId::default(),
-            base: LogId::default(),
-            log_bytes: 0,
-            snapshot_bytes: 0,
-            commit: 1,
-            applied: 1,
-            snapshot: LogId::default(),
-            snapshot_error: None,
-            stalled_at: None,
-            progress: Vec::new(),
-            silent: Vec::new(),
-            lost_disks: Vec::new(),
-            witness: None,
-            alone_since: None,
-            removed: None,
-            counters: Counters::default(),
-            join_error: None,
-            is_asleep: false,
-            stop_reason: None,
-            has_joined: true,
-            is_catching_up: false,
-            lag: 0,
-            positions: Positions::default(),
-        };
+        let status = StatusCell::new(NodeState::new(node, cluster), Status::new(node));
         SharedNode::new(
             &Config::default(),
             local,

@@ -8,6 +8,7 @@
 //! Time is counted in ticks, which stop while the node sleeps or its machine is suspended.
 
 use crate::common::id::NodeId;
+use crate::core::witness::WitnessVote;
 use crate::membership::Membership;
 use crate::results::event::EventKind;
 use crate::transport::RaftKind;
@@ -23,8 +24,6 @@ pub(crate) struct Silence {
     /// Sorted by their Raft ids.
     members: Vec<Contact>,
     is_majority_lost: bool,
-    /// The witness, while it cannot give this server a majority.
-    pub(crate) useless_witness: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +51,6 @@ impl Silence {
             membership_index: 0,
             members: Vec::new(),
             is_majority_lost: false,
-            useless_witness: None,
         }
     }
 
@@ -85,6 +83,7 @@ impl Silence {
         &mut self,
         membership: &Membership,
         is_following: bool,
+        witness: WitnessVote,
     ) -> Vec<EventKind> {
         self.now += 1;
         self.update_members(membership);
@@ -104,7 +103,7 @@ impl Silence {
                 contact.attempts = None;
             }
         }
-        events.extend(self.check_majority(membership));
+        events.extend(self.check_majority(membership, witness));
         events
     }
 
@@ -135,9 +134,13 @@ impl Silence {
     }
 
     /// Returns an event if the silent voters have just become too many.
-    fn check_majority(&mut self, membership: &Membership) -> Option<EventKind> {
+    fn check_majority(
+        &mut self,
+        membership: &Membership,
+        witness: WitnessVote,
+    ) -> Option<EventKind> {
         let may_respond = |id| {
-            Some(id) != self.useless_witness
+            witness != WitnessVote::Unavailable(id)
                 && self.find(id).is_none_or(|at| !self.members[at].is_reported)
         };
         let mut reported = self.members.iter().filter(|contact| contact.is_reported).peekable();

@@ -210,7 +210,7 @@ impl Reads {
         self.oldest_round = (oldest, ticks);
         let waited = turn.env.config.tick * ticks;
         let is_stalled = waited >= 2 * turn.env.config.election_timeout;
-        if is_stalled && turn.core.is_leader() && turn.core.is_replaceable() {
+        if is_stalled && turn.core.is_leader() && turn.is_replaceable() {
             turn.core.hand_over();
         }
     }

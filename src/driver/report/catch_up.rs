@@ -26,13 +26,13 @@ impl Turn {
     /// Requests the commit index of the leader if it is unknown, and publishes when it is applied.
     pub(super) fn track_catch_up(&mut self) {
         let state = &mut self.reporter.catch_up;
-        state.is_done = state.is_done || !self.shared.status.get(|status| status.is_catching_up);
+        state.is_done = state.is_done || !self.shared.with_state(|node| node.is_catching_up);
         if state.is_done {
             return;
         }
         match state.target.or_else(|| self.core.can_serve().then(|| self.core.commit())) {
             Some(target) if self.core.applied().index >= target => {
-                self.shared.announce(|status| status.is_catching_up = false);
+                self.shared.announce(|node| node.is_catching_up = false);
             }
             Some(target) => state.target = Some(target),
             None => self.request_commit_index(),

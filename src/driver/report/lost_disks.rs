@@ -4,7 +4,7 @@ use std::mem::discriminant;
 
 use super::reporter::Source;
 use crate::driver::turn::Turn;
-use crate::membership::LostDisk;
+use crate::membership::{LostDisk, LostDiskStep};
 use crate::results::event::EventKind;
 
 impl Turn {
@@ -25,7 +25,9 @@ impl Turn {
         all.retain(|(from, _)| *from != source);
         all.extend(lost.into_iter().map(|one| (source, one)));
         all.sort_by_key(|(from, _)| *from);
-        self.shared.publish(|status| {
+        self.shared.status.publish(|node, status| {
+            let waiting = all.iter().filter(|(_, one)| one.step == LostDiskStep::GroupsNeedIt);
+            node.waiting_for_groups = waiting.filter_map(|(_, one)| one.old_id).collect();
             status.lost_disks = all.iter().map(|(_, one)| one.clone()).collect();
             has_changed
         });

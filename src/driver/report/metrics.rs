@@ -106,7 +106,7 @@ impl Metrics {
         transport: &dyn Transport,
         is_in_contact: &dyn Fn(NodeId) -> bool,
     ) {
-        let new = shared.status.get(|status| status.counters);
+        let new = shared.status.with_status(|status| status.counters);
         let old = std::mem::replace(&mut self.counters, new);
         if !self.is_shared || new != old {
             for ((name, new), (_, old)) in new.named().into_iter().zip(old.named()) {
@@ -118,11 +118,12 @@ impl Metrics {
         }
         if self.peers_published.is_none_or(|last| now >= last + PEERS_INTERVAL) {
             self.peers_published = Some(now);
-            let (status, connections) = (shared.status.get(Status::clone), transport.stats().peers);
+            let (status, connections) =
+                (shared.status.with_status(Status::clone), transport.stats().peers);
             let values = self.peers.measure(now, &status, &connections, is_in_contact);
             self.peers.publish(values, &self.labels);
         }
-        for (name, value) in shared.status.get(Status::gauges) {
+        for (name, value) in shared.status.with_status(Status::gauges) {
             gauge!(name, Arc::clone(&self.labels)).set(value);
         }
         // A counter that first appears with the value 1 would hide the first election.

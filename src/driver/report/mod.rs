@@ -23,7 +23,7 @@ use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::membership::Member;
 use crate::results::event::EventKind;
-use crate::results::status::{Progress, Status};
+use crate::results::status::Progress;
 
 impl Turn {
     pub(super) fn publish(&mut self) {
@@ -44,10 +44,10 @@ impl Turn {
         }
     }
 
-    /// Returns whether the status contains the current membership. Until then, no response may
+    /// Returns whether handles see the current membership. Until then, no response may
     /// depend on it: an operator who learns that a server was removed may delete that server.
     pub(super) fn is_membership_published(&self) -> bool {
-        let published = self.shared.status.get(|status| status.membership.index());
+        let published = self.shared.with_state(|node| node.membership.index());
         published == self.core.membership().index()
     }
 
@@ -57,12 +57,9 @@ impl Turn {
         let has_other_leader = self.core.leader() != 0 && !self.core.is_leader();
         // The members have no reason to respond to a server that they have removed.
         let is_following = has_other_leader || self.shared.check_member().is_err();
-        if membership.newest_witness().is_some() {
-            self.network.silence.useless_witness = self.shared.status.get(Status::useless_witness);
-        }
-        let events = self.network.silence.handle_tick(membership, is_following);
+        let events = self.network.silence.handle_tick(membership, is_following, self.witness_vote);
         let silent = self.network.silence.silent();
-        self.shared.update(|status| status.silent = silent);
+        self.shared.show_quietly(|status| status.silent = silent);
         // The cluster of the servers reports a failed server once for all groups.
         if self.env.host.is_some() {
             return;
@@ -80,9 +77,13 @@ impl Turn {
 
     /// Publishes the progress of the members, the durations and the metrics. Called at every tick.
     pub(super) fn publish_progress(&mut self, progress: Vec<Progress>, timings: &Timings) {
-        self.shared.update(|status| {
+        self.shared.status.publish(|node, status| {
+            let active = progress.iter().filter(|member| member.recently_active);
+            node.active_members.clear();
+            node.active_members.extend(active.map(|member| member.id));
             status.progress = progress;
             timings.publish(&mut status.counters);
+            false
         });
         let is_in_contact = |id| self.network.silence.is_in_contact(id);
         self.metrics.publish(self.now, &self.shared, &**self.network.transport(), &is_in_contact);

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use crate::common::id::NodeId;
 use crate::core::Core;
+use crate::driver::node_state::NodeState;
 use crate::driver::shared::SharedNode;
 use crate::membership::{LostDisk, Member, Membership, Role};
 use crate::results::event::{EventKind, StepDownReason};
@@ -145,39 +146,39 @@ pub(crate) fn publish_status(
     shared: &SharedNode,
 ) -> Option<Vec<NodeId>> {
     let (mut changed, mut details) = (None, String::new());
-    let observed = |status: &Status| {
-        (status.role, status.term, status.leader, status.can_serve, status.has_joined)
+    let observed = |node: &NodeState, status: &Status| {
+        (status.role, node.term, node.leader, node.can_serve, node.has_joined)
     };
-    shared.publish(|status| {
-        let before = observed(status);
+    shared.status.publish(|node, status| {
+        let before = observed(node, status);
         status.role = core.role();
-        status.term = core.term();
-        status.leader = leader;
+        node.term = core.term();
+        node.leader = leader;
         status.no_leader_since =
             if leader.is_some() { None } else { status.no_leader_since.or(Some(now)) };
-        status.can_serve = core.can_serve();
+        node.can_serve = core.can_serve();
         status.positions = core.positions();
         (status.base, status.last, status.log_bytes) = (core.base(), core.last(), core.log_bytes());
-        status.commit = core.commit();
-        status.applied = shared.readable(core.applied().index);
-        status.lag = core.lag();
+        node.commit = core.commit();
+        node.applied = shared.readable(core.applied().index);
+        node.lag = core.lag();
         if let Some(meta) = core.snapshot() {
-            (status.snapshot, status.snapshot_bytes) = (meta.log_id, meta.size_bytes);
+            (node.snapshot, status.snapshot_bytes) = (meta.log_id, meta.size_bytes);
         }
-        status.cluster = shared.local().cluster;
+        node.cluster = shared.local().cluster;
         status.counters.elections = core.elections();
         status.counters.malformed += malformed;
-        let is_new = status.membership.index() != core.membership().index();
+        let is_new = node.membership.index() != core.membership().index();
         if is_new && core.is_membership_durable() {
-            let old = std::mem::replace(&mut status.membership, core.membership().clone());
+            let old = std::mem::replace(&mut node.membership, core.membership().clone());
             let is_current =
-                |old: &&Member| status.membership.all_members().any(|member| member == *old);
+                |old: &&Member| node.membership.all_members().any(|member| member == *old);
             let left = old.all_members().filter(|member| !is_current(member));
             changed = Some(left.map(|member| member.id).collect());
-            details = differences(&old, &status.membership);
+            details = differences(&old, &node.membership);
         }
-        status.update_joined();
-        changed.is_some() || before != observed(status)
+        node.update_joined();
+        changed.is_some() || before != observed(node, status)
     });
     if changed.is_some() {
         shared.record_with(membership_changed(core.membership()), details);

@@ -4,11 +4,25 @@
 //! transfers its leadership, but only to a server that has already applied the command. If the
 //! command hangs everywhere, another leader would be no better.
 
+use crate::driver::node_state::NodeState;
 use crate::driver::shared::SharedNode;
 use crate::results::event::EventKind;
+use crate::results::status::Status;
 use crate::state::applying::Stall;
 
 impl SharedNode {
+    /// Returns the status, which includes a stall that the event loop has not noticed.
+    pub(crate) fn status(&self) -> Status {
+        self.watch_state_machine();
+        self.status.with_status(Status::clone)
+    }
+
+    /// Like [`status`](Self::status), for the state of the node.
+    pub(crate) fn node_state(&self) -> NodeState {
+        self.watch_state_machine();
+        self.with_state(NodeState::clone)
+    }
+
     /// Reports a state machine that has not returned from a command for long, or works again.
     ///
     /// Handles call this too. A command can block the only thread of an executor, and with it the
@@ -17,8 +31,8 @@ impl SharedNode {
         let timeout = self.with_config(|config| config.apply_stall_timeout);
         let stall = self.applying.stalled(self.now(), timeout);
         let at = stall.map(|stall| stall.at);
-        if self.status.get(|status| status.stalled_at) != at {
-            self.announce(|status| status.stalled_at = at);
+        if self.with_state(|node| node.stalled_at) != at {
+            self.announce(|node| node.stalled_at = at);
             self.record(match at {
                 Some(at) => EventKind::StateMachineStalled { at },
                 None => EventKind::StateMachineWorks,

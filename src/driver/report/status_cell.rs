@@ -10,10 +10,11 @@ use std::task::{Context, Poll, Waker, ready};
 use futures::Stream;
 
 use crate::common::lock::lock;
+use crate::driver::node_state::NodeState;
 use crate::results::event::{Event, EventKind};
 use crate::results::status::Status;
 
-/// Holds the latest status. Readers never wait for the event loop.
+/// Holds the latest state of the node, and its status. Readers never wait for the event loop.
 #[derive(Debug)]
 pub(crate) struct StatusCell {
     state: Mutex<WatchedStatus>,
@@ -36,6 +37,8 @@ pub(crate) struct Position {
 
 #[derive(Debug)]
 struct WatchedStatus {
+    node: NodeState,
+    /// The fields that `node` also has are only current after [`status`](Self::status).
     status: Status,
     /// Counts the changes that watchers are notified of.
     version: u64,
@@ -49,9 +52,10 @@ struct WatchedStatus {
 }
 
 impl StatusCell {
-    pub(in crate::driver) fn new(status: Status) -> Arc<Self> {
+    pub(in crate::driver) fn new(node: NodeState, status: Status) -> Arc<Self> {
         let cell = Self {
             state: Mutex::new(WatchedStatus {
+                node,
                 status,
                 version: 0,
                 wakers: BTreeMap::new(),
@@ -63,20 +67,24 @@ impl StatusCell {
             has_leader: AtomicBool::default(),
             has_stopped: AtomicBool::default(),
         };
-        cell.publish(|_| false);
+        cell.publish(|_, _| false);
         Arc::new(cell)
     }
 
-    /// Changes the status. Watchers are notified if `change` returns `true`.
-    pub(in crate::driver) fn publish(&self, change: impl FnOnce(&mut Status) -> bool) {
+    /// Changes the state, and the fields that only the status has. Watchers are notified if
+    /// `change` returns `true`.
+    pub(in crate::driver) fn publish(
+        &self,
+        change: impl FnOnce(&mut NodeState, &mut Status) -> bool,
+    ) {
         let mut state = lock(&self.state);
-        let is_change = change(&mut state.status);
-        let status = &state.status;
-        self.applied.store(status.applied, Ordering::Release);
-        self.lag.store(status.lag, Ordering::Release);
-        let has_leader = status.leader.is_some() && status.removed.is_none();
+        let WatchedStatus { node, status, .. } = &mut *state;
+        let is_change = change(node, status);
+        self.applied.store(node.applied, Ordering::Release);
+        self.lag.store(node.lag, Ordering::Release);
+        let has_leader = node.leader.is_some() && node.removed.is_none();
         self.has_leader.store(has_leader, Ordering::Release);
-        self.has_stopped.store(status.stop_reason.is_some(), Ordering::Release);
+        self.has_stopped.store(node.stop_reason.is_some(), Ordering::Release);
         let wakers = state.take_wakers(is_change);
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
@@ -96,7 +104,7 @@ impl StatusCell {
             state.drop_events(MAX_EVENTS - 1);
             state.events.push_back(Event { number, ..event });
         }
-        self.publish(|_| true);
+        self.publish(|_, _| true);
     }
 
     /// Drops all events except the latest ones.
@@ -116,12 +124,23 @@ impl StatusCell {
         Position { applied, lag, has_leader, has_stopped }
     }
 
-    pub(crate) fn get<T>(&self, part: impl FnOnce(&Status) -> T) -> T {
-        part(&lock(&self.state).status)
+    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&NodeState) -> T) -> T {
+        read(&lock(&self.state).node)
+    }
+
+    /// Calls `read` with the status, in order to show it to users.
+    pub(crate) fn with_status<T>(&self, read: impl FnOnce(&Status) -> T) -> T {
+        read(lock(&self.state).status())
     }
 }
 
 impl WatchedStatus {
+    /// Brings the status up to date. Turns are far more frequent than its readers.
+    fn status(&mut self) -> &Status {
+        self.node.show(&mut self.status);
+        &self.status
+    }
+
     /// Drops the oldest events, so that at most `max` stay.
     fn drop_events(&mut self, max: usize) {
         let surplus = self.events.len().saturating_sub(max);
@@ -137,7 +156,7 @@ impl WatchedStatus {
         }
         let mut wakers = Vec::new();
         while let Some(first) = self.wakers.first_entry()
-            && first.key().0 <= self.status.applied
+            && first.key().0 <= self.node.applied
         {
             wakers.push(first.remove());
         }
@@ -170,7 +189,12 @@ impl StatusWatch {
     ///
     /// Several changes may be reported as one. The returned status is always the latest one.
     pub fn changed(&mut self) -> impl Future<Output = Status> + Send {
-        poll_fn(|cx| self.poll_next(cx, NO_ENTRY, Status::clone))
+        poll_fn(|cx| self.poll_next(cx, NO_ENTRY, |watched| watched.status().clone()))
+    }
+
+    /// Like [`changed`](Self::changed), but returns the state of the node.
+    pub(crate) async fn next_state(&mut self) -> NodeState {
+        poll_fn(|cx| self.poll_next(cx, NO_ENTRY, |watched| watched.node.clone())).await
     }
 
     /// Waits until the status has changed since the last call, or until the state machine has
@@ -183,12 +207,12 @@ impl StatusWatch {
         &mut self,
         cx: &Context<'_>,
         index: u64,
-        read: impl FnOnce(&Status) -> T,
+        read: impl FnOnce(&mut WatchedStatus) -> T,
     ) -> Poll<T> {
         let mut state = lock(&self.cell.state);
-        if state.version != self.seen_version || state.status.applied >= index {
+        if state.version != self.seen_version || state.node.applied >= index {
             self.seen_version = state.version;
-            return Poll::Ready(read(&state.status));
+            return Poll::Ready(read(&mut state));
         }
         let old = state.wakers.remove(&(self.awaited, self.number));
         state.wakers.insert((index, self.number), cx.waker().clone());
@@ -234,7 +258,7 @@ impl Events {
             if let Some(event) = self.try_next() {
                 return Poll::Ready(Some(event));
             }
-            if self.watch.cell.get(|status| status.stop_reason.is_some()) {
+            if self.watch.cell.with_state(|node| node.stop_reason.is_some()) {
                 // The last event may have arrived in between.
                 return Poll::Ready(self.try_next());
             }

@@ -79,7 +79,7 @@ impl Driver {
         self.end_attempt();
         let Some(slept) = self.sleep.wake(self.turn.now) else { return };
         self.event_loop.clock.start(&*self.turn.env.runtime, self.turn.now);
-        self.turn.shared.update(|status| status.is_asleep = false);
+        self.turn.shared.update(|node| node.is_asleep = false);
         let missed_ticks = slept.as_nanos() / self.turn.env.config.tick.as_nanos();
         self.turn.core.wake(usize::try_from(missed_ticks).unwrap_or(usize::MAX));
         self.contact_others();
@@ -174,8 +174,8 @@ impl Driver {
         self.turn.core.pause(0);
         self.event_loop.clock.stop(&*self.turn.env.runtime, self.turn.now, self.max_sleep());
         self.sleep.fall_asleep(self.turn.now);
-        self.turn.shared.update(|status| status.is_asleep = true);
-        // `configure` wakes a node only if its status shows that it sleeps.
+        self.turn.shared.update(|node| node.is_asleep = true);
+        // `configure` wakes a node only if its published state shows that it sleeps.
         if self.turn.shared.has_changed_config() {
             self.wake_up();
         }

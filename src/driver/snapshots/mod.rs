@@ -208,9 +208,10 @@ impl Snapshots {
         self.release_states(turn);
         self.export_file(turn);
         self.complete_requests(turn);
-        turn.shared.announce(|status| {
+        turn.shared.status.publish(|node, status| {
             status.counters.snapshots_taken += 1;
-            status.snapshot = newest.unwrap_or(status.snapshot);
+            node.snapshot = newest.unwrap_or(node.snapshot);
+            true
         });
     }
 
@@ -255,17 +256,16 @@ impl Snapshots {
                 false => EventKind::SnapshotFailed { reason },
             });
         }
-        turn.shared.publish(|status| {
-            status.snapshot_error = Some(reason);
-            is_new
-        });
+        if is_new {
+            turn.shared.show(|status| status.snapshot_error = Some(reason));
+        }
     }
 
     /// Reports that the state can be saved.
     fn snapshots_succeed(&mut self, turn: &Turn) {
         if self.problem.take().is_some() {
             turn.shared.record(EventKind::SnapshotsWork);
-            turn.shared.announce(|status| status.snapshot_error = None);
+            turn.shared.show(|status| status.snapshot_error = None);
         }
     }
 
@@ -353,9 +353,10 @@ impl Snapshots {
     pub(super) fn installed(&mut self, turn: &Turn, meta: &SnapshotMeta) {
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
         turn.shared.record(EventKind::SnapshotInstalled { log_id, bytes });
-        turn.shared.announce(|status| {
+        turn.shared.status.publish(|node, status| {
             status.counters.snapshots_installed += 1;
-            status.snapshot = meta.log_id;
+            node.snapshot = meta.log_id;
+            true
         });
         // The store has just succeeded, even if it failed before.
         self.schedule.store_succeeded();
@@ -386,11 +387,11 @@ impl Snapshots {
     /// Returns the reason why this leader must reject commands: snapshots fail, and the log since
     /// the last one has reached its limit. Otherwise, the log would fill the disk, and stop the
     /// server. If only the store of this server fails, the others can continue without it.
-    pub(super) fn full_log(&self, Turn { core, env, .. }: &Turn) -> Option<String> {
-        let problem = self.problem.as_ref()?;
+    pub(super) fn full_log(&self, turn: &Turn) -> Option<String> {
+        let (problem, Turn { core, env, .. }) = (self.problem.as_ref()?, turn);
         let is_full = env.config.snapshot_after_entries > 0
             && core.bytes_since_snapshot() >= env.config.max_log_bytes;
-        let stops_others = matches!(problem, SaveError::State(_)) || !core.is_replaceable();
+        let stops_others = matches!(problem, SaveError::State(_)) || !turn.is_replaceable();
         (is_full && stops_others).then(|| problem.to_string())
     }
 

@@ -12,6 +12,7 @@ use futures::executor::block_on;
 
 use super::server::TestServer;
 use crate::common::interleavings::{Task, interleavings};
+use crate::driver::NodeState;
 use crate::driver::report::status_cell::{Events, StatusCell, StatusWatch};
 use crate::error::StopReason;
 use crate::membership::Change;
@@ -60,7 +61,7 @@ impl Wake for Wakes {
 
 #[test]
 fn applied_entries_wake_only_the_reads_that_await_them() {
-    let cell = StatusCell::new(TestServer::uninitialized(|_| {}).raft.status());
+    let cell = new_cell(&new_state());
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(Arc::clone(&wakes));
     let wait = |index| -> BoxFuture<'static> {
@@ -73,8 +74,8 @@ fn applied_entries_wake_only_the_reads_that_await_them() {
     };
     assert!(!reads.iter_mut().any(is_done));
     let apply = |applied| {
-        cell.publish(|status| {
-            status.applied = applied;
+        cell.publish(|node, _| {
+            node.applied = applied;
             false
         });
         wakes.0.swap(0, Ordering::Relaxed)
@@ -82,7 +83,7 @@ fn applied_entries_wake_only_the_reads_that_await_them() {
     assert_eq!([apply(0), apply(1), apply(1), apply(9)], [0, 1, 0, 8]);
     assert!(is_done(&mut reads[8]) && !is_done(&mut reads[9]));
     // Every read checks again whether there is a leader.
-    cell.publish(|_| true);
+    cell.publish(|_, _| true);
     assert_eq!(wakes.0.load(Ordering::Relaxed), 10_000 - 9);
 }
 
@@ -126,17 +127,21 @@ fn restarted_member_is_not_joining() {
     }
 }
 
-fn new_status() -> Status {
-    TestServer::uninitialized(|_| {}).raft.status()
+fn new_state() -> NodeState {
+    TestServer::uninitialized(|_| {}).raft.node_state()
+}
+
+fn new_cell(first: &NodeState) -> Arc<StatusCell> {
+    StatusCell::new(first.clone(), Status::new(first.id))
 }
 
 fn record(cell: &StatusCell, kind: EventKind) {
     cell.record(Event { number: 0, at: SystemTime::UNIX_EPOCH, kind, details: String::new() });
 }
 
-fn change(cell: &StatusCell, is_change: bool, change: impl FnOnce(&mut Status)) {
-    cell.publish(|status| {
-        change(status);
+fn change(cell: &StatusCell, is_change: bool, change: impl FnOnce(&mut NodeState)) {
+    cell.publish(|node, _| {
+        change(node);
         is_change
     });
 }
@@ -145,13 +150,15 @@ fn change(cell: &StatusCell, is_change: bool, change: impl FnOnce(&mut Status)) 
 /// watch, and then alternately looks at the status and waits. Another watch comes and goes.
 #[test]
 fn every_order_shows_a_watcher_the_last_status() {
-    let (first, orders) = (new_status(), interleavings(&[2, 4, 2]));
+    let (first, orders) = (new_state(), interleavings(&[2, 4, 2]));
     for (order, applies_at) in orders.iter().flat_map(|order| [(order, 0), (order, 1)]) {
-        let (cell, mut task) = (StatusCell::new(first.clone()), Task::default());
+        let (cell, mut task) = (new_cell(&first), Task::default());
         let (mut watch, mut other, mut seen) = (None, None, None);
         let mut step_watcher = || match (&mut watch, seen) {
             (None, _) => watch = Some(StatusWatch::new(Arc::clone(&cell))),
-            (Some(_), None) => seen = Some(cell.get(|status| (status.applied, status.term))),
+            (Some(_), None) => {
+                seen = Some(cell.with_status(|status| (status.applied, status.term)))
+            }
             (Some(watch), Some((applied, _))) => {
                 let changed = pin!(watch.changed_or_applied(applied + 1));
                 seen = seen.filter(|_| task.poll(|cx| changed.poll(cx)).is_pending());
@@ -159,8 +166,8 @@ fn every_order_shows_a_watcher_the_last_status() {
         };
         for &step in order {
             match step {
-                (0, at) if at == applies_at => change(&cell, false, |status| status.applied = 1),
-                (0, _) => change(&cell, true, |status| status.term = 7),
+                (0, at) if at == applies_at => change(&cell, false, |node| node.applied = 1),
+                (0, _) => change(&cell, true, |node| node.term = 7),
                 (1, _) => step_watcher(),
                 (_, 0) => {
                     let watch = other.insert(StatusWatch::new(Arc::clone(&cell)));
@@ -176,9 +183,9 @@ fn every_order_shows_a_watcher_the_last_status() {
 
 #[test]
 fn every_order_shows_a_reader_all_events_and_the_end() {
-    let first = new_status();
+    let first = new_state();
     for order in interleavings(&[3, 4]) {
-        let (cell, mut task) = (StatusCell::new(first.clone()), Task::default());
+        let (cell, mut task) = (new_cell(&first), Task::default());
         let (mut events, mut read) = (Events::new(Arc::clone(&cell)), Vec::new());
         let mut step_reader = || {
             if let Poll::Ready(event) = task.poll(|cx| events.poll_next_unpin(cx)) {
@@ -202,16 +209,16 @@ fn every_order_shows_a_reader_all_events_and_the_end() {
 #[test]
 fn threads_miss_no_event_and_no_lag() {
     const COMMITTED: u64 = 20;
-    let first = Status { lag: COMMITTED, ..new_status() };
+    let first = NodeState { lag: COMMITTED, ..new_state() };
     for _ in 0..500 {
-        let cell = StatusCell::new(first.clone());
+        let cell = new_cell(&first);
         thread::scope(|scope| {
             scope.spawn(|| {
                 for applied in 1..=COMMITTED {
                     change(&cell, false, |all| (all.applied, all.lag) = (applied, all.lag - 1));
                     record(&cell, EventKind::DiskStalled);
                 }
-                change(&cell, true, |status| status.stop_reason = Some(StopReason::Shutdown));
+                change(&cell, true, |node| node.stop_reason = Some(StopReason::Shutdown));
             });
             let positions = Events::new(Arc::clone(&cell)).map(|_| cell.position());
             let positions: Vec<_> = block_on(positions.collect());

@@ -15,6 +15,7 @@ pub(super) mod sharing;
 mod status;
 
 use std::task::{Context, Poll};
+use std::time::SystemTime;
 
 use futures::FutureExt as _;
 use futures::future::select;
@@ -44,6 +45,10 @@ pub(super) struct Witnessing {
     current: Option<u64>,
     /// The tick at which this server has last used the object of the current witness.
     used_at: u64,
+    /// What this server knew about the witness at the last tick.
+    status: Option<WitnessStatus>,
+    /// The time since which this leader commits without the other server.
+    solo_since: Option<SystemTime>,
     exchange: Exchange,
     sharing: Sharing,
     pub(super) peer_test: PeerTest,
@@ -117,14 +122,12 @@ impl Witnessing {
         self.exchange.note_removal(turn);
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(turn, problem, self.is_tested, &mut self.nonces);
-        let was_ready = turn.shared.status.get(|one| one.witness == Some(WitnessStatus::Ready));
         let is_replacing = matches!(self.operation, Some((Purpose::Proxy(..), _)));
-        if was_ready && is_replacing && turn.core.is_leader() && self.health.failures == 0 {
+        if self.is_ready() && is_replacing && turn.core.is_leader() && self.health.failures == 0 {
             // Otherwise, each regular check would change the status twice.
             return Next::Nothing;
         }
-        let is_ready = self.publish(turn) == Some(WitnessStatus::Ready);
-        turn.core.set_witness_shared(is_ready);
+        self.update_status(turn);
         if let Some(next) = self.exchange.add_successor(turn, &mut self.sharing) {
             return next;
         }
@@ -133,7 +136,7 @@ impl Witnessing {
                 State::InSync { nonce } => nonce,
                 _ => 0,
             };
-            self.sharing.report(turn, id, nonce, is_ready);
+            self.sharing.report(turn, id, nonce, self.is_ready());
         }
         Next::Nothing
     }

@@ -4,29 +4,50 @@ use std::mem::discriminant;
 
 use super::Witnessing;
 use super::operation::is_voter;
-use crate::core::witness::{Record, State};
+use crate::core::witness::{Record, State, WitnessVote};
 use crate::driver::turn::Turn;
 use crate::membership::WitnessStatus;
 use crate::results::event::EventKind;
 
 impl Witnessing {
-    /// Publishes and returns the status. Each new kind of status is an event, but not each reason.
-    pub(super) fn publish(&self, turn: &Turn) -> Option<WitnessStatus> {
+    /// Derives and publishes the status. Each new kind of status is an event, but not each reason.
+    pub(super) fn update_status(&mut self, turn: &Turn) {
         let new =
             if is_voter(turn) { self.status_of_voter(turn) } else { self.status_of_learner(turn) };
-        let is_alone = matches!(turn.core.witness_state(), State::Solo { .. });
-        let (old, since) = turn.shared.status.get(|one| (one.witness.clone(), one.alone_since));
-        if (&old, since.is_some()) == (&new, is_alone) {
-            return new;
+        let is_solo = matches!(turn.core.witness_state(), State::Solo { .. });
+        if (&self.status, self.solo_since.is_some()) == (&new, is_solo) {
+            return;
         }
-        let since = is_alone.then(|| since.unwrap_or_else(|| turn.env.runtime.wall_clock()));
-        turn.shared.announce(|status| (status.witness, status.alone_since) = (new.clone(), since));
-        if let Some(new) = &new
+        let now = || turn.env.runtime.wall_clock();
+        self.solo_since = is_solo.then(|| self.solo_since.unwrap_or_else(now));
+        let old = std::mem::replace(&mut self.status, new);
+        turn.shared.status.publish(|node, status| {
+            node.witness.clone_from(&self.status);
+            status.alone_since = self.solo_since;
+            true
+        });
+        if let Some(new) = &self.status
             && old.as_ref().map(discriminant) != Some(discriminant(new))
         {
             turn.shared.record(EventKind::Witness(new.clone()));
         }
-        new
+    }
+
+    /// Returns what the other features need to know about the witness.
+    pub(in crate::driver) fn vote(&self, turn: &Turn) -> WitnessVote {
+        match &self.status {
+            Some(WitnessStatus::Ready) => WitnessVote::Available,
+            // A solo leader keeps its quorum without further operations on the store.
+            Some(status) if status.cannot_vote() && self.solo_since.is_none() => {
+                let witness = turn.shared.with_state(|node| node.membership.witness());
+                witness.map_or(WitnessVote::Uncertain, WitnessVote::Unavailable)
+            }
+            _ => WitnessVote::Uncertain,
+        }
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.status == Some(WitnessStatus::Ready)
     }
 
     /// A learner needs no store, so it repeats what the leader reports.

@@ -100,21 +100,53 @@ pub struct Status {
     /// Whether this server has restarted, and has not yet applied what the leader had committed at
     /// their first contact.
     pub(crate) is_catching_up: bool,
-    /// At most this many commands are committed, but not applied.
-    pub(crate) lag: u64,
     /// Converts between the positions in this status and the entries of the log.
     pub(crate) positions: Positions,
 }
 
 impl Status {
-    /// Returns the id of the witness, if it cannot give this server a majority.
+    /// Returns the status of a server without data.
+    pub(crate) fn new(id: NodeId) -> Self {
+        Self {
+            id,
+            cluster: ClusterId::NIL,
+            role: RaftRole::Follower,
+            term: 0,
+            leader: None,
+            no_leader_since: None,
+            disk_stalled_since: None,
+            can_serve: false,
+            membership: Membership::default(),
+            last: LogId::default(),
+            base: LogId::default(),
+            log_bytes: 0,
+            snapshot_bytes: 0,
+            commit: 0,
+            applied: 0,
+            snapshot: LogId::default(),
+            snapshot_error: None,
+            stalled_at: None,
+            progress: Vec::new(),
+            silent: Vec::new(),
+            lost_disks: Vec::new(),
+            witness: None,
+            alone_since: None,
+            removed: None,
+            counters: Counters::default(),
+            join_error: None,
+            is_asleep: false,
+            stop_reason: None,
+            has_joined: false,
+            is_catching_up: false,
+            positions: Positions::default(),
+        }
+    }
+
+    /// Returns the id of the witness, if it cannot give this server a quorum.
+    #[cfg(feature = "operator")]
     pub(crate) fn useless_witness(&self) -> Option<u64> {
-        use WitnessStatus::{Lost, NotConfigured, Unreachable, Waits};
-        let is_useless = matches!(
-            self.witness,
-            Some(Lost { .. } | NotConfigured | Unreachable { .. } | Waits { .. })
-        );
-        self.membership.witness().filter(|_| is_useless && self.alone_since.is_none())
+        let cannot_vote = self.witness.as_ref().is_some_and(WitnessStatus::cannot_vote);
+        self.membership.witness().filter(|_| cannot_vote && self.alone_since.is_none())
     }
 
     /// Returns whether this server can serve requests, and why not.
@@ -148,17 +180,6 @@ impl Status {
             None if self.is_catching_up => Health::CatchingUp,
             None => Health::Ready,
         }
-    }
-
-    /// Records whether the stored data shows that this server was a member before its start.
-    pub(crate) fn note_start(&mut self, was_member: bool) {
-        self.has_joined |= was_member;
-        self.is_catching_up = self.has_joined;
-    }
-
-    /// Updates whether this server has received the state of the cluster.
-    pub(crate) fn update_joined(&mut self) {
-        self.has_joined |= self.member().is_some() && self.applied >= self.membership.index();
     }
 
     /// Returns this server's entry in the membership.

@@ -1,0 +1,115 @@
+//! What code outside the event loop may know about a node, and base its decisions on.
+
+use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::core::Core;
+use crate::error::{Removed, StopReason};
+use crate::membership::{Membership, WitnessStatus};
+use crate::results::status::Status;
+
+/// The state of a node as of its last turn, for handles, hosts and the tasks of the transport.
+///
+/// The public [`Status`] is derived from it, and is never read back. So a change of what users see
+/// cannot change what the node does. A field without a comment means the same as in `Status`.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeState {
+    pub(crate) id: NodeId,
+    pub(crate) cluster: ClusterId,
+    pub(crate) term: u64,
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) can_serve: bool,
+    /// The newest membership that this server still knows to be committed after a restart. The core
+    /// may already use a newer one.
+    pub(crate) membership: Membership,
+    pub(crate) commit: u64,
+    pub(crate) applied: u64,
+    /// At most this many commands are committed, but not applied.
+    pub(crate) lag: u64,
+    pub(crate) snapshot: LogId,
+    pub(crate) stalled_at: Option<LogId>,
+    /// On the leader: the members that have responded within the last election timeout.
+    pub(crate) active_members: Vec<NodeId>,
+    /// The members that have lost their disks, and cannot be replaced before the groups of the host
+    /// can do without them.
+    pub(crate) waiting_for_groups: Vec<NodeId>,
+    pub(crate) witness: Option<WitnessStatus>,
+    pub(crate) removed: Option<Removed>,
+    pub(crate) has_joined: bool,
+    pub(crate) is_catching_up: bool,
+    pub(crate) is_asleep: bool,
+    pub(crate) stop_reason: Option<StopReason>,
+}
+
+impl NodeState {
+    /// Returns the state of a server without data.
+    pub(super) fn new(id: NodeId, cluster: ClusterId) -> Self {
+        Self {
+            id,
+            cluster,
+            term: 0,
+            leader: None,
+            can_serve: false,
+            membership: Membership::default(),
+            commit: 0,
+            applied: 0,
+            lag: 0,
+            snapshot: LogId::default(),
+            stalled_at: None,
+            active_members: Vec::new(),
+            waiting_for_groups: Vec::new(),
+            witness: None,
+            removed: None,
+            has_joined: false,
+            is_catching_up: false,
+            is_asleep: false,
+            stop_reason: None,
+        }
+    }
+
+    /// Returns the state of a server whose core has just started.
+    pub(super) fn at_start(id: NodeId, cluster: ClusterId, core: &Core) -> Self {
+        let mut state = Self {
+            term: core.term(),
+            membership: core.membership().clone(),
+            commit: core.commit(),
+            applied: core.applied().index,
+            lag: core.lag(),
+            snapshot: core.snapshot().map_or_else(LogId::default, |meta| meta.log_id),
+            ..Self::new(id, cluster)
+        };
+        state.update_joined();
+        state
+    }
+
+    /// Records whether the stored data shows that this server was a member before its start.
+    pub(super) fn note_start(&mut self, was_member: bool) {
+        self.has_joined |= was_member;
+        self.is_catching_up = self.has_joined;
+    }
+
+    /// Updates whether this server has received the state of the cluster.
+    pub(super) fn update_joined(&mut self) {
+        self.has_joined = self.has_joined
+            || self.membership.member(self.id).is_some() && self.applied >= self.membership.index();
+    }
+
+    /// Copies the fields that users see to `status`.
+    pub(super) fn show(&self, status: &mut Status) {
+        status.cluster = self.cluster;
+        status.term = self.term;
+        status.leader = self.leader;
+        status.can_serve = self.can_serve;
+        if status.membership.index() != self.membership.index() {
+            status.membership = self.membership.clone();
+        }
+        status.commit = self.commit;
+        status.applied = self.applied;
+        status.snapshot = self.snapshot;
+        status.stalled_at = self.stalled_at;
+        status.witness.clone_from(&self.witness);
+        status.removed = self.removed;
+        status.has_joined = self.has_joined;
+        status.is_catching_up = self.is_catching_up;
+        status.is_asleep = self.is_asleep;
+        status.stop_reason.clone_from(&self.stop_reason);
+    }
+}
