@@ -43,7 +43,7 @@ impl Raft {
     pub(crate) async fn catch_up(&self) -> Result<u64, ReadError> {
         loop {
             match self.ensure_linearizable().await {
-                Err(ReadError::TimedOut) if self.status().stalled_at.is_none() => {}
+                Err(ReadError::TimedOut) if self.node_state().stalled_at.is_none() => {}
                 result => return result,
             }
         }
@@ -70,7 +70,7 @@ impl Raft {
                 Ok(Ok(readers)) => return Ok((meta, readers)),
                 Ok(Err(_)) => unreachable!("each call has returned a reader"),
                 // A newer snapshot may have replaced this one.
-                Err(_) if self.status().snapshot > meta.log_id => {}
+                Err(_) if self.node_state().snapshot > meta.log_id => {}
                 Err(error) => return Err(error.into()),
             }
         }

@@ -423,7 +423,7 @@ fn ignored_in(config: &Config, address: &str, state_version: Option<u32>) -> Vec
 
 /// Forms a cluster of this server, unless it is part of one already.
 async fn form_cluster(raft: &Raft, name: String) -> Result<(), BootstrapError> {
-    if raft.status().cluster.is_nil() {
+    if raft.node_state().cluster.is_nil() {
         let version = raft.shared().with_config(|config| config.announced_version(Version::FIRST));
         let member = Member { version, ..Member::voter(raft.id(), raft.address()).with_name(name) };
         // Random, because unknown hosts must not be able to compute the id of the cluster, and

@@ -180,7 +180,7 @@ impl Raft {
     /// A service can use it at each start to check its configuration.
     #[must_use]
     pub fn matches_bootstrap(&self, members: Vec<Member>, token: &str) -> bool {
-        let cluster = self.status().cluster;
+        let cluster = self.node_state().cluster;
         cluster == driver::cluster_of(&Membership::first(members.clone()), token)
             || token.is_empty() && cluster == format_0::cluster_of(members)
     }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use super::Raft;
 use crate::common::id::NodeId;
 use crate::core::witness::ObjectId;
-use crate::driver::{Call, ChangeRequest, PeerTestState, Responder, WitnessStore};
+use crate::driver::{Call, ChangeRequest, NodeState, PeerTestState, Responder, WitnessStore};
 use crate::error::NoLeader;
 use crate::membership::{
     Change, ChangeOptions, Member, Membership, MembershipError, WitnessStatus,
 };
 use crate::results::may_stop::MayStopError;
-use crate::results::status::{Progress, Status};
+use crate::results::status::Progress;
 use crate::runtime::LONGEST;
 
 impl Raft {
@@ -73,20 +73,20 @@ impl Raft {
     /// Returns an error if the members that this server knows have no quorum without it. This needs
     /// no leader, so a cluster that can never tolerate a stop says so at once.
     pub(crate) fn check_redundancy(&self) -> Result<(), MayStopError> {
-        let status = self.status();
-        if is_outside(&status) { Ok(()) } else { self.check_members(&status.membership) }
+        let node = self.node_state();
+        if is_outside(&node) { Ok(()) } else { self.check_members(&node.membership) }
     }
 
     /// Returns whether the node runs, and is a member as far as it knows.
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) fn is_in_cluster(&self) -> bool {
-        !is_outside(&self.status())
+        !is_outside(&self.node_state())
     }
 
     /// Makes one attempt.
     pub(crate) async fn check_stop(&self) -> Result<(), MayStopError> {
         self.check_redundancy()?;
-        let own = self.status();
+        let own = self.node_state();
         if is_outside(&own) {
             return Ok(());
         }
@@ -103,14 +103,14 @@ impl Raft {
         if !votes(&members) {
             return Ok(());
         }
-        let before = self.status();
+        let before = self.node_state();
         self.check_voters(&members, before.leader.ok_or(MayStopError::NoLeader)?).await?;
         if let Some(witness) = members.witness() {
             let object = ObjectId { cluster: before.cluster, witness };
             self.check_witness(&members, object, before.term).await?;
         }
         // All evidence must concern one leader, and the voters that count now.
-        let after = self.status();
+        let after = self.node_state();
         if (after.term, after.leader) != (before.term, before.leader) {
             return Err(MayStopError::NoLeader);
         }
@@ -137,7 +137,7 @@ impl Raft {
         } else if let Some(server) = members.vacant_place() {
             Err(MayStopError::VacantPlace { server: server.to_owned() })
         } else if has_store && members.wants_witness() && members.target().voters().count() == 2 {
-            let status = self.status().witness.filter(|status| *status != WitnessStatus::Ready);
+            let status = self.node_state().witness.filter(|status| *status != WitnessStatus::Ready);
             Err(MayStopError::WitnessNotReady(status.unwrap_or(WitnessStatus::NotAdded)))
         } else {
             Err(MayStopError::NoRedundancy { voters })
@@ -148,7 +148,7 @@ impl Raft {
     ///
     /// This is the preview of a change without an effect. The leader rejects it during a joint
     /// configuration, and while a change is not committed, which could make this server necessary.
-    async fn confirmed_membership(&self, own: &Status) -> Result<Membership, MayStopError> {
+    async fn confirmed_membership(&self, own: &NodeState) -> Result<Membership, MayStopError> {
         let deadline = self.runtime().now() + 2 * self.election_timeout();
         let mut reason = MayStopError::NoLeader;
         while self.runtime().now() < deadline {
@@ -233,12 +233,12 @@ impl Raft {
         let store = WitnessStore { witness, runtime, timeout };
         store.verify(object, term).await.map_err(|reason| unusable(true, reason))?;
         self.test_other_server().await.map_err(|reason| unusable(false, reason))?;
-        // The leader may have opened the record in the meantime.
+        // The leader may have made the record solo in the meantime.
         self.check_witness_status()
     }
 
     fn check_witness_status(&self) -> Result<(), MayStopError> {
-        match self.status().witness.unwrap_or(WitnessStatus::NotReady) {
+        match self.node_state().witness.unwrap_or(WitnessStatus::NotReady) {
             WitnessStatus::Ready => Ok(()),
             status => Err(MayStopError::WitnessNotReady(status)),
         }
@@ -285,8 +285,8 @@ impl Raft {
 }
 
 /// Returns whether the node takes part in no quorum.
-fn is_outside(status: &Status) -> bool {
-    status.stop_reason.is_some() || status.removed.is_some() || status.membership.index() == 0
+fn is_outside(node: &NodeState) -> bool {
+    node.stop_reason.is_some() || node.removed.is_some() || node.membership.index() == 0
 }
 
 fn find(progress: &[Progress], id: NodeId) -> Option<&Progress> {

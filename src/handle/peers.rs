@@ -99,7 +99,7 @@ impl Peers {
     /// Returns whether the members for which `includes` returns `true` are a quorum of the voters.
     /// A witness has no state, so it counts against them.
     pub fn is_quorum(&self, includes: impl Fn(NodeId) -> bool) -> bool {
-        let membership = self.raft.status().membership;
+        let membership = self.raft.node_state().membership;
         let ids = membership.all_members().map(|member| member.id).filter(|id| includes(*id));
         let ids: Vec<u64> = ids.map(NodeId::raft_id).collect();
         !ids.is_empty() && membership.has_majority(|id| ids.contains(&id))

@@ -172,7 +172,7 @@ impl Raft {
             may_be_applied |= results.contains(&Err(ProposeError::Unknown));
             let may_retry = error.is_retriable() || *error == ProposeError::Unknown;
             let next = self.runtime().now() + pause;
-            if !may_retry || next >= deadline || self.status().stop_reason.is_some() {
+            if !may_retry || next >= deadline || self.node_state().stop_reason.is_some() {
                 return UnitAttempts { results, may_be_applied };
             }
             // Each attempt contains all entries after those that were applied. Otherwise, a late

@@ -86,7 +86,7 @@ impl Raft {
             let error = match self.until(deadline, self.ensure_fresh(freshness)).await {
                 Some(Ok(applied)) => return Ok(applied),
                 Some(Err(error)) => error,
-                None if self.status().leader.is_some() => ReadError::TimedOut,
+                None if self.node_state().leader.is_some() => ReadError::TimedOut,
                 None => NoLeader::default().into(),
             };
             let may_succeed = matches!(

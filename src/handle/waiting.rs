@@ -46,11 +46,11 @@ impl Raft {
     /// machine hangs.
     pub async fn stopped(&self) -> StopReason {
         let mut watch = self.watch();
-        let mut status = self.status();
+        let mut node = self.node_state();
         loop {
-            match status.stop_reason {
+            match node.stop_reason {
                 Some(reason) => return reason,
-                None => status = watch.changed().await,
+                None => node = watch.next_state().await,
             }
         }
     }
@@ -98,11 +98,11 @@ impl Raft {
     /// Create `watch` before the first attempt, so that no change is missed.
     pub(super) async fn wait_for_change(&self, watch: &mut StatusWatch, deadline: Instant) -> bool {
         let now = self.runtime().now();
-        if now >= deadline || self.status().stop_reason.is_some() {
+        if now >= deadline || self.node_state().stop_reason.is_some() {
             return false;
         }
         let pause = (now + 4 * self.handle.tick).min(deadline);
-        let _ = self.until(pause, watch.changed()).await;
+        let _ = self.until(pause, watch.next_state()).await;
         true
     }
 

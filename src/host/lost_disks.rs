@@ -8,7 +8,6 @@ use super::catalog::{GroupPlan, PlannedReplica};
 use super::shared::SharedHost;
 use crate::common::id::NodeId;
 use crate::driver::Groups;
-use crate::membership::LostDiskStep::GroupsNeedIt;
 use crate::runtime::BoxFuture;
 use crate::state::machine::BoxError;
 use crate::storage::shared::SharedLog;
@@ -72,10 +71,9 @@ impl Groups for SharedHost {
 impl SharedHost {
     /// Returns the servers that have lost their data, and wait only for the groups.
     pub(super) fn lost_servers(&self) -> Vec<NodeId> {
-        self.catalog.raft().with_status(|status| {
-            let lost = status.lost_disks.iter().filter(|one| one.step == GroupsNeedIt);
-            let find = |name: &str| status.membership.members().find(|one| one.label() == name);
-            lost.filter_map(|one| Some(find(&one.server)?.id)).collect()
+        self.catalog.raft().with_state(|node| {
+            let lost = node.waiting_for_groups.iter().copied();
+            lost.filter(|id| node.membership.member(*id).is_some()).collect()
         })
     }
 

@@ -14,6 +14,7 @@ use super::placement;
 use super::replica::priority;
 use super::shared::{EndGuard, HostState, OpenReplica, Running, SharedHost};
 use crate::common::id::{GroupId, NodeId};
+use crate::driver::NodeState;
 use crate::error::StopReason;
 use crate::handle::Raft;
 use crate::results::operations::Freshness;
@@ -55,9 +56,9 @@ pub(super) async fn run(guard: EndGuard) {
 
 /// Wakes the reconciliation after each change of the catalog or of its members.
 async fn watch_catalog(shared: Arc<SharedHost>) {
-    let status = async {
+    let node = async {
         let mut watch = shared.catalog.raft().watch();
-        while shared.catalog.raft().with_status(|status| status.stop_reason.is_none()) {
+        while shared.catalog.raft().with_state(|node| node.stop_reason.is_none()) {
             watch.changed_or_applied(u64::MAX).await;
             shared.work.set();
         }
@@ -75,7 +76,7 @@ async fn watch_catalog(shared: Arc<SharedHost>) {
             shared.work.set();
         }
     };
-    join(status, state).await;
+    join(node, state).await;
 }
 
 /// Stops all nodes, and releases the directory.
@@ -125,7 +126,7 @@ impl OpenReplica {
 impl SharedHost {
     /// Returns whether the host cannot continue, because all groups use what has failed.
     fn has_failed(&self) -> bool {
-        let catalog_has = self.catalog.raft().with_status(|status| status.stop_reason.is_some());
+        let catalog_has = self.catalog.raft().with_state(|node| node.stop_reason.is_some());
         catalog_has || self.stores.failure().is_some()
     }
 
@@ -248,10 +249,10 @@ impl SharedHost {
             !server.version.is_unknown()
                 && server.version.kontiki < self.config.version().without_witness().kontiki
         };
-        let is_held = |status: &crate::Status| {
-            status.membership.is_version_held() || status.membership.members().any(is_older)
+        let is_held = |node: &NodeState| {
+            node.membership.is_version_held() || node.membership.members().any(is_older)
         };
-        let is_held = !is_current || self.catalog.raft().with_status(is_held);
+        let is_held = !is_current || self.catalog.raft().with_state(is_held);
         if self.limits.hold_version(is_held) && !is_held {
             self.wake_groups();
         }
@@ -271,7 +272,7 @@ impl SharedHost {
     /// leaders of the groups. `planned` is the state for which nothing remains to be done.
     fn plan(self: &Arc<Self>, catalog: &Catalog, planned: &mut Option<Planned>) {
         let (can_serve, members) =
-            self.catalog.raft().with_status(|status| (status.can_serve, status.membership.index()));
+            self.catalog.raft().with_state(|node| (node.can_serve, node.membership.index()));
         let servers = self.member_ids();
         let failed = self.failed_servers(&servers);
         let now = Planned { revision: catalog.revision, members, failed };
@@ -301,11 +302,11 @@ impl SharedHost {
 
     /// Returns the servers that can have replicas.
     pub(super) fn member_ids(&self) -> Vec<NodeId> {
-        let members = |status: &crate::Status| {
-            let target = status.membership.target();
+        let members = |node: &NodeState| {
+            let target = node.membership.target();
             target.members().map(|member| member.id).collect()
         };
-        self.catalog.raft().with_status(members)
+        self.catalog.raft().with_state(members)
     }
 
     /// Returns those servers that have sent nothing recently.

@@ -49,9 +49,9 @@ impl SharedHost {
         }
         // The other servers do not notice this while the group sleeps.
         if let Some(link) = self.link() {
-            let status = raft.status();
-            let local = Local { cluster: status.cluster, group: number, node: replica.id };
-            link.replica_stopped(local, status.membership.all_members());
+            let node = raft.node_state();
+            let local = Local { cluster: node.cluster, group: number, node: replica.id };
+            link.replica_stopped(local, node.membership.all_members());
         }
         let has_lasted = self.runtime.now() >= opened_at + MAX_PAUSE;
         let attempts = if has_lasted { 0 } else { attempts };
@@ -75,7 +75,7 @@ impl SharedHost {
             if let Some(group) = self.find(number) {
                 self.begin_settling(number, &group, raft);
             }
-            if let Some(reason) = raft.with_status(|status| status.stop_reason.clone()) {
+            if let Some(reason) = raft.with_state(|node| node.stop_reason.clone()) {
                 return reason;
             }
             watch.changed_or_applied(u64::MAX).await;
@@ -132,7 +132,7 @@ impl SharedHost {
         };
         let started = Raft::start_in_host((kind.wrap)(parts), Arc::clone(&self.limits)).await;
         let raft = started.map_err(|error| text(&error))?;
-        if raft.with_status(|status| status.cluster == ClusterId::NIL) {
+        if raft.with_state(|node| node.cluster == ClusterId::NIL) {
             match raft.bootstrap(members, &group.token).await {
                 Ok(_) | Err(BootstrapError::AlreadyInitialized) => {}
                 Err(error) => {

@@ -6,9 +6,9 @@ use super::catalog::{CatalogCommand, GroupPlan, PlannedReplica};
 use super::shared::SharedHost;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
+use crate::driver::NodeState;
 use crate::handle::Raft;
 use crate::membership::{Change, Member, Membership};
-use crate::results::status::Status;
 
 /// The next step of a leader.
 #[derive(Debug, PartialEq)]
@@ -35,9 +35,8 @@ impl SharedHost {
     ) {
         let (is_removed, lost) = (self.is_removed(), self.lost_servers());
         let is_stranded = !is_removed && self.is_stranded(group, raft.id());
-        let must_settle = raft.with_status(|status| {
-            status.can_serve
-                && (is_stranded || next_step(status, group, is_removed, &lost).is_some())
+        let must_settle = raft.with_state(|node| {
+            node.can_serve && (is_stranded || next_step(node, group, is_removed, &lost).is_some())
         });
         if must_settle && !self.is_stopping() && lock(&self.settling).insert(raft.id()) {
             let task = Arc::clone(self).settle(number, raft.clone());
@@ -49,18 +48,18 @@ impl SharedHost {
     /// leads the group.
     async fn settle(self: Arc<Self>, number: GroupId, raft: Raft) {
         while !self.is_stopping() {
-            let status = raft.status();
-            let Some(group) = self.find(number).filter(|_| status.can_serve) else { break };
+            let node = raft.node_state();
+            let Some(group) = self.find(number).filter(|_| node.can_serve) else { break };
             let (is_removed, lost) = (self.is_removed(), self.lost_servers());
             let step = match !is_removed && self.is_stranded(&group, raft.id()) {
                 true => Some(NextStep::CancelMove),
-                false => next_step(&status, &group, is_removed, &lost),
+                false => next_step(&node, &group, is_removed, &lost),
             };
             let Some(step) = step else { break };
             // After an error, the next attempt begins with the current state.
             let is_done = match step {
                 NextStep::CancelMove | NextStep::Change(_) | NextStep::GiveUp(_) => {
-                    self.change_members(number, &raft, &status).await
+                    self.change_members(number, &raft, &node).await
                 }
                 NextStep::Report => {
                     let (token, placed_at) = (group.token.clone(), group.placed_at);
@@ -75,34 +74,34 @@ impl SharedHost {
             }
         }
         lock(&self.settling).remove(&raft.id());
-        // The status or the catalog may have changed since the last look.
+        // The node or the catalog may have changed since the last look.
         if let Some(group) = self.find(number) {
             self.begin_settling(number, &group, &raft);
         }
     }
 
     /// Changes the members of a group as the catalog requires it now. The one of this server may be
-    /// old, and would remove new members, whose ids can never return. `status` must be older than
+    /// old, and would remove new members, whose ids can never return. `node` must be older than
     /// the catalog, so that the group rejects this change after any other one.
-    async fn change_members(&self, number: GroupId, raft: &Raft, status: &Status) -> bool {
+    async fn change_members(&self, number: GroupId, raft: &Raft, node: &NodeState) -> bool {
         if self.catalog.raft().ensure_linearizable().await.is_err() {
             return false;
         }
         let Some(group) = self.find(number) else { return true };
         if self.is_stranded(&group, raft.id()) {
-            return self.cancel_move(number, &group, &status.membership).await;
+            return self.cancel_move(number, &group, &node.membership).await;
         }
-        let members = match next_step(status, &group, false, &self.lost_servers()) {
+        let members = match next_step(node, &group, false, &self.lost_servers()) {
             Some(NextStep::Change(members)) => members,
             Some(NextStep::GiveUp(replicas)) => {
                 return self.keep_only(number, &group, replicas).await;
             }
             _ => return true,
         };
-        if members.iter().any(|member| status.membership.removal(member.id).is_some()) {
-            return self.give_up_removed(number, &group, &status.membership).await;
+        if members.iter().any(|member| node.membership.removal(member.id).is_some()) {
+            return self.give_up_removed(number, &group, &node.membership).await;
         }
-        let (at, change) = (status.membership.index(), Change::SetTarget(members));
+        let (at, change) = (node.membership.index(), Change::SetTarget(members));
         raft.change_membership_from(at, change).await.is_ok()
     }
 
@@ -140,28 +139,26 @@ impl SharedHost {
 
     /// Returns whether the cluster has removed this server.
     fn is_removed(&self) -> bool {
-        self.catalog.raft().with_status(|status| status.removed.is_some())
+        self.catalog.raft().with_state(|node| node.removed.is_some())
     }
 }
 
 /// Returns what the leader of `group` does next, or `None` if the members are as they should be.
 /// The `lost` servers have no data any more.
 fn next_step(
-    status: &Status,
+    node: &NodeState,
     group: &GroupPlan,
     is_removed: bool,
     lost: &[NodeId],
 ) -> Option<NextStep> {
-    let membership = &status.membership;
-    if !group.members().any(|replica| replica.id == status.id) {
+    let membership = &node.membership;
+    if !group.members().any(|replica| replica.id == node.id) {
         // The node belongs to an earlier group with this number, and is about to be deleted.
         return None;
     }
     if is_removed {
-        let is_active = |voter: &&Member| {
-            status.progress.iter().any(|known| known.id == voter.id && known.recently_active)
-        };
-        let others = membership.voters().filter(|voter| voter.id != status.id);
+        let is_active = |voter: &&Member| node.active_members.contains(&voter.id);
+        let others = membership.voters().filter(|voter| voter.id != node.id);
         return others.max_by_key(is_active).map(|other| NextStep::Transfer(other.id));
     }
     let is_changing =

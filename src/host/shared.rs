@@ -202,7 +202,7 @@ impl SharedHost {
     /// Updates the addresses of the servers. Removed servers keep theirs until their replicas have
     /// moved.
     pub(super) fn update_servers(&self, catalog: &Catalog) {
-        let membership = self.catalog.raft().status().membership;
+        let membership = self.catalog.raft().node_state().membership;
         let mut servers = lock(&self.servers);
         let groups = catalog.groups.values();
         let used: BTreeSet<NodeId> =

@@ -44,7 +44,7 @@ impl<S: Publish> Node<S> {
     /// after [`ready`](Self::ready) to omit the events of commands that a starting server applies
     /// to catch up.
     pub fn on_event(&self, mut handle: impl FnMut(S::Event) + Send + 'static) {
-        let mut after = self.state.progress().position().max(self.status().commit);
+        let mut after = self.state.progress().position().max(self.raft().node_state().commit);
         self.spawn(move |node| async move {
             let mut subscription = node.subscribe(after);
             for count in 1_u64.. {
