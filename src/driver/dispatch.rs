@@ -8,11 +8,13 @@ use super::Driver;
 use super::forming::FirstWrite;
 use super::leadership::Leadership;
 use super::log::writer::{LogWriter, Write};
+use super::log_time::LogClock;
 use super::machine::Machine;
 use super::members::Members;
 use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next, RequestKind};
 use super::peers::replies::log_full;
 use super::reads::Reads;
+use super::report::reporter::Source;
 use super::turn::Turn;
 use crate::error::Removed;
 use crate::results::operations::ProposeError;
@@ -40,7 +42,7 @@ impl Driver {
                 write_first(forming.bootstrap(turn, members, &token, responder), log, machine);
             }
             Call::Change(request) => self.pass(Next::Change(*request)),
-            Call::CheckUpload(responder) => machine.upload_checks.push(responder),
+            Call::CheckUpload(responder) => machine.request_upload_check(responder),
             Call::Export(copies, responder) => snapshots.request_export(turn, copies, responder),
             Call::Join { addresses, responder } => {
                 forming.join(turn, addresses, responder, deadline)
@@ -113,7 +115,12 @@ impl Driver {
                 snapshots.restore_failed(turn, &error);
             }
             JobDone::NotSynced { synced, needs } => snapshots.not_synced(turn, synced, needs),
-            JobDone::OldDataDeleted(result) => self.directory.old_data_deleted(turn, result),
+            JobDone::OldDataDeleted(result) => {
+                if let Some(event) = self.directory.old_data_deleted(turn, result) {
+                    turn.report_lost_disks(Source::Directory, self.directory.lost_disks(turn));
+                    turn.shared.record(event);
+                }
+            }
             JobDone::Restored { log_id, is_database, cost } => {
                 machine.restored(turn, log_id);
                 // Responses to commands in the snapshot are not available.
@@ -153,7 +160,7 @@ impl Driver {
             Inbound::Snapshot { from, message, permit } => {
                 self.turn.core.handle_snapshot(from.raft_id(), message);
                 if self.turn.core.is_installing() {
-                    self.machine.queue.receive_permit = Some(permit);
+                    self.machine.queue.keep_until_restored(permit);
                 }
             }
             Inbound::Unreachable(peer) => self.turn.handle_unreachable(peer),
@@ -177,7 +184,7 @@ impl Driver {
                 if let Some(meta) = turn.core.snapshot().filter(|_| job.installs.is_some()) {
                     snapshots.installed(turn, meta);
                     commands.own.skip_to(meta.log_id.index, turn.core.applied().index);
-                    machine.queue.pending_restore = Some(meta.clone());
+                    machine.queue.request_restore(meta.clone());
                 }
                 job.then_send.into_iter().for_each(|outgoing| turn.send(outgoing));
             }
@@ -188,7 +195,7 @@ impl Driver {
     /// Proposes the commands in the queues, or forwards them to the leader.
     pub(super) fn propose_queued(&mut self) {
         let Self { turn, commands, leadership, log, log_time, machine, snapshots, .. } = self;
-        leadership.begin_transfer(turn, |turn| log_time.flush(turn));
+        leadership.begin_transfer(turn, |turn| append_final_time(turn, log_time));
         if !turn.core.can_propose() {
             return commands.forward(turn);
         }
@@ -210,6 +217,7 @@ impl Driver {
                     machine.replacement.proposed(entry, turn.now, config.request_timeout);
                 }
                 let time = clock.take().and_then(|clock| clock.before_commands(turn));
+                let time = time.map(|entry| entry.encode());
                 commands.propose(turn, time, proposal);
             }
         }
@@ -222,7 +230,7 @@ impl Driver {
         if machine.queue.is_busy() || machine.queue.has_restore() && snapshots.must_wait(turn) {
             return;
         }
-        if let Some(meta) = machine.queue.pending_restore.take() {
+        if let Some(meta) = machine.queue.take_restore() {
             return machine.queue.start(ApplyTask::Restore(meta));
         }
         if let Some(task) = snapshots.start_export(turn, |turn| machine.export_position(turn)) {
@@ -280,6 +288,13 @@ fn pass(
             Next::Nothing => return,
             Next::Propose(request) => members.propose_leaving(turn, request),
         };
+    }
+}
+
+/// Appends the time that a leader has counted, before it transfers its leadership or shuts down.
+pub(super) fn append_final_time(turn: &mut Turn, log_time: &mut LogClock) {
+    if let Some(entry) = log_time.final_entry(turn) {
+        turn.append_internal(&entry);
     }
 }
 

@@ -10,6 +10,7 @@ use futures::future::{join, select};
 
 use super::Driver;
 use super::directory::Directory;
+use super::dispatch::append_final_time;
 use super::jobs::{ShutdownDeadline, finish_jobs};
 use crate::error::StopReason;
 use crate::results::event::EventKind;
@@ -25,7 +26,7 @@ impl Driver {
         let start = self.turn.env.runtime.now();
         if reason == StopReason::Shutdown {
             // A leader without a successor continues with this entry after its restart.
-            self.log_time.flush(&mut self.turn);
+            append_final_time(&mut self.turn, &mut self.log_time);
             self.turn.announce_shutdown().await;
         }
         self.turn.shared.record(EventKind::Stopped(reason.clone()));

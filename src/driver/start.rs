@@ -20,7 +20,7 @@ use super::node_state::NodeState;
 use super::peers::network::Network;
 use super::peers::pending_requests::PendingRequests;
 use super::report::metrics::Metrics;
-use super::report::reporter::Reporter;
+use super::report::reporter::{Reporter, Source};
 use super::report::status_cell::StatusCell;
 use super::sessions::table::SessionTable;
 use super::snapshots::restore::{Restored, restore, usable_snapshots};
@@ -375,7 +375,8 @@ fn new_driver(
     witness: Witnessing,
     first: First,
 ) -> Box<Driver> {
-    let directory = Directory::new(&mut turn, log_directory);
+    let directory = Directory::new(&turn, log_directory);
+    turn.report_lost_disks(Source::Directory, directory.lost_disks(&turn));
     let Turn { core, env, now, shared, .. } = &turn;
     Box::new(Driver {
         commands: Commands::new(&turn),

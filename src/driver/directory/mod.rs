@@ -9,7 +9,6 @@ use futures::future::{Either, select};
 
 use super::jobs::spawn_job;
 use super::messages::JobDone;
-use super::report::reporter::Source;
 use super::site::Groups;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
@@ -37,19 +36,15 @@ enum OldData {
 }
 
 impl Directory {
-    pub(super) fn new(turn: &mut Turn, log: Option<Arc<dyn Files>>) -> Self {
-        let mut old_data = OldData::None;
-        if turn.env.site.former.is_some() {
-            old_data = OldData::Kept(turn.now);
-            let server = turn.env.member().label().to_owned();
-            let kept = LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None };
-            turn.report_lost_disks(Source::Directory, vec![kept]);
-        }
+    pub(super) fn new(turn: &Turn, log: Option<Arc<dyn Files>>) -> Self {
+        let old_data =
+            turn.env.site.former.as_ref().map_or(OldData::None, |_| OldData::Kept(turn.now));
         Self { log, comparison: None, next_comparison: turn.now + INTERVAL, old_data }
     }
 
-    pub(super) fn tick(&mut self, turn: &mut Turn) {
-        self.compare(turn);
+    /// Returns an error if the node must stop.
+    pub(super) fn tick(&mut self, turn: &Turn) -> Result<(), StorageError> {
+        let checked = self.compare(turn);
         if matches!(self.old_data, OldData::Kept(at) if at <= turn.now) {
             self.old_data = OldData::Kept(turn.now + INTERVAL);
             if let Some(directory) = turn.env.site.data_dir.clone().filter(|_| is_back(turn)) {
@@ -59,20 +54,34 @@ impl Directory {
                 spawn_job(&*turn.env.runtime, &turn.shared, deletion.map(JobDone::OldDataDeleted));
             }
         }
+        checked
     }
 
-    /// Handles the result of [`delete_old_data`].
-    pub(super) fn old_data_deleted(&mut self, turn: &mut Turn, result: Result<bool, StorageError>) {
+    /// Handles the result of [`delete_old_data`]. Returns the event to report, if there is one.
+    pub(super) fn old_data_deleted(
+        &mut self,
+        turn: &Turn,
+        result: Result<bool, StorageError>,
+    ) -> Option<EventKind> {
         self.old_data = OldData::Kept(turn.now + RETRY_AFTER);
         match result {
             Ok(true) => {
                 self.old_data = OldData::None;
-                turn.report_lost_disks(Source::Directory, Vec::new());
-                turn.shared.record(EventKind::OldDataDeleted);
+                return Some(EventKind::OldDataDeleted);
             }
             Ok(false) => {}
             Err(error) => tracing::warn!(error = %Chain(&error), "cannot delete the old data"),
         }
+        None
+    }
+
+    /// Returns the entry of the status for this server, as long as it keeps old data.
+    pub(super) fn lost_disks(&self, turn: &Turn) -> Vec<LostDisk> {
+        if matches!(self.old_data, OldData::None) {
+            return Vec::new();
+        }
+        let server = turn.env.member().label().to_owned();
+        vec![LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None }]
     }
 
     /// Returns another reason if a removed server is shut down in a hidden directory. The program
@@ -108,20 +117,21 @@ impl Directory {
         })
     }
 
-    fn compare(&mut self, turn: &mut Turn) {
-        let Some(log) = &self.log else { return };
+    fn compare(&mut self, turn: &Turn) -> Result<(), StorageError> {
+        let Some(log) = &self.log else { return Ok(()) };
         if self.comparison.is_none() && turn.now >= self.next_comparison {
             self.next_comparison = turn.now + INTERVAL;
             let log = Arc::clone(log);
             self.comparison = Some(Box::pin(async move { log.is_replaced().await }));
         }
         let Some(is_replaced) = self.comparison.as_mut().and_then(|one| one.now_or_never()) else {
-            return;
+            return Ok(());
         };
         self.comparison = None;
         if is_replaced {
-            turn.shutdown.fail(StorageError::replaced(&**log).into());
+            return Err(StorageError::replaced(&**log));
         }
+        Ok(())
     }
 }
 

@@ -9,8 +9,10 @@ use super::{pass, write_first};
 use crate::driver::Driver;
 use crate::driver::forming::state::Forming;
 use crate::driver::leadership::Leadership;
+use crate::driver::log_time::LogClock;
 use crate::driver::members::Members;
 use crate::driver::messages::RequestKind;
+use crate::driver::turn::Turn;
 use crate::error::StopReason;
 use crate::transport::Rejection;
 
@@ -47,7 +49,9 @@ impl Driver {
         turn.shared.interrupted_snapshot.discard_up_to(turn.core.commit());
 
         log.tick(turn);
-        directory.tick(turn);
+        if let Err(error) = directory.tick(turn) {
+            turn.shutdown.fail(error.into());
+        }
         reads.tick(turn);
         leadership.watch_state_machine(turn);
         pass(members.run_autopilot(turn), turn, leadership, members, reads);
@@ -57,7 +61,7 @@ impl Driver {
         pass(witness.tick(turn), turn, leadership, members, reads);
         turn.witness_vote = witness.vote(turn);
         machine.cancel_upload(turn);
-        log_time.tick(turn, machine.replacement.blocks_snapshots());
+        append_time(turn, log_time, machine.replacement.blocks_snapshots());
         machine.compare_states(turn);
         let is_full_host = log.is_full_host(turn);
         pass(members.update_own_entry(turn, is_full_host), turn, leadership, members, reads);
@@ -171,5 +175,19 @@ impl Driver {
         event_loop.jobs.shrink_to_fit();
         event_loop.inbound.shrink_to_fit();
         event_loop.unprocessed.shrink_to_fit();
+    }
+}
+
+/// Lets a leader append the time that has passed.
+fn append_time(turn: &mut Turn, log_time: &mut LogClock, is_uploading: bool) {
+    if !turn.core.can_serve() {
+        return;
+    }
+    if let Some(entry) = log_time.session_entry(turn) {
+        turn.append_internal(&entry);
+    }
+    if let Some(entry) = log_time.state_entry(turn, is_uploading) {
+        turn.append_internal(&entry);
+        log_time.state_entry_appended(turn.core.last().index);
     }
 }

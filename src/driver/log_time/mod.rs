@@ -8,8 +8,6 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-
 mod counter;
 
 use self::counter::Counter;
@@ -17,7 +15,6 @@ use super::internal_entry::InternalEntry;
 use super::messages::AppliedEntries;
 use super::turn::Turn;
 use crate::common::version::Version;
-use crate::storage::EntryKind;
 
 /// Decides when the leader appends time.
 #[derive(Debug, Default)]
@@ -50,15 +47,15 @@ impl LogClock {
         }
     }
 
-    /// Appends the entries that are due. While a backup is uploaded, the state machine may be busy
-    /// with its check.
-    pub(super) fn tick(&mut self, turn: &mut Turn, is_uploading: bool) {
-        if !turn.core.can_serve() {
-            return;
-        }
-        if let Some(step) = self.sessions.take_after(turn.now, Duration::MAX) {
-            turn.append_internal(&InternalEntry::AdvanceTime { step });
-        }
+    /// Returns the entry that advances the time of the sessions, if it is due.
+    pub(super) fn session_entry(&mut self, turn: &Turn) -> Option<InternalEntry> {
+        let step = self.sessions.take_after(turn.now, Duration::MAX)?;
+        Some(InternalEntry::AdvanceTime { step })
+    }
+
+    /// Returns the entry that advances the time of the state, if it is due. While a backup is
+    /// uploaded, the state machine may be busy with its check.
+    pub(super) fn state_entry(&mut self, turn: &Turn, is_uploading: bool) -> Option<InternalEntry> {
         if self.warn_at.is_some_and(|at| turn.now >= at) {
             self.warn_at = Some(turn.now + WARNING_INTERVAL);
             tracing::warn!(
@@ -66,33 +63,32 @@ impl LogClock {
             );
         }
         let is_calling = turn.core.applied().index < self.last_call;
-        if !is_calling
-            && !is_uploading
-            && let Some(step) = self.state.take_after(turn.now, self.max_wait(MAX_AWAKE))
-        {
-            turn.append_internal(&InternalEntry::AdvanceStateTime { step, may_expire: true });
-            self.last_call = turn.core.last().index;
+        if is_calling || is_uploading {
+            return None;
         }
+        let step = self.state.take_after(turn.now, self.max_wait(MAX_AWAKE))?;
+        Some(InternalEntry::AdvanceStateTime { step, may_expire: true })
+    }
+
+    /// Records the position of the last [`state_entry`](Self::state_entry) in the log.
+    pub(super) fn state_entry_appended(&mut self, position: u64) {
+        self.last_call = position;
     }
 
     /// Returns the entry that must precede the commands that this leader has received so far.
-    pub(super) fn before_commands(&mut self, turn: &Turn) -> Option<Bytes> {
+    pub(super) fn before_commands(&mut self, turn: &Turn) -> Option<InternalEntry> {
         // A command may have arrived after the beginning of the turn.
         let now = self.state.is_counting().then(|| turn.env.runtime.now())?;
         let step = self.state.take_after(now, Duration::from_nanos(1))?;
-        Some(InternalEntry::AdvanceStateTime { step, may_expire: false }.encode())
+        Some(InternalEntry::AdvanceStateTime { step, may_expire: false })
     }
 
-    /// Appends the time since the last entry, because this leader is about to transfer its
+    /// Returns the time since the last entry, because this leader is about to transfer its
     /// leadership or to shut down. The next leader would not know this time.
     ///
     /// No deadline becomes early: the entry only precedes commands that arrive after this time.
-    pub(super) fn flush(&mut self, turn: &mut Turn) {
-        if turn.core.can_propose()
-            && let Some(entry) = self.before_commands(turn)
-        {
-            let _ = turn.core.handle_proposal(EntryKind::System, vec![entry]);
-        }
+    pub(super) fn final_entry(&mut self, turn: &Turn) -> Option<InternalEntry> {
+        if turn.core.can_propose() { self.before_commands(turn) } else { None }
     }
 
     pub(super) fn handle_leader_change(&mut self) {

@@ -41,7 +41,7 @@ pub(super) struct Machine {
     pub(super) queue: ApplyQueue,
     pub(super) replacement: StateReplacement,
     /// Callers that wait for a check of the uploaded state.
-    pub(super) upload_checks: Vec<Responder<CheckResult>>,
+    upload_checks: Vec<Responder<CheckResult>>,
     /// A check has ended, so the state machine can learn of deferred membership changes.
     has_check_ended: bool,
     comparison: StateComparison,
@@ -51,6 +51,11 @@ impl Machine {
     pub(super) fn new(queue: ApplyQueue) -> Self {
         let (replacement, comparison) = Default::default();
         Self { queue, replacement, upload_checks: Vec::new(), has_check_ended: false, comparison }
+    }
+
+    /// Lets the state machine check the uploaded backup when its task is free.
+    pub(super) fn request_upload_check(&mut self, responder: Responder<CheckResult>) {
+        self.upload_checks.push(responder);
     }
 
     pub(super) fn applied(&mut self, turn: &mut Turn, entries: &AppliedEntries) {

@@ -18,9 +18,9 @@ pub(crate) struct ApplyQueue {
     /// The last entries took long.
     is_slow: bool,
     /// An installed snapshot that the state machine has not restored yet.
-    pub(crate) pending_restore: Option<SnapshotMeta>,
+    pub(super) pending_restore: Option<SnapshotMeta>,
     /// Kept while a snapshot of the leader is installed and restored.
-    pub(crate) receive_permit: Option<ReceivePermit>,
+    pub(super) receive_permit: Option<ReceivePermit>,
 }
 
 impl ApplyQueue {
@@ -44,6 +44,20 @@ impl ApplyQueue {
     pub(crate) fn start_entries(&mut self, task: ApplyTask, now: Instant) {
         self.applying_since = Some(now);
         self.start(task);
+    }
+
+    /// Rejects further snapshots of the leader until the received snapshot is restored.
+    pub(crate) fn keep_until_restored(&mut self, permit: ReceivePermit) {
+        self.receive_permit = Some(permit);
+    }
+
+    /// Records an installed snapshot, which the state machine must restore before any other work.
+    pub(crate) fn request_restore(&mut self, meta: SnapshotMeta) {
+        self.pending_restore = Some(meta);
+    }
+
+    pub(crate) fn take_restore(&mut self) -> Option<SnapshotMeta> {
+        self.pending_restore.take()
     }
 
     /// Marks the task as free.
