@@ -198,6 +198,25 @@ macro_rules! variants {
     };
 }
 
+/// Declares an enum together with its encoding. Each variant follows its tag, and its fields are
+/// encoded in their order. `field: Type as Layout` selects a layout.
+macro_rules! tagged_enum {
+    ($(#[$meta:meta])* $type:ident, $name:literal {$(
+        $(#[$doc:meta])*
+        [$tag:tt] $variant:ident $({ $($field:ident: $value:ty $(as $layout:ty)?),+ $(,)? })?,
+    )+}) => {
+        $(#[$meta])*
+        #[derive(Clone, Debug, PartialEq)]
+        pub(crate) enum $type {
+            $($(#[$doc])* $variant $({ $($field: $value),+ })?,)+
+        }
+
+        $crate::common::codec::variants! { $type, $name {
+            $([$tag $($(, $field $(as $layout)?)+)?] => Self::$variant $({ $($field),+ })?,)+
+        }}
+    };
+}
+
 /// Encodes types as other ones. Each has a conversion to this type, and one back that may fail.
 macro_rules! conversions {
     ($($type:ty $(as $layout:ty)? => $stored:ty {
@@ -219,7 +238,7 @@ macro_rules! conversions {
     )+};
 }
 
-pub(crate) use {conversions, fields, variants};
+pub(crate) use {conversions, fields, tagged_enum, variants};
 
 macro_rules! numbers {
     ($($type:ty: $get:ident),+) => {$(

@@ -68,7 +68,7 @@ impl Driver {
                     commands.own.enqueue(command, caller);
                 }
             }
-            Call::Query(query) => turn.send_query(&query),
+            Call::Query(query) => turn.send_probes(query, |_| true),
             Call::Read(responder) => {
                 reads.complete_when_confirmed(turn, Completion::read(responder), deadline);
             }

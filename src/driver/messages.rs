@@ -21,6 +21,7 @@ use crate::results::operations::{
 use crate::results::status::Progress;
 use crate::runtime::ByteReader;
 use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
+use crate::transport::probe::QueryMessage;
 use crate::transport::{Message, RaftMessage, RequestId};
 
 pub(crate) type BootstrapResult = Result<ClusterId, BootstrapError>;
@@ -60,7 +61,7 @@ pub(crate) enum Call {
     /// A unit: commands that must be proposed together.
     ProposeMany(Vec<(Bytes, ProposeCaller)>),
     /// Sends a query to all other members.
-    Query(super::queries::QueryMessage),
+    Query(QueryMessage),
     Read(Responder<ReadResult>),
     Shutdown,
     Snapshot(Responder<SnapshotResult>),

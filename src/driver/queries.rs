@@ -7,28 +7,8 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use futures::channel::oneshot;
 
-use crate::common::codec::{Encoder, Field, Rest, read, variants};
 use crate::common::id::NodeId;
 use crate::common::lock::lock;
-use crate::error::DecodeError;
-
-/// The content of a probe. The random number connects a response to its query.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum QueryMessage {
-    Query { number: u64, content: Bytes },
-    Response { number: u64, content: Bytes },
-}
-
-variants! { QueryMessage, "probe" {
-    [14, number, content as Rest] => Self::Query { number, content },
-    [15, number, content as Rest] => Self::Response { number, content },
-}}
-
-impl QueryMessage {
-    pub(super) fn decode(mut content: Bytes) -> Option<Self> {
-        read(&mut content).ok()
-    }
-}
 
 /// The queries of this server that wait for responses, by their numbers. Each has a caller.
 #[derive(Debug, Default)]
@@ -82,20 +62,3 @@ impl Drop for PendingQuery<'_> {
 
 /// The maximum size of a query, and of a response. Every transport carries such a message.
 pub(crate) const MAX_QUERY_BYTES: usize = 32 << 10;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::common::codec::encode;
-    use crate::common::fixture;
-
-    #[test]
-    fn encoding_does_not_change() {
-        let messages = [
-            QueryMessage::Query { number: 9, content: "ab".into() },
-            QueryMessage::Response { number: 9, content: Bytes::new() },
-        ];
-        let fixtures = "0e 0900000000000000 6162; 0f 0900000000000000;";
-        fixture::check(fixtures, &messages, encode, QueryMessage::decode);
-    }
-}

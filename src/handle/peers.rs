@@ -11,9 +11,10 @@ use super::Raft;
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::Call;
-use crate::driver::queries::{MAX_QUERY_BYTES, PendingQuery, QueryMessage};
+use crate::driver::queries::{MAX_QUERY_BYTES, PendingQuery};
 use crate::error::StopReason;
 use crate::results::operations::{Applied, ProposeError};
+use crate::transport::probe::QueryMessage;
 
 /// Connects a [`Companion`](crate::Companion) to its node and to the other members. It does not
 /// keep the node running.

@@ -223,10 +223,6 @@ impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
     }
 }
 
-pub(crate) fn read_id(bytes: &mut Bytes) -> Result<NodeId, DecodeError> {
-    read(bytes)
-}
-
 /// Checks that items are sorted and unique, so that each membership has exactly one encoding.
 fn in_order<T: Ord>(last: Option<&T>, next: &T) -> Result<(), DecodeError> {
     if last.is_none_or(|last| last < next) { Ok(()) } else { Err(invalid("order of members")) }

@@ -28,7 +28,6 @@ pub use self::autopilot::{AutopilotConfig, ServerHealth};
 pub(crate) use self::autopilot::{Observation, Observations};
 pub use self::change::Change;
 pub(crate) use self::change::{ChangeOptions, ChangeRecord, StepKind};
-pub(crate) use self::encoding::read_id;
 pub use self::error::MembershipError;
 pub use self::formation::FormationProblem;
 pub(crate) use self::formation::{

@@ -14,6 +14,7 @@ mod codec;
 #[cfg(feature = "transport-stream")]
 pub mod frame;
 mod message;
+pub(crate) mod probe;
 mod request;
 mod stats;
 #[cfg(test)]

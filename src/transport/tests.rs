@@ -1,6 +1,7 @@
 //! Tests of the message encoding.
 
 mod fixtures;
+mod probes;
 
 use std::sync::Arc;
 

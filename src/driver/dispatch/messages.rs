@@ -1,18 +1,10 @@
 //! Passes the messages of other servers to the core, or to the feature that they concern.
 
-use bytes::{Buf as _, Bytes};
-
 use super::write_first;
 use crate::common::id::NodeId;
 use crate::driver::Driver;
-use crate::driver::members::places::PlaceMessage;
 use crate::driver::messages::RequestKind;
-use crate::driver::peers::probes::{APPLIED, MEMBER_SHUTDOWN, REQUEST_APPLIED, SHUTDOWN};
-use crate::driver::queries::QueryMessage;
-use crate::driver::sleep::message::SleepMessage;
-use crate::driver::witness::peer_test::TestMessage;
-use crate::driver::witness::sharing::WitnessMessage;
-use crate::membership::read_id;
+use crate::transport::probe::{AppliedMessage, Probe, ShutdownMessage};
 use crate::transport::{Message, MessageBody, RaftKind, Response};
 
 impl Driver {
@@ -28,7 +20,11 @@ impl Driver {
         match message.body {
             // The host has removed the messages that are not for this node.
             MessageBody::Host(_) => {}
-            MessageBody::Probe(content) => self.handle_probe(from, content),
+            MessageBody::Probe(content) => {
+                if let Some(probe) = Probe::decode(content) {
+                    self.handle_probe(from, probe);
+                }
+            }
             MessageBody::Raft(raft) => {
                 if raft.kind == RaftKind::TimeoutNow {
                     self.turn.reporter.leadership_received(from, raft.term);
@@ -49,36 +45,32 @@ impl Driver {
         }
     }
 
-    /// Handles a probe of a member. Servers ignore contents that they do not know.
-    fn handle_probe(&mut self, from: NodeId, mut content: Bytes) {
-        if content == SHUTDOWN {
-            self.members.autopilot.shutdown_announced(&self.turn, from);
-            self.turn.report_shutdown(from);
-        } else if content.starts_with(MEMBER_SHUTDOWN) {
-            content.advance(MEMBER_SHUTDOWN.len());
-            if let Ok(id) = read_id(&mut content) {
-                self.members.autopilot.shutdown_announced(&self.turn, id);
+    fn handle_probe(&mut self, from: NodeId, probe: Probe) {
+        let Self { turn, leadership, members, witness, .. } = self;
+        match probe {
+            Probe::Applied(AppliedMessage::Request) => {
+                let applied = turn.core.applied().index;
+                turn.send_probe(from, AppliedMessage::Response { applied });
             }
-        } else if content == REQUEST_APPLIED {
-            let applied = [APPLIED, &self.turn.core.applied().index.to_le_bytes()].concat();
-            let peer = self.turn.network.peers.find(self.turn.core.membership(), from.raft_id());
-            if let Some(peer) = peer {
-                self.turn.network.send(&peer, MessageBody::Probe(applied.into()));
+            Probe::Applied(AppliedMessage::Response { applied }) => {
+                leadership.handle_applied(turn, from, applied);
             }
-        } else if content.starts_with(APPLIED) {
-            content.advance(APPLIED.len());
-            let applied = content.try_get_u64_le().unwrap_or_default();
-            self.leadership.handle_applied(&mut self.turn, from, applied);
-        } else if let Some(message) = PlaceMessage::decode(content.clone()) {
-            self.members.places.handle_message(&mut self.turn, from, message);
-        } else if let Some(message) = WitnessMessage::decode(content.clone()) {
-            self.witness.handle_message(&mut self.turn, from, message);
-        } else if let Some(message) = TestMessage::decode(content.clone()) {
-            self.witness.peer_test.handle_message(&mut self.turn, from, message);
-        } else if let Some(message) = QueryMessage::decode(content.clone()) {
-            self.turn.handle_query_message(from, message);
-        } else if let Some(message) = SleepMessage::decode(content) {
-            self.handle_sleep_message(from, message);
+            Probe::Place(message) => {
+                if let Some(response) = members.places.handle_message(turn, from, message) {
+                    turn.send_probe(from, response);
+                }
+            }
+            Probe::Query(message) => turn.handle_query_message(from, message),
+            Probe::Shutdown(ShutdownMessage::Own) => {
+                members.autopilot.shutdown_announced(turn, from);
+                turn.report_shutdown(from);
+            }
+            Probe::Shutdown(ShutdownMessage::Member { id }) => {
+                members.autopilot.shutdown_announced(turn, id);
+            }
+            Probe::Sleep(message) => self.handle_sleep_message(from, message),
+            Probe::StoreTest(message) => witness.peer_test.handle_message(turn, from, message),
+            Probe::Witness(message) => witness.handle_message(turn, from, message),
         }
     }
 

@@ -5,15 +5,12 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
-
 mod preferred_leader;
 
 use self::preferred_leader::{PreferredLeader, find_preferred};
 use super::messages::{
     ChangeRequest, Completion, Next, RequestKind, Responder, TransferResult, Trigger,
 };
-use super::peers::probes::REQUEST_APPLIED;
 use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::core::Core;
@@ -21,6 +18,7 @@ use crate::error::{NoLeader, StopReason};
 use crate::membership::{Membership, MembershipError, Role};
 use crate::results::operations::TransferError;
 use crate::transport::RequestBody;
+use crate::transport::probe::AppliedMessage;
 
 #[derive(Default)]
 pub(super) struct Leadership {
@@ -196,8 +194,7 @@ impl Leadership {
             return;
         }
         self.next_applied_request = Some(turn.now + turn.env.config.election_timeout);
-        let content = Bytes::from_static(REQUEST_APPLIED);
-        turn.send_probes(&content, |member| member.role == Role::Voter);
+        turn.send_to_voters(AppliedMessage::Request);
     }
 
     /// Transfers the leadership to a voter that has applied the command in which the state machine

@@ -11,7 +11,7 @@ mod changes;
 mod joiners;
 mod moved;
 mod own_entry;
-pub(super) mod places;
+mod places;
 
 use self::admission::JoinAdmission;
 use self::autopilot::{Autopilot, time};
@@ -20,6 +20,7 @@ use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
 use self::places::Places;
 use super::messages::{ChangeRequest, Completion, Next, RequestKind, Responder};
+use super::report::reporter::Source;
 use super::turn::Turn;
 use crate::core::ChangeOutcome;
 use crate::error::{NoLeader, StopReason};
@@ -177,7 +178,10 @@ impl Members {
 
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         self.admission.expire(turn);
-        self.places.tick(turn);
+        for (old, probe) in self.places.tick(turn) {
+            turn.send_probes(probe, |member| member.id != old);
+        }
+        turn.report_lost_disks(Source::Members, self.places.lost_disks(turn));
         turn.complete_all(self.changes.expire(turn.now));
     }
 

@@ -8,18 +8,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::autopilot::time;
-use crate::common::codec::{Encoder, Field, Nanos, encode, read, variants};
 use crate::common::id::NodeId;
 use crate::core::witness::WitnessVote;
-use crate::driver::report::reporter::Source;
 use crate::driver::site::Groups;
 use crate::driver::turn::Turn;
-use crate::error::DecodeError;
 use crate::membership::{LostDisk, LostDiskStep, Member};
-use crate::transport::MessageBody;
+use crate::transport::probe::PlaceMessage;
 
 /// All times are ticks, which stop while this machine is suspended. All keys are members, which
 /// limits their number.
@@ -44,22 +39,6 @@ struct Claim {
     /// For each other voter: when this leader asked it, and for how long it had not heard of the
     /// old one.
     silences: BTreeMap<NodeId, (u64, Duration)>,
-}
-
-/// The content of a probe.
-#[derive(Debug, PartialEq)]
-pub(crate) enum PlaceMessage {
-    /// The leader asks for how long the receiver has not heard of the voter `old`.
-    Request {
-        old: NodeId,
-        asked_at: u64,
-        step: LostDiskStep,
-    },
-    Response {
-        old: NodeId,
-        asked_at: u64,
-        silent_for: Duration,
-    },
 }
 
 impl Places {
@@ -116,44 +95,53 @@ impl Places {
         }
     }
 
-    pub(crate) fn handle_message(&mut self, turn: &mut Turn, from: NodeId, message: PlaceMessage) {
+    /// Handles a probe, and returns the response to it.
+    pub(crate) fn handle_message(
+        &mut self,
+        turn: &Turn,
+        from: NodeId,
+        message: PlaceMessage,
+    ) -> Option<PlaceMessage> {
         let membership = turn.core.membership();
         match message {
             PlaceMessage::Request { old, asked_at, step } if membership.member(old).is_some() => {
                 self.reported.insert(old, (step, turn.core.ticks()));
                 let silent_for = time(turn.env.config.tick, silent_ticks(turn, old));
-                let response = encode(&PlaceMessage::Response { old, asked_at, silent_for });
-                if let Some(peer) = turn.network.peers.find(membership, from.raft_id()) {
-                    turn.network.send(&peer, MessageBody::Probe(response));
-                }
+                Some(PlaceMessage::Response { old, asked_at, silent_for })
             }
             PlaceMessage::Response { old, asked_at, silent_for } if membership.is_voter(from) => {
-                let Some(claim) = self.claims.get_mut(&old) else { return };
+                let claim = self.claims.get_mut(&old)?;
                 let is_newer = claim.silences.get(&from).is_none_or(|(at, _)| *at <= asked_at);
                 if is_newer && asked_at <= turn.core.ticks() {
                     claim.silences.insert(from, (asked_at, silent_for));
                 }
+                None
             }
-            PlaceMessage::Request { .. } | PlaceMessage::Response { .. } => {}
+            PlaceMessage::Request { .. } | PlaceMessage::Response { .. } => None,
         }
     }
 
-    /// Drops what is outdated, asks the other members, and publishes the steps.
-    pub(super) fn tick(&mut self, turn: &mut Turn) {
+    /// Drops what is outdated, and returns the probes that are due, each with the voter that it
+    /// concerns. All other members must receive it.
+    pub(super) fn tick(&mut self, turn: &Turn) -> Vec<(NodeId, PlaceMessage)> {
         let (now, interval) = (turn.core.ticks(), turn.env.ticks.election as u64);
         self.claims.retain(|old, claim| claim.is_current(turn, *old));
         self.reported.retain(|old, (_, at)| {
             let is_recent = now - *at <= RECENT_TIMEOUTS * interval;
             is_recent && !turn.core.is_leader() && turn.core.membership().member(*old).is_some()
         });
+        let mut probes = Vec::new();
         for (&old, claim) in &mut self.claims {
             if claim.last_probe.is_none_or(|at| now - at >= interval) {
                 claim.last_probe = Some(now);
-                let request =
-                    encode(&PlaceMessage::Request { old, asked_at: now, step: claim.step });
-                turn.send_probes(&request, |member| member.id != old);
+                probes.push((old, PlaceMessage::Request { old, asked_at: now, step: claim.step }));
             }
         }
+        probes
+    }
+
+    /// Returns what each server without data waits for.
+    pub(super) fn lost_disks(&self, turn: &Turn) -> Vec<LostDisk> {
         let membership = turn.core.membership();
         let claimed = self.claims.iter().map(|(old, claim)| (old, claim.step));
         let steps = claimed.chain(self.reported.iter().map(|(old, (step, _))| (old, *step)));
@@ -162,8 +150,7 @@ impl Places {
             Some(lost(membership.member(*old)?.label(), step, Some(*old)))
         });
         let vacant = membership.vacant_place().map(|name| lost(name, LostDiskStep::Vacant, None));
-        let all = named.chain(vacant).collect();
-        turn.report_lost_disks(Source::Members, all);
+        named.chain(vacant).collect()
     }
 }
 
@@ -233,18 +220,6 @@ impl Claim {
     }
 }
 
-impl PlaceMessage {
-    /// Decodes a probe. Returns `None` if it has another format.
-    pub(crate) fn decode(mut content: Bytes) -> Option<Self> {
-        read(&mut content).ok()
-    }
-}
-
-variants! { PlaceMessage, "probe" {
-    [7, old, asked_at, step] => Self::Request { old, asked_at, step },
-    [8, old, asked_at, silent_for as Nanos] => Self::Response { old, asked_at, silent_for },
-}}
-
 /// Returns the time since any message of a member, or since the start of this node.
 fn silent_ticks(turn: &Turn, id: NodeId) -> u64 {
     if id == turn.env.id { 0 } else { turn.network.silence.silent_ticks(id) }
@@ -254,22 +229,3 @@ fn silent_ticks(turn: &Turn, id: NodeId) -> u64 {
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The number of election timeouts for which a probe says something about the present.
 const RECENT_TIMEOUTS: u64 = 3;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn encoding_of_probes_does_not_change() {
-        let (old, time) = (NodeId::from(3), Duration::from_nanos(5));
-        let step = LostDiskStep::Waiting { remaining: time };
-        let request = PlaceMessage::Request { old, asked_at: 4, step };
-        let response = PlaceMessage::Response { old, asked_at: 4, silent_for: time };
-        for (message, tag, step) in [(request, 7, &[1][..]), (response, 8, &[])] {
-            let numbers = [&4_u64.to_le_bytes()[..], step, &5_u64.to_le_bytes()].concat();
-            let bytes = Bytes::from([&[tag][..], &old.to_bytes(), &numbers].concat());
-            assert_eq!(encode(&message), bytes);
-            assert_eq!(PlaceMessage::decode(bytes), Some(message));
-        }
-    }
-}

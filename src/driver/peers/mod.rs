@@ -12,7 +12,7 @@ mod inbox;
 pub(super) mod interrupted_snapshot;
 pub(super) mod network;
 pub(super) mod pending_requests;
-pub(super) mod probes;
+mod probes;
 mod receive_snapshot;
 pub(super) mod replies;
 pub(super) mod sent_requests;

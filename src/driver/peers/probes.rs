@@ -1,15 +1,15 @@
-//! Short messages between members, which the core does not see.
+//! Sends probes, which `src/transport/probe.rs` declares.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
-use crate::common::codec::encode;
 use crate::common::id::NodeId;
-use crate::driver::queries::{MAX_QUERY_BYTES, QueryMessage};
+use crate::driver::queries::MAX_QUERY_BYTES;
 use crate::driver::turn::Turn;
 use crate::membership::{Member, Role};
 use crate::transport::MessageBody;
+use crate::transport::probe::{QueryMessage, ShutdownMessage};
 
 impl Turn {
     /// Sends a message to every member if none has arrived for an election timeout. The cluster
@@ -23,7 +23,7 @@ impl Turn {
             return false;
         }
         self.network.silent_ticks = 0;
-        self.send_probes(&Bytes::new(), |_| true);
+        self.send_probes(MessageBody::Probe(Bytes::new()), |_| true);
         true
     }
 
@@ -31,7 +31,7 @@ impl Turn {
     /// earlier if it does not return.
     pub(crate) async fn announce_shutdown(&mut self) {
         if let Some(leader) = self.network.leader(&self.core) {
-            self.network.send(&leader, MessageBody::Probe(Bytes::from_static(SHUTDOWN)));
+            self.network.send(&leader, ShutdownMessage::Own.into());
             // The transport drops messages that it has not sent before the node detaches.
             let runtime = &self.env.runtime;
             runtime.timer(runtime.now() + self.env.config.tick).await;
@@ -44,24 +44,35 @@ impl Turn {
         if !self.core.is_leader() {
             return;
         }
-        let content = Bytes::from([MEMBER_SHUTDOWN, &id.to_bytes()[..]].concat());
-        self.send_probes(&content, |member| member.role == Role::Voter && member.id != id);
+        let probe = ShutdownMessage::Member { id };
+        self.send_probes(probe, |member| member.role == Role::Voter && member.id != id);
     }
 
     /// Sends a probe to the other members for which `is_receiver` returns `true`.
-    pub(crate) fn send_probes(&mut self, content: &Bytes, is_receiver: impl Fn(&Member) -> bool) {
-        let membership = self.core.membership();
+    pub(crate) fn send_probes(
+        &mut self,
+        probe: impl Into<MessageBody>,
+        is_receiver: impl Fn(&Member) -> bool,
+    ) {
+        let (body, membership) = (probe.into(), self.core.membership());
         let others = membership.members().filter(|member| member.id != self.env.id);
         for member in others.filter(|member| is_receiver(member)) {
             if let Some(peer) = self.network.peers.find(membership, member.id.raft_id()) {
-                self.network.send(&peer, MessageBody::Probe(content.clone()));
+                self.network.send(&peer, body.clone());
             }
         }
     }
 
-    /// Sends a query of the companion to all other members.
-    pub(crate) fn send_query(&mut self, query: &QueryMessage) {
-        self.send_probes(&encode(query), |_| true);
+    /// Sends a probe to the other voters.
+    pub(crate) fn send_to_voters(&mut self, probe: impl Into<MessageBody>) {
+        self.send_probes(probe, |member| member.role == Role::Voter);
+    }
+
+    /// Sends a probe to one server, which need not be a member any more.
+    pub(crate) fn send_probe(&mut self, to: NodeId, probe: impl Into<MessageBody>) {
+        if let Some(peer) = self.network.peers.find(self.core.membership(), to.raft_id()) {
+            self.network.send(&peer, probe.into());
+        }
     }
 
     /// Lets the companion respond to the query of a member, or records a response.
@@ -78,21 +89,8 @@ impl Turn {
         let Some(companion) = &self.shared.companion else { return };
         // A panic of the application must not end the event loop.
         let response = catch_unwind(AssertUnwindSafe(|| companion.respond(&query))).ok().flatten();
-        if let Some(content) = response.filter(|content| content.len() <= MAX_QUERY_BYTES)
-            && let Some(peer) = self.network.peers.find(self.core.membership(), from.raft_id())
-        {
-            let response = encode(&QueryMessage::Response { number, content });
-            self.network.send(&peer, MessageBody::Probe(response));
+        if let Some(content) = response.filter(|content| content.len() <= MAX_QUERY_BYTES) {
+            self.send_probe(from, QueryMessage::Response { number, content });
         }
     }
 }
-
-/// The content of the probe with which a server announces its shutdown.
-pub(crate) const SHUTDOWN: &[u8] = &[1];
-/// The content of a probe that requests the last applied entry.
-pub(crate) const REQUEST_APPLIED: &[u8] = &[2];
-/// The beginning of the response. The index follows.
-pub(crate) const APPLIED: &[u8] = &[3];
-/// The beginning of a probe that reports the shutdown of another member. Its id follows.
-/// `docs/formats.md` lists the next numbers.
-pub(crate) const MEMBER_SHUTDOWN: &[u8] = &[4];

@@ -3,8 +3,8 @@
 //! how long a node was not in use, and `dispatch/features.rs` asks all features whether they need a
 //! tick, now or later.
 //!
-//! 1. The leader asks the other members whether they can sleep (`message.rs`). Until they respond,
-//!    it sends no heartbeats, which would wake them.
+//! 1. The leader asks the other members whether they can sleep. Until they respond, it sends no
+//!    heartbeats, which would wake them.
 //! 2. A member with the same last entry and without pending work agrees, and sleeps immediately.
 //! 3. When all members sleep, the leader does so, too. Otherwise, its next heartbeat wakes them.
 //!
@@ -21,14 +21,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-pub(super) mod message;
 pub(super) mod state;
 
-use self::message::SleepMessage;
 use super::Driver;
 use super::messages::Inbound;
 use crate::common::id::{LogId, NodeId};
 use crate::membership::Member;
+use crate::transport::probe::{Probe, SleepMessage};
 use crate::transport::{Message, MessageBody, RaftKind};
 
 impl Driver {
@@ -90,8 +89,8 @@ impl Driver {
             _ if self.turn.env.host.is_none() => {}
             SleepMessage::Request { number, last, failed } => {
                 let agrees = self.can_sleep(from, last, &failed);
-                let response = SleepMessage::Response { number, agrees }.encode();
-                self.turn.send_probes(&response, |member| member.id == from);
+                let response = SleepMessage::Response { number, agrees };
+                self.turn.send_probes(response, |member| member.id == from);
                 if !agrees {
                     self.wake_up();
                 } else if !self.sleep.is_asleep() {
@@ -139,8 +138,8 @@ impl Driver {
         let ticks = self.response_ticks();
         self.turn.core.pause(ticks);
         let number = self.sleep.start_attempt(asked.clone(), ticks);
-        let request = SleepMessage::Request { number, last, failed }.encode();
-        self.turn.send_probes(&request, |member| asked.contains(&member.id));
+        let request = SleepMessage::Request { number, last, failed };
+        self.turn.send_probes(request, |member| asked.contains(&member.id));
     }
 
     /// Ends an attempt without success, and wakes the members that sleep already.
@@ -213,7 +212,9 @@ impl Driver {
     fn is_late(&self, message: &Message) -> bool {
         match &message.body {
             // Its handler decides.
-            MessageBody::Probe(content) => SleepMessage::is_in(content),
+            MessageBody::Probe(content) => {
+                matches!(Probe::decode(content.clone()), Some(Probe::Sleep(_)))
+            }
             MessageBody::Raft(raft) => {
                 let is_response =
                     matches!(raft.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse);

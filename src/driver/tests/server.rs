@@ -17,7 +17,6 @@ use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::version::Version;
 use crate::config::Config;
 use crate::driver::HostShare;
-use crate::driver::sleep::message::SleepMessage;
 use crate::error::StopReason;
 use crate::membership::{Introduction, Member, Membership};
 use crate::results::operations::{Applied, ProposeError};
@@ -28,6 +27,7 @@ use crate::storage::{
     Entry, EntryKind, LogReader, LogStore, MemoryLogStore, MemorySnapshotStore, Recovered,
     SnapshotMeta, StorageError, WriteBatch,
 };
+use crate::transport::probe::{Probe, SleepMessage};
 use crate::transport::{
     Inbox, Message, MessageBody, Peer, RaftKind, RaftMessage, Rejection, Reply, Request, Response,
 };
@@ -489,8 +489,10 @@ impl<T> Call<T> {
 
 /// Returns the response of a follower that agrees to sleep.
 fn agreement(probe: Bytes) -> Option<Bytes> {
-    let SleepMessage::Request { number, .. } = SleepMessage::decode(probe)? else { return None };
-    Some(SleepMessage::Response { number, agrees: true }.encode())
+    let Probe::Sleep(SleepMessage::Request { number, .. }) = Probe::decode(probe)? else {
+        return None;
+    };
+    Some(Probe::Sleep(SleepMessage::Response { number, agrees: true }).encode())
 }
 
 pub(super) fn follower_response(raft: &RaftMessage) -> Option<RaftMessage> {

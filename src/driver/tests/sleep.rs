@@ -7,13 +7,14 @@ use futures::executor::block_on;
 use futures::future::pending;
 
 use super::server::{TestServer, follower_response};
+use crate::common::codec::decode;
 use crate::common::id::{LogId, NodeId};
 use crate::driver::HostShare;
-use crate::driver::sleep::message::SleepMessage;
 use crate::handle::Raft;
 use crate::membership::{Change, Member};
 use crate::runtime::sim::SimError;
 use crate::storage::LogStore as _;
+use crate::transport::probe::SleepMessage;
 use crate::transport::{MessageBody, RaftKind, RaftMessage, Request, RequestBody, RequestId};
 
 mod conditions;
@@ -56,10 +57,10 @@ fn follower(host: &Arc<HostShare>) -> TestServer {
 fn ask(server: &TestServer, from: u64, last: LogId, failed: &[u64]) -> bool {
     let failed = failed.iter().copied().map(NodeId::from).collect();
     let request = SleepMessage::Request { number: 7, last, failed };
-    server.deliver(from, MessageBody::Probe(request.encode()));
+    server.deliver(from, request.into());
     server.turn();
     let responses = server.sent().into_iter().filter_map(|(_, message)| match message.body {
-        MessageBody::Probe(content) => SleepMessage::decode(content),
+        MessageBody::Probe(content) => decode(content).ok(),
         _ => None,
     });
     match responses.collect::<Vec<_>>()[..] {
@@ -101,7 +102,7 @@ fn node_without_host_never_sleeps() {
     server.sent();
     let request =
         SleepMessage::Request { number: 1, last: server.raft.status().last, failed: vec![] };
-    server.deliver(2, MessageBody::Probe(request.encode()));
+    server.deliver(2, request.into());
     server.turn();
     assert!(!server.raft.status().is_asleep);
     assert_eq!(server.sent(), []);
@@ -164,7 +165,7 @@ fn sleeping_leader_ignores_late_responses() {
     let term = server.raft.status().term;
     server.deliver(2, raft(RaftKind::HeartbeatResponse, term));
     let response = SleepMessage::Response { number: 1, agrees: false };
-    server.deliver(3, MessageBody::Probe(response.encode()));
+    server.deliver(3, response.into());
     server.report_unreachable(3);
     server.turn();
     assert!(server.raft.status().is_asleep);
@@ -186,7 +187,7 @@ fn wait_for_request(server: &TestServer) -> u64 {
             for (peer, message) in sent {
                 let from = (2..=3).find(|&n: &u64| peer.id == Some(n.into())).unwrap();
                 match message.body {
-                    MessageBody::Probe(content) => match SleepMessage::decode(content) {
+                    MessageBody::Probe(content) => match decode(content).ok() {
                         Some(SleepMessage::Request { number, .. }) => return number,
                         other => panic!("{other:?}"),
                     },
@@ -205,7 +206,7 @@ fn wait_for_request(server: &TestServer) -> u64 {
 
 fn agree(server: &TestServer, from: u64, number: u64) {
     let response = SleepMessage::Response { number, agrees: true };
-    server.deliver(from, MessageBody::Probe(response.encode()));
+    server.deliver(from, response.into());
     server.turn();
 }
 

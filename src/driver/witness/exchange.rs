@@ -107,7 +107,7 @@ impl Exchange {
     /// Returns `None` if there is no such object.
     pub(super) fn add_successor(&mut self, turn: &mut Turn, sharing: &mut Sharing) -> Option<Next> {
         let new = self.successor.as_mut().filter(|new| new.seen_at.is_some())?;
-        sharing.report(turn, new.id, new.nonce, false);
+        sharing.report(turn, new.id, Some(new.nonce), false);
         new.is_found |= sharing.is_shared(turn, new.id) == Some(true);
         // The change waits until the other server keeps up. A solo leader could commit the removal
         // of a lost witness by itself, but each later commit would stall without the other server.

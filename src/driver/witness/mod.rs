@@ -10,8 +10,8 @@ mod health;
 pub(super) mod numbers;
 pub(super) mod object;
 mod operation;
-pub(super) mod peer_test;
-pub(super) mod sharing;
+mod peer_test;
+mod sharing;
 mod status;
 
 use std::task::{Context, Poll};
@@ -26,12 +26,13 @@ use self::numbers::RecordNumbers;
 use self::object::Problem;
 use self::operation::{Nonces, Pending, Purpose, check_ticks, is_voter, open, test, watch_ticks};
 use self::peer_test::PeerTest;
-use self::sharing::{Sharing, WitnessMessage};
+use self::sharing::Sharing;
 use super::messages::Next;
 use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::core::witness::{Operation, Outcome, State};
 use crate::membership::WitnessStatus;
+use crate::transport::probe::WitnessMessage;
 
 #[derive(Default)]
 pub(super) struct Witnessing {
@@ -133,8 +134,8 @@ impl Witnessing {
         }
         if let Some(id) = witness.filter(|_| turn.core.is_leader()) {
             let nonce = match turn.core.witness_state() {
-                State::InSync { nonce } => nonce,
-                _ => 0,
+                State::InSync { nonce } => Some(nonce),
+                _ => None,
             };
             self.sharing.report(turn, id, nonce, self.is_ready());
         }

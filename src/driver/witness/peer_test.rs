@@ -10,47 +10,17 @@
 use std::pin::pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{Either, select};
 
 use super::object::Store;
 use super::operation::open;
-use crate::common::codec::{Encoder, Field, decode, encode, variants};
 use crate::common::id::NodeId;
 use crate::core::witness::ObjectId;
 use crate::driver::messages::{PeerTestState, Responder};
 use crate::driver::turn::Turn;
-use crate::error::DecodeError;
-use crate::membership::Role;
 use crate::runtime::BoxFuture;
-
-/// The content of a probe. `process` is the incarnation of the server that requests the test.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) enum TestMessage {
-    Request { process: u64, number: u64 },
-    Received { process: u64, number: u64 },
-    Tested { process: u64, number: u64, has_passed: bool, problem: String },
-}
-
-variants! { TestMessage, "message about a test of the witness" {
-    [11, process, number] => Self::Request { process, number },
-    [12, process, number] => Self::Received { process, number },
-    [13, process, number, has_passed, problem] => Self::Tested {
-        process, number, has_passed, problem
-    },
-}}
-
-impl TestMessage {
-    pub(crate) fn decode(content: Bytes) -> Option<Self> {
-        decode(content).ok()
-    }
-
-    /// Sends the message to the other voter.
-    fn send(&self, turn: &mut Turn) {
-        turn.send_probes(&encode(self), |member| member.role == Role::Voter);
-    }
-}
+use crate::transport::probe::TestMessage;
 
 #[derive(Default)]
 pub(crate) struct PeerTest {
@@ -79,8 +49,10 @@ impl PeerTest {
             Some((_, result)) => PeerTestState::Done(result.clone()),
             None => {
                 self.sent += 1;
-                TestMessage::Request { process: turn.env.incarnation, number: self.sent }
-                    .send(turn);
+                turn.send_to_voters(TestMessage::Request {
+                    process: turn.env.incarnation,
+                    number: self.sent,
+                });
                 if self.received >= since { PeerTestState::Running } else { PeerTestState::Ignored }
             }
         };
@@ -92,14 +64,13 @@ impl PeerTest {
         match message {
             _ if !turn.core.membership().is_voter(from) => {}
             TestMessage::Request { process, number } => {
-                TestMessage::Received { process, number }.send(turn);
+                turn.send_to_voters(TestMessage::Received { process, number });
                 self.running.get_or_insert_with(|| start(turn, process, number));
             }
             TestMessage::Received { process, number } if process == own => {
                 self.received = self.received.max(number);
             }
-            TestMessage::Tested { process, number, has_passed, problem } if process == own => {
-                let result = if has_passed { Ok(()) } else { Err(problem) };
+            TestMessage::Tested { process, number, result } if process == own => {
                 self.result = self.result.take().max(Some((number, result)));
             }
             // A late response to an earlier process, whose numbers also began at 1.
@@ -111,7 +82,7 @@ impl PeerTest {
     pub(super) fn poll(&mut self, turn: &mut Turn, cx: &mut Context<'_>) {
         if let Some(Poll::Ready(result)) = self.running.as_mut().map(|test| test.poll_unpin(cx)) {
             self.running = None;
-            result.send(turn);
+            turn.send_to_voters(result);
         }
     }
 }
@@ -148,9 +119,8 @@ fn start(turn: &Turn, process: u64, number: u64) -> BoxFuture<'static, TestMessa
             Some((store, id)) => store.verify(id, term).await,
             None => Err("it has no setting for the witness".to_owned()),
         };
-        let has_passed = result.is_ok();
-        let problem = result.err().unwrap_or_default().chars().take(MAX_PROBLEM_CHARS).collect();
-        TestMessage::Tested { process, number, has_passed, problem }
+        let result = result.map_err(|problem| problem.chars().take(MAX_PROBLEM_CHARS).collect());
+        TestMessage::Tested { process, number, result }
     })
 }
 

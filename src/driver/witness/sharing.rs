@@ -3,39 +3,11 @@
 //! The leader reports the nonce in a record that it has written, and the other server looks for
 //! it. This finds a folder that is not mounted, a copy of the store, and a missing setting.
 
-use bytes::Bytes;
-
 use super::numbers::FIRST;
-use crate::common::codec::{Encoder, Field, decode, encode, variants};
 use crate::common::id::NodeId;
 use crate::driver::turn::Turn;
-use crate::error::DecodeError;
 use crate::membership::Role;
-
-/// The content of a probe. Only servers that support witnesses receive it.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum WitnessMessage {
-    /// From the leader, once in each election timeout. `nonce` is 0 unless the record is in sync.
-    Report { witness: u64, nonce: u64, is_ready: bool },
-    /// The response, and the result of each read.
-    Found { witness: u64, is_found: bool },
-}
-
-variants! { WitnessMessage, "message about the witness" {
-    [9, witness, nonce, is_ready] => Self::Report { witness, nonce, is_ready },
-    [10, witness, is_found] => Self::Found { witness, is_found },
-}}
-
-impl WitnessMessage {
-    pub(crate) fn decode(content: Bytes) -> Option<Self> {
-        decode(content).ok()
-    }
-
-    /// Sends the message to the other voter.
-    fn send(self, turn: &mut Turn) {
-        turn.send_probes(&encode(&self), |member| member.role == Role::Voter);
-    }
-}
+use crate::transport::probe::WitnessMessage;
 
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
@@ -60,17 +32,24 @@ struct Found {
 }
 
 impl Sharing {
-    /// Reports a record as the leader, if it is new or the last report is old.
-    pub(super) fn report(&mut self, turn: &mut Turn, witness: u64, nonce: u64, is_ready: bool) {
+    /// Reports a record as the leader, if it is new or the last report is old. Only a record
+    /// that is in sync has a `nonce` to look for.
+    pub(super) fn report(
+        &mut self,
+        turn: &mut Turn,
+        witness: u64,
+        nonce: Option<u64>,
+        is_ready: bool,
+    ) {
         let (report, now) =
             (WitnessMessage::Report { witness, nonce, is_ready }, turn.core.ticks());
         let interval = turn.env.ticks.election as u64;
-        if self.sent.is_none_or(|(last, at)| last != report || now >= at + interval) {
-            self.sent = Some((report, now));
-            report.send(turn);
+        if self.sent.as_ref().is_none_or(|(last, at)| *last != report || now >= at + interval) {
+            self.sent = Some((report.clone(), now));
+            turn.send_to_voters(report);
             // A learner needs only the status. Without a nonce, it does not read or respond.
-            let status = WitnessMessage::Report { witness, nonce: 0, is_ready };
-            turn.send_probes(&encode(&status), |member| member.role == Role::Learner);
+            let status = WitnessMessage::Report { witness, nonce: None, is_ready };
+            turn.send_probes(status, |member| member.role == Role::Learner);
         }
     }
 
@@ -90,6 +69,10 @@ impl Sharing {
             WitnessMessage::Report { .. } if from.raft_id() != turn.core.leader() => {}
             WitnessMessage::Report { witness, nonce, is_ready } => {
                 self.reported = Some((now, is_ready));
+                let Some(nonce) = nonce else {
+                    self.wanted = None;
+                    return;
+                };
                 // A recent read is enough even if the nonce has changed, which saves a read after
                 // each election and resync. It must have found a number above `FIRST`, because only
                 // then can this server recognize a copy of the first record.
@@ -97,10 +80,8 @@ impl Sharing {
                     let is_recent = known.number > FIRST && now - known.tick < check_ticks;
                     known.witness == witness && (known.nonce == nonce || is_recent)
                 });
-                if nonce == 0 {
-                    self.wanted = None;
-                } else if is_found || turn.env.config.witness.is_none() {
-                    WitnessMessage::Found { witness, is_found }.send(turn);
+                if is_found || turn.env.config.witness.is_none() {
+                    turn.send_to_voters(WitnessMessage::Found { witness, is_found });
                 } else {
                     self.wanted = Some((witness, nonce));
                 }
@@ -117,7 +98,7 @@ impl Sharing {
     pub(super) fn handle_read(&mut self, turn: &mut Turn, wanted: (u64, u64), number: Option<u64>) {
         let ((witness, nonce), tick) = (wanted, turn.core.ticks());
         self.found = number.map(|number| Found { witness, nonce, number, tick });
-        WitnessMessage::Found { witness, is_found: number.is_some() }.send(turn);
+        turn.send_to_voters(WitnessMessage::Found { witness, is_found: number.is_some() });
     }
 
     /// Forgets what this server has found, because an operation has failed since.

@@ -1,0 +1,162 @@
+//! Probes: short messages between members, which the consensus core does not see.
+//!
+//! A probe may be lost or duplicated, and nothing tracks a response. A server ignores an empty
+//! probe and one that it cannot decode, so a new probe needs no new version of the cluster.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::message::MessageBody;
+use crate::common::codec::{
+    Encoder, Field, Nanos, Rest, conversions, decode, encode, read, tagged_enum,
+};
+use crate::common::id::{LogId, NodeId};
+use crate::error::DecodeError;
+use crate::membership::LostDiskStep;
+
+/// Declares [`Probe`] with one enum for each feature, and their encoding. Each row has:
+///
+/// - the first byte of the probe, which must never change;
+/// - the first version of kontiki's data whose servers all know the probe;
+/// - its [`Length`].
+macro_rules! probes {
+    ($($(#[$meta:meta])* $feature:ident($type:ident) {$(
+        $(#[$doc:meta])*
+        [$number:tt, since $since:literal, $length:ident] $variant:ident $({ $($fields:tt)+ })?,
+    )+})+) => {
+        /// A decoded probe, by the feature that handles it.
+        #[derive(Clone, Debug, PartialEq)]
+        pub(crate) enum Probe {
+            $($feature($type),)+
+        }
+
+        impl Probe {
+            /// Returns `None` if the probe is empty, unknown or invalid.
+            pub(crate) fn decode(content: Bytes) -> Option<Self> {
+                match *content.first()? {
+                    $($($number => Length::$length.decode(content).map(Self::$feature),)+)+
+                    _ => None,
+                }
+            }
+
+            pub(crate) fn encode(&self) -> Bytes {
+                match self {
+                    $(Self::$feature(probe) => encode(probe),)+
+                }
+            }
+        }
+
+        $(
+            tagged_enum! { $(#[$meta])* $type, "probe" {$(
+                $(#[$doc])*
+                #[doc = concat!("\n\nKnown since version ", $since, ".")]
+                [$number] $variant $({ $($fields)+ })?,
+            )+}}
+
+            impl From<$type> for MessageBody {
+                fn from(probe: $type) -> Self {
+                    Self::Probe(Probe::$feature(probe).encode())
+                }
+            }
+        )+
+    };
+}
+
+probes! {
+    /// Tells autopilot that a server has not failed, so that it waits longer before a removal.
+    Shutdown(ShutdownMessage) {
+        /// To the leader: the sender shuts down.
+        [1, since 1, Exact] Own,
+        /// From the leader to the other voters: the member `id` shuts down.
+        [4, since 2, Extensible] Member { id: NodeId },
+    }
+
+    /// Finds a successor for a leader whose state machine hangs.
+    Applied(AppliedMessage) {
+        /// Requests the last position that the receiver has applied.
+        [2, since 2, Exact] Request,
+        [3, since 2, Extensible] Response { applied: u64 },
+    }
+
+    /// Lets the replicas of an idle group agree to sleep. `number` identifies the attempt.
+    Sleep(SleepMessage) {
+        /// From the leader, whose `last` entry has the current term. The `failed` members need not
+        /// agree.
+        [5, since 2, Exact] Request { number: u64, last: LogId, failed: Vec<NodeId> as Rest },
+        /// If the sender `agrees`, it sleeps now.
+        [6, since 2, Extensible] Response { number: u64, agrees: bool as NotZero },
+    }
+
+    /// Confirms that the voter `old` is gone before a server without data replaces it. `asked_at`
+    /// is the leader's tick at the request.
+    Place(PlaceMessage) {
+        /// From the leader. The receiver shows the `step` in its status.
+        [7, since 5, Extensible] Request { old: NodeId, asked_at: u64, step: LostDiskStep },
+        /// For how long the sender has received no message from `old`.
+        [8, since 5, Extensible] Response {
+            old: NodeId, asked_at: u64, silent_for: Duration as Nanos,
+        },
+    }
+
+    /// Checks that both servers of a pair use the same object of the witness.
+    Witness(WitnessMessage) {
+        /// From the leader, once in each election timeout. The receiver must look for the `nonce`
+        /// in the object, if there is one.
+        [9, since 6, Exact] Report {
+            witness: u64, nonce: Option<u64> as ZeroIsNone, is_ready: bool,
+        },
+        /// The response, and the result of each read.
+        [10, since 6, Exact] Found { witness: u64, is_found: bool },
+    }
+
+    /// Lets the other server of a pair test the store of the witness. `process` is the incarnation
+    /// of the server that requests the test, and `number` counts its requests.
+    StoreTest(TestMessage) {
+        [11, since 7, Exact] Request { process: u64, number: u64 },
+        /// Confirms the request, which a server of an older release would ignore.
+        [12, since 7, Exact] Received { process: u64, number: u64 },
+        [13, since 7, Exact] Tested { process: u64, number: u64, result: Result<(), String> },
+    }
+
+    /// Connects the [companions](crate::Companion) of the members. A response has the random
+    /// `number` of its query.
+    Query(QueryMessage) {
+        [14, since 7, Exact] Query { number: u64, content: Bytes as Rest },
+        [15, since 7, Exact] Response { number: u64, content: Bytes as Rest },
+    }
+}
+
+/// What a receiver does if bytes follow the last field of a probe.
+enum Length {
+    /// It ignores the probe.
+    Exact,
+    /// It ignores these bytes.
+    Extensible,
+}
+
+impl Length {
+    fn decode<T: Field>(self, mut content: Bytes) -> Option<T> {
+        match self {
+            Self::Exact => decode(content).ok(),
+            Self::Extensible => read(&mut content).ok(),
+        }
+    }
+}
+
+/// The layout of a flag that is set by every byte except 0.
+struct NotZero;
+/// The layout of an optional number that is never 0.
+struct ZeroIsNone;
+
+conversions! {
+    bool as NotZero => u8 { |flag| u8::from(*flag), |byte| Ok(byte != 0) }
+    Option<u64> as ZeroIsNone => u64 {
+        |number| number.unwrap_or_default(),
+        |number| Ok((number != 0).then_some(number)),
+    }
+    Result<(), String> => (bool, String) {
+        |result| (result.is_ok(), result.clone().err().unwrap_or_default()),
+        |(is_ok, error)| Ok(if is_ok { Ok(()) } else { Err(error) }),
+    }
+}

@@ -1,0 +1,80 @@
+//! The bytes of the probes, which other releases read.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::common::fixture;
+use crate::common::id::{LogId, NodeId};
+use crate::membership::LostDiskStep;
+use crate::transport::probe::{
+    AppliedMessage, PlaceMessage, Probe, QueryMessage, ShutdownMessage, SleepMessage, TestMessage,
+    WitnessMessage,
+};
+
+fn all_probes() -> Vec<Probe> {
+    let (old, time, last) = (NodeId::from(3), Duration::from_nanos(5), LogId { term: 3, index: 9 });
+    let step = LostDiskStep::Waiting { remaining: time };
+    let tested = |result| TestMessage::Tested { process: 1, number: 2, result };
+    vec![
+        Probe::Shutdown(ShutdownMessage::Own),
+        Probe::Applied(AppliedMessage::Request),
+        Probe::Applied(AppliedMessage::Response { applied: 7 }),
+        Probe::Shutdown(ShutdownMessage::Member { id: old }),
+        Probe::Sleep(SleepMessage::Request { number: 7, last, failed: vec![1.into(), 2.into()] }),
+        Probe::Sleep(SleepMessage::Response { number: 7, agrees: true }),
+        Probe::Place(PlaceMessage::Request { old, asked_at: 4, step }),
+        Probe::Place(PlaceMessage::Response { old, asked_at: 4, silent_for: time }),
+        Probe::Witness(WitnessMessage::Report { witness: 1, nonce: Some(2), is_ready: true }),
+        Probe::Witness(WitnessMessage::Report { witness: 1, nonce: None, is_ready: false }),
+        Probe::Witness(WitnessMessage::Found { witness: 1, is_found: true }),
+        Probe::StoreTest(TestMessage::Request { process: 1, number: 2 }),
+        Probe::StoreTest(TestMessage::Received { process: 1, number: 2 }),
+        Probe::StoreTest(tested(Ok(()))),
+        Probe::StoreTest(tested(Err("ab".into()))),
+        Probe::Query(QueryMessage::Query { number: 9, content: "ab".into() }),
+        Probe::Query(QueryMessage::Response { number: 9, content: Bytes::new() }),
+    ]
+}
+
+#[test]
+fn encoding_of_probes_does_not_change() {
+    let fixtures = "
+        01; 02; 03 0700000000000000; 04 00000000000000030000000000000000;
+        05 0700000000000000 0300000000000000 0900000000000000
+           00000000000000010000000000000000 00000000000000020000000000000000;
+        06 0700000000000000 01;
+        07 00000000000000030000000000000000 0400000000000000 01 0500000000000000;
+        08 00000000000000030000000000000000 0400000000000000 0500000000000000;
+        09 0100000000000000 0200000000000000 01;
+        09 0100000000000000 0000000000000000 00;
+        0a 0100000000000000 01;
+        0b 0100000000000000 0200000000000000;
+        0c 0100000000000000 0200000000000000;
+        0d 0100000000000000 0200000000000000 01 00000000;
+        0d 0100000000000000 0200000000000000 00 02000000 6162;
+        0e 0900000000000000 6162;
+        0f 0900000000000000;";
+    fixture::check(fixtures, &all_probes(), Probe::encode, Probe::decode);
+}
+
+#[test]
+fn unknown_and_truncated_probes_are_ignored() {
+    for content in [&[][..], &[0], &[200, 1, 2]] {
+        assert_eq!(Probe::decode(Bytes::from_static(content)), None);
+    }
+    // The content of a query has any length.
+    for probe in all_probes().iter().filter(|probe| !matches!(probe, Probe::Query(_))) {
+        let bytes = probe.encode();
+        assert_eq!(Probe::decode(bytes.slice(..bytes.len() - 1)), None, "{probe:?}");
+    }
+}
+
+#[test]
+fn only_extensible_probes_accept_further_fields() {
+    let is_extensible = |probe: &Probe| {
+        Probe::decode([&probe.encode()[..], &[0]].concat().into()).as_ref() == Some(probe)
+    };
+    let numbers = all_probes().into_iter().filter(is_extensible).map(|probe| probe.encode()[0]);
+    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8]);
+}
