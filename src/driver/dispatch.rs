@@ -11,8 +11,8 @@ use super::log::writer::{LogWriter, Write};
 use super::log_time::LogClock;
 use super::machine::Machine;
 use super::members::Members;
-use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next, RequestKind};
-use super::peers::replies::log_full;
+use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next};
+use super::peers::replies::{log_full, progress_result};
 use super::reads::Reads;
 use super::report::reporter::Source;
 use super::turn::Turn;
@@ -52,11 +52,7 @@ impl Driver {
             }
             Call::Progress(responder) => {
                 let deadline = turn.now + turn.env.config.election_timeout;
-                turn.send_to_leader(
-                    RequestBody::Progress,
-                    RequestKind::Progress(responder),
-                    deadline,
-                );
+                turn.call_leader(RequestBody::Progress, progress_result, responder, deadline);
             }
             Call::Propose(command, mut caller) => {
                 caller.deadline.get_or_insert(deadline);

@@ -22,7 +22,7 @@ use crate::results::status::Progress;
 use crate::runtime::ByteReader;
 use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
 use crate::transport::probe::QueryMessage;
-use crate::transport::{Message, RaftMessage, RequestId};
+use crate::transport::{Message, RaftMessage, Rejection, Reply, RequestId};
 
 pub(crate) type BootstrapResult = Result<ClusterId, BootstrapError>;
 pub(crate) type ChangeResult = Result<Membership, MembershipError>;
@@ -374,7 +374,8 @@ pub(super) enum Next {
 /// The requested operation, with the receiver of the response.
 #[derive(Debug)]
 pub(super) enum RequestKind {
-    Change(Responder<ChangeResult>),
+    /// A request whose response only needs to reach its caller.
+    Call(ResponseHandler),
     /// Requests the cluster of the server at `address`.
     Discover {
         round: u64,
@@ -383,14 +384,23 @@ pub(super) enum RequestKind {
     /// Requests the commit index that a restarted server must apply before it is ready.
     FirstCommit,
     Join,
-    Progress(Responder<ProgressResult>),
     Propose {
         bundle: Bundle,
         _permit: Permit,
     },
     /// The number of the round to confirm.
     ReadIndex(u64),
-    Transfer(Responder<TransferResult>),
+}
+
+/// Converts a response to the result of an operation, and passes the result to its caller.
+pub(super) struct ResponseHandler(
+    pub(super) Box<dyn FnOnce(Result<Reply, Rejection>) + Send + Sync>,
+);
+
+impl std::fmt::Debug for ResponseHandler {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ResponseHandler")
+    }
 }
 
 /// Commands that are proposed or forwarded together.

@@ -13,6 +13,7 @@ use crate::runtime::{ByteReader, Net, Runtime};
 mod codec;
 #[cfg(feature = "transport-stream")]
 pub mod frame;
+mod layouts;
 mod message;
 pub(crate) mod probe;
 mod request;
@@ -20,12 +21,13 @@ mod stats;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::layouts::Proof;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::message::HostMessage;
 pub use self::message::{Frame, Message, MessageSummary, RaftKind};
 pub(crate) use self::message::{MessageBody, RaftMessage};
 pub(crate) use self::request::{
-    Proof, Rejection, Reply, Request, RequestBody, RequestId, Response,
+    Rejection, Reply, Request, RequestBody, RequestId, Response, Route,
 };
 pub use self::stats::{ConnectionCounters, PeerStats, RejectionStats, Traffic, TransportStats};
 pub use crate::error::DecodeError;

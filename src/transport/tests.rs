@@ -8,8 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::message::{HostMessage, Message, MessageBody, RaftMessage};
-use super::request::{Rejection, Request, RequestBody, RequestId, Response};
+use super::request::{Properties, Rejection, Request, RequestBody, RequestId, Response};
 use crate::common::id::{ClusterId, GroupId, LogId};
+use crate::common::version::Version;
 use crate::error::DecodeError;
 use crate::membership::{Change, ChangeOptions, Member};
 use crate::storage::Entry;
@@ -33,6 +34,15 @@ fn request(body: RequestBody) -> Vec<u8> {
 
 fn decode_error(bytes: Vec<u8>) -> DecodeError {
     Message::decode(Bytes::from(bytes)).unwrap_err()
+}
+
+#[test]
+fn request_is_known_only_from_its_version_on() {
+    let active = |kontiki| Version { kontiki, application: 1 };
+    let first = RequestBody::ReadIndex.properties();
+    assert!(first.is_known_in(Version::default()));
+    let later = Properties { since: 3, ..first };
+    assert_eq!([2, 3, 4].map(|version| later.is_known_in(active(version))), [false, true, true]);
 }
 
 #[test]

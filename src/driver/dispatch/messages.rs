@@ -85,9 +85,7 @@ impl Driver {
         }
         let Some(request) = turn.requests.take(id.number) else { return };
         let checked = match request {
-            RequestKind::Change(_) | RequestKind::Progress(_) | RequestKind::Transfer(_) => {
-                return request.respond(result);
-            }
+            RequestKind::Call(_) => return request.respond(result),
             RequestKind::Discover { round, address } => {
                 let write = forming.handle_introduction(turn, round, &address, result);
                 return write_first(write, log, machine);

@@ -8,11 +8,11 @@ use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;
 use crate::membership::Member;
-use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId};
+use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Route};
 
 impl Driver {
-    /// Handles a request. Only members may send requests other than those to discover or join the
-    /// cluster. A server that knows the id of the cluster can connect before it is a member.
+    /// Checks a request as its row in `src/transport/request.rs` demands, and executes or forwards
+    /// it. A server that knows the id of the cluster can connect before it is a member.
     pub(super) fn handle_request(&mut self, from: NodeId, request: Request) {
         let id = request.id;
         if let Err(rejection) = self.members.admission.check_secret(&self.turn, &request) {
@@ -21,21 +21,21 @@ impl Driver {
             }
             return;
         }
-        let request = match request.body {
-            RequestBody::Discover { sender, .. } => return self.introduce(id, sender),
-            _ => request,
+        let timeout = Duration::from_millis(request.timeout_ms.into());
+        let deadline = self.turn.now + timeout.min(self.turn.env.config.request_timeout);
+        let members_only = match request.body.properties().route {
+            Route::AnyToAny => return self.execute_request(id, request.body, deadline),
+            Route::AnyToLeader => false,
+            Route::MemberToLeader => true,
         };
         // Only members forward requests. Otherwise, an unknown server could use the id of a member.
         // There is no response: this may be a duplicate of an executed request, which a server
         // forwarded before its removal.
-        if !request.is_join() && from != id.origin && !self.is_member(from) {
+        if members_only && from != id.origin && !self.is_member(from) {
             return self.members.admission.report_unknown(&self.turn, from);
         }
-        // A second join has no further effect. Unknown hosts must not evict the requests of
-        // members from the deduplicator.
-        if !request.is_join()
-            && !self.event_loop.deduplicator.accept(&request, self.turn.core.term())
-        {
+        // Unknown hosts must not evict the requests of members from the deduplicator.
+        if members_only && !self.event_loop.deduplicator.accept(&request, self.turn.core.term()) {
             return;
         }
         // The sender assumed that this server leads in a term, but it does not. The request may be
@@ -55,17 +55,15 @@ impl Driver {
         }
         // This check comes last: the checks above find duplicates, and a duplicate of an executed
         // request must not be rejected as if it had no effect.
-        let removed = self.turn.shared.removal(id.origin).filter(|_| !request.is_join());
+        let removed = self.turn.shared.removal(id.origin).filter(|_| members_only);
         if let Some(removed) = removed {
             return self.turn.respond_to(id, Err(Rejection::Removed(removed)));
         }
-        if !request.is_join() && !self.is_member(id.origin) {
+        if members_only && !self.is_member(id.origin) {
             // The sender may retry, because a new leader may not know the newest member yet.
             self.members.admission.report_unknown(&self.turn, from);
             return self.turn.respond_to(id, Err(Rejection::NotLeader));
         }
-        let timeout = Duration::from_millis(request.timeout_ms.into());
-        let deadline = self.turn.now + timeout.min(self.turn.env.config.request_timeout);
         self.execute_request(id, request.body, deadline);
     }
 
@@ -73,7 +71,6 @@ impl Driver {
         self.turn.core.membership().all_members().any(|member| member.id == id)
     }
 
-    /// Executes a request as leader.
     fn execute_request(&mut self, id: RequestId, body: RequestBody, deadline: Instant) {
         let Self { turn, commands, leadership, members, snapshots, .. } = self;
         let next = match body {
@@ -81,8 +78,7 @@ impl Driver {
                 let responder = Responder::remote(id);
                 members.change(turn, ChangeRequest { change, options, responder, deadline })
             }
-            // `handle_request` responds to it on every server.
-            RequestBody::Discover { .. } => return,
+            RequestBody::Discover { sender, .. } => return self.introduce(id, sender),
             RequestBody::Join { member, .. } => {
                 members.add_joiner(turn, id, member, deadline, snapshots.unreadable_state())
             }

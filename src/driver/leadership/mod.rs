@@ -8,9 +8,8 @@ use std::time::Instant;
 mod preferred_leader;
 
 use self::preferred_leader::{PreferredLeader, find_preferred};
-use super::messages::{
-    ChangeRequest, Completion, Next, RequestKind, Responder, TransferResult, Trigger,
-};
+use super::messages::{ChangeRequest, Completion, Next, Responder, TransferResult, Trigger};
+use super::peers::replies::transfer_result;
 use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::core::Core;
@@ -49,8 +48,7 @@ impl Leadership {
         if turn.core.is_leader() {
             return self.transfer(turn, to, responder, deadline);
         }
-        let kind = RequestKind::Transfer(responder);
-        turn.send_to_leader(RequestBody::Transfer { to }, kind, deadline);
+        turn.call_leader(RequestBody::Transfer { to }, transfer_result, responder, deadline);
         Next::Nothing
     }
 

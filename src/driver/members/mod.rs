@@ -19,7 +19,8 @@ use self::changes::MembershipChanges;
 use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
 use self::places::Places;
-use super::messages::{ChangeRequest, Completion, Next, RequestKind, Responder};
+use super::messages::{ChangeRequest, Completion, Next, Responder};
+use super::peers::replies::change_result;
 use super::report::reporter::Source;
 use super::turn::Turn;
 use crate::core::ChangeOutcome;
@@ -57,7 +58,7 @@ impl Members {
         }
         let ChangeRequest { change, options, responder, deadline } = request;
         let body = RequestBody::Change { change, options };
-        turn.send_to_leader(body, RequestKind::Change(responder), deadline);
+        turn.call_leader(body, change_result, responder, deadline);
         Next::Nothing
     }
 

@@ -11,8 +11,8 @@ use crate::error::Removed;
 use crate::results::event::EventKind;
 use crate::runtime::ByteReader;
 use crate::transport::{
-    Admission, Inbox, Local, Message, MessageBody, RaftKind, Rejection, Reply, RequestBody,
-    Response, StreamRejected,
+    Admission, Inbox, Local, Message, MessageBody, RaftKind, Rejection, Reply, Response, Route,
+    StreamRejected,
 };
 
 #[async_trait]
@@ -120,22 +120,24 @@ impl SharedNode {
             return false;
         }
         // A server that does not know the cluster may only discover it and request to join it.
-        let body = match &message.body {
-            MessageBody::Request(request) if message.cluster.is_nil() => Some(&request.body),
+        let route = match &message.body {
+            MessageBody::Request(request) if message.cluster.is_nil() => {
+                Some(request.body.properties().route)
+            }
             _ => None,
         };
-        let discovers = matches!(body, Some(RequestBody::Discover { .. }));
+        let discovers = route == Some(Route::AnyToAny);
         if local.cluster.is_nil() {
             return discovers || matches!(message.body, MessageBody::Response(_));
         }
         discovers
             || message.cluster.is_nil() && is_introduction(&message.body)
             || message.cluster == local.cluster
-            || matches!(body, Some(RequestBody::Join { .. }))
+            || route == Some(Route::AnyToLeader)
     }
 }
 
-/// Returns whether a message responds to a [`RequestBody::Discover`].
+/// Returns whether a message responds to a discovery request.
 fn is_introduction(body: &MessageBody) -> bool {
     let MessageBody::Response(Response { result, .. }) = body else { return false };
     matches!(result, Ok(Reply::Introduced { .. }) | Err(Rejection::WrongSecret))

@@ -2,15 +2,14 @@
 
 use std::time::Instant;
 
-use super::replies::{change_result, progress_result, transfer_result};
-use crate::driver::messages::RequestKind;
+use crate::driver::messages::{RequestKind, Responder, ResponseHandler};
 use crate::driver::turn::Turn;
 use crate::results::operations::ProposeError;
 use crate::transport::{MessageBody, Peer, Rejection, Reply, Request, RequestBody, RequestId};
 
 impl Turn {
-    /// Sends a request. Returns `kind` if the request was certainly not sent, or too many are
-    /// pending.
+    /// Sends a request. Returns `kind` if the request was certainly not sent, for example because
+    /// too many are pending, or because the active version does not permit it.
     pub(crate) fn send_request(
         &mut self,
         peer: &Peer,
@@ -18,6 +17,9 @@ impl Turn {
         kind: RequestKind,
         deadline: Instant,
     ) -> Result<(), RequestKind> {
+        if !body.properties().is_known_in(self.core.membership().version()) {
+            return Err(kind);
+        }
         let request = self.new_request(body, deadline);
         if !self.requests.has_room_for(&kind)
             || !self.network.send(peer, MessageBody::Request(request))
@@ -29,7 +31,20 @@ impl Turn {
         Ok(())
     }
 
-    /// Sends a request of a caller in this process to the leader. Rejects it if there is none.
+    /// Sends a request to the leader. The `responder` receives what `decode` makes of the response,
+    /// or of [`Rejection::Unknown`] at the deadline.
+    pub(crate) fn call_leader<T: Send + 'static>(
+        &mut self,
+        body: RequestBody,
+        decode: fn(Result<Reply, Rejection>) -> T,
+        responder: Responder<T>,
+        deadline: Instant,
+    ) {
+        let handle = Box::new(move |result| responder.respond_locally(decode(result)));
+        self.send_to_leader(body, RequestKind::Call(ResponseHandler(handle)), deadline);
+    }
+
+    /// Sends a request to the leader. Rejects it if there is none, or if this server leads.
     pub(crate) fn send_to_leader(
         &mut self,
         body: RequestBody,
@@ -70,12 +85,10 @@ impl RequestKind {
     /// has arrived.
     pub(crate) fn respond(self, result: Result<Reply, Rejection>) {
         match self {
-            Self::Change(responder) => responder.respond_locally(change_result(result)),
+            Self::Call(ResponseHandler(handle)) => handle(result),
             // Their features repeat them.
             Self::Discover { .. } | Self::FirstCommit | Self::Join | Self::ReadIndex(_) => {}
-            Self::Progress(responder) => responder.respond_locally(progress_result(result)),
             Self::Propose { bundle, .. } => bundle.fail(&ProposeError::Unknown),
-            Self::Transfer(responder) => responder.respond_locally(transfer_result(result)),
         }
     }
 }
