@@ -12,12 +12,13 @@ use super::log_time::LogClock;
 use super::machine::Machine;
 use super::members::Members;
 use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next};
-use super::peers::replies::{log_full, progress_result};
+use super::peers::replies::progress_result;
 use super::reads::Reads;
 use super::report::reporter::Source;
 use super::turn::Turn;
 use crate::error::Removed;
 use crate::results::operations::ProposeError;
+use crate::results::wire::log_full;
 use crate::storage::EntryKind;
 use crate::transport::{Rejection, RequestBody};
 

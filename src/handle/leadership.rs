@@ -10,6 +10,7 @@ use crate::common::id::NodeId;
 use crate::driver::{Call, Responder};
 use crate::error::{NoLeader, StopReason};
 use crate::results::operations::TransferError;
+use crate::results::wire::Retry;
 
 impl Raft {
     /// Transfers leadership to the voter `to`. Returns when it leads.
@@ -32,10 +33,9 @@ impl Raft {
                 Ok(()) => response.await.unwrap_or(Err(TransferError::Unknown)),
                 Err(error) => Err(error),
             };
-            match result {
-                Err(TransferError::NoLeader(_))
-                    if self.wait_for_change(&mut watch, deadline).await => {}
-                result => return self.advise(result),
+            let may_retry = result.as_ref().is_err_and(|error| error.retry() == Retry::Automatic);
+            if !may_retry || !self.wait_for_change(&mut watch, deadline).await {
+                return self.advise(result);
             }
         }
     }

@@ -4,6 +4,7 @@ use super::Raft;
 use crate::driver::{Call, ChangeRequest, Responder};
 use crate::error::NoLeader;
 use crate::membership::{Change, ChangeOptions, Membership, MembershipError};
+use crate::results::wire::Retry;
 
 impl Raft {
     /// Changes the membership. Returns the new membership when it is in force.
@@ -128,8 +129,7 @@ impl Raft {
                 Ok(()) => response.await.unwrap_or(Err(MembershipError::Unknown)),
                 Err(error) => Err(error),
             };
-            let may_retry =
-                matches!(result, Err(MembershipError::NoLeader(_) | MembershipError::InProgress));
+            let may_retry = result.as_ref().is_err_and(|error| error.retry() == Retry::Automatic);
             if !may_retry || !self.wait_for_change(&mut watch, deadline).await {
                 return self.advise(result);
             }

@@ -4,7 +4,6 @@
 
 use http::StatusCode;
 
-#[cfg(feature = "backup")]
 use crate::backup::{BackupError, RestoreError};
 use crate::common::id::InvalidId;
 use crate::error::{NoLeader, Removed, StopReason};
@@ -19,6 +18,8 @@ use crate::results::operations::{
 use crate::results::status::WaitError;
 #[cfg(feature = "typed")]
 use crate::results::subscription::SubscriptionError;
+#[cfg(feature = "backup")]
+use crate::results::wire::ErrorClass;
 use crate::state::sessions::NUMBER_ZERO;
 
 impl Error {
@@ -133,21 +134,18 @@ impl MembershipError {
     /// not fit the current members.
     #[must_use]
     pub fn http_status(&self) -> StatusCode {
+        self.class().http_status()
+    }
+}
+
+impl ErrorClass {
+    fn http_status(self) -> StatusCode {
         match self {
-            Self::InProgress | Self::NoLeader(_) | Self::NotReady { .. } => NO_EFFECT,
-            Self::Removed(_) | Self::StateNotSaved { .. } | Self::Stopped(_) => NO_EFFECT,
-            Self::Unconfirmed | Self::Unknown => UNKNOWN,
-            Self::BadMember | Self::TooLarge => StatusCode::BAD_REQUEST,
-            Self::NotFound { .. } => StatusCode::NOT_FOUND,
-            Self::AddressTaken { .. }
-            | Self::AlreadyHasRole { .. }
-            | Self::LastVoter
-            | Self::NameTaken { .. }
-            | Self::Superseded { .. }
-            | Self::UnsupportedVersion(_)
-            | Self::UsedId { .. }
-            | Self::WitnessNeedsPair
-            | Self::WouldLoseQuorum { .. } => StatusCode::CONFLICT,
+            Self::Conflict => StatusCode::CONFLICT,
+            Self::Invalid => StatusCode::BAD_REQUEST,
+            Self::NotFound => StatusCode::NOT_FOUND,
+            Self::Unavailable => NO_EFFECT,
+            Self::Unknown => UNKNOWN,
         }
     }
 }
@@ -165,13 +163,7 @@ impl TransferError {
     /// Returns the [HTTP status](Error::http_status) for this error.
     #[must_use]
     pub fn http_status(&self) -> StatusCode {
-        match self {
-            Self::InProgress | Self::NoLeader(_) | Self::TimedOut => NO_EFFECT,
-            Self::Removed(_) | Self::Stopped(_) => NO_EFFECT,
-            Self::Unknown => UNKNOWN,
-            Self::NotFound { .. } => StatusCode::NOT_FOUND,
-            Self::NotVoter { .. } => StatusCode::CONFLICT,
-        }
+        self.class().http_status()
     }
 }
 

@@ -9,3 +9,4 @@ pub(crate) mod operations;
 pub(crate) mod status;
 #[cfg(feature = "typed")]
 pub(crate) mod subscription;
+pub(crate) mod wire;

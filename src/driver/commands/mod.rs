@@ -17,7 +17,6 @@ mod own;
 use self::forwarded::{ForwardedCommands, ForwardedRequest, memory_of};
 use self::own::OwnCommands;
 use super::messages::{Bundle, ProposeCaller, RequestKind};
-use super::peers::replies::propose_error;
 use super::turn::Turn;
 use crate::common::position::{EntryIndex, Run};
 use crate::error::{NoLeader, Removed};
@@ -176,7 +175,7 @@ impl Commands {
                     is_late.then_some(ProposeError::Overloaded { limit })
                 });
             }
-            Err(rejection) => match propose_error(&rejection) {
+            Err(rejection) => match ProposeError::from_rejection(&rejection) {
                 Some(error) => bundle.fail(&error),
                 None => {
                     let tick = turn.env.config.tick;

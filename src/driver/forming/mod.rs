@@ -38,18 +38,18 @@ use self::state::{CatchingUp, Forming, Founding, Joining, Phase, no_response};
 use super::messages::{
     BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
 };
-use super::peers::replies::{change_error, lost_disk_step};
 use super::report::reporter::Source;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::common::id::{ClusterId, LogId};
 use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
 use crate::membership::{
-    Cluster, Decision, FormationProblem, Introduction, LostDisk, LostDiskStep, Member, Membership,
+    Cluster, Decision, FormationProblem, Introduction, LostDisk, Member, Membership,
     MembershipError,
 };
 use crate::results::operations::{BootstrapError, JoinError};
+use crate::results::wire::{ReplacementPending, Retry};
 use crate::storage::{Base, HardState, Recovered, SnapshotMeta, WriteBatch};
 use crate::transport::{Peer, Rejection, Reply, RequestBody};
 
@@ -317,7 +317,7 @@ impl Forming {
     ) -> Option<FirstWrite> {
         // After one request was accepted, the responses to the others do not matter.
         let Phase::Joining(joining) = &mut self.state else { return None };
-        let step = result.as_ref().err().and_then(lost_disk_step);
+        let pending = result.as_ref().err().and_then(ReplacementPending::from_rejection);
         let error = match result {
             Ok(Reply::Joined { cluster }) => {
                 let (responder, deadline) = (joining.responder.take(), joining.deadline);
@@ -328,9 +328,8 @@ impl Forming {
             Err(Rejection::NotApproved) => JoinError::NotApproved,
             Err(Rejection::WrongSecret) => JoinError::WrongSecret,
             Err(rejection) => {
-                let source = change_error(&rejection);
-                let may_retry =
-                    matches!(source, MembershipError::NoLeader(_) | MembershipError::InProgress);
+                let source = MembershipError::from_rejection(&rejection);
+                let may_retry = source.retry() == Retry::Automatic;
                 let error = match source {
                     MembershipError::NoLeader(error) => error.into(),
                     source => JoinError::Rejected { id: turn.env.id, source },
@@ -343,22 +342,16 @@ impl Forming {
             }
         };
         // The caller finds the step in the status.
-        let old_id = match error {
-            JoinError::Rejected { source: MembershipError::AddressTaken { id, .. }, .. } => {
-                Some(id)
-            }
-            _ => None,
-        };
-        self.report_claim(turn, step.map(|step| (step, old_id)));
+        self.report_claim(turn, pending);
         self.fail_joining(turn, error);
         None
     }
 
     /// Publishes what this server waits for before it gets the place of a voter.
-    fn report_claim(&mut self, turn: &mut Turn, claim: Option<(LostDiskStep, Option<NodeId>)>) {
-        self.claimed_at = claim.map(|_| turn.now);
+    fn report_claim(&mut self, turn: &mut Turn, pending: Option<ReplacementPending>) {
+        self.claimed_at = pending.as_ref().map(|_| turn.now);
         let server = turn.env.member().label().to_owned();
-        let lost = claim.map(|(step, old_id)| LostDisk { server, step, old_id });
+        let lost = pending.map(|it| LostDisk { server, step: it.step, old_id: Some(it.old) });
         turn.report_lost_disks(Source::Forming, lost.into_iter().collect());
     }
 

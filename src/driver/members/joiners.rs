@@ -8,10 +8,10 @@ use super::moved::{Location, locate};
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
-use crate::driver::peers::replies::place_taken;
 use crate::driver::turn::Turn;
 use crate::membership::{Change, ChangeOptions, LostDiskStep, Member, MembershipError, Role};
 use crate::results::event::EventKind;
+use crate::results::wire::ReplacementPending;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
 impl Members {
@@ -69,8 +69,8 @@ impl Members {
         match self.free_entry(turn, &member) {
             Entry::Unchanged => {}
             Entry::Claimed(old, step) => {
-                let rejection = place_taken(member.address.clone(), old, step);
-                turn.network.respond_to_joiner(id, member.address, Err(rejection));
+                let pending = ReplacementPending { address: member.address.clone(), old, step };
+                turn.network.respond_to_joiner(id, member.address, Err(pending.into_rejection()));
                 return Next::Nothing;
             }
             Entry::FreeSoon(next) => {

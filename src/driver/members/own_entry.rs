@@ -13,6 +13,7 @@ use crate::driver::shared::SharedNode;
 use crate::driver::turn::Turn;
 use crate::membership::{Change, Member, MembershipError};
 use crate::results::event::EventKind;
+use crate::results::wire::Retry;
 
 /// Updates the entry if the configuration has another name, address, metadata, priority or
 /// version, for example after an upgrade.
@@ -57,22 +58,9 @@ impl OwnEntry {
 
     /// Reports an error that will probably recur, and delays the next attempt.
     fn handle_result(&mut self, result: ChangeResult, now: Instant, shared: &SharedNode) {
-        use MembershipError::{
-            AddressTaken, BadMember, NameTaken, TooLarge, UnsupportedVersion, UsedId,
-        };
-        let Err(error) = result else { return };
-        let will_recur = matches!(
-            error,
-            AddressTaken { .. }
-                | BadMember
-                | NameTaken { .. }
-                | TooLarge
-                | UnsupportedVersion(_)
-                | UsedId { .. }
-        );
-        if !will_recur {
+        let Some(error) = result.err().filter(|error| error.retry() == Retry::AfterFix) else {
             return;
-        }
+        };
         self.next_attempt = now + PAUSE_AFTER_REJECTION;
         if self.rejection.as_ref() != Some(&error) {
             self.rejection = Some(error.clone());

@@ -2,7 +2,6 @@
 
 use super::server::{TICK, TestServer, leader};
 use crate::common::id::{ClusterId, LogId, NodeId};
-use crate::driver::peers::replies::change_error;
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Change, ChangeOptions, Member, MembershipError};
 use crate::results::event::{EventKind, StepDownReason};
@@ -80,7 +79,9 @@ fn confirm(server: &TestServer) {
 fn joined(server: &TestServer) -> Vec<Result<Reply, MembershipError>> {
     let responses = server.responses().into_iter();
     responses
-        .map(|response| response.result.map_err(|rejection| change_error(&rejection)))
+        .map(|response| {
+            response.result.map_err(|rejection| MembershipError::from_rejection(&rejection))
+        })
         .collect()
 }
 

@@ -1,0 +1,83 @@
+//! The values that follow the code of an error. All errors have the same layout: an id, a number,
+//! two versions and a text. Unused values are zero.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::common::codec::{Encoder, Field, encode, fields, read};
+use crate::common::id::NodeId;
+use crate::common::version::UnsupportedVersion;
+use crate::error::DecodeError;
+use crate::membership::{LostDiskStep, Role};
+
+/// The values of an error. `number`, `current_role` and `step` share one field on the wire, so an
+/// error can only have one of them.
+#[derive(Debug, Default)]
+pub(super) struct Detail {
+    pub(super) server: Option<NodeId>,
+    pub(super) number: Option<u64>,
+    pub(super) current_role: Option<Role>,
+    pub(super) step: Option<LostDiskStep>,
+    pub(super) versions: Option<UnsupportedVersion>,
+    pub(super) text: Option<String>,
+}
+
+impl Detail {
+    /// Decodes the values. If some are missing, all are zero, because the code alone identifies the
+    /// error.
+    pub(super) fn decode(bytes: &Bytes) -> Self {
+        let mut bytes = match bytes.len() {
+            ..FIXED_BYTES => Bytes::from_static(&[0; FIXED_BYTES]),
+            _ => bytes.clone(),
+        };
+        let (id, (number, versions)) = read(&mut bytes).expect("the length was checked");
+        Self {
+            server: NodeId::from_bytes(id).ok(),
+            number: Some(number),
+            current_role: Some(if number == 0 { Role::Learner } else { Role::Voter }),
+            step: PackedStep(number).unpack(),
+            versions: Some(versions),
+            text: Some(String::from_utf8_lossy(&bytes).into_owned()),
+        }
+    }
+
+    pub(super) fn encode(self) -> Bytes {
+        let role = self.current_role.map(|role| role as u64);
+        let step = self.step.map(|step| PackedStep::new(step).0);
+        let versions = self.versions.map(|error| (error.active, error.supported));
+        let mut out = Encoder::default();
+        out.put(&self.server).put(&self.number.or(role).or(step).unwrap_or_default());
+        out.put(&versions.unwrap_or_default()).raw(self.text.unwrap_or_default().as_bytes());
+        out.into_bytes()
+    }
+}
+
+fields! { UnsupportedVersion { active, supported } }
+
+/// A [`LostDiskStep`] in one number: its tag in the lowest byte, and the remaining seconds of
+/// [`LostDiskStep::Waiting`] in the other bytes. No step has the tag 0.
+struct PackedStep(u64);
+
+impl PackedStep {
+    fn new(step: LostDiskStep) -> Self {
+        let seconds = match step {
+            LostDiskStep::Waiting { remaining } => remaining.as_secs().min(u64::MAX >> 8),
+            _ => 0,
+        };
+        Self(seconds << 8 | u64::from(encode(&step)[0]))
+    }
+
+    fn unpack(self) -> Option<LostDiskStep> {
+        let (tag, seconds) = (self.0.to_le_bytes()[0], self.0 >> 8);
+        // The table of the tags expects a time after that of `Waiting`.
+        let mut step = read(&mut encode(&(tag, 0_u64))).ok()?;
+        if let LostDiskStep::Waiting { remaining } = &mut step {
+            *remaining = Duration::from_secs(seconds);
+        }
+        Some(step)
+    }
+}
+
+/// The length of all values without the text.
+const FIXED_BYTES: usize = 40;

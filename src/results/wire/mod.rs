@@ -1,0 +1,190 @@
+//! The errors that a leader sends to other servers, with one row for each.
+//!
+//! An error travels as a [`Rejection::Operation`]. Its code is only unique for one kind of request,
+//! and must never change. A server that does not know the code reports an unknown outcome.
+
+mod detail;
+#[cfg(test)]
+mod tests;
+
+use self::detail::Detail;
+use super::operations::{ProposeError, TransferError};
+use crate::common::id::NodeId;
+use crate::error::NoLeader;
+use crate::membership::{LostDiskStep, MembershipError};
+use crate::transport::Rejection;
+
+/// Derives the encoding and the properties of the errors of an operation. Each row has:
+///
+/// - the code;
+/// - the first version of kontiki's data whose servers all know the code;
+/// - the [`ErrorClass`] and the [`Retry`];
+/// - the variant, and for each of its fields the value of [`Detail`] that carries it.
+///
+/// All operations also have `NoLeader`, `Removed`, `Stopped` and `Unknown`, which need no row.
+macro_rules! errors {
+    ($error:ident {$(
+        [$code:tt, since $since:literal, $class:ident, $retry:ident]
+        $variant:ident $({ $($field:tt: $value:ident),+ })?,
+    )+}) => {
+        impl $error {
+            /// Returns the error that another server has reported.
+            ///
+            $(#[doc = concat!("- `", stringify!($variant), "`: since version ", $since, ".")])+
+            pub(crate) fn from_rejection(rejection: &Rejection) -> Self {
+                let (code, detail) = match rejection {
+                    Rejection::Operation { code, detail } => (code, Detail::decode(detail)),
+                    Rejection::Expired { .. }
+                    | Rejection::NotLeader
+                    | Rejection::Overloaded { .. } => return NoLeader::default().into(),
+                    Rejection::Removed(removed) => return (*removed).into(),
+                    Rejection::NotApproved
+                    | Rejection::StateReplaced
+                    | Rejection::TooLarge { .. }
+                    | Rejection::Unknown
+                    | Rejection::WrongSecret => return Self::Unknown,
+                };
+                let error = || match *code {
+                    $($code => Some(Self::$variant $({ $($field: detail.$value?),+ })?),)+
+                    _ => None,
+                };
+                error().unwrap_or(Self::Unknown)
+            }
+
+            pub(crate) fn into_rejection(self) -> Rejection {
+                let mut detail = Detail::default();
+                let code = match self {
+                    $(Self::$variant $({ $($field: $value),+ })? => {
+                        $($(detail.$value = Some($value);)+)?
+                        $code
+                    })+
+                    Self::NoLeader(_) => return Rejection::NotLeader,
+                    Self::Removed(removed) => return Rejection::Removed(removed),
+                    Self::Stopped(_) | Self::Unknown => return Rejection::Unknown,
+                };
+                Rejection::Operation { code, detail: detail.encode() }
+            }
+
+            #[cfg(feature = "http")]
+            pub(crate) fn class(&self) -> ErrorClass {
+                match self {
+                    $(Self::$variant { .. } => ErrorClass::$class,)+
+                    Self::NoLeader(_) | Self::Removed(_) | Self::Stopped(_) => {
+                        ErrorClass::Unavailable
+                    }
+                    Self::Unknown => ErrorClass::Unknown,
+                }
+            }
+
+            pub(crate) fn retry(&self) -> Retry {
+                match self {
+                    $(Self::$variant { .. } => Retry::$retry,)+
+                    Self::NoLeader(_) => Retry::Automatic,
+                    Self::Removed(_) | Self::Stopped(_) | Self::Unknown => Retry::ByCaller,
+                }
+            }
+        }
+    };
+}
+
+errors! { MembershipError {
+    [ADDRESS_TAKEN, since 1, Conflict, AfterFix] AddressTaken { address: text, id: server },
+    [2, since 1, Unavailable, Automatic] InProgress,
+    [3, since 1, Conflict, ByCaller] LastVoter,
+    [4, since 1, Invalid, AfterFix] BadMember,
+    [5, since 1, NotFound, ByCaller] NotFound { id: server },
+    [6, since 1, Conflict, ByCaller] AlreadyHasRole { id: server, role: current_role },
+    [7, since 1, Conflict, ByCaller] Superseded { now: number },
+    [8, since 1, Conflict, AfterFix] UsedId { id: server },
+    [9, since 1, Invalid, AfterFix] TooLarge,
+    [10, since 1, Unavailable, ByCaller] NotReady { id: server },
+    [11, since 1, Conflict, AfterFix] NameTaken { name: text, id: server },
+    [12, since 1, Conflict, AfterFix] UnsupportedVersion { 0: versions },
+    [13, since 1, Conflict, ByCaller] WouldLoseQuorum { unreachable: server },
+    [14, since 2, Unavailable, ByCaller] StateNotSaved { reason: text },
+    [15, since 3, Unknown, ByCaller] Unconfirmed,
+    [16, since 6, Conflict, ByCaller] WitnessNeedsPair,
+}}
+
+errors! { TransferError {
+    [1, since 1, Unavailable, ByCaller] InProgress,
+    [2, since 1, NotFound, ByCaller] NotFound { id: server },
+    [3, since 1, Conflict, ByCaller] NotVoter { id: server },
+    [4, since 1, Unavailable, ByCaller] TimedOut,
+}}
+
+/// What an error means for the client of a service. It determines the HTTP status.
+#[cfg(feature = "http")]
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ErrorClass {
+    /// The request does not fit the current members.
+    Conflict,
+    /// The request is wrong in every cluster.
+    Invalid,
+    NotFound,
+    /// The request had no effect, and may succeed later.
+    Unavailable,
+    /// The request may have had an effect.
+    Unknown,
+}
+
+/// Whether a request should be repeated after an error.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Retry {
+    /// The error recurs until an operator fixes the settings or the release of a server.
+    AfterFix,
+    /// The library repeats the request until its deadline.
+    Automatic,
+    /// The caller receives the error, and decides.
+    ByCaller,
+}
+
+/// The response to a server without data that wants to replace the member `old` at its address.
+///
+/// It is a [`MembershipError::AddressTaken`] with a step, which servers before version 5 ignore.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ReplacementPending {
+    pub(crate) address: String,
+    pub(crate) old: NodeId,
+    pub(crate) step: LostDiskStep,
+}
+
+impl ReplacementPending {
+    /// Returns `None` if the request to join was rejected for another reason.
+    pub(crate) fn from_rejection(rejection: &Rejection) -> Option<Self> {
+        let Rejection::Operation { code: ADDRESS_TAKEN, detail } = rejection else { return None };
+        let detail = Detail::decode(detail);
+        Some(Self { address: detail.text?, old: detail.server?, step: detail.step? })
+    }
+
+    pub(crate) fn into_rejection(self) -> Rejection {
+        let (server, step, text) = (Some(self.old), Some(self.step), Some(self.address));
+        let detail = Detail { server, step, text, ..Detail::default() };
+        Rejection::Operation { code: ADDRESS_TAKEN, detail: detail.encode() }
+    }
+}
+
+impl ProposeError {
+    /// Returns the error of forwarded commands, if the rejection stands for one of its own.
+    pub(crate) fn from_rejection(rejection: &Rejection) -> Option<Self> {
+        match rejection {
+            Rejection::Operation { code: LOG_FULL, detail } => {
+                let reason = Detail::decode(detail).text.unwrap_or_default().into();
+                Some(Self::LogFull { reason })
+            }
+            Rejection::StateReplaced => Some(Self::StateReplaced),
+            _ => None,
+        }
+    }
+}
+
+/// Encodes [`ProposeError::LogFull`]. Servers before version 2 propose the command again until its
+/// deadline.
+pub(crate) fn log_full(reason: &str) -> Rejection {
+    let detail = Detail { text: Some(reason.to_owned()), ..Detail::default() };
+    Rejection::Operation { code: LOG_FULL, detail: detail.encode() }
+}
+
+const ADDRESS_TAKEN: u8 = 1;
+/// The only code for forwarded commands.
+const LOG_FULL: u8 = 1;
