@@ -16,7 +16,9 @@ use crate::config::{Config, ConfigError};
 use crate::core::{self, Outgoing, Start};
 use crate::driver::SessionTable;
 use crate::error::StopReason;
-use crate::membership::{Change, ChangeOptions, ChangeRecord, Member, Membership, MembershipError};
+use crate::membership::{
+    Change, ChangeOptions, ChangeRecord, Intent, Member, Membership, MembershipError,
+};
 use crate::results::operations::ProposeError;
 use crate::state::batch::Batch;
 use crate::state::sessions::{CommandId, Outcome, SessionLimits};
@@ -96,7 +98,8 @@ impl Core {
     ///
     /// Returns the reason for a rejection.
     pub fn change(&mut self, change: &Change) -> Result<Option<LogId>, MembershipError> {
-        let planned = self.node.plan_change(change, ChangeOptions::default())?;
+        let planned =
+            self.node.plan_change(&Intent::Plain(change.clone()), ChangeOptions::default())?;
         planned.map(|record| self.node.handle_change(&record)).transpose()
     }
 

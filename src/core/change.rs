@@ -3,7 +3,9 @@
 use super::Core;
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
-use crate::membership::{Change, ChangeOptions, ChangeRecord, Member, Membership, MembershipError};
+use crate::membership::{
+    Change, ChangeOptions, ChangeRecord, Intent, Member, Membership, MembershipError,
+};
 
 impl Core {
     /// Proposes a change that [`plan_change`](Self::plan_change) has just returned.
@@ -18,7 +20,7 @@ impl Core {
     /// Checks a change. Returns `Ok(None)` if it has no effect.
     pub(crate) fn plan_change(
         &self,
-        change: &Change,
+        intent: &Intent,
         options: ChangeOptions,
     ) -> Result<Option<ChangeRecord>, MembershipError> {
         let now = self.membership().index();
@@ -28,34 +30,21 @@ impl Core {
         if self.engine.is_changing() {
             return Err(MembershipError::InProgress);
         }
-        let planned = match (options.witness, options.moved) {
-            (Some(step), _) => self.membership().plan_witness(step),
-            (None, Some(moved)) => self.membership().plan_exchange(change, moved),
-            (None, None) => self.membership().plan(change),
-        };
-        let Some(mut record) = planned? else { return Ok(None) };
+        let Some(record) = intent.plan(self.membership())? else { return Ok(None) };
         // This server may have returned to an earlier release, and its entry is not updated yet.
         UnsupportedVersion::check(self.supported_version, record.after.version())?;
-        if options.is_by_autopilot {
-            record.set_by_autopilot();
-        }
-        if let Change::Remove(id) = change
-            && options.vacates
-        {
-            record.after.vacant = self.membership().member(*id).map(|old| old.label().to_owned());
-        }
         self.check_ready(&record)?;
         if !options.is_forced {
-            self.check_quorum(change, &record.after)?;
+            self.check_quorum(intent, &record.after)?;
         }
         Ok(Some(record))
     }
 
     /// Rejects changes after which this leader could not reach a majority of the voters.
-    fn check_quorum(&self, change: &Change, after: &Membership) -> Result<(), MembershipError> {
+    fn check_quorum(&self, intent: &Intent, after: &Membership) -> Result<(), MembershipError> {
         let now = self.membership();
         // A target takes effect only when its new voters have caught up.
-        let sets_target = matches!(change, Change::SetTarget(_));
+        let sets_target = matches!(intent, Intent::Plain(Change::SetTarget(_)));
         let after = if sets_target { after.target() } else { after.clone() };
         let changes_voters = !after.has_voters_of(now);
         let is_other =

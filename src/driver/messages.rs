@@ -14,7 +14,7 @@ use crate::common::oneshot;
 use crate::common::position::EntryIndex;
 use crate::core::{ApplyJob, Fetch};
 use crate::error::{NoLeader, StopReason};
-use crate::membership::{Change, ChangeOptions, Member, Membership, MembershipError};
+use crate::membership::{ChangeOptions, Intent, Member, Membership, MembershipError};
 use crate::results::operations::{
     Applied, BootstrapError, JoinError, ProposeError, ReadError, SnapshotError, TransferError,
 };
@@ -110,7 +110,7 @@ impl std::fmt::Debug for Captures {
 /// A membership change, with the receiver of its result.
 #[derive(Debug)]
 pub(crate) struct ChangeRequest {
-    pub(crate) change: Change,
+    pub(crate) intent: Intent,
     pub(crate) options: ChangeOptions,
     pub(crate) responder: Responder<ChangeResult>,
     /// A handle may make several attempts until this deadline.
@@ -118,6 +118,11 @@ pub(crate) struct ChangeRequest {
 }
 
 impl ChangeRequest {
+    /// Returns a change that the leader itself has decided on, and that has no caller.
+    pub(super) fn of_leader(intent: Intent, deadline: Instant) -> Self {
+        Self { intent, options: ChangeOptions::default(), responder: Responder::None, deadline }
+    }
+
     pub(super) fn reject(self, error: impl Into<MembershipError>) -> Next {
         Next::Complete(Completion::change(self.responder, Err(error.into())))
     }

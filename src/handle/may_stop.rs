@@ -11,7 +11,7 @@ use crate::core::witness::ObjectId;
 use crate::driver::{Call, ChangeRequest, NodeState, PeerTestState, Responder, WitnessStore};
 use crate::error::NoLeader;
 use crate::membership::{
-    Change, ChangeOptions, Member, Membership, MembershipError, WitnessStatus,
+    Change, ChangeOptions, Intent, Member, Membership, MembershipError, WitnessStatus,
 };
 use crate::results::may_stop::MayStopError;
 use crate::results::status::Progress;
@@ -152,9 +152,9 @@ impl Raft {
         let deadline = self.runtime().now() + 2 * self.election_timeout();
         let mut reason = MayStopError::NoLeader;
         while self.runtime().now() < deadline {
-            let change = Change::HoldVersion(own.membership.is_version_held());
+            let intent = Intent::Plain(Change::HoldVersion(own.membership.is_version_held()));
             let options = ChangeOptions { is_preview: true, ..ChangeOptions::default() };
-            let request = |responder| ChangeRequest { change, options, responder, deadline };
+            let request = |responder| ChangeRequest { intent, options, responder, deadline };
             let call = |responder| Call::Change(Box::new(request(responder)));
             match self.until(deadline, self.call(call, |_| NoLeader::default().into())).await {
                 Some(Ok(members)) => return Ok(members),

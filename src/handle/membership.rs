@@ -3,7 +3,7 @@
 use super::Raft;
 use crate::driver::{Call, ChangeRequest, Responder};
 use crate::error::NoLeader;
-use crate::membership::{Change, ChangeOptions, Membership, MembershipError};
+use crate::membership::{Change, ChangeOptions, Intent, Membership, MembershipError};
 use crate::results::wire::Retry;
 
 impl Raft {
@@ -54,7 +54,7 @@ impl Raft {
     /// [`change_membership_from`](Self::change_membership_from).
     ///
     /// ```no_run
-    /// # use kontiki::{Change, Member, Raft};
+    /// # use kontiki::{Change, Intent, Member, Raft};
     /// # async fn example(raft: &Raft, members: Vec<Member>) -> Result<(), kontiki::Error> {
     /// let change = Change::SetTarget(members);
     /// let next = raft.preview_membership_change(change.clone()).await?;
@@ -123,7 +123,8 @@ impl Raft {
         loop {
             self.shared().check_member()?;
             let (responder, response) = Responder::local();
-            let request = ChangeRequest { change: change.clone(), options, responder, deadline };
+            let intent = Intent::Plain(change.clone());
+            let request = ChangeRequest { intent, options, responder, deadline };
             let call = Call::Change(Box::new(request));
             let result = match self.send(call, |_| NoLeader::default().into()) {
                 Ok(()) => response.await.unwrap_or(Err(MembershipError::Unknown)),

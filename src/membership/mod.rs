@@ -27,7 +27,7 @@ pub(crate) use self::autopilot::MIN_DEAD_SERVER_TIMEOUT;
 pub use self::autopilot::{AutopilotConfig, ServerHealth};
 pub(crate) use self::autopilot::{Observation, Observations};
 pub use self::change::Change;
-pub(crate) use self::change::{ChangeOptions, ChangeRecord, StepKind};
+pub(crate) use self::change::{ChangeOptions, ChangeRecord, Intent, StepKind};
 pub use self::error::MembershipError;
 pub use self::formation::FormationProblem;
 pub(crate) use self::formation::{

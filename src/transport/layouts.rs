@@ -14,6 +14,7 @@ use crate::storage::{EntryKind, copy_if_short};
 /// The HMAC that proves that a joining server knows the secret.
 pub(crate) type Proof = [u8; 32];
 
+fields! { ChangeOptions { planned_on, is_preview, is_forced } }
 fields! { Run { first, count } }
 
 /// The layout of a value after the length of its encoding.
@@ -27,13 +28,6 @@ conversions! {
     EntryKind as Proposed => u8 {
         |kind| *kind as u8,
         |byte| Self::proposed_from_byte(byte).ok_or_else(|| invalid("kind of entry")),
-    }
-    // The leader itself sets the other options.
-    ChangeOptions => (Option<u64>, (bool, bool)) {
-        |options| (options.planned_on, (options.is_preview, options.is_forced)),
-        |(planned_on, (is_preview, is_forced))| {
-            Ok(Self { planned_on, is_preview, is_forced, ..Self::default() })
-        },
     }
     Option<u64> => (bool, u64) {
         |number| (number.is_some(), number.unwrap_or_default()),

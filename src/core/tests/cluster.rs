@@ -8,7 +8,7 @@ use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::config::Config;
 use crate::core::{ChangeOutcome, Core, Fetch, Outgoing, Start, WriteJob};
-use crate::membership::{Change, ChangeOptions, Member, Membership, MembershipError};
+use crate::membership::{Change, ChangeOptions, Intent, Member, Membership, MembershipError};
 use crate::results::status::RaftRole;
 use crate::storage::{Base, Entry, EntryKind, HardState, Recovered, SnapshotMeta, WriteBatch};
 use crate::transport::{RaftKind, RaftMessage};
@@ -20,7 +20,7 @@ impl Core {
         change: &Change,
         options: ChangeOptions,
     ) -> Result<Option<LogId>, MembershipError> {
-        let planned = self.plan_change(change, options)?;
+        let planned = self.plan_change(&Intent::Plain(change.clone()), options)?;
         planned.map(|record| self.handle_change(&record)).transpose()
     }
 

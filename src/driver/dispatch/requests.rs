@@ -7,7 +7,7 @@ use crate::driver::Driver;
 use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;
-use crate::membership::Member;
+use crate::membership::{Intent, Member};
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Route};
 
 impl Driver {
@@ -75,8 +75,8 @@ impl Driver {
         let Self { turn, commands, leadership, members, snapshots, .. } = self;
         let next = match body {
             RequestBody::Change { change, options } => {
-                let responder = Responder::remote(id);
-                members.change(turn, ChangeRequest { change, options, responder, deadline })
+                let (intent, responder) = (Intent::Plain(change), Responder::remote(id));
+                members.change(turn, ChangeRequest { intent, options, responder, deadline })
             }
             RequestBody::Discover { sender, .. } => return self.introduce(id, sender),
             RequestBody::Join { member, .. } => {

@@ -1,12 +1,13 @@
 //! The membership change that this leader has proposed.
 
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use crate::core::ChangeOutcome;
 use crate::driver::messages::{ChangeResult, Completion, Responder};
 use crate::driver::turn::Turn;
 use crate::error::{NoLeader, StopReason};
-use crate::membership::{Change, MembershipError};
+use crate::membership::{Intent, MembershipError};
 
 /// Tracks the pending membership change. There is at most one.
 #[derive(Debug, Default)]
@@ -53,10 +54,14 @@ impl MembershipChanges {
     }
 
     /// Logs why a change that the leader itself has decided on was rejected, once for each reason.
-    pub(crate) fn warn_if_rejected(&mut self, change: &Change, error: Option<MembershipError>) {
+    pub(crate) fn warn_if_rejected(&mut self, intent: &Intent, error: Option<MembershipError>) {
         let Some(error) = error else { return };
         let is_temporary = matches!(error, MembershipError::InProgress);
         if !is_temporary && self.rejection.as_ref() != Some(&error) {
+            let change: &dyn Debug = match intent {
+                Intent::Plain(change) | Intent::RemoveFailed(change) => change,
+                other => other,
+            };
             tracing::warn!(?change, %error, "the membership cannot be changed yet");
             self.rejection = Some(error);
         }

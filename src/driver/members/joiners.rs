@@ -9,7 +9,9 @@ use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
 use crate::driver::turn::Turn;
-use crate::membership::{Change, ChangeOptions, LostDiskStep, Member, MembershipError, Role};
+use crate::membership::{
+    Change, ChangeOptions, Intent, LostDiskStep, Member, MembershipError, Role,
+};
 use crate::results::event::EventKind;
 use crate::results::wire::ReplacementPending;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
@@ -88,9 +90,9 @@ impl Members {
         // A server that uses a witness announces this version itself.
         let is_active = membership.version().kontiki >= Version::WITNESS;
         let version = if is_active { member.version } else { member.version.without_witness() };
-        let change = Change::Add(Member { role, version, ..member });
+        let intent = Intent::Plain(Change::Add(Member { role, version, ..member }));
         let options = ChangeOptions::default();
-        self.change(turn, ChangeRequest { change, options, responder, deadline })
+        self.change(turn, ChangeRequest { intent, options, responder, deadline })
     }
 
     /// Frees the address and the name of a joining server, if another member still has them. That
@@ -137,9 +139,7 @@ impl Members {
         if let Some(step) = self.places.claim(turn, old, joiner) {
             return Entry::Claimed(old, step);
         }
-        let options =
-            ChangeOptions { is_by_autopilot: true, vacates: true, ..ChangeOptions::default() };
-        Entry::FreeSoon(self.change_without_caller(turn, Change::Remove(old), options))
+        Entry::FreeSoon(self.change_without_caller(turn, Intent::Vacate(old)))
     }
 }
 

@@ -26,7 +26,7 @@ use super::turn::Turn;
 use crate::core::ChangeOutcome;
 use crate::error::{NoLeader, StopReason};
 use crate::membership::MembershipError::{AddressTaken, NameTaken};
-use crate::membership::{Change, ChangeOptions, ChangeRecord, Membership, MembershipError};
+use crate::membership::{Change, ChangeOptions, ChangeRecord, Intent, Membership, MembershipError};
 use crate::results::event::EventKind;
 use crate::results::status::Progress;
 use crate::transport::RequestBody;
@@ -56,7 +56,9 @@ impl Members {
         if turn.core.is_leader() {
             return self.change(turn, request);
         }
-        let ChangeRequest { change, options, responder, deadline } = request;
+        let ChangeRequest { intent, options, responder, deadline } = request;
+        // Only a leader has other intents, and its successor decides for itself.
+        let Intent::Plain(change) = intent else { return Next::Nothing };
         let body = RequestBody::Change { change, options };
         turn.call_leader(body, change_result, responder, deadline);
         Next::Nothing
@@ -76,7 +78,7 @@ impl Members {
             self.changes.postpone(request.responder, request.deadline);
             return Next::Nothing;
         }
-        let planned = turn.core.plan_change(&request.change, request.options);
+        let planned = turn.core.plan_change(&request.intent, request.options);
         if request.options.is_preview {
             let now = turn.core.membership();
             let result = planned.map(|record| match record {
@@ -96,7 +98,7 @@ impl Members {
 
     /// Proposes the removal or demotion of this leader, because no other server can take over.
     pub(super) fn propose_leaving(&mut self, turn: &mut Turn, request: ChangeRequest) -> Next {
-        let planned = turn.core.plan_change(&request.change, request.options);
+        let planned = turn.core.plan_change(&request.intent, request.options);
         self.propose_change(turn, request, planned)
     }
 
@@ -107,20 +109,18 @@ impl Members {
         request: ChangeRequest,
         mut planned: Result<Option<ChangeRecord>, MembershipError>,
     ) -> Next {
-        let ChangeRequest { change, options, responder, deadline } = request;
-        let mut exchanged = None;
+        let ChangeRequest { mut intent, options, responder, deadline } = request;
         if self.changes.is_pending() {
             planned = Err(MembershipError::InProgress);
         }
-        if let Change::Update(_) = change
+        if let Intent::Plain(Change::Update(member)) = &intent
             && let Err(AddressTaken { id: holder, .. } | NameTaken { id: holder, .. }) = planned
         {
             match locate(turn, holder) {
                 Location::Known => {}
                 Location::Moved => {
-                    exchanged = Some(holder);
-                    let options = ChangeOptions { moved: exchanged, ..options };
-                    planned = turn.core.plan_change(&change, options);
+                    intent = Intent::Exchange { member: member.clone(), moved: holder };
+                    planned = turn.core.plan_change(&intent, options);
                 }
                 Location::Unknown => planned = Err(MembershipError::InProgress),
             }
@@ -132,18 +132,7 @@ impl Members {
             .and_then(|record| record.map(|record| turn.core.handle_change(&record)).transpose());
         let result = match proposed {
             Ok(Some(_)) => {
-                match (&change, exchanged) {
-                    (Change::Update(member), Some(other)) => {
-                        let member = member.id;
-                        turn.shared.record(EventKind::MembersExchanged { member, other });
-                    }
-                    (Change::Remove(id) | Change::Replace { old: id, .. }, _)
-                        if matches!(responder, Responder::None) =>
-                    {
-                        turn.shared.record(EventKind::RemovingFailedServer { id: *id });
-                    }
-                    _ => {}
-                }
+                announcement(&intent).into_iter().for_each(|event| turn.shared.record(event));
                 // After a forced change, a majority may not respond for a long time.
                 let needs_confirmation = changes_voters && !options.is_forced;
                 self.changes.start(responder, deadline, needs_confirmation);
@@ -155,7 +144,7 @@ impl Members {
         };
         if matches!(responder, Responder::None) {
             // This leader itself has made the change, and repeats it.
-            self.changes.warn_if_rejected(&change, result.err());
+            self.changes.warn_if_rejected(&intent, result.err());
             return Next::Nothing;
         }
         Next::Confirm(Completion::change(responder, result), deadline)
@@ -192,19 +181,16 @@ impl Members {
 
     /// Makes a change that the leader itself has decided on.
     fn change_as_leader(&mut self, turn: &mut Turn, change: Change) -> Next {
-        let is_by_autopilot = matches!(change, Change::Remove(_) | Change::Replace { .. });
-        let options = ChangeOptions { is_by_autopilot, ..ChangeOptions::default() };
-        self.change_without_caller(turn, change, options)
+        let intent = match change {
+            Change::Remove(_) | Change::Replace { .. } => Intent::RemoveFailed(change),
+            _ => Intent::Plain(change),
+        };
+        self.change_without_caller(turn, intent)
     }
 
-    fn change_without_caller(
-        &mut self,
-        turn: &mut Turn,
-        change: Change,
-        options: ChangeOptions,
-    ) -> Next {
+    fn change_without_caller(&mut self, turn: &mut Turn, intent: Intent) -> Next {
         let deadline = turn.now + turn.env.config.request_timeout;
-        self.change(turn, ChangeRequest { change, options, responder: Responder::None, deadline })
+        self.change(turn, ChangeRequest::of_leader(intent, deadline))
     }
 
     /// Promotes learners that have caught up, and removes servers that have failed.
@@ -228,8 +214,8 @@ impl Members {
         let next = self.own_entry.next_change(turn, is_full_host);
         let Some((change, responder)) = next else { return Next::Nothing };
         let deadline = turn.now + turn.env.config.election_timeout;
-        let options = ChangeOptions::default();
-        self.request_change(turn, ChangeRequest { change, options, responder, deadline })
+        let (intent, options) = (Intent::Plain(change), ChangeOptions::default());
+        self.request_change(turn, ChangeRequest { intent, options, responder, deadline })
     }
 
     /// Returns the progress of all members, except that of snapshots. Only the leader knows it.
@@ -282,6 +268,19 @@ impl Members {
     }
 }
 
+/// Returns the event with which the leader explains a change that no operator has requested.
+fn announcement(intent: &Intent) -> Option<EventKind> {
+    match intent {
+        Intent::Exchange { member, moved } => {
+            Some(EventKind::MembersExchanged { member: member.id, other: *moved })
+        }
+        Intent::RemoveFailed(_) | Intent::Vacate(_) => {
+            intent.removed().map(|id| EventKind::RemovingFailedServer { id })
+        }
+        Intent::Plain(_) | Intent::Witness(_) => None,
+    }
+}
+
 fn can_raise_version(turn: &Turn) -> bool {
     let membership = turn.core.membership();
     let host = turn.env.host.as_ref();
@@ -291,7 +290,7 @@ fn can_raise_version(turn: &Turn) -> bool {
 
 /// Returns whether a caller removes a server again. It may delete the server after the response.
 fn is_repeated_removal(request: &ChangeRequest, membership: &Membership) -> bool {
-    let Some(id) = request.change.removed() else { return false };
+    let Some(id) = request.intent.removed() else { return false };
     let has_caller = !matches!(request.responder, Responder::None);
     has_caller && !request.options.is_forced && membership.removal(id).is_some()
 }

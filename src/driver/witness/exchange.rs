@@ -9,9 +9,9 @@ use super::object::Problem;
 use super::operation::{Nonces, Pending, Purpose, open, watch_ticks};
 use super::sharing::Sharing;
 use crate::core::witness::{Operation, Outcome};
-use crate::driver::messages::{ChangeRequest, Next, Responder};
+use crate::driver::messages::{ChangeRequest, Next};
 use crate::driver::turn::Turn;
-use crate::membership::{Change, ChangeOptions, Member};
+use crate::membership::{Change, Intent, Member};
 
 #[derive(Default)]
 pub(super) struct Exchange {
@@ -114,12 +114,7 @@ impl Exchange {
         if !new.is_found || !turn.core.partner_keeps_up() {
             return Some(Next::Nothing);
         }
-        let witness = Some(turn.core.membership().next_witness_step(new.id));
-        Some(change(
-            turn,
-            Change::AddWitness,
-            ChangeOptions { witness, ..ChangeOptions::default() },
-        ))
+        Some(change(turn, Intent::Witness(turn.core.membership().next_witness_step(new.id))))
     }
 
     /// Remembers a removed witness. The membership forgets it when the next one is added.
@@ -163,14 +158,14 @@ pub(super) fn cancel_without_store(turn: &Turn) -> Next {
     let members = turn.core.membership();
     let is_waiting = members.wants_witness() && !members.staging.is_empty() && members.keeps_pair();
     match is_waiting && turn.core.can_serve() {
-        true => change(turn, Change::RemoveWitness, ChangeOptions::default()),
+        true => change(turn, Intent::Plain(Change::RemoveWitness)),
         false => Next::Nothing,
     }
 }
 
-fn change(turn: &Turn, change: Change, options: ChangeOptions) -> Next {
+fn change(turn: &Turn, intent: Intent) -> Next {
     let deadline = turn.now + turn.env.config.request_timeout;
-    Next::Change(ChangeRequest { change, options, responder: Responder::None, deadline })
+    Next::Change(ChangeRequest::of_leader(intent, deadline))
 }
 
 /// The election timeouts after which the leader looks for an object that the other server misses.

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+mod intent;
+
+pub(crate) use self::intent::Intent;
 use super::{
     AutopilotConfig, Leaving, MAX_MEMBERSHIP_BYTES, Member, Membership, MembershipError, Role,
-    SlotState, Tombstone, WitnessStep,
+    SlotState, Tombstone,
 };
 use crate::common::codec::{Encoder, decode, encode, invalid, read};
 use crate::common::id::NodeId;
@@ -149,15 +152,6 @@ pub(crate) struct ChangeOptions {
     pub(crate) is_preview: bool,
     /// Makes the change even if the leader could then not reach a majority of the voters.
     pub(crate) is_forced: bool,
-    /// The leader itself removes a server that has failed.
-    pub(crate) is_by_autopilot: bool,
-    /// The removed voter has lost its data, and its place becomes vacant.
-    pub(crate) vacates: bool,
-    /// The leader has found that this member runs at another address. An update can take over the
-    /// address and the name in its entry, and the member gets those of the updated one.
-    pub(crate) moved: Option<NodeId>,
-    /// The leader itself adds or exchanges the witness. This replaces the change.
-    pub(crate) witness: Option<WitnessStep>,
 }
 
 /// The content of a configuration entry: the steps for the engine, and the resulting members.
@@ -203,7 +197,7 @@ impl ChangeRecord {
     }
 
     /// Records that autopilot removes the servers that this change removes.
-    pub(crate) fn set_by_autopilot(&mut self) {
+    fn by_autopilot(mut self) -> Self {
         if self.after.has_first_autopilot() {
             // The encoding contains the flags only with the settings, and these if they have
             // changed.
@@ -211,6 +205,7 @@ impl ChangeRecord {
         }
         let new = self.after.tombstones.iter_mut().filter(|removed| removed.index == 0);
         new.for_each(|removed| removed.by_autopilot = true);
+        self
     }
 
     /// Returns whether the engine uses a joint configuration for this change.
@@ -226,20 +221,18 @@ impl Membership {
     }
 
     /// Plans an update of a member whose address or name belongs to a member that has
-    /// [moved](ChangeOptions::moved). Without this condition, two servers with the same configured
+    /// [moved](Intent::Exchange). Without this condition, two servers with the same configured
     /// address would take it from each other forever.
     ///
     /// The moved member gets the old ones. They are those that it needs if two servers have
     /// exchanged them, and each update corrects one more entry if there are several.
-    pub(crate) fn plan_exchange(
+    fn plan_exchange(
         &self,
-        change: &Change,
+        new: &Member,
         moved: NodeId,
     ) -> Result<Option<ChangeRecord>, MembershipError> {
         let mut exchanged = self.clone();
-        if let Change::Update(new) = change
-            && let Some(mut updated) = exchanged.members.remove(&new.id)
-        {
+        if let Some(mut updated) = exchanged.members.remove(&new.id) {
             if let Some(other) = exchanged.members.get_mut(&moved) {
                 if other.address == new.address {
                     std::mem::swap(&mut other.address, &mut updated.address);
@@ -250,7 +243,7 @@ impl Membership {
             }
             exchanged.members.insert(new.id, updated);
         }
-        self.plan_after(exchanged, change)
+        self.plan_after(exchanged, &Change::Update(new.clone()))
     }
 
     fn plan_after(
