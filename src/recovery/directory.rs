@@ -24,6 +24,7 @@ pub async fn open(data_dir: impl AsRef<Path>) -> Result<StoppedServer, RecoveryE
         // Opening the directory would create it.
         return Err(RecoveryError::Uninitialized);
     }
+    // All groups of a host share one log, which the tools for a single group must not change.
     if has_groups(data_dir)? {
         return Err(RecoveryError::SeveralGroups);
     }
@@ -40,7 +41,7 @@ pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
     }
     let is_shared = |path: PathBuf| {
         let mut start = [0; SHARED.len()];
-        // A file that is too short was never used.
+        // A segment that is shorter than its header has never held an entry.
         File::open(path).map(|mut file| file.read_exact(&mut start).is_ok() && start == *SHARED)
     };
     let search = || {
@@ -72,6 +73,8 @@ pub async fn move_aside(data_dir: impl AsRef<Path>) -> Result<PathBuf, RecoveryE
 
 async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
     let is_interrupted = directory.is_archiving().await?;
+    // `archive_all` below completes an interrupted call, and returns its directory. If
+    // `finish_moves` did that, this call would find no data, and fail.
     if !is_interrupted {
         directory.finish_moves().await?;
     }
@@ -83,7 +86,7 @@ async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
     Ok(directory.archive_all().await?)
 }
 
-/// The beginning of each segment of a log that several groups share: the marker and the version.
+/// The magic bytes and the format version that begin each segment of a host's shared log.
 const SHARED: &[u8; 12] = b"kontiki\0\x02\0\0\0";
 
 #[cfg(test)]
@@ -152,7 +155,8 @@ mod tests {
         });
     }
 
-    /// A crash has left the snapshots in the intermediate folder, and the log in its place.
+    /// A crash has happened after the snapshots moved to the staging directory, but before the log
+    /// did.
     #[test]
     fn interrupted_move_is_completed_in_one_folder() {
         for is_start in [false, true] {
@@ -200,7 +204,7 @@ mod tests {
         futures::executor::block_on(watched).unwrap();
     }
 
-    /// The tools for a single group must not change the data of many.
+    /// The tools for a single group must not change the log that the groups of a host share.
     #[test]
     fn data_of_a_host_is_rejected() {
         let directory = tempfile::tempdir().unwrap();

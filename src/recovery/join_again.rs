@@ -18,16 +18,16 @@ use crate::storage::{
 /// Prepares a stopped server or host that [the leader has removed](crate::Removed::by_autopilot) to
 /// join its cluster again, under a new id. Then start it as usual.
 ///
-/// The call moves the log and the snapshots to the folder `replaced` in the
-/// [data directory](crate::Builder::data_dir). While this folder exists, the server never forms a
-/// cluster, and looks for its old one at the addresses of its list and of its old membership. It
-/// deletes the folder when it is a voter of that cluster again, or has caught up as a permanent
-/// learner. **Start it with a builder that has this directory**:
-/// [`Raft::start`](crate::Raft::start) does not know the folder.
+/// The call moves the log and the snapshots to the subdirectory `replaced` of the [data
+/// directory](crate::Builder::data_dir). While `replaced` exists, the server never forms a cluster,
+/// and looks for its old cluster at the configured addresses and those of its old membership. It
+/// deletes `replaced` when it is a voter of that cluster again, or has caught up as a permanent
+/// learner. **Start it with a builder that has this data directory**:
+/// [`Raft::start`](crate::Raft::start) does not look for `replaced`.
 ///
 /// After a crash, the next start or call completes the move. If the server is removed again before
-/// it votes, another call deletes the unfinished new data. On a host, it renames the earlier folder
-/// to `old-N` instead, because the new replicas of its groups may have voted.
+/// it votes, another call deletes the unfinished new data. On a host, the call renames the earlier
+/// `replaced` to `old-N` instead, because the new replicas of its groups may have voted.
 ///
 /// ```no_run
 /// # async fn example(raft: kontiki::Raft) -> Result<(), kontiki::Error> {
@@ -42,8 +42,8 @@ use crate::storage::{
 /// # Errors
 ///
 /// Returns [`StorageError::Busy`] if the server is running, [`RecoveryError::Kept`] if it has
-/// reported a loss of data, and [`RecoveryError::Uninitialized`] if the directory has no log of a
-/// member. The data is unchanged in these cases, and if a log is damaged.
+/// reported data loss, and [`RecoveryError::Uninitialized`] if the directory has no log of a
+/// member. The data is unchanged in these cases, and if a log is corrupt.
 ///
 /// A state machine that is still writing or reading a snapshot keeps the directory busy after the
 /// [shutdown](crate::Raft::shutdown). Repeat the call then, as in
@@ -68,7 +68,7 @@ pub async fn join_again_on(
     prepare(&directory).await
 }
 
-/// Returns the cluster of the old data, if there is any.
+/// Returns the cluster that the log in [`REPLACED`] belongs to, if there is such a log.
 pub(crate) async fn former_cluster(directory: &DataDir) -> Result<Option<Cluster>, StorageError> {
     if !directory.has_old_data().await? {
         return Ok(None);
@@ -89,13 +89,15 @@ pub(super) async fn lock_stores(directory: &DataDir) -> Result<Vec<Arc<dyn Files
         }
     }
     if cfg!(windows) {
-        // A directory with an open file cannot be moved there.
+        // Windows cannot rename a directory that contains an open file, such as the lock file.
         locks.clear();
     }
     Ok(locks)
 }
 
 async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
+    // A server that has detected data loss may have the only copy of a committed command, and
+    // rejoining would eventually delete that copy.
     if directory.is_kept().await? {
         return Err(RecoveryError::Kept);
     }
@@ -107,25 +109,30 @@ async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
     let current = StoredLog::read(directory.files(LOG)?).await?;
     let _locks = lock_stores(directory).await?;
     let Some(current) = current else {
-        // Snapshots without a log may be all that is left.
+        // The log belongs to no cluster. Change nothing: the snapshots may be the only data left.
         return former.map(drop).ok_or(RecoveryError::Uninitialized);
     };
     let is_same_group = former.is_some_and(|old| old.id == current.cluster.id) && !current.is_host;
     match is_same_group {
+        // The server was removed again before it caught up. Its new log may lack commands of which
+        // the old data is the last copy, so keep the old data.
         true if !current.has_caught_up => return Ok(directory.discard_stores().await?),
+        // The new log has caught up, so it supersedes the old data.
         true => directory.delete_old_data().await?,
+        // Nothing proves that the old data is superseded: it is from another cluster, or from a
+        // host, whose catalog log does not show whether each group has caught up.
         false if directory.has(REPLACED).await? => directory.archive_old_data().await?,
         false => {}
     }
     Ok(directory.replace_stores().await?)
 }
 
-/// What a log says about its server.
+/// What the log of a stopped server records about its cluster and its own membership.
 struct StoredLog {
-    /// The membership is the last one in the log, which may not be committed.
+    /// The cluster id, and the last membership in the log, which may not be committed.
     cluster: Cluster,
-    /// Whether the log contains the last step of its server's joining, or its removal, and
-    /// therefore all commands that were committed before.
+    /// Whether the log contains the membership change that gave this server its final role, or
+    /// removed it. The server then has all commands that were committed before that change.
     has_caught_up: bool,
     is_host: bool,
 }
@@ -134,7 +141,7 @@ impl StoredLog {
     /// Returns `None` if the server was never part of a cluster.
     async fn read(files: Arc<dyn Files>) -> Result<Option<Self>, StorageError> {
         if files.list().await.map_err(StorageError::io("listing the log"))?.is_empty() {
-            // Opening it would create a log.
+            // Opening a store in an empty directory would create a log.
             return Ok(None);
         }
         let location = format!("{files:?}");

@@ -1,4 +1,5 @@
-//! Why a node does not continue with the state that it has stored, and what an operator can do.
+//! Startup errors for stored state that is corrupt or does not match the log, with advice for
+//! operators.
 
 use super::operations::StartError;
 use crate::common::id::{LogId, NodeId};
@@ -15,7 +16,8 @@ pub enum DatabaseMismatch {
          let the others join, or give this server an empty database"
     )]
     NotEmpty,
-    /// The log has lost its end, or the database comes from elsewhere.
+    /// The log has lost its last entries, or the database comes from elsewhere. If this server
+    /// voted, it could elect a leader that lacks committed commands.
     #[error(
         "the database has the command {applied}, but the log of this server does not, and ends at \
          {last}; if other servers have the command, run `kontiki data reset` and join again"
@@ -26,7 +28,8 @@ pub enum DatabaseMismatch {
         /// The last position of the log.
         last: LogId,
     },
-    /// The database was written by another server.
+    /// The database was written by another server. Two servers that share a database would apply
+    /// each command twice.
     #[error(
         "the database belongs to server {owner}, not {id}; give each server its own; if the data \
          directory was mounted late, start this server again while the others run, or run \
@@ -38,7 +41,8 @@ pub enum DatabaseMismatch {
         /// This server.
         id: NodeId,
     },
-    /// The database was deleted, is an old copy, or has lost changes that it had synced.
+    /// The database was deleted, is an old copy, or has lost changes despite an fsync. The node
+    /// cannot replay the missing commands, so continuing would leave a gap in the state.
     #[error(
         "the database is at {applied}, but the log of this server continues only after {needed}; \
          put the current database back, or run `kontiki data reset` and join again"
@@ -52,12 +56,12 @@ pub enum DatabaseMismatch {
 }
 
 impl StartError {
-    /// Adds to the report of corrupt data what an operator must do. The stores cannot say this,
-    /// because a running node replaces a corrupt snapshot by itself.
+    /// Appends advice for the operator to a corruption error. The stores cannot add it, because the
+    /// advice is only right at startup: a running node replaces a corrupt snapshot by itself.
     pub(crate) fn with_advice(mut self) -> Self {
         if let Self::DataDir { source, .. } | Self::Storage(source) = &mut self
             && let StorageError::Corrupt { reason, .. } = source
-            // The data of a later release is intact.
+            // After a downgrade, the data is unreadable but intact, and must not be reset.
             && !reason.starts_with("unknown format version")
         {
             *reason = format!("{reason}; {RESET}");
@@ -66,8 +70,8 @@ impl StartError {
     }
 }
 
-/// The advice for a server whose data is corrupt or incomplete. It must not return with an old copy
-/// of its files, because it would have forgotten votes and acknowledged entries.
+/// The advice for a server whose data is corrupt or incomplete. The server must not restart from an
+/// old copy of its files, because it would have forgotten votes and acknowledged entries.
 pub(crate) const RESET: &str = "if the other servers have a quorum, run `kontiki data reset` on \
                                 this one, and start it again; otherwise, recover the cluster \
                                 from another server, or restore a backup";

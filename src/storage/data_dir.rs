@@ -1,9 +1,10 @@
-//! The data directory of a server as a whole. It has a folder for each store, and may have the old
-//! data of a server that joins again.
+//! The data directory of a server. It has a subdirectory for each of the two stores, the log and
+//! the snapshots. While a removed server rejoins under a new id, it also has the server's old
+//! stores.
 //!
-//! Both stores must move together, and a deletion is not atomic. Each of these operations therefore
-//! uses a folder whose name says what happens next, and [`DataDir::finish_moves`] continues there
-//! after a crash.
+//! A server cannot start with only one store or a partly deleted one, but neither two renames nor a
+//! recursive deletion are atomic. Each operation therefore goes through a staging directory whose
+//! name identifies the operation, and [`DataDir::finish_moves`] completes it after a crash.
 
 use std::fmt;
 use std::io;
@@ -16,7 +17,7 @@ use crate::runtime::{FileOp, FileSystem, Files, OpenMode};
 pub(crate) struct DataDir {
     path: PathBuf,
     open: Box<OpenDirectory>,
-    /// `None` if the runtime has files of its own, which cannot be moved.
+    /// `None` if the runtime's [`Files`] have no file system, and so cannot move directories.
     system: Option<Arc<dyn FileSystem>>,
 }
 
@@ -36,7 +37,7 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns a folder, which need not exist yet.
+    /// Returns a subdirectory, which need not exist yet.
     pub(crate) fn files(&self, name: impl AsRef<Path>) -> Result<Arc<dyn Files>, StorageError> {
         (self.open)(&self.path.join(name)).map_err(StorageError::io("opening the data directory"))
     }
@@ -47,7 +48,8 @@ impl DataDir {
         exists.map_err(StorageError::io("opening the data directory"))
     }
 
-    /// Returns an error unless a disk is mounted at this directory.
+    /// Returns an error unless a disk is mounted at this directory. Servers that all start before
+    /// their disks are mounted would otherwise form a new, empty cluster.
     pub(crate) async fn check_mount(&self) -> Result<(), StorageError> {
         let is_mounted = async { self.system()?.is_mount_point(&self.path).await };
         let is_mounted =
@@ -55,22 +57,24 @@ impl DataDir {
         if is_mounted { Ok(()) } else { Err(StorageError::NotMounted) }
     }
 
-    /// Returns whether the folder [`REPLACED`] has the stores of an earlier member.
+    /// Returns whether [`REPLACED`] has the stores that this server used under its previous id.
     pub(crate) async fn has_old_data(&self) -> Result<bool, StorageError> {
         self.has(Path::new(REPLACED).join(LOG)).await
     }
 
-    /// Returns whether no data may be deleted, because a node has reported a loss.
+    /// Returns whether the marker file [`KEEP`] exists, which forbids deleting any data.
     pub(crate) async fn is_kept(&self) -> Result<bool, StorageError> {
         self.has(KEEP).await
     }
 
-    /// Creates the file that forbids deletions.
+    /// Creates the marker file [`KEEP`]. A node that has detected data loss may have the only copy
+    /// of a committed command, so its data must not be deleted automatically.
     pub(crate) async fn keep(&self, reason: &str) -> Result<(), StorageError> {
         let created = async {
             let files = (self.open)(&self.path)?;
             let file = files.open(KEEP, OpenMode::Create).await?;
-            // The name counts, and a full disk may have no space for the content.
+            // Only the file's existence matters. So fsync the directory first, and ignore a failure
+            // to write the reason: the disk may be full.
             let synced = files.run(vec![FileOp::SyncDir]).await;
             let parts = vec![format!("{reason}\n").into()];
             let _ = files.run(vec![FileOp::Write { file, at: 0, parts }]).await;
@@ -80,7 +84,7 @@ impl DataDir {
         created.await.map_err(StorageError::io("creating the file `keep`"))
     }
 
-    /// Moves both stores to the folder [`REPLACED`], which must not exist.
+    /// Moves both stores to the directory [`REPLACED`], which must not exist.
     pub(crate) async fn replace_stores(&self) -> Result<(), StorageError> {
         self.move_stores(MOVING, REPLACED).await
     }
@@ -91,22 +95,24 @@ impl DataDir {
         self.finish_deletion().await
     }
 
-    /// Deletes the folder [`REPLACED`], if it exists.
+    /// Deletes the directory [`REPLACED`], if it exists.
     pub(crate) async fn delete_old_data(&self) -> Result<(), StorageError> {
         self.finish_deletion().await?;
         if self.has(REPLACED).await? {
+            // Rename first. A crash during the deletion would otherwise leave a partial log that
+            // the next start reads as the old data.
             self.rename(REPLACED, DELETING).await?;
         }
         self.finish_deletion().await
     }
 
-    /// Gives the folder [`REPLACED`] a name under which only an operator deletes it.
+    /// Renames [`REPLACED`] to `old-N`, which only an operator deletes.
     pub(crate) async fn archive_old_data(&self) -> Result<(), StorageError> {
         self.rename(REPLACED, self.archive_name().await?).await
     }
 
-    /// Moves both stores and the folder [`REPLACED`] to a new folder that only an operator deletes.
-    /// Returns its path.
+    /// Moves both stores and [`REPLACED`] to a new directory `old-N`, which only an operator
+    /// deletes. Returns its path.
     pub(crate) async fn archive_all(&self) -> Result<PathBuf, StorageError> {
         if self.has_old_data().await? {
             self.rename(REPLACED, Path::new(ARCHIVING).join(REPLACED)).await?;
@@ -122,7 +128,8 @@ impl DataDir {
     }
 
     /// Completes the operations that a crash has interrupted. Call this before the stores are
-    /// opened.
+    /// opened. After a crash between the two renames, the server would otherwise find a log without
+    /// its snapshots, and never start again.
     pub(crate) async fn finish_moves(&self) -> Result<(), StorageError> {
         self.finish_deletion().await?;
         if self.has(MOVING).await? {
@@ -148,7 +155,8 @@ impl DataDir {
     async fn move_stores(&self, through: &str, to: &str) -> Result<(), StorageError> {
         for store in [SNAPSHOTS, LOG] {
             let moved = Path::new(through).join(store);
-            // A program that opens its own stores creates new ones before the move is completed.
+            // After a crash, an application that opens its own stores may have recreated a store
+            // that was already moved. The new, empty store must not replace the moved one.
             if self.has(store).await? && !self.has(&moved).await? {
                 self.rename(store, moved).await?;
             }
@@ -184,13 +192,15 @@ impl fmt::Debug for DataDir {
 
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
-/// The stores that the server had before it joined again.
+/// The directory with the stores that the server used before it rejoined under a new id.
 pub(crate) const REPLACED: &str = "replaced";
-/// Becomes [`REPLACED`] when it has both stores.
+/// The staging directory that is renamed to [`REPLACED`] once it has both stores.
 const MOVING: &str = "replaced.moving";
-/// Becomes [`DELETING`] when it has both stores.
+/// The staging directory that is renamed to [`DELETING`] once it has both stores.
 const DISCARDING: &str = "replaced.discarding";
+/// The directory that is being deleted. Its content is never read.
 const DELETING: &str = "replaced.deleting";
-/// Becomes `old-N` when it has all data.
+/// The staging directory that is renamed to `old-N` once it has all data.
 const ARCHIVING: &str = "old.moving";
+/// The marker file that forbids deleting data.
 const KEEP: &str = "keep";

@@ -1,5 +1,6 @@
 //! Distinguishes failures of the state machine's disk from commands that it cannot apply. An
-//! operator may drop such a command, but must keep one that only met a full disk.
+//! operator may skip a command that no server can apply. The same advice after a full disk would
+//! make the operator discard a valid, committed command.
 
 use std::error::Error;
 use std::io;
@@ -14,13 +15,15 @@ use crate::storage::StorageError;
 pub(super) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
-        // Decoders return other kinds without a code of the system for malformed commands.
+        // Not every `io::Error` comes from a disk: for a malformed command, decoders return kinds
+        // such as `InvalidData`, without an OS error code.
         return error.raw_os_error().is_some()
             || matches!(error.kind(), QuotaExceeded | ReadOnlyFilesystem | StorageFull)
-            // `source` would skip the error inside.
+            // `io::Error::source` skips the wrapped error itself, so use `get_ref`.
             || error.get_ref().is_some_and(|inner| is_disk_failure(inner));
     }
-    // Transparent wrappers, such as `anyhow::Error`, show only the text of the error inside.
+    // Transparent wrappers, such as `anyhow::Error`, hide the type of the wrapped error, so also
+    // match its message.
     let text = error.to_string();
     error.is::<StorageError>()
         || text.contains("(os error ")
@@ -28,7 +31,8 @@ pub(super) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
         || error.source().is_some_and(is_disk_failure)
 }
 
-/// Returns the reason for the stop after such a failure. `problem` says what has failed, and why.
+/// Returns the reason with which the node stops after a disk failure. `problem` says what has
+/// failed, and why.
 pub(super) fn disk_failed(problem: &str) -> StopReason {
     let text = format!(
         "{problem}; free space or repair the disk, and start again (only if all servers stop here \

@@ -1,8 +1,9 @@
-//! Restores the sessions of a server whose state machine stores its state on disk.
+//! Rebuilds the client sessions at startup, for a state machine that stores its state on disk.
 //!
-//! Such a state machine may have applied commands after the last snapshot, which contains the
-//! sessions. The node reads these commands again, but does not pass them to the state machine. The
-//! last one may be in the middle of an entry.
+//! The sessions, which deduplicate commands, are stored in the last snapshot or checkpoint. The
+//! state machine may have applied later commands, and would apply them twice if a client retried
+//! them. So the node replays these commands into the sessions, without passing them to the state
+//! machine.
 
 use std::sync::Arc;
 
@@ -20,10 +21,13 @@ use crate::state::machine::{BoxError, Command, Snapshot, StateMachine};
 use crate::storage::SnapshotMeta;
 
 impl Applier {
-    /// Reads the commands that the state machine has applied since the last snapshot. Returns their
-    /// number. Call this before the node starts, because a snapshot of the leader could remove
-    /// them.
+    /// Replays into the sessions the commands that the state machine has applied since the last
+    /// snapshot. Returns their number. Call this before the node starts, because a snapshot from
+    /// the leader could remove these commands from the log.
     pub(crate) async fn restore_sessions(&mut self, applied: ApplyJob) -> Result<u64, StartError> {
+        // A log entry can hold several commands, and the state machine may have applied only some
+        // of them. `range` splits such an entry at `next`, so that no command is repeated or
+        // skipped.
         let next = applied.last.index + 1;
         if applied.missing.is_empty() {
             self.range = next..u64::MAX;
@@ -35,7 +39,8 @@ impl Applier {
         let result = self.apply(applied, false).await;
         self.range = next..u64::MAX;
         self.machine = machine;
-        // The responses to these commands are unknown.
+        // The replay has produced empty placeholders. A client that retries must not receive one as
+        // the response to its command.
         self.sessions.clear_responses();
         match result {
             Ok(applied) => Ok(applied.count),
@@ -45,7 +50,7 @@ impl Applier {
     }
 }
 
-/// Replaces the state machine while commands are read that it has applied already.
+/// A no-op state machine that stands in for the real one during the replay.
 struct AlreadyApplied;
 
 #[async_trait]

@@ -1,8 +1,8 @@
-//! A captured state of a database that is read like a stored snapshot, without a file.
+//! Streams a snapshot directly from the state machine's database, without a snapshot file.
 //!
-//! The state machine writes only while the reader polls, and the state is released when the reader
-//! is dropped. It cannot be read twice, so [`LiveState`] keeps its last bytes for a transfer that
-//! is interrupted.
+//! The state machine writes only while the reader polls, and the snapshot is released when the
+//! reader is dropped. The stream cannot be rewound, so [`LiveState`] buffers the most recent bytes,
+//! from which an interrupted transfer can resume.
 
 use std::collections::VecDeque;
 use std::io;
@@ -47,7 +47,7 @@ pub(super) fn read_captured(
 }
 
 struct Chunks {
-    /// `None` once the state is written.
+    /// The future in which the state machine writes the snapshot. `None` once it has finished.
     writing: Option<BoxFuture<'static, Result<(), String>>>,
     written: Arc<Mutex<Written>>,
     size: u64,
@@ -61,12 +61,13 @@ struct Written {
 
 impl Written {
     fn add(&mut self, cx: &Context<'_>, bytes: &[u8], size: u64) -> Poll<io::Result<usize>> {
+        // The size was announced in advance, so the receiver would get a truncated state.
         if self.total + bytes.len() as u64 > size {
             return Poll::Ready(Err(io::Error::other("the state is longer than its `size`")));
         }
         let len = bytes.len().min(CHUNK_BYTES - self.chunk.len());
         if len == 0 && !bytes.is_empty() {
-            // The reader takes the chunk before it polls again.
+            // The chunk is full. Yield, so that `poll_next` hands it out before the next write.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -86,7 +87,8 @@ impl Stream for Chunks {
             result.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
         }
         let mut written = lock(&self.written);
-        // A reader that knows the size would not notice an error after the last byte.
+        // Hold back the last chunk until the state machine has returned success. A reader that
+        // knows the size stops at the last byte, and would accept a snapshot that fails afterwards.
         if self.writing.is_some() && (written.chunk.is_empty() || written.total == self.size) {
             return Poll::Pending;
         }
@@ -94,10 +96,10 @@ impl Stream for Chunks {
     }
 }
 
-/// A state that is sent to one server. Its readers fail when it is dropped.
+/// A snapshot that is being streamed to one follower. Dropping it makes its readers fail.
 pub(super) struct LiveState(Arc<Mutex<Window>>);
 
-/// The chunks that were read last.
+/// The unread part of a snapshot, and the most recently read chunks, which can be sent again.
 struct Window {
     rest: ByteReader,
     chunks: VecDeque<Bytes>,
@@ -106,11 +108,14 @@ struct Window {
     end: u64,
     /// The hash of the bytes before `start`.
     hash: Sha256,
-    /// The number of the last reader. A transport may still have earlier ones.
+    /// The id of the only reader that may read. A transport may still hold readers of interrupted
+    /// transfers.
     reader: u64,
-    /// The state machine does not wake a reader that was replaced, or after it was dropped.
+    /// Wakes a pending reader when it is superseded, or when the snapshot is dropped. The state
+    /// machine would not wake it in these cases, so its transfer would hang.
     waker: AtomicWaker,
-    /// No transfer can be completed with this state.
+    /// Whether no transfer can complete, because a read has failed, or because the receiver needs
+    /// bytes that are no longer buffered.
     is_useless: bool,
     limits: Arc<Limits>,
 }
@@ -146,12 +151,13 @@ impl LiveState {
     }
 }
 
-/// The access of a transfer to a [`LiveState`].
+/// A weak handle through which a transfer reads a [`LiveState`].
 #[derive(Clone)]
 pub(super) struct LiveSource(Weak<Mutex<Window>>);
 
 impl LiveSource {
-    /// Returns the bytes from `from` on, unless these were dropped.
+    /// Returns a reader that starts at the offset `from`, or `None` if that offset is outside the
+    /// buffer. Earlier readers fail from now on.
     pub(super) fn open(&self, from: u64) -> Option<ByteReader> {
         let window = self.0.upgrade()?;
         let mut window = lock(&window);
@@ -161,7 +167,8 @@ impl LiveSource {
         (window.start..=window.end).contains(&from).then(|| Box::pin(reader) as ByteReader)
     }
 
-    /// Returns whether the state begins with `part`, and can be read from its end on.
+    /// Returns whether a transfer can resume after `part`, the prefix that the receiver already
+    /// has.
     pub(super) fn begins_with(&self, part: ReceivedPart) -> bool {
         let Some(window) = self.0.upgrade() else { return false };
         let window = lock(&window);
@@ -172,10 +179,13 @@ impl LiveSource {
             hash.update(&chunk[..len]);
             rest -= len as u64;
         }
+        // The prefix may come from another snapshot, whose bytes can differ even at the same log
+        // position. Without the digest, the receiver would join parts of two database files.
         rest == 0 && hash.finalize() == part.digest.into()
     }
 
-    /// Records that the receiver needs bytes that were dropped.
+    /// Marks the snapshot as unusable, because the receiver needs bytes that are no longer
+    /// buffered.
     pub(super) fn give_up(&self) {
         if let Some(window) = self.0.upgrade() {
             lock(&window).is_useless = true;
@@ -198,6 +208,8 @@ impl AsyncRead for LiveReader {
         let ended = || Poll::Ready(Err(io::Error::other("the transfer has ended")));
         let Some(window) = self.source.0.upgrade() else { return ended() };
         let mut window = lock(&window);
+        // A superseded reader could evict chunks that the current reader still needs. After a read
+        // error, the stream would appear to end normally, although it is incomplete.
         if window.reader != self.number || window.is_useless {
             return ended();
         }
@@ -224,7 +236,7 @@ impl Drop for Window {
 }
 
 impl Window {
-    /// Adds bytes that were read.
+    /// Evicts the oldest chunks while the buffer exceeds its limit, and appends `bytes`.
     fn push(&mut self, bytes: &[u8]) {
         while self.limits.max_resent_bytes.is_exceeded(self.end - self.start)
             && let Some(oldest) = self.chunks.pop_front()
