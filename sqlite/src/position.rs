@@ -1,4 +1,6 @@
-//! The table `_kontiki`, which travels with the state. `docs/formats.md` describes its rows.
+//! The metadata table `_kontiki`: the applied log position, the id of the server that owns the
+//! file, the running hash, and the rejections that a quorum has confirmed. The table is part of the
+//! database, and therefore of each snapshot. `docs/formats.md` describes its rows.
 //!
 //! Its columns never change, because commands can read the schema, and earlier releases still open
 //! the file. Its rowids count from 1 without gaps, so `VACUUM` and SQL dumps keep them.
@@ -8,8 +10,9 @@ use rusqlite::{CachedStatement, Connection, Result};
 
 pub(crate) const TABLE: &str = "_kontiki";
 
-/// Creates the table, or repairs it. In files of earlier releases, it begins with an empty row 0,
-/// which `VACUUM` turns into row 1.
+/// Creates the table, or rebuilds it if rows 1 and 2 are not as expected. In files of earlier
+/// releases, the table begins with an empty row 0, so an external `VACUUM` shifts all rowids by
+/// one.
 pub(crate) fn create(connection: &Connection) -> Result<()> {
     connection.execute_batch(
         "BEGIN IMMEDIATE;
@@ -20,8 +23,8 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
                          OR rowid = 2 AND term IS NULL AND owner = 'hash'";
     if !connection.query_row(is_intact, [], |row| row.get(0))? {
         let (rejections, hash) = (rejections(connection)?, hash(connection)?);
-        // If the server was running during `VACUUM`, the first row has the newer position, but only
-        // the second one has the owner.
+        // A server that was running during such a `VACUUM` has written later positions to the new
+        // row 1, while the owner has moved to row 2. So take each value from its own row.
         let select = "WITH own AS (SELECT * FROM _kontiki WHERE term NOT NULL ORDER BY rowid)
                       SELECT coalesce((SELECT term FROM own), 0),
                              coalesce((SELECT position FROM own), 0), (SELECT max(owner) FROM own)";
@@ -37,6 +40,7 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
     connection.execute_batch("COMMIT")
 }
 
+/// Returns the log position up to which the database has applied commands.
 pub(crate) fn get(connection: &Connection) -> Result<LogId> {
     let mut select =
         connection.prepare_cached("SELECT term, position FROM _kontiki WHERE rowid = 1")?;
@@ -49,17 +53,21 @@ pub(crate) fn set(connection: &Connection, at: LogId) -> Result<()> {
     update.execute([at.term, at.index]).map(drop)
 }
 
-/// Sets the position, and removes the owner.
+/// Sets the position, and removes the owner, for a file that moves to another server or cluster.
 pub(crate) fn reset(connection: &Connection, at: LogId) -> Result<()> {
     let update = "UPDATE _kontiki SET term = ?1, position = ?2, owner = NULL WHERE rowid = 1";
     connection.execute(update, [at.term, at.index])?;
-    // They come from another cluster, and would be taken for later commands of this one.
+    // Rejections after `at` refer to the log of another cluster. If they stayed, this server would
+    // report unrelated commands with the same indexes as rejected.
     let delete = "DELETE FROM _kontiki WHERE owner = 'rejected' AND position > ?1";
     connection.execute(delete, [at.index]).map(drop)
 }
 
-/// A database without commands belongs to the last server that claims it. An earlier one may have
-/// had a cluster that was never used.
+/// Stores `owner` if the database has no owner, and returns the stored owner. The node refuses the
+/// database of another server, because two servers with one file would apply each command twice.
+///
+/// A database that has applied nothing also accepts a new owner: the previous owner may have formed
+/// a cluster that was never used.
 pub(crate) fn claim(connection: &Connection, owner: NodeId) -> Result<String> {
     let update =
         "UPDATE _kontiki SET owner = ?1 WHERE rowid = 1 AND (owner IS NULL OR position = 0)";
@@ -98,9 +106,9 @@ pub(crate) fn add_rejection(connection: &Connection, index: u64) -> Result<()> {
     connection.prepare_cached(delete)?.execute([MAX_REJECTIONS]).map(drop)
 }
 
-/// Returns the statement that gives `last_insert_rowid()` and `changes()` the same values on all
-/// servers. Otherwise, they come from an earlier command, or from before the start of the process.
-/// Call [`remove_scratch_row`] before the commit.
+/// Returns a statement that resets `last_insert_rowid()` and `changes()` by writing a scratch row.
+/// Without the reset, a command would read values that depend on batching and restarts, and so
+/// differ between servers. Call [`remove_scratch_row`] before the commit.
 pub(crate) fn counter_reset(connection: &Connection) -> Result<CachedStatement<'_>> {
     connection.prepare_cached("REPLACE INTO _kontiki (rowid) VALUES (0)")
 }
@@ -109,9 +117,11 @@ pub(crate) fn remove_scratch_row(connection: &Connection) -> Result<()> {
     connection.prepare_cached("DELETE FROM _kontiki WHERE rowid = 0")?.execute([]).map(drop)
 }
 
-/// Makes all transactions durable. SQLite syncs only for a commit that changes something.
+/// Makes all committed transactions durable. The node compacts its log afterwards, so without this
+/// fsync, a power failure would lose commands that the log can no longer replay.
 pub(crate) fn sync(connection: &Connection) -> Result<()> {
     connection.pragma_update(None, "synchronous", "full")?;
+    // SQLite fsyncs only for a commit that changes something.
     connection.execute("UPDATE _kontiki SET syncs = coalesce(syncs, 0) + 1 WHERE rowid = 1", [])?;
     connection.pragma_update(None, "synchronous", "normal")
 }

@@ -26,7 +26,8 @@ pub(super) fn open_read_only(path: &Path, options: &Options) -> Result<Connectio
     Ok(connection)
 }
 
-/// Lets a connection commit without an fsync. The node applies lost commands again.
+/// Enables WAL mode, with commits that do not fsync. If a power failure loses the last commits, the
+/// node applies their commands again from the Raft log.
 pub(super) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
     let mode: String = connection.query_row("PRAGMA journal_mode = wal", [], |row| row.get(0))?;
     if mode != "wal" {
@@ -37,7 +38,8 @@ pub(super) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Replaces all pages of `to` in one transaction. `between` is called after each part.
+/// Replaces all pages of `to` in one transaction. `between` runs after each batch of pages, and can
+/// abort the copy with an error.
 pub(super) fn copy_pages(
     from: &Connection,
     to: &mut Connection,
@@ -57,6 +59,7 @@ pub(super) fn page_size(connection: &Connection) -> Result<u64> {
     connection.pragma_query_value(None, "page_size", |row| row.get(0))
 }
 
-/// The writer needs some itself, and one for each table that commands change.
+/// The capacity of the statement cache. Besides the application's statements, it holds the writer's
+/// metadata statements, and one `SELECT` for each table that commands change.
 const MAX_CACHED_STATEMENTS: usize = 128;
 const PAGES_PER_STEP: i32 = 1_024;

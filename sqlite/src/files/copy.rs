@@ -1,8 +1,9 @@
-//! The copy of the database for another server or a backup: a header, and the file itself.
+//! The snapshot format, for a follower or a backup: a header, followed by the database file.
 //!
-//! A read transaction keeps SQLite from moving later changes into the file, and from reusing the
-//! WAL. Pages that were only in the WAL when it began are read from there, so a capture neither
-//! waits for other readers nor needs space. <https://sqlite.org/fileformat.html> describes the WAL.
+//! A read transaction pins the snapshot: it keeps SQLite from checkpointing later changes into the
+//! file, and from overwriting the WAL frames that the snapshot needs. Pages that are only in the
+//! WAL are read from there, so a snapshot neither waits for other readers nor needs a temporary
+//! copy. <https://sqlite.org/fileformat.html> describes the WAL.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,24 +24,25 @@ use super::{Files, connect};
 use crate::lock::lock;
 use crate::{Options, position};
 
-/// The state at one position. It can be read until it is dropped or cancelled.
+/// A snapshot of the database at one log position. It is readable until it is dropped or cancelled.
 pub(crate) struct Captured {
     files: Arc<Files>,
     reader: Reader,
     at: LogId,
     page_bytes: u64,
     pages: u64,
-    /// The frames of the WAL that the file lacks, counted from 0.
+    /// The WAL frames of this snapshot that are not checkpointed yet, counted from 0.
     frames: Range<u64>,
 }
 
-/// A stream that is no complete copy of a database.
+/// The error for a stream that is not a complete, intact snapshot.
 #[derive(Debug, thiserror::Error)]
 #[error("the state is no copy of a database of kontiki-sqlite: {0}")]
 pub(crate) struct Invalid(String);
 
 impl Captured {
-    /// No command may be applied during this call.
+    /// Pins the current state. No command may be applied during this call, or the pages would not
+    /// match the position.
     pub(crate) fn new(files: &Arc<Files>, writer: &Connection) -> Result<Self, BoxError> {
         for _ in 0..MAX_ATTEMPTS {
             if let Some(captured) = Self::attempt(files, writer)? {
@@ -55,7 +57,7 @@ impl Captured {
         Err("another program keeps writing to the database, or making checkpoints".into())
     }
 
-    /// Returns `None` if another program has interfered.
+    /// Returns `None` if another process has committed or run a WAL checkpoint at the same time.
     fn attempt(files: &Arc<Files>, writer: &Connection) -> Result<Option<Self>, BoxError> {
         let number =
             |db: &Connection, name| db.pragma_query_value(None, name, |row| row.get::<_, u64>(0));
@@ -64,14 +66,17 @@ impl Captured {
             writer.query_row("PRAGMA main.wal_checkpoint(PASSIVE)", [], frames)
         };
         let commits_of_others = number(writer, "data_version")?;
-        // After a complete checkpoint, the WAL begins anew although this reader exists.
+        // Checkpoint first: a reader that begins on a fully checkpointed WAL does not keep SQLite
+        // from resetting the WAL.
         checkpoint()?;
         let mut reader = Reader::new(files, Purpose::Scan, Arc::default())?;
         let page_bytes = connect::page_size(reader.connection())?;
         let pages = number(reader.connection(), "page_count")?;
-        // The numbers are negative while another program makes a checkpoint.
+        // A second WAL checkpoint tells which frames the file still lacks. SQLite returns -1 for
+        // both counts while another process runs a WAL checkpoint.
         let [Ok(first), Ok(end)] = checkpoint()?.map(u64::try_from) else { return Ok(None) };
-        // The frames would include a transaction that the number of pages does not.
+        // If another process has committed meanwhile, the frames could include a transaction that
+        // the page count does not, and the snapshot would be corrupt.
         if number(writer, "data_version")? != commits_of_others {
             return Ok(None);
         }
@@ -84,8 +89,9 @@ impl Captured {
         HEADER_BYTES as u64 + self.pages * self.page_bytes
     }
 
-    /// Writes the state, while another thread checks the file. The last block waits for its result,
-    /// so that no receiver gets a complete corrupt state, and none waits long for the first bytes.
+    /// Writes the snapshot, while another thread runs an integrity check. Only the last block waits
+    /// for the check. So the transfer starts at once, but a file that fails the check never arrives
+    /// completely.
     pub(crate) fn write(&self, to: &mut dyn Write) -> Result<(), BoxError> {
         let (files, control) = (&self.files, Arc::<Control>::default());
         let check = || {
@@ -111,7 +117,8 @@ impl Captured {
         })
     }
 
-    /// `before_block` learns whether the next block is the last one.
+    /// Writes the header and all pages. Calls `before_block` before each block, with `true` for the
+    /// last block.
     fn write_pages(
         &self,
         to: &mut dyn Write,
@@ -126,11 +133,13 @@ impl Captured {
             block.clear();
             block.resize(usize::try_from(pages.end - first)? * page_bytes, 0);
             self.with_file(|file| {
-                // The file may end earlier. Windows does not permit reading the page for locks.
+                // Skip SQLite's lock-byte page, which Windows does not permit reading. A short read
+                // is fine: pages beyond the end of the file are in the WAL.
                 let skip = if first * self.page_bytes == LOCK_PAGE { page_bytes } else { 0 };
                 file.seek(SeekFrom::Start(first * self.page_bytes + skip as u64))?;
                 let len = (block.len() - skip) as u64;
                 io::copy(&mut file.take(len), &mut &mut block[skip..])?;
+                // Without the newer pages from the WAL, the snapshot would lack the last commits.
                 let Some((wal, offsets)) = &mut wal else { return Ok(()) };
                 for (page, offset) in offsets.range(pages.clone()) {
                     wal.seek(SeekFrom::Start(*offset))?;
@@ -172,8 +181,9 @@ impl Captured {
         self.unless_cancelled(result)
     }
 
-    /// Discards what was read if the transaction has ended in the meantime. A checkpoint may have
-    /// changed these pages.
+    /// Returns `read`, or an error if the snapshot was cancelled meanwhile. Cancellation ends the
+    /// read transaction, so a WAL checkpoint may have put pages of a later state among those just
+    /// read.
     fn unless_cancelled<T>(&self, read: Result<T, BoxError>) -> Result<T, BoxError> {
         let reason = "the database was replaced while it was copied, or the copy has stalled while \
                       the WAL grew by `max_wal_bytes`";
@@ -183,12 +193,12 @@ impl Captured {
 
 type Wal = (File, BTreeMap<u64, u64>);
 
-/// Returns what precedes a file of this length in a copy.
+/// Returns the snapshot header for a database file of `len` bytes at the position `at`.
 pub(super) fn header(at: LogId, len: u64) -> Vec<u8> {
     [MAGIC, [at.term, at.index, len].map(u64::to_le_bytes).as_flattened()].concat()
 }
 
-/// Writes a copy to the empty `file` at `path`, checks it, and opens it.
+/// Writes the database in a snapshot to the empty `file` at `path`, validates it, and opens it.
 pub(crate) fn load(
     from: &mut dyn Read,
     mut file: File,
@@ -199,7 +209,8 @@ pub(crate) fn load(
     drop(file);
     let open = || {
         let connection = connect::open(path, options)?;
-        // A sender of an earlier release has not checked its file.
+        // Earlier releases send their file unchecked. A corrupt file must not replace this
+        // database.
         integrity::check(&connection)?;
         connect::use_wal(&connection)?;
         position::create(&connection)?;
@@ -210,14 +221,16 @@ pub(crate) fn load(
             error.is::<Corrupt>() || error.downcast_ref().is_some_and(integrity::is_corruption);
         if is_corrupt { Invalid(error.to_string()).into() } else { error }
     })?;
-    // This finds a copy that lacks its last transactions.
+    // A file that lacks its last transactions passes the integrity check. The restore would give it
+    // the snapshot's position, and this server would silently miss those commands.
     if found != announced {
         return Err(Invalid(format!("its position is {found}, not {announced}")).into());
     }
     Ok(connection)
 }
 
-/// Closes a loaded copy, so that its file is complete without a WAL.
+/// Checkpoints and closes a loaded snapshot. Only its main file is renamed later, so commits that
+/// stayed in its WAL would be lost.
 pub(crate) fn close(connection: Connection) -> Result<(), BoxError> {
     if !super::wal::empty(&connection)? {
         return Err("another program has opened the new database".into());
@@ -225,7 +238,7 @@ pub(crate) fn close(connection: Connection) -> Result<(), BoxError> {
     Ok(connection.close().map_err(|(_, error)| error)?)
 }
 
-/// Writes the file in a copy to `to`. Returns the position in the header.
+/// Writes the database file in a snapshot to `to`. Returns the position in the header.
 fn read(from: &mut dyn Read, to: &mut dyn Write) -> Result<LogId, BoxError> {
     let mut start = Vec::new();
     from.take((HEADER_BYTES + SQLITE_MAGIC.len()) as u64).read_to_end(&mut start)?;
@@ -235,6 +248,7 @@ fn read(from: &mut dyn Read, to: &mut dyn Write) -> Result<LogId, BoxError> {
     };
     let [term, index, len] = [term, index, len].map(u64::from_le_bytes);
     let found = io::copy(&mut SQLITE_MAGIC.chain(from), to)?;
+    // A truncated stream must not replace the database.
     if found != len {
         return Err(Invalid(format!("its file is {found} bytes long, not {len}")).into());
     }
@@ -247,7 +261,8 @@ const HEADER_BYTES: usize = MAGIC.len() + 3 * 8;
 const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
 const WAL_HEADER_BYTES: u64 = 32;
 const FRAME_HEADER_BYTES: u64 = 24;
-/// The offset of the page that SQLite never uses. It is a multiple of [`BLOCK_BYTES`].
+/// The offset of SQLite's lock-byte page, which holds no data. It is a multiple of [`BLOCK_BYTES`],
+/// so the page is always the first of its block.
 const LOCK_PAGE: u64 = 1 << 30;
 const BLOCK_BYTES: u64 = 256 << 10;
 const MAX_ATTEMPTS: usize = 500;

@@ -10,10 +10,12 @@ use crate::error::extended_code;
 #[error("the database is corrupt: {0}")]
 pub(crate) struct Corrupt(pub(crate) String);
 
-/// Reads all pages. SQLite has no checksums, so a changed value in an intact page passes.
+/// Checks the structure of all pages. SQLite has no checksums, so a changed value in a well-formed
+/// page is not detected.
 ///
-/// What commands can cause on all servers is no reason to fail, because no server could then send
-/// its state: a violated constraint, or a full-text index that does not match its table.
+/// The check ignores faults that commands can cause: a violated constraint, or a full-text index
+/// that does not match its table. All servers would have such a fault, so none could send a
+/// snapshot.
 pub(crate) fn check(connection: &Connection) -> Result<(), BoxError> {
     connection.pragma_update(None, "ignore_check_constraints", true)?;
     // SQLite checks the structure first, and reports its faults below this heading.
@@ -37,7 +39,8 @@ pub(crate) fn check(connection: &Connection) -> Result<(), BoxError> {
     }
 }
 
-/// Returns whether an error proves that the file is corrupt. Commands can cause the extended codes.
+/// Returns whether an error proves that the file is corrupt. Extended codes such as
+/// `SQLITE_CORRUPT_VTAB` do not, because a command can cause them in an intact file.
 pub(crate) fn is_corruption(error: &rusqlite::Error) -> bool {
     matches!(extended_code(error), Some(ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB))
 }

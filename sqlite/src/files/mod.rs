@@ -29,24 +29,28 @@ use crate::progress::Progress;
 use crate::writer::Writer;
 use crate::{Error, Options, position};
 
-/// A database that this process has locked. Fields are dropped in this order.
+/// A database that this process has locked. Fields are dropped in declaration order, so the
+/// connections close before the file handle, and the lock is released last.
 pub(crate) struct Files {
     pub(crate) server: Arc<Server>,
     pub(crate) readers: Readers,
     /// `None` if the database could not be opened after it was replaced.
     writer: Mutex<Option<Writer>>,
-    /// Closing any handle of the file would release the locks of all connections.
+    /// The handle from which snapshots read the database file. It must outlive the connections: on
+    /// POSIX systems, closing any handle of a file releases all of the process's locks on that
+    /// file.
     file: Mutex<Option<File>>,
-    /// The file before the last replacement.
+    /// The lock on the database file that the last restore has replaced; see `retired.rs`.
     retired: Mutex<Option<Retired>>,
-    /// The number of the last state machine.
+    /// Counts the state machines created for this database. Only the newest one may write.
     pub(crate) machines: AtomicU64,
     /// The size of the WAL at which the writer tries again to empty it.
     next_wal_check: AtomicU64,
     _lock: Lock,
 }
 
-/// Closing the file would not unlock it while another thread starts a process.
+/// A lock file that is unlocked explicitly on drop. Closing it is not enough: a child process that
+/// another thread is spawning briefly shares the descriptor, and so the lock.
 struct Lock(File);
 
 impl Drop for Lock {
@@ -60,6 +64,8 @@ impl Files {
         let path = options.path.clone();
         let failed = |source: BoxError| Error::Open { path: path.clone(), source };
         let (real, file) = prepare(&path).map_err(|error| failed(error.into()))?;
+        // Two servers with the same path would apply each command twice. The lock has its own file,
+        // because a restore replaces the database file.
         if !FileExt::try_lock_exclusive(&file).map_err(|error| failed(error.into()))? {
             return Err(Error::InUse { path });
         }
@@ -101,6 +107,7 @@ impl Files {
         self.server.retry_while_locked(|| position::create(&connection))?;
         let progress = Progress::load(&connection)?;
         let mut file = lock(&self.file);
+        // Replacing an open handle would close it, and release the locks of all connections.
         if file.is_none() {
             *file = Some(File::open(self.path())?);
         }
@@ -113,11 +120,11 @@ impl Files {
         beside(self.path(), suffix)
     }
 
-    /// Creates an empty file for a copy of the database, which only the same users can read.
+    /// Creates an empty file with the permissions of the database. Fails if the file exists.
     fn create_private(&self, path: &Path) -> std::io::Result<File> {
         let permissions = fs::metadata(self.path())?.permissions();
         let mut options = File::options();
-        // Otherwise, another user could open it before the permissions are set.
+        // With the default mode, another user could open the file before its permissions are set.
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let file = options.write(true).create_new(true).open(path)?;

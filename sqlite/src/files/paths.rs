@@ -4,15 +4,15 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Returns the path of a file that belongs to the database.
+/// Returns the path of the database with `suffix` appended to its file name.
 pub(super) fn beside(database: &Path, suffix: &str) -> PathBuf {
     let mut name = database.as_os_str().to_owned();
     name.push(suffix);
     name.into()
 }
 
-/// Creates the directory. Returns the path without links, beside which SQLite puts its WAL, and the
-/// file that is locked.
+/// Creates the parent directories, and opens the lock file. Also returns the path of the database
+/// with symlinks resolved, because SQLite puts its WAL beside the target of a symlink.
 pub(super) fn prepare(path: &Path) -> io::Result<(PathBuf, File)> {
     let mut path = std::path::absolute(path)?;
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(|one| !one.exists()).collect();
@@ -20,7 +20,8 @@ pub(super) fn prepare(path: &Path) -> io::Result<(PathBuf, File)> {
         fs::create_dir_all(directory)?;
         sync_parent(directory)?;
     }
-    // The target of a link may not exist yet. Its directory must, or a disk is not mounted.
+    // `canonicalize` would fail for a target that does not exist yet. The target's directory is not
+    // created: if it is missing, its disk is probably not mounted.
     for _ in 0..MAX_LINKS {
         let Ok(target) = fs::read_link(&path) else { break };
         path.pop();
@@ -30,12 +31,12 @@ pub(super) fn prepare(path: &Path) -> io::Result<(PathBuf, File)> {
     Ok((path, lock))
 }
 
-/// Removes a database that this crate has created for a moment when it is dropped.
+/// The path of a temporary database, which is deleted with its journals on drop.
 pub(super) struct Scratch(pub(super) PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // The next start tries again.
+        // A leftover file is removed at the next start, or before its name is used again.
         let _ = remove_database(&self.0);
     }
 }
@@ -56,17 +57,18 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Other systems cannot sync a directory.
+/// Fsyncs the parent directory, which makes a creation, rename or removal of `path` durable. Only
+/// Unix supports that.
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     path.parent().filter(|_| cfg!(unix)).map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 pub(super) const WAL: &str = "-wal";
-/// The database that will replace the current one. Only the state machine uses this name.
+/// The suffix of the file that will replace the database. Only the state machine uses it.
 pub(super) const NEW: &str = "-new";
-/// The copy of a file that is being imported.
+/// The suffix of the working copy of a file that is being imported.
 pub(super) const IMPORT: &str = "-kontiki-import";
-/// What a crash may have left.
+/// The suffixes of the files that a crash may leave behind. Opening the database removes them.
 pub(super) const SCRATCH_FILES: [&str; 2] = [NEW, IMPORT];
-/// The same limit as in Linux.
+/// The longest chain of symlinks that is followed, as in Linux.
 const MAX_LINKS: usize = 40;

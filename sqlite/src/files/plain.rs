@@ -17,14 +17,14 @@ use crate::options::OWN_VERSION;
 use crate::writer::{Job, Writer};
 use crate::{Error, position, schema};
 
-/// Writes the current content to a new file, without the table of kontiki.
+/// Writes the current content to a new file, without the table `_kontiki`.
 pub(crate) fn export(
     files: &Arc<Files>,
     path: &Path,
     control: Arc<Control>,
 ) -> Result<(), BoxError> {
     let path = std::path::absolute(path)?;
-    // This reserves the name, so that no file is ever overwritten.
+    // Reserve the name first, so that the final rename never overwrites an existing file.
     drop(files.create_private(&path)?);
     let written = write_export(files, &path, control);
     if written.is_err() {
@@ -50,7 +50,7 @@ fn write_export(files: &Arc<Files>, path: &Path, control: Arc<Control>) -> Resul
     Ok(sync_parent(path)?)
 }
 
-/// A checked copy of a plain file, which reads like the state of a server.
+/// A validated copy of a plain SQLite file. Reading it yields the snapshot format of `copy.rs`.
 pub(crate) struct Import {
     content: io::Chain<io::Cursor<Vec<u8>>, File>,
     _file: Scratch,
@@ -69,12 +69,13 @@ impl Import {
         let file = Scratch(name);
         let (original, mut copy) =
             (connect::open_read_only(path, options)?, connect::open(&file.0, options)?);
-        // Otherwise, each write of another program would begin the copy again.
+        // Without a read transaction, each write by another process would restart the copy.
         original.execute_batch("BEGIN")?;
         options.check_imported_version(schema::user_version(&original)?)?;
         connect::copy_pages(&original, &mut copy, || Ok(()))?;
         integrity::check(&copy)?;
-        // SQLite takes an empty file, such as that of a failed download, for an empty database.
+        // SQLite treats an empty file, such as a failed download, as a valid database. Importing it
+        // would erase the content on all servers.
         if !schema::has_tables(&copy)? {
             return Err("it has no tables".into());
         }

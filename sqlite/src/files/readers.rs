@@ -1,5 +1,6 @@
-//! The connections that read. While one has a transaction, SQLite cannot reuse the WAL, and the
-//! file cannot be renamed. So the writer can pause new reads, and cancel running ones.
+//! The pool of read-only connections. During a read transaction, SQLite cannot reset the WAL, and
+//! the file must not be replaced. The writer can therefore pause new reads, and cancel running
+//! ones.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -27,14 +28,15 @@ struct State {
     next_number: u64,
     is_paused: bool,
     is_closed: bool,
-    /// All readers below this number have outlasted a pause.
+    /// An active reader with a lower id has already caused a pause to time out.
     outlasted: u64,
 }
 
 struct Active {
     purpose: Purpose,
     control: Arc<Control>,
-    /// The transaction of a captured state. No thread uses it, so the writer can end it.
+    /// The connection whose read transaction pins a snapshot. No thread uses it, so the writer can
+    /// close it when it cancels the reader.
     parked: Option<Connection>,
     /// The size of the WAL when this reader had last made progress.
     wal_bytes: u64,
@@ -44,11 +46,12 @@ struct Active {
 pub(crate) enum Purpose {
     /// A query of the application.
     Read,
-    /// A copy, a check or a hash of the whole database. It may take long, but it ends.
+    /// A copy, integrity check or hash of the whole database. A scan may be slow but is finite, so
+    /// the WAL limit cancels it only if it stalls.
     Scan,
 }
 
-/// What a reader shares with those that may cancel it.
+/// Lets other threads cancel a reader, and see whether it makes progress.
 #[derive(Debug, Default)]
 pub(crate) struct Control {
     is_cancelled: AtomicBool,
@@ -112,12 +115,14 @@ impl Reader {
         let control = AssertUnwindSafe(Arc::clone(&reader.control));
         connection.progress_handler(STEPS_PER_CHECK, Some(move || control.proceed().is_err()));
         connection.execute_batch("BEGIN")?;
-        // Only the first read fixes the state that the transaction sees.
+        // `BEGIN` is deferred: the transaction gets its view of the database with its first read.
+        // Without this query, a snapshot or hash could include later commands.
         position::get(connection)?;
         Ok(reader)
     }
 
-    /// Calls `read`, and explains its error.
+    /// Calls `read`. Reports corruption to the operator, and maps a cancellation to
+    /// [`Error::Interrupted`].
     pub(crate) fn run<T>(
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
@@ -136,7 +141,8 @@ impl Reader {
         self.connection.as_ref().expect("a parked reader makes no queries")
     }
 
-    /// Keeps only the transaction, which ends as soon as this reader is cancelled.
+    /// Hands the connection to the pool, which keeps its transaction open until this reader is
+    /// cancelled or dropped. The reader must not run queries afterwards.
     pub(super) fn park(&mut self) {
         let mut state = lock(&self.files.readers.state);
         if let Some(active) = state.active.get_mut(&self.number) {
@@ -154,7 +160,8 @@ impl Drop for Reader {
         };
         let connection = self.connection.take().filter(is_reusable);
         let mut state = lock(&self.files.readers.state);
-        // The connections are closed under the lock, so a pause that ends finds none open.
+        // Pool or close the connection before the reader leaves `active`. Otherwise, a writer that
+        // waits in `pause` could replace the file while this connection is still open.
         let has_room = state.idle.len() < MAX_IDLE_READERS;
         state.idle.extend(connection.filter(|_| has_room));
         state.active.remove(&self.number);
@@ -174,7 +181,7 @@ impl Readers {
         cancel_if(lock(&self.state), |active| active.purpose == purpose);
     }
 
-    /// Cancels the scans during whose last pause the WAL has grown by more than `max_bytes`.
+    /// Cancels each scan that has made no progress while the WAL grew by more than `max_bytes`.
     pub(super) fn cancel_stalled(&self, wal_bytes: u64, max_bytes: u64) {
         cancel_if(lock(&self.state), |active| {
             if active.control.has_progressed.swap(false, Ordering::Relaxed) {
@@ -184,10 +191,10 @@ impl Readers {
         });
     }
 
-    /// Lets new reads wait until the running ones have ended. Returns `None` if that takes longer
-    /// than `timeout`, or if a read that has outlasted the last pause still runs uncancelled.
+    /// Blocks new reads, and waits for the running ones to finish. Returns `None` after `timeout`.
     pub(super) fn pause(&self, timeout: Duration) -> Option<Pause<'_>> {
         let mut state = lock(&self.state);
+        // Do not stall commands again for a reader that has already caused a timeout.
         if state.active.range(..state.outlasted).any(|(_, it)| !it.control.is_cancelled()) {
             return None;
         }
@@ -206,7 +213,7 @@ impl Pause<'_> {
         lock(&self.0.state).idle.clear();
     }
 
-    /// Lets all later reads fail.
+    /// Makes all later reads fail with [`Error::Closed`].
     pub(super) fn close(&self) {
         lock(&self.0.state).is_closed = true;
     }
@@ -223,7 +230,9 @@ fn cancel_if(mut state: MutexGuard<'_, State>, mut is_selected: impl FnMut(&mut 
     state.active.retain(|_, active| {
         let is_cancelled = is_selected(active);
         if is_cancelled {
-            // A copy checks this flag after each block, so set it before the pages can change.
+            // Set the flag before `retain` closes a parked connection. From then on, a WAL
+            // checkpoint can change the pages, and a snapshot relies on the flag to discard what it
+            // has read.
             active.control.cancel();
         }
         !is_cancelled || active.parked.is_none()

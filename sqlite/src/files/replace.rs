@@ -27,15 +27,19 @@ impl Files {
     ) -> Result<(), BoxError> {
         self.with_new_file(|file, new| {
             write(file, new)?;
+            // Without this fsync, a power failure after the rename could leave a partly written
+            // database, with the old one already gone.
             File::options().write(true).open(new)?.sync_all()?;
             let mut writer = lock(&self.writer);
             writer.as_ref().ok_or(Error::Closed)?;
+            // A snapshot that is being sent would otherwise mix pages of the old and the new file.
             self.readers.cancel(Purpose::Scan);
             self.exchange(new, &mut writer)
         })
     }
 
-    /// Calls `work` with an empty file beside the database, and removes that afterwards.
+    /// Calls `work` with an empty scratch file beside the database, and removes the file
+    /// afterwards.
     pub(crate) fn with_new_file(
         &self,
         work: impl FnOnce(File, &Path) -> Result<(), BoxError>,
@@ -45,6 +49,8 @@ impl Files {
         work(self.create_private(&new.0)?, &new.0)
     }
 
+    /// Makes the file `new` the database, with the first method that works: a rename under an
+    /// exclusive lock, a copy into the old file, or a rename after all reads were cancelled.
     fn exchange(&self, new: &Path, writer: &mut Option<Writer>) -> Result<(), BoxError> {
         let is_imported = self.server.progress().is_imported();
         if let Some(pause) = self.readers.pause(wal::MAX_PAUSE) {
@@ -52,24 +58,27 @@ impl Files {
             *writer = None;
             if let Some(mut old) = Retired::lock(self.path()) {
                 old.handles.extend(lock(&self.file).take());
-                // Other systems rename no file that is open, so they need no lock.
+                // Only Unix needs the lock during the rename. Windows refuses to replace an open
+                // file.
                 let old = Some(old).filter(|_| cfg!(unix));
                 self.rename(new, &pause, writer)?;
-                // The user needs access to a file that was kept.
+                // An imported file was preserved under another name, so unlock it for the user.
                 *lock(&self.retired) = old.filter(|_| !is_imported).inspect(Retired::shrink);
                 return Ok(());
             }
             self.open_writer(writer).inspect_err(|_| pause.close())?;
         }
+        // Copying in place would overwrite what may be the only copy of the user's data.
         if is_imported {
             return Err("the database has content that is not from this cluster, and is open \
                         elsewhere; close it there, or give this server an empty database"
                 .into());
         }
         let old = &writer.as_ref().ok_or(Error::Closed)?.connection;
-        // In WAL mode, the size of the pages cannot change.
+        // Copying in place needs equal page sizes, because WAL mode cannot change the page size.
         if connect::page_size(old)? == connect::page_size(&Connection::open(new)?)? {
             match self.copy_in_place(new) {
+                // SQLite cannot write to a corrupt old file, so fall back to the rename.
                 Err(error) if integrity::is_corruption(&error) => {}
                 copied => {
                     copied?;
@@ -85,7 +94,8 @@ impl Files {
             }
         };
         pause.close_connections();
-        // SQLite would apply the old WAL to the new file. So that WAL must be empty first.
+        // The rename deletes the old WAL first. If that WAL still had commits, a crash before the
+        // new file is in place would leave the old database without them.
         if !wal::empty(old)? {
             return Err("another program reads the database; end its transaction".into());
         }
@@ -93,7 +103,7 @@ impl Files {
         self.rename(new, &pause, writer)
     }
 
-    /// Renames the new file. The writer and the readers must be closed.
+    /// Renames `new` over the database, and reopens the writer. All connections must be closed.
     fn rename(
         &self,
         new: &Path,
@@ -102,20 +112,26 @@ impl Files {
     ) -> Result<(), BoxError> {
         let mut rename = || {
             *lock(&self.file) = None;
-            // The removal of the WAL must be durable before the new file has this name.
+            // The removal of the WAL must be durable before the rename. Otherwise, SQLite could
+            // apply the old WAL to the new file after a power failure, and corrupt it.
             remove_journals(self.path())?;
             sync_parent(self.path())?;
             if self.server.progress().is_imported() {
                 self.keep_old_file()?;
             }
+            // The rename must be durable on return, because the node later deletes the snapshot
+            // from which it could repeat the restore.
             fs::rename(new, self.path())?;
             sync_parent(self.path())?;
             self.open_writer(writer)
         };
+        // After a failure, the path may name the old file, the new file or none, so reads must
+        // fail.
         rename().inspect_err(|_| pause.close())
     }
 
-    /// Renames a file that no cluster has written. It may be the only copy of the user's data.
+    /// Preserves an imported database as `<name>.kept-N`. It may be the only copy of the user's
+    /// data.
     fn keep_old_file(&self) -> Result<(), BoxError> {
         let names = (1_u64..).map(|number| self.beside(&format!(".kept-{number}")));
         let kept =
@@ -130,6 +146,7 @@ impl Files {
         Ok(())
     }
 
+    /// Overwrites the database with the pages of `new`, in one transaction that is fsynced.
     pub(super) fn copy_in_place(&self, new: &Path) -> rusqlite::Result<()> {
         let (from, mut to) =
             (Connection::open(new)?, connect::open(self.path(), &self.server.options)?);

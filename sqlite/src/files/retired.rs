@@ -1,4 +1,4 @@
-//! Keeps other programs away from a file that is being replaced, or has been.
+//! Locks other processes out of the old database file, during and after its replacement.
 //!
 //! SQLite finds the WAL by its name. A connection that opens the old file just before the rename
 //! would use the WAL of the new one, and corrupt the new file with its next write or checkpoint.
@@ -10,19 +10,21 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-/// The exclusive lock of an old file.
+/// An exclusive SQLite lock on a database file that is being replaced, or has been.
 pub(super) struct Retired {
     _connection: Connection,
-    /// Closing any handle of the file would release the lock.
+    /// Handles that must stay open, because closing any handle of the file releases its POSIX
+    /// locks.
     pub(super) handles: Vec<File>,
 }
 
 impl Retired {
-    /// Locks the file, and moves its WAL into it. Returns `None` if another connection uses it.
+    /// Locks the file, and checkpoints its WAL. Returns `None` if another connection uses the file.
     pub(super) fn lock(path: &Path) -> Option<Self> {
         let connection = Connection::open(path).ok()?;
         connection.busy_timeout(Duration::ZERO).ok()?;
-        // Without a journal, closing this connection touches no file of the new database.
+        // Turn the journal off. Otherwise, closing this connection later could delete the WAL or
+        // journal of the new database, which has the same name.
         let lock = "PRAGMA fullfsync = on; PRAGMA checkpoint_fullfsync = on;
             PRAGMA locking_mode = exclusive; BEGIN EXCLUSIVE; COMMIT;
             PRAGMA journal_mode = delete; PRAGMA journal_mode = off";
@@ -31,14 +33,14 @@ impl Retired {
         Some(Self { _connection: connection, handles })
     }
 
-    /// Frees the space of the file once it has no name. It is never empty, because SQLite deletes
-    /// the WAL of an empty database.
+    /// Truncates the old file if it is unlinked, to free its space. A few bytes must stay: a
+    /// connection that finds an empty database deletes the WAL, which now belongs to the new file.
     pub(super) fn shrink(&self) {
         #[cfg(unix)]
         if let Some(file) = self.handles.first()
             && file.metadata().is_ok_and(|it| std::os::unix::fs::MetadataExt::nlink(&it) == 0)
         {
-            // Otherwise, the space returns when the lock is dropped.
+            // If the truncation fails, the space is freed when the lock is dropped.
             let _ = file.set_len(512);
         }
     }

@@ -1,5 +1,5 @@
-//! Shrinks the file, in a way that no later command can notice. A server on which this fails, or
-//! which crashes in the meantime, therefore stays equal to the others.
+//! Shrinks the file without any change that a later command could observe. A server therefore does
+//! not diverge if its vacuum fails, or is interrupted by a crash.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,17 @@ use super::Files;
 use crate::schema::text;
 
 impl Files {
-    /// Call this with the writer's connection, which has the functions that commands registered.
+    /// Rebuilds the database without its free pages. Pass the writer's connection, because the
+    /// schema may need SQL functions that commands have registered there.
     pub(crate) fn vacuum(&self, writer: &Connection) -> Result<(), BoxError> {
         self.with_new_file(|file, new| {
             drop(file);
             let name = new.to_str().ok_or("the path of the database is not valid Unicode")?;
-            // Unlike `VACUUM`, this keeps the rowids of all tables.
+            // Unlike plain `VACUUM`, `VACUUM INTO` keeps all rowids, which commands can observe.
             writer.execute("VACUUM main INTO ?1", [name])?;
             restore_schema(&Connection::open(new)?, &schema_rows(writer)?)?;
             self.copy_in_place(new)?;
-            // The file shrinks with the next complete checkpoint.
+            // The file shrinks with the next complete WAL checkpoint.
             Ok(self.try_to_empty_wal(writer).map(drop)?)
         })
     }
@@ -34,8 +35,9 @@ fn schema_rows(connection: &Connection) -> Result<SchemaRows> {
     select.query_map([], |row| Ok(((text(row, 0)?, text(row, 1)?), row.get(2)?)))?.collect()
 }
 
-/// Undoes what a vacuum does to the schema. It drops an unused `sqlite_sequence`, and sorts the
-/// rows by type. Their order decides which of two equally good indexes a query uses.
+/// Reverts two effects of a vacuum: it drops an unused `sqlite_sequence`, and sorts the rows of
+/// `sqlite_schema` by type. The row order decides which of two equally good indexes a query uses,
+/// so a server whose vacuum has failed could otherwise get different results.
 fn restore_schema(new: &Connection, old: &SchemaRows) -> Result<()> {
     new.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     new.execute_batch("PRAGMA synchronous = off; BEGIN")?;

@@ -1,7 +1,7 @@
 //! Limits the size of the write-ahead log (WAL).
 //!
-//! SQLite begins the WAL anew only at a moment without readers. With overlapping reads, there is
-//! no such moment, so the writer makes one.
+//! SQLite can reset the WAL only while no reader uses it. With overlapping reads, that never
+//! happens, so the writer pauses new reads.
 
 use std::fs;
 use std::sync::atomic::Ordering;
@@ -45,10 +45,12 @@ impl Files {
         fs::metadata(self.beside(WAL)).map_or(0, |metadata| metadata.len())
     }
 
-    /// Returns whether the WAL is empty now.
+    /// Pauses new reads, and tries to checkpoint and truncate the WAL. Returns whether it is empty
+    /// now.
     pub(super) fn try_to_empty_wal(&self, connection: &Connection) -> Result<bool> {
         let Some(_pause) = self.readers.pause(MAX_PAUSE) else { return Ok(false) };
-        // Litestream always has a transaction, and makes its own checkpoints.
+        // Wait only briefly for other processes. Litestream, for example, always keeps a read
+        // transaction open, and runs its own WAL checkpoints.
         let usual: u64 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
         connection.busy_timeout(MAX_WAIT_FOR_OTHERS)?;
         let is_empty = empty(connection);
@@ -57,15 +59,15 @@ impl Files {
     }
 }
 
-/// Moves all changes from the WAL to the database, and syncs it. Returns `false` if another program
-/// prevents that.
+/// Checkpoints the whole WAL, fsyncs the database, and truncates the WAL. Returns `false` if
+/// another connection prevents that.
 pub(super) fn empty(connection: &Connection) -> Result<bool> {
     let is_busy =
         connection.query_row("PRAGMA main.wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
     is_busy.map(|is_busy: bool| !is_busy)
 }
 
-/// The size above which the writer empties the WAL, and to which SQLite shrinks it.
+/// The WAL size above which the writer truncates the WAL. It is also the `journal_size_limit`.
 pub(super) const MAX_IDLE_BYTES: u64 = 64 << 20;
 /// The time for which commands and new reads wait for running reads.
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);

@@ -21,9 +21,10 @@ use crate::{Database, Error, content, position};
 
 pub(super) struct Blocking {
     database: Database,
+    /// Identifies this state machine among all that were created for the database.
     number: u64,
     handover: Arc<Mutex<Handover>>,
-    /// The size of the last captured state.
+    /// The size of the last snapshot in bytes.
     size: u64,
 }
 
@@ -33,6 +34,8 @@ impl Blocking {
         Self { database, number, handover, size: 0 }
     }
 
+    /// Fails if a later state machine uses the database. Two nodes that write to one file would
+    /// apply each command twice.
     fn ensure_newest(&self) -> Result<(), BoxError> {
         match self.database.files.machines.load(Ordering::Relaxed) == self.number {
             true => Ok(()),
@@ -48,7 +51,7 @@ impl Blocking {
         self.database.files.with_writer(work).map_err(explain)
     }
 
-    /// Applies commands until one has a doubtful error, which is returned.
+    /// Applies commands, and appends their responses. Stops at the first ambiguous error.
     fn apply_some(
         &self,
         writer: &mut Writer,
@@ -59,7 +62,8 @@ impl Blocking {
             std::mem::take(&mut *lock(&self.handover));
         let (files, apply, is_typed) =
             (&self.database.files, &*self.database.apply, self.database.is_typed);
-        // A checkpoint cannot succeed during a transfer, but would sort the WAL at each commit.
+        // A scan, such as a snapshot transfer, keeps WAL checkpoints from completing. SQLite would
+        // still sort the growing WAL at each commit, so disable automatic WAL checkpoints.
         writer.set_checkpoint_pages(if files.readers.has_scans() {
             0
         } else {
@@ -73,6 +77,7 @@ impl Blocking {
                 Operation::Command(_) | Operation::Migrate { .. } => None,
             }
         };
+        // A vacuum or a comparison runs outside a transaction, so it splits the batch.
         for run in commands.split_inclusive(|command| operation(command).is_some()) {
             let own = run.last().and_then(|last| Some((last, operation(last)?)));
             let (job, run) =
@@ -86,7 +91,7 @@ impl Blocking {
                 files.server.content.expect(command.log_id.index);
             }
             writer.skip_to(command.log_id)?;
-            // These change no content, so the servers stay equal if one of them fails.
+            // Neither operation changes the content, so a local failure causes no divergence.
             let result = match operation {
                 Operation::Vacuum => files.vacuum(&writer.connection),
                 _ => content::start_hashing(files, command.log_id.index),
@@ -128,7 +133,8 @@ impl BlockingStateMachine for Blocking {
         self.with(|writer| Ok(claim(writer)?.parse()?))
     }
 
-    /// Returns fewer responses if a command has a doubtful error. The handover then has the rest.
+    /// Stops early at a command with an ambiguous error, and leaves the error and the unapplied
+    /// commands in the [`Handover`].
     fn apply(&mut self, mut commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
         if let Some(doubt) =
@@ -139,7 +145,9 @@ impl BlockingStateMachine for Blocking {
         Ok(responses)
     }
 
-    /// With a position, a database that had content before is not copied until its first command.
+    /// Stores the position of the change. While the position is 0, the node writes full snapshots
+    /// instead of Raft checkpoints, so it would keep copying an imported database until the first
+    /// command.
     fn membership_changed(&mut self, at: LogId, _: &Membership) -> Result<(), BoxError> {
         self.with(|writer| Ok(writer.skip_to(at)?))
     }
@@ -170,9 +178,12 @@ impl BlockingStateMachine for Blocking {
             let connection = copy::load(from, file, path, &files.server.options)?;
             let transaction = connection.unchecked_transaction()?;
             if is_backup {
-                // A server that is behind must still pass the commands before the restore.
+                // Keep this cluster's rejections instead of the backup's. A lagging peer must still
+                // apply the commands before the restore, and may query their outcomes.
                 position::set_rejections(&transaction, &files.server.progress().rejections())?;
             }
+            // Change the new file before it replaces the database, so that content, position and
+            // owner change atomically. With the sender as its owner, this server could not restart.
             position::reset(&transaction, meta.log_id)?;
             transaction.commit()?;
             copy::close(connection)
@@ -183,15 +194,16 @@ impl BlockingStateMachine for Blocking {
 
 impl Drop for Blocking {
     fn drop(&mut self) {
-        // The thread of a comparison would keep the database locked.
+        // A running hashing thread would keep the database open and locked after the shutdown.
         if self.ensure_newest().is_ok() {
             self.database.files.server.content.cancel();
         }
     }
 }
 
-/// Marks an error as one of this server, so that the node does not advise to drop a command. Only
-/// an error of the disk gets the advice to repair the disk.
+/// Classifies an error as local to this server, and adds advice for the operator. Otherwise, the
+/// node would advise skipping a command that is valid. Only disk errors get the advice to repair
+/// the disk.
 fn explain(error: BoxError) -> BoxError {
     let sqlite = match error.downcast_ref() {
         Some(Error::Sqlite(error)) => Some(error),
@@ -215,5 +227,5 @@ fn explain(error: BoxError) -> BoxError {
     super::local_failure(format!("the database of this server has failed: {error}; {advice}"))
 }
 
-/// The size of the WAL at which SQLite moves it into the database. This is its default.
+/// The WAL size in pages that triggers an automatic WAL checkpoint. This is SQLite's default.
 const CHECKPOINT_PAGES: u32 = 1_000;

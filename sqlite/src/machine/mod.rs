@@ -1,5 +1,5 @@
-//! The state machine that a node calls. It passes all calls to `blocking.rs`, and asks the other
-//! servers if a command has an error that may come from this server alone.
+//! The state machine that a node calls. It forwards all calls to `blocking.rs`, and queries the
+//! peers if a command fails with an error that may be local to this server.
 
 use std::sync::{Arc, Mutex};
 
@@ -26,13 +26,14 @@ pub(crate) struct Machine {
     server: Arc<Server>,
 }
 
-/// What passes to and from the blocking `apply`, besides commands and responses.
+/// Additional arguments and results of the blocking `apply`, whose signature has only commands and
+/// responses.
 #[derive(Default)]
 struct Handover {
     has_envelopes: bool,
-    /// It concerns the first command.
+    /// Input: how to treat the first command, which had an ambiguous error in the previous call.
     verdict: Option<Verdict>,
-    /// The error of the first command that was not applied, and the commands from there on.
+    /// Output: an ambiguous error, and the unapplied commands, beginning with the failed one.
     doubt: Option<(Rejection, Vec<Command>)>,
 }
 
@@ -81,7 +82,7 @@ impl StateMachine for Machine {
         self.blocking.claim(owner).await
     }
 
-    /// Free pages and the position differ between servers.
+    /// Equal databases have different bytes: free pages and the metadata differ between servers.
     fn has_comparable_snapshots(&self) -> bool {
         false
     }
@@ -119,7 +120,7 @@ impl StateMachine for Machine {
     }
 }
 
-/// Returns an error that concerns only this server. The reason contains the advice.
+/// Returns an error that is local to this server. `reason` must include advice for the operator.
 fn local_failure(reason: String) -> BoxError {
     LocalFailure::new(reason).into()
 }
