@@ -18,10 +18,10 @@ use crate::response::{self, Rejection};
 use crate::schema::{self, Schema};
 use crate::{Error, position};
 
-/// How a command is executed after it has failed before.
+/// How a command is retried. The default is for the first attempt.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Mode {
-    /// It has its own transaction. An envelope also gets a connection with empty caches.
+    /// The command gets its own transaction and, if it has an envelope, a freshly reset connection.
     pub(super) is_alone: bool,
     pub(super) is_unlimited: bool,
     pub(super) is_without_foreign_keys: bool,
@@ -29,9 +29,9 @@ pub(super) struct Mode {
 }
 
 pub(super) enum Outcome {
-    /// The responses to the first commands, which are committed.
+    /// A prefix of the batch was committed, with these responses.
     Committed(Vec<Bytes>),
-    /// The command after this number of others has failed. Nothing was changed.
+    /// The command at this offset in the batch has failed, and the transaction was rolled back.
     Failed(usize, Failure),
 }
 
@@ -44,25 +44,27 @@ pub(super) struct Attempt<'a> {
     server: &'a Server,
     /// The running hash after each envelope.
     hashes: Vec<(u64, u64)>,
-    /// Whether the flags of the connection enforce foreign keys. `None` if any may have changed.
+    /// The foreign key setting with which the connection's flags were last set. `None` if the flags
+    /// must be set again, because a command may have changed them.
     flags_for: Option<bool>,
     /// The transaction must end with the current command.
     must_commit: bool,
     pub(super) has_schema_statement: bool,
-    /// The connection differs from a new one now.
+    /// Whether a command has left state in the connection that a newly opened connection lacks.
     pub(super) has_changed_connection: bool,
 }
 
-/// What is compared with the database after a command.
+/// The state before a command, which the checks after the command need.
 struct Before {
     full_tables: Vec<String>,
-    /// The temporary objects, if the command may add some.
+    /// The names of the temporary objects. Set only for migrations, which may create more.
     temporary: Option<Vec<String>>,
     /// The violated foreign keys, if SQLite does not check them during the command.
     violations: Option<Violations>,
 }
 
-/// The response to a command, or why it must be undone. The outer error is one of this server.
+/// The response to a command, or why it must be rolled back. The outer error is local to this
+/// server, and stops it.
 type Executed = Result<Result<Vec<u8>, Failure>, Error>;
 
 impl<'a> Attempt<'a> {
@@ -89,14 +91,15 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Executes at least one command, and ends the transaction.
+    /// Executes a non-empty prefix of `commands`, and commits or rolls back the transaction.
     pub(super) fn run(
         &mut self,
         connection: &Connection,
         transaction: Transaction<'_>,
         commands: &[Command],
     ) -> Result<Outcome, BoxError> {
-        // The commit checks a deferred foreign key, so the next command must not repair it before.
+        // With deferred foreign keys, commit after each command. Only the commit checks them, so
+        // the next command could repair a violation on just those servers that batch both commands.
         self.must_commit = match self.job.has_envelopes {
             true => self.loaded.has_deferred,
             false => commands.len() > 1 && has_deferred(connection)?,
@@ -107,7 +110,8 @@ impl<'a> Attempt<'a> {
         for command in commands {
             command.started();
             counter_reset.execute([])?;
-            // SQLite prepares each statement again after a command has changed a flag.
+            // Changing a connection flag makes SQLite prepare all statements again. So a new count
+            // reveals that the previous command may have changed a flag.
             let now = counter_reset.get_status(StatementStatus::RePrepare);
             self.flags_for.take_if(|_| preparations.replace(now) != Some(now));
             let executed = match self.job.has_envelopes {
@@ -116,6 +120,8 @@ impl<'a> Attempt<'a> {
             };
             match executed? {
                 Ok(response) => responses.push(response::applied(&response)),
+                // SQLite has rolled back the whole batch during this command. The command may then
+                // have read a state without its predecessors, so its error depends on the batching.
                 Err(_) if connection.is_autocommit() && !responses.is_empty() => {
                     return Ok(self.failed(responses.len(), Failure::Retry(Retry::First)));
                 }
@@ -129,7 +135,8 @@ impl<'a> Attempt<'a> {
         let last = responses.len() - 1;
         let (schema_version, has_tables) = self.store_position(connection, &commands[last])?;
         if let Err(error) = transaction.commit() {
-            // FTS writes its index now, for all commands. A deferred key concerns only the last.
+            // A constraint error at the commit is a deferred foreign key of the last command. Other
+            // errors may come from any command, because FTS flushes its index for the whole batch.
             let failure = match classify(error.into(), &Rules::Legacy, &Seen::default())? {
                 Failure::Rejected(rejection) if is_conflict(rejection.code) => {
                     Failure::Rejected(rejection)
@@ -147,7 +154,8 @@ impl<'a> Attempt<'a> {
     }
 
     fn failed(&mut self, before: usize, failure: Failure) -> Outcome {
-        // The rollback restores the schema, but not the order in which the connection had it.
+        // After a rollback of DDL, the connection's in-memory schema may have another order than on
+        // a server that has restarted, so the connection needs a reset.
         self.has_changed_connection |= self.has_schema_statement && self.job.has_envelopes;
         Outcome::Failed(before, failure)
     }
@@ -159,6 +167,8 @@ impl<'a> Attempt<'a> {
         last: &Command,
     ) -> rusqlite::Result<(u32, Option<bool>)> {
         position::remove_scratch_row(db)?;
+        // The position must commit together with the commands. After a crash between two separate
+        // commits, the node would apply the commands twice.
         position::set(db, last.log_id)?;
         self.hashes.last().map_or(Ok(()), |(_, hash)| position::set_hash(db, *hash))?;
         let has_tables = self.has_schema_statement.then(|| schema::has_tables(db)).transpose()?;
@@ -189,11 +199,12 @@ impl<'a> Attempt<'a> {
             if schema::user_version(db)?.checked_add(1) == Some(number));
         let is_checked_later = is_migration || self.mode.is_without_foreign_keys;
         let has_foreign_keys = stamp.has_foreign_keys && !is_checked_later;
-        // A migration uses no cached statements.
+        // A migration bypasses the statement cache, so stale statements cannot affect it.
         let is_warm = !self.mode.is_alone && !is_migration;
         let rules = Rules::Envelope { stamp, is_migration, has_foreign_keys, is_warm };
-        // With warm caches, a command needs a few steps more or less. Half of the limit is far
-        // enough from it that no server accepts a command which another one counts as too long.
+        // Step counts vary slightly with each server's caches. So the first attempt gets only half
+        // of the limit, and a command that exceeds it is retried with empty caches and the full
+        // limit. Otherwise, one server could accept a command that another one interrupts.
         let max_steps = stamp.max_steps / if self.mode.is_alone { 1 } else { 2 };
         let is_limited = max_steps > 0 && !self.mode.is_unlimited;
         if self.flags_for.replace(has_foreign_keys) != Some(has_foreign_keys) {
@@ -214,12 +225,15 @@ impl<'a> Attempt<'a> {
             Operation::Migrate { number, sql } if is_migration => migrate(db, number, sql),
             _ => Ok(Vec::new()),
         });
-        // The command may have left its own handler, which would interrupt the next statements.
+        // Remove the progress handler even without a step limit. The command may have installed its
+        // own handler, which would interrupt later statements.
         self.guards.limit_steps(db, None);
         self.note_effects(db, &seen, is_migration);
         if let Some(failure) = self.interruption(&seen, max_steps) {
             return Ok(Err(failure));
         }
+        // In a table that contains the largest rowid, SQLite picks new rowids at random, so an
+        // insert would make the servers diverge.
         let is_full = |table: &&String| self.guards.execution().rows.has_inserts(table);
         if let Some(table) = before.full_tables.iter().find(is_full) {
             let reason = format!("the table {table} has the largest rowid, so {RANDOM_ROWID}");
@@ -235,7 +249,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Returns what follows if the guards have interrupted a command, whatever it has returned.
+    /// Returns the failure if the authorizer or the step limit has interrupted the command. It
+    /// overrides the command's result, because `apply` may have ignored the error.
     fn interruption(&self, seen: &Seen, max_steps: u64) -> Option<Failure> {
         if seen.foreign_keys_off {
             return Some(Failure::Retry(Retry::WithoutForeignKeys));
@@ -248,13 +263,15 @@ impl<'a> Attempt<'a> {
 
     fn note_effects(&mut self, db: &Connection, seen: &Seen, is_migration: bool) {
         self.has_schema_statement |= seen.schema_statement;
-        // The cache would keep a statement that only a migration may use.
+        // Reset after a migration, too. Statements that only a migration may use must not stay
+        // cached, because a cached statement is not authorized again.
         self.has_changed_connection |= seen.connection_state || is_migration;
-        // FTS5 keeps its configuration after a rollback.
+        // FTS5 caches its configuration in the connection, even if the change is rolled back.
         let is_virtual = |name| self.loaded.schema.virtual_tables.contains(name);
         self.has_changed_connection |= seen.configurations.iter().any(is_virtual);
         if seen.current_time && self.loaded.has_samples {
-            // The plan of a cached statement would be for the time at which it was prepared.
+            // With `sqlite_stat4`, the planner evaluates `'now'` when it prepares a statement. A
+            // cached plan could then differ from the plan on a server that has restarted.
             db.flush_prepared_statement_cache();
         }
     }
@@ -275,13 +292,14 @@ impl<'a> Attempt<'a> {
         let new_schema = is_new.then(|| Schema::load(db)).transpose()?;
         let schema = new_schema.as_ref().unwrap_or(&self.loaded.schema);
         if !schema.virtual_tables.is_empty() {
-            // FTS then writes its pending changes, so the next command finds none on any server.
+            // A savepoint makes FTS flush its pending changes. Otherwise, the index that the next
+            // command sees would depend on whether this server has committed in between.
             for sql in ["SAVEPOINT _kontiki", "RELEASE _kontiki"] {
                 db.prepare_cached(sql)?.execute([])?;
             }
         }
         before.violations.iter().try_for_each(|violations| violations.check(db))?;
-        // Functions lock the execution while the rows are read.
+        // Take the rows out of the mutex. The queries below may call SQL functions that lock it.
         let mut rows = std::mem::take(&mut self.guards.execution().rows);
         if seen.current_time
             && let Some(call) = rows.impure_call(db, schema, is_new)?
@@ -311,19 +329,22 @@ fn check_result(
     seen: &Seen,
 ) -> Executed {
     match result {
+        // After the largest rowid, SQLite picks rowids at random, so the servers would diverge.
         _ if seen.largest_rowid => {
             let reason = format!("after the largest rowid, {RANDOM_ROWID}");
             Ok(Err(Failure::Rejected(Rejection::new(reason))))
         }
-        // The ignored error may be a conflict with `ON CONFLICT ROLLBACK`, or come from the disk.
+        // `apply` has ignored an error that rolled back the transaction. That error may be
+        // deterministic (`ON CONFLICT ROLLBACK`) or local (the disk).
         Ok(_) if db.is_autocommit() => {
             let reason = "`apply` has ignored an error that ended the transaction".to_owned();
             Ok(Err(doubt(ENDED_TRANSACTION, reason)))
         }
         Ok(response) => Ok(Ok(response)),
         Err(error) => Ok(Err(match classify(error, rules, seen)? {
-            // Only a conflict is certain to end the transaction on all servers. Any other error has
-            // followed on one that `apply` has ignored.
+            // Only a constraint violation rolls back the transaction on all servers. Any other
+            // rejection has followed an error that `apply` ignored, and that may be a local disk
+            // error.
             Failure::Rejected(Rejection { reason, code })
                 if db.is_autocommit()
                     && matches!(rules, Rules::Envelope { .. })
@@ -338,7 +359,8 @@ fn check_result(
 
 fn migrate(db: &Connection, number: u32, sql: &str) -> Result<Vec<u8>, Error> {
     db.execute_batch(sql).map_err(|error| match error {
-        // Its text would contain the whole rest of the script.
+        // Report a line number, because this error's message would quote the whole rest of the
+        // script.
         rusqlite::Error::SqlInputError { error, msg, sql: rest, offset } => {
             let at = sql.len().saturating_sub(rest.len()) + usize::try_from(offset).unwrap_or(0);
             let line = sql.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;

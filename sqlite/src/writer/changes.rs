@@ -15,13 +15,13 @@ use crate::error::is_certain;
 use crate::hash::{chain, chain_value, hash_rows};
 use crate::schema::{self, Schema, Table, quote};
 
-/// The keys of the changed rows, by table. The entries of tables stay for the next command.
+/// The keys of the rows that the current command has changed, by table name.
 #[derive(Debug, Default)]
 pub(super) struct ChangedRows(Vec<(String, Keys)>);
 
 #[derive(Debug, Default)]
 struct Keys {
-    /// The first and the last rowid of each run.
+    /// The changed rowids, as ranges of consecutive values.
     rowids: Vec<[i64; 2]>,
     primary: Vec<Vec<Value>>,
     has_inserts: bool,
@@ -29,7 +29,7 @@ struct Keys {
 
 impl ChangedRows {
     pub(super) fn clear(&mut self) {
-        // Most commands change the same few tables as the last one.
+        // Keep the allocations, because most commands change the same tables as the previous one.
         self.0.retain(|(_, keys)| !keys.is_empty() && keys.rowids.capacity() <= MAX_KEPT_RUNS);
         for (_, keys) in &mut self.0 {
             keys.rowids.clear();
@@ -50,11 +50,11 @@ impl ChangedRows {
         self.0.iter().any(|(name, keys)| name == table && keys.has_inserts)
     }
 
-    /// Returns the hash of the keys and of the rows that they have now. It does not depend on the
-    /// order of the changes, which another query plan would alter.
+    /// Returns the hash of the changed keys and their current rows. The hash does not depend on the
+    /// order of the changes, which varies with the query plan.
     pub(super) fn hash(&mut self, selects: &mut Selects<'_>, schema: &Schema) -> Result<u64> {
         let mut sum = 0_u64;
-        // The statistics have rows for tables that differ between servers.
+        // Skip `sqlite_stat*`, which also describes tables that differ between servers.
         for (name, keys) in self.0.iter_mut().filter(|(name, _)| !name.starts_with("sqlite_stat")) {
             let Some(table) = schema.tables.get(name).filter(|_| !keys.is_empty()) else {
                 continue;
@@ -72,8 +72,9 @@ impl ChangedRows {
         Ok(sum)
     }
 
-    /// Returns the first call that has used the current time where SQLite forbids that; see
-    /// `pure.rs`. After a change of the schema, a new index or column concerns all rows.
+    /// Returns the first call that uses `'now'` in an index, a `CHECK` constraint or a generated
+    /// column; see `pure.rs`. Checks the changed rows, or all rows after a schema change, which may
+    /// have added an index or a column.
     pub(super) fn impure_call(
         &self,
         connection: &Connection,
@@ -103,7 +104,8 @@ impl ChangedRows {
                     Err(error) if error.to_string().contains(DIFFERS) => {
                         return Ok(Some(format!("{call} in the table {}", table.name)));
                     }
-                    // A branch that SQLite has not taken may fail for any reason.
+                    // The call is evaluated out of context, for example without its `CASE`. Other
+                    // SQL errors therefore say nothing about the command.
                     Err(error) if is_certain(&error) => {}
                     evaluated => evaluated?,
                 }
@@ -131,7 +133,7 @@ impl Keys {
         });
     }
 
-    /// Calls `visit` with the parameters of [`key_filter`] for each run or row.
+    /// Calls `visit` with the parameters of [`key_filter`] for each rowid range or primary key.
     fn for_each(&self, table: &Table, mut visit: impl FnMut(&[Value]) -> Result<()>) -> Result<()> {
         // The command may have replaced the table by one with another key.
         let runs = self.rowids.iter().filter(|_| table.has_rowid && !table.key.is_empty());
@@ -189,7 +191,7 @@ pub(super) fn install_function(connection: &Connection, guards: &Arc<Guards>) ->
             return Err(Error::UserFunctionError(format!("{FUNCTION} is internal").into()));
         }
         let key = (1..context.len()).map(|at| match context.get_raw(at) {
-            // The conversion would panic at text that is no UTF-8.
+            // rusqlite's conversion to `Value` would panic on invalid UTF-8.
             rusqlite::types::ValueRef::Text(text) => {
                 String::from_utf8_lossy(text).into_owned().into()
             }
@@ -200,13 +202,13 @@ pub(super) fn install_function(connection: &Connection, guards: &Arc<Guards>) ->
     })
 }
 
-/// Replaces the temporary triggers on tables without a rowid, for which SQLite calls no update
-/// hook. They name only the primary key, so they do not prevent `DROP COLUMN`.
+/// Recreates the temporary triggers that record changes of `WITHOUT ROWID` tables, for which SQLite
+/// calls no update hook. They name only the primary key, so they do not prevent `DROP COLUMN`.
 pub(super) fn watch_tables(connection: &Connection, schema: &Schema) -> Result<()> {
     for name in schema::names(connection, "temp", "name GLOB '_kontiki_*'")? {
         connection.execute_batch(&format!("DROP TRIGGER temp.{}", quote(&name)))?;
     }
-    // SQLite forbids triggers on the tables of a module, such as the configuration of FTS5.
+    // SQLite forbids triggers on shadow tables, such as the configuration table of FTS5.
     let is_watched = |(_, table): &(&String, &Table)| !table.has_rowid && !table.is_shadow;
     for (number, (name, table)) in schema.tables.iter().filter(is_watched).enumerate() {
         let report = |row: &&str| {
@@ -227,5 +229,5 @@ pub(super) fn watch_tables(connection: &Connection, schema: &Schema) -> Result<(
 }
 
 const FUNCTION: &str = "_kontiki_changed";
-/// A larger list of one command is freed afterwards.
+/// The largest list of rowid ranges whose allocation is reused for the next command.
 const MAX_KEPT_RUNS: usize = 1_024;

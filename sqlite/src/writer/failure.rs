@@ -1,7 +1,8 @@
-//! Decides whether all servers get an error for the same command.
+//! Classifies the error of a command as deterministic, local to this server, or ambiguous.
 //!
-//! A server must never reject a command for a reason of its own, because the others would apply it.
-//! And it must not stop for an error of the command, because all servers would stop.
+//! A server must never reject a command for a local error, because its peers would apply the
+//! command, and the replicas would diverge. It must not stop for a deterministic error, because all
+//! servers would stop.
 
 use rusqlite::ffi;
 
@@ -10,12 +11,12 @@ use crate::Error;
 use crate::error::{extended_code, is_certain, lacks_extension, primary};
 use crate::response::Rejection;
 
-/// Why a command was undone.
+/// Why a command was rolled back.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// The error may come from the command or from this server. Only the others can tell.
+    /// The error may be deterministic or local. The outcomes of the peers decide.
     Doubtful(Rejection),
-    /// A disk is full, or an `AUTOINCREMENT` column, whose counter the command may have changed.
+    /// `SQLITE_FULL`: either a disk is full, or an `AUTOINCREMENT` counter is exhausted.
     Full {
         error: rusqlite::Error,
         has_changed_sequence: bool,
@@ -27,18 +28,20 @@ pub(super) enum Failure {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Retry {
-    /// A commit has failed for one of several commands, or the command needs empty caches.
+    /// Retry in a separate transaction, because the commit of a batch has failed, or because the
+    /// command needs empty caches.
     Alone,
-    /// The command has ended the transaction, and may have seen that earlier ones were undone.
+    /// Retry as the first command of a transaction. The command has caused a rollback, and may then
+    /// have read a state without the earlier commands of its batch.
     First,
     WithoutForeignKeys,
 }
 
-/// Classifies the error of a command. Returns it if only this server has it.
+/// Classifies the error of a command. Returns `Err` for a local error, which stops this server.
 pub(super) fn classify(error: Error, rules: &Rules, seen: &Seen) -> Result<Failure, Error> {
     let error = match error {
         Error::Rejected(reason) => return Ok(Failure::Rejected(Rejection::new(reason))),
-        // Another release may be able to decode the command.
+        // A peer with another release may decode and apply the command.
         Error::Encoding(_) => return Ok(doubt(UNDECODABLE, error.to_string())),
         Error::Sqlite(error) => error,
         other => return Err(other),
@@ -54,7 +57,8 @@ pub(super) fn classify(error: Error, rules: &Rules, seen: &Seen) -> Result<Failu
         reason = format!("{reason}; call `Database::vacuum` instead");
     }
     match primary(code) {
-        // The first release has rejected this at once, so a command without an envelope must be.
+        // A peer may have the missing function, and apply the command. Without an envelope, the
+        // command is still rejected at once, because a peer with the first release does that.
         _ if lacks_extension(&error) && matches!(rules, Rules::Envelope { .. }) => {
             Ok(doubt(code, reason))
         }
@@ -63,18 +67,20 @@ pub(super) fn classify(error: Error, rules: &Rules, seen: &Seen) -> Result<Failu
             Ok(Failure::Rejected(Rejection { reason, code }))
         }
         _ if is_certain(&error) => Ok(Failure::Rejected(Rejection { reason, code })),
-        // A progress handler or a function of the application may use a clock. An ignored error
-        // that has ended the transaction may be a conflict, or come from the disk.
+        // These codes may be local: the application's progress handler or SQL function may depend
+        // on a clock, and an abort may follow an ignored disk error as well as an ignored conflict.
         ffi::SQLITE_ABORT | ffi::SQLITE_INTERRUPT | ffi::SQLITE_SCHEMA => Ok(doubt(code, reason)),
-        // Commands cause these, too: by deleting a row that an FTS index lacks, with a function in
-        // an index that is not deterministic, or by changing `sqlite_sequence`.
+        // Commands can cause the extended corruption codes in an intact file: by deleting a row
+        // that an FTS index lacks, with a non-deterministic function in an index, or by changing
+        // `sqlite_sequence`.
         ffi::SQLITE_CORRUPT if code != ffi::SQLITE_CORRUPT => {
             let causes = "an index does not match its table, or the file is corrupt";
             Ok(doubt(code, format!("{reason}: {causes}; a full-text index may need a 'rebuild'")))
         }
         ffi::SQLITE_FULL => Ok(Failure::Full { error, has_changed_sequence: seen.sequence }),
         // BUSY, CANTOPEN, CORRUPT, INTERNAL, IOERR, NOLFS, NOMEM, NOTADB, NOTFOUND, PERM, PROTOCOL
-        // and READONLY come from a file, a lock or the memory, and so may codes of later versions.
+        // and READONLY come from this server's files, locks or memory, and so may unknown codes.
+        // The peers apply the command, so rejecting it here would make the replicas diverge.
         _ => Err(error.into()),
     }
 }
@@ -83,7 +89,8 @@ pub(super) fn doubt(code: i32, reason: String) -> Failure {
     Failure::Doubtful(Rejection { reason, code })
 }
 
-/// Codes for doubts that have no result code of SQLite. Servers compare them.
+/// Codes for ambiguous errors that have no SQLite result code. Servers exchange them, so the values
+/// must not change.
 pub(super) const ENDED_TRANSACTION: i32 = -1;
 pub(crate) const STEP_LIMIT: i32 = -2;
 const UNDECODABLE: i32 = -3;

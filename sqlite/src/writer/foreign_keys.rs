@@ -1,4 +1,5 @@
-//! Ends SQLite's procedure for a change with foreign keys off.
+//! Checks the foreign keys after a migration or command that ran without their enforcement, as
+//! SQLite's procedure for rebuilding a table requires.
 //!
 //! Plain SQLite does not enforce foreign keys by default, so an existing file often violates some.
 //! Only new violations count, or no migration could run on such a file.
@@ -10,7 +11,7 @@ use rusqlite::{Connection, Error, Result, ffi};
 use crate::error::is_certain;
 use crate::schema::{self, quote};
 
-/// The number of violations for each description.
+/// The number of foreign key violations, by a message that names the child and the parent table.
 pub(super) struct Violations(BTreeMap<String, u64>);
 
 impl Violations {
@@ -27,7 +28,7 @@ impl Violations {
                 Ok(())
             };
             match check() {
-                // The key names columns that are missing or not unique.
+                // The foreign key refers to parent columns that are missing or not unique.
                 Err(error) if is_certain(&error) => add(error.to_string()),
                 checked => checked?,
             }
@@ -35,7 +36,8 @@ impl Violations {
         Ok(Self(all))
     }
 
-    /// Returns an error if the database has more violations now.
+    /// Returns an error if the database has more violations of any kind than were counted in
+    /// `self`.
     pub(super) fn check(&self, db: &Connection) -> Result<()> {
         let is_new = |(it, count): &(String, u64)| self.0.get(it).is_none_or(|old| count > old);
         let Some((description, _)) = Self::count(db)?.0.into_iter().find(is_new) else {

@@ -1,7 +1,7 @@
 //! Replaces the functions of SQLite whose results would differ between servers.
 //!
-//! In an envelope, they use its time and its seed. Otherwise, they fail. The replacements also
-//! apply in triggers and in default values.
+//! The replacements use the time and the random seed in the command's envelope, and fail if there
+//! is none. They also apply in triggers and in default values.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use crate::error::{extended_code, is_certain};
 use crate::lock::lock;
 
 pub(super) fn install(connection: &Connection, guards: &Arc<Guards>) -> Result<()> {
-    // Only another connection still has the original functions.
+    // The replacements hide SQLite's built-in functions, so they call those on a second connection.
     let original = Mutex::new(Connection::open_in_memory()?);
     let functions = Arc::new(Functions { guards: Arc::clone(guards), original });
     let add = |name, flags, call: fn(&Functions, &str, &Context<'_>) -> Result<Value>| {
@@ -51,7 +51,7 @@ impl Functions {
         let mut bytes = [0; 8];
         self.fill(name, &mut bytes)?;
         check_arguments(name, context, 0)?;
-        // Like SQLite, avoid the one number that `abs` cannot convert.
+        // Like SQLite, never return `i64::MIN`, for which `abs` overflows.
         let number = i64::from_le_bytes(bytes);
         Ok(Value::Integer(if number < 0 { -(number & i64::MAX) } else { number }))
     }
@@ -103,7 +103,7 @@ impl Functions {
             if name != "timediff" && arguments.len() == times.start {
                 arguments.push("now".into());
             }
-            // The current time is in UTC already.
+            // Drop the modifier `'utc'`, because the envelope's time is in UTC already.
             arguments.retain(|modifier| name == "timediff" || !is_any(modifier, &["utc"]));
             for at in times {
                 let Some(time) = arguments.get_mut(at).filter(|time| is_now(time)) else {
@@ -144,7 +144,9 @@ impl Functions {
     }
 }
 
-/// With a message, rusqlite would turn a lack of memory into an ordinary error of the command.
+/// Strips the message from a local error, such as `SQLITE_NOMEM`, so that its result code survives.
+/// With a message, rusqlite would report an ordinary SQL error, and only this server would reject
+/// the command.
 fn keep_local_code(error: Error) -> Error {
     match extended_code(&error).filter(|_| !is_certain(&error)) {
         Some(code) => Error::SqliteFailure(ffi::Error::new(code), None),
@@ -153,7 +155,7 @@ fn keep_local_code(error: Error) -> Error {
 }
 
 fn is_any(argument: &ValueRef<'_>, words: &[&str]) -> bool {
-    // SQLite reads the text up to its first zero.
+    // SQLite reads the text only up to its first NUL, so `'now\0x'` would also read the clock.
     let text = argument.as_bytes().ok().and_then(|text| text.split(|byte| *byte == 0).next());
     words.iter().any(|word| text.is_some_and(|text| text.eq_ignore_ascii_case(word.as_bytes())))
 }
@@ -167,10 +169,10 @@ fn differs(what: &str) -> Error {
     Error::UserFunctionError(format!("{what} {DIFFERS}; put the value into the command").into())
 }
 
-/// A part of the error of each function that has no value to use.
+/// The text by which the error of a refused non-deterministic function is recognized.
 pub(super) const DIFFERS: &str = "differs between servers";
 const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
 pub(super) const TIME_FUNCTIONS: [&str; 7] =
     ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];
-/// SQLite's default limit.
+/// SQLite's default limit for the size of a blob (`SQLITE_MAX_LENGTH`).
 const MAX_BLOB_BYTES: usize = 1_000_000_000;

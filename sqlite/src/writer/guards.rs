@@ -1,7 +1,8 @@
 //! Watches the statements of a command, through the callbacks of SQLite.
 //!
-//! Each server puts other commands into one transaction, and opens its connection at other times.
-//! So a command must not control the transaction, or leave anything in the connection.
+//! Servers batch commands into transactions differently, and reopen their connections at different
+//! times. A command that controlled the transaction, or left state in the connection, would
+//! therefore make them diverge.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -18,16 +19,19 @@ use crate::lock::lock;
 #[derive(Debug, Default)]
 pub(super) struct Guards {
     execution: Mutex<Execution>,
-    /// The commit hook and the update hook each have a clone.
+    /// The commit hook and the update hook each hold a clone, so a reference count of 3 shows that
+    /// both are still installed.
     hooks: Arc<()>,
 }
 
 /// One execution of a command.
 #[derive(Debug, Default)]
 pub(super) struct Execution {
-    /// `None` while the statements come from this crate.
+    /// The rules for the running command. `None` between commands, when the writer runs its own
+    /// statements without restrictions.
     pub(super) rules: Option<Rules>,
-    /// It is created at its first use, and anew for each execution.
+    /// The source of `random()` and `randomblob()`. Each execution seeds it from the envelope on
+    /// first use, so a retry gets the same values.
     pub(super) generator: Option<Box<ChaCha20Rng>>,
     pub(super) seen: Seen,
     pub(super) rows: ChangedRows,
@@ -35,7 +39,8 @@ pub(super) struct Execution {
     steps_left: u64,
 }
 
-/// The rules by which a command is executed. They never change for a command in a log.
+/// The rules by which a command is executed. The log entry determines the variant, so all servers
+/// use the same one.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rules {
     /// The command has no envelope, so an earlier release may apply it, too.
@@ -49,18 +54,20 @@ pub(super) enum Rules {
     },
 }
 
-/// What a command has done or prepared.
+/// The effects of a command that SQLite's callbacks have observed.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// A statement may change the schema.
+    /// The command has prepared a statement that may change the schema.
     pub(super) schema_statement: bool,
-    /// The connection may differ from a new one, for example by statistics or a pragma.
+    /// The command may have left state in the connection, such as statistics or a pragma.
     pub(super) connection_state: bool,
     /// The command has switched foreign keys off, which cannot be done inside a transaction.
     pub(super) foreign_keys_off: bool,
-    /// A statement was refused because it changes columns, which cached statements would not show.
+    /// `ALTER` or `DROP` was denied, because cached statements would keep the old columns. The
+    /// command must be retried with an empty statement cache.
     pub(super) needs_empty_cache: bool,
-    /// Each name for which the command may have changed a table with the suffix `_config`.
+    /// Each `name` for which the command may have written to `<name>_config`, the table in which
+    /// FTS5 stores its configuration.
     pub(super) configurations: Vec<String>,
     pub(super) largest_rowid: bool,
     /// The command has changed the counter of an `AUTOINCREMENT` column.
@@ -72,7 +79,7 @@ pub(super) struct Seen {
 }
 
 impl Guards {
-    /// Sets the authorizer, which lets all prepared statements expire.
+    /// Installs the authorizer. As a side effect, SQLite expires all prepared statements.
     pub(super) fn install_authorizer(self: &Arc<Self>, connection: &Connection) {
         let guards = Arc::clone(self);
         connection.authorizer(Some(move |context: AuthContext<'_>| {
@@ -84,12 +91,15 @@ impl Guards {
         }));
     }
 
-    /// Sets the other hooks, unless both are still there. A command may have replaced them.
+    /// Installs the commit hook and the update hook, unless both are still installed. A command may
+    /// have replaced them.
     pub(super) fn install_hooks(self: &Arc<Self>, connection: &Connection) {
         if Arc::strong_count(&self.hooks) == 3 {
             return;
         }
-        // After an error has ended the transaction, each statement would commit by itself.
+        // Veto commits during a command. If `apply` ignores an error that has rolled back the
+        // transaction, its next statements would otherwise autocommit, without the applied
+        // position.
         let (guards, counted) = (Arc::clone(self), Arc::clone(&self.hooks));
         connection.commit_hook(Some(move || {
             let _until_the_hook_is_replaced = &counted;
@@ -102,7 +112,8 @@ impl Guards {
         }));
     }
 
-    /// Interrupts the next command after about this number of steps, or never.
+    /// Interrupts the next command after about `steps` virtual machine steps. `None` removes the
+    /// limit.
     pub(super) fn limit_steps(self: &Arc<Self>, connection: &Connection, steps: Option<u64>) {
         let Some(steps) = steps else {
             return connection.progress_handler(0, None::<fn() -> bool>);

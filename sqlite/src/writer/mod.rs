@@ -1,4 +1,5 @@
-//! Executes commands. Many share a transaction, but each has the result that it would have alone.
+//! Executes commands in batches that share a transaction. Servers batch differently, so each
+//! command must have the result that it would have in its own transaction.
 //!
 //! A savepoint for each command would copy every page that it changes. Instead, a failed command
 //! undoes the transaction, and the commands before it are executed once more.
@@ -38,14 +39,15 @@ pub(crate) struct Writer {
     server: Arc<Server>,
     guards: Arc<Guards>,
     settings: Settings,
-    /// `None` if the connection may differ from a new one.
+    /// The cached schema. `None` if the connection must be reset before the next command.
     loaded: Option<Loaded>,
-    /// A cached statement may change the schema without a call of the authorizer.
+    /// Whether DDL was prepared since the last reset of the connection. A later command can run
+    /// that statement from the cache, and so change the schema without a call of the authorizer.
     has_schema_statement: bool,
     checkpoint_pages: Option<u32>,
 }
 
-/// How commands are applied.
+/// The application's `apply` function, and the formats of a batch's commands and responses.
 #[derive(Clone, Copy)]
 pub(crate) struct Job<'a> {
     pub(crate) apply: &'a Apply,
@@ -53,11 +55,12 @@ pub(crate) struct Job<'a> {
     pub(crate) has_envelopes: bool,
 }
 
-/// What the other servers have reported about a command with a doubtful error.
+/// How to continue with a command that had an ambiguous error, given the outcomes of the peers.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// Another server has stayed within the limit for the steps.
+    /// Run the command without the step limit, because a peer has finished it within the limit.
     Accept,
+    /// Reject the command, because a quorum has the same error.
     Reject(Rejection),
 }
 
@@ -78,7 +81,7 @@ impl Writer {
         })
     }
 
-    /// Sets the size of the WAL at which a commit makes a checkpoint. With 0, none does.
+    /// Sets the WAL size in pages that triggers an automatic WAL checkpoint. 0 disables them.
     pub(crate) fn set_checkpoint_pages(&mut self, pages: u32) -> rusqlite::Result<()> {
         if self.checkpoint_pages != Some(pages) {
             self.connection.pragma_update(None, "wal_autocheckpoint", pages)?;
@@ -87,10 +90,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Applies commands, and adds their responses. A `verdict` concerns the first command.
+    /// Applies commands, and appends their responses. A `verdict` resolves the ambiguous error that
+    /// the first command had in the previous call.
     ///
-    /// Stops before a command with a doubtful error, and returns that. Returns `Err` only if the
-    /// database has failed.
+    /// Stops at a command with an ambiguous error, which stays unapplied. Returns `Err` only for a
+    /// failure that is local to this server.
     pub(crate) fn apply(
         &mut self,
         job: Job<'_>,
@@ -99,7 +103,8 @@ impl Writer {
         responses: &mut Vec<Bytes>,
     ) -> Result<Option<Rejection>, BoxError> {
         let (mut done, mut mode) = (0, Mode::default());
-        // The next command that has failed. The commands before it come first.
+        // The offset and the failure of a command that has rolled back its batch. The failure is
+        // handled after the preceding commands were executed again and committed.
         let mut failed: Option<(usize, Failure)> = None;
         match verdict {
             Some(Verdict::Accept) => (mode.is_alone, mode.is_unlimited) = (true, true),
@@ -127,13 +132,16 @@ impl Writer {
             match failure {
                 Failure::Doubtful(doubt) => return Ok(Some(doubt)),
                 Failure::Full { error, has_changed_sequence } => {
+                    // An exhausted AUTOINCREMENT counter has the same result code as a full disk,
+                    // but would stop all servers. Only the peers can tell which one it is.
                     if has_changed_sequence || self.has_exhausted_sequence()? {
                         let reason = "an AUTOINCREMENT column has no numbers left".to_owned();
                         return Ok(Some(Rejection { reason, code: ffi::SQLITE_FULL }));
                     } else if std::mem::replace(&mut mode.has_moved_temporary_files, true) {
                         return Err(error.into());
                     }
-                    // A large sort may have filled a small temporary directory.
+                    // A large sort may have filled a small temporary directory, so retry once with
+                    // the directory of the database.
                     temporary::use_directory_of(&self.server.options.path)?;
                     mode.is_alone = true;
                 }
@@ -148,21 +156,21 @@ impl Writer {
         Ok(None)
     }
 
-    /// Stores a position at which the content does not change.
+    /// Advances the applied position, for a log entry that does not change the content.
     pub(crate) fn skip_to(&self, at: LogId) -> rusqlite::Result<()> {
         self.server.retry_while_locked(|| position::set(&self.connection, at))?;
         self.server.progress().committed(at.index, &[]);
         Ok(())
     }
 
-    /// Executes at least one command in a transaction.
+    /// Executes a non-empty prefix of `commands` in one transaction.
     fn attempt(
         &mut self,
         job: Job<'_>,
         commands: &[Command],
         mode: Mode,
     ) -> Result<Outcome, BoxError> {
-        // After an error or a panic, nothing is known about the connection.
+        // Take the cached schema out, so that an error or a panic forces a reset of the connection.
         let mut loaded = self.loaded.take().filter(|it| it.has_envelopes == job.has_envelopes);
         loaded.take_if(|_| job.has_envelopes && mode.is_alone);
         loop {
@@ -177,7 +185,7 @@ impl Writer {
             };
             let transaction = begin(&self.connection, &self.server)?;
             if job.has_envelopes && state::cookie(&transaction)? != current.cookie {
-                // Another program has changed the schema.
+                // Another process has changed the schema, so the cached schema is stale.
                 continue;
             }
             let (guards, settings, server) = (&self.guards, &self.settings, &*self.server);
@@ -187,8 +195,9 @@ impl Writer {
             self.has_schema_statement = attempt.has_schema_statement;
             let is_undone = matches!(outcome, Outcome::Failed(..));
             if attempt.has_changed_connection && is_undone && !job.has_envelopes {
-                // A rollback keeps the statistics of an undone `ANALYZE`. All else must stay as the
-                // first release has left it, which may apply the same commands.
+                // Reload the schema, because the connection keeps the statistics of an `ANALYZE`
+                // that was rolled back. Do not reset anything else: a peer with the first release
+                // does not, and must get the same results for commands without an envelope.
                 self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
             }
             let is_valid = !attempt.has_changed_connection || !job.has_envelopes;
@@ -197,7 +206,7 @@ impl Writer {
         }
     }
 
-    /// Stores that a command has changed nothing. `is_agreed` means that the error was doubtful.
+    /// Advances the position and the running hash past a rejected command.
     fn reject(&self, job: Job<'_>, at: LogId, is_agreed: bool) -> rusqlite::Result<()> {
         let transaction = begin(&self.connection, &self.server)?;
         position::set(&transaction, at)?;
@@ -205,7 +214,8 @@ impl Writer {
         let hashes = if job.has_envelopes { &[(at.index, hash)][..] } else { &[] };
         hashes.iter().try_for_each(|(_, hash)| position::set_hash(&transaction, *hash))?;
         if is_agreed {
-            // A server that is behind will get the same error, and ask.
+            // A lagging peer will get the same error, and query the outcome. Without this record,
+            // it would learn that this server had no error, and stop or diverge.
             position::add_rejection(&transaction, at.index)?;
         }
         transaction.commit()?;
@@ -219,7 +229,7 @@ impl Writer {
 
     fn has_exhausted_sequence(&self) -> rusqlite::Result<bool> {
         let select = format!("SELECT 1 FROM sqlite_sequence WHERE seq = {}", i64::MAX);
-        // The table exists only if there is such a column.
+        // `sqlite_sequence` exists only if a table has had an AUTOINCREMENT column.
         self.connection.prepare(&select).map_or(Ok(false), |mut select| select.exists([]))
     }
 }
@@ -235,8 +245,8 @@ impl Mode {
     }
 }
 
-/// Takes the write lock at once. A transaction that has read before could not wait for it, and
-/// would fail whenever another program makes a checkpoint.
+/// Begins a transaction that takes the write lock at once. A deferred transaction cannot wait for
+/// the lock after its first read, and would fail whenever another process runs a WAL checkpoint.
 fn begin<'a>(connection: &'a Connection, server: &Server) -> rusqlite::Result<Transaction<'a>> {
     server.retry_while_locked(|| {
         Transaction::new_unchecked(connection, TransactionBehavior::Immediate)

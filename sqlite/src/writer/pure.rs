@@ -1,15 +1,18 @@
 //! Finds the time functions in indexes, `CHECK` constraints and generated columns.
 //!
-//! SQLite refuses `'now'` there: the next evaluation would have another result, and corrupt the
-//! index. A replaced function does not learn who calls it. So after a command that has used the
-//! current time, these calls are evaluated for the changed rows once more, without a current time.
-//! SQLite itself permits `CURRENT_TIMESTAMP` in a `CHECK` constraint, and refuses it elsewhere.
+//! SQLite refuses `'now'` in these expressions: the next evaluation would have another result, and
+//! corrupt the index. The replacements in `functions.rs` cannot do the same, because SQLite does
+//! not tell them where they are called. So after a command that has used the current time, the
+//! writer evaluates these calls again for the changed rows, in a mode in which `'now'` fails.
+//! `CURRENT_TIMESTAMP` needs no such check: SQLite itself permits it in a `CHECK` constraint, and
+//! refuses it elsewhere.
 
 use std::ops::Range;
 
 use super::functions::TIME_FUNCTIONS;
 
-/// Returns the text of each such call in a `CREATE TABLE` or `CREATE INDEX` statement.
+/// Returns the time function calls in the index expressions, `CHECK` constraints and generated
+/// columns of a `CREATE TABLE` or `CREATE INDEX` statement.
 pub(super) fn time_calls(sql: &str) -> Vec<&str> {
     let tokens = tokens(sql);
     let text = |at: usize| tokens.get(at).map_or("", |range| &sql[range.clone()]);
@@ -22,11 +25,12 @@ pub(super) fn time_calls(sql: &str) -> Vec<&str> {
             depth == 0
         })
     };
-    // SQLite stores the first words in this form. Elsewhere, `date(…)` may be a table or a type.
+    // SQLite normalizes the leading keywords in `sqlite_schema`, so this comparison is reliable.
     let is_index = !sql.starts_with("CREATE TABLE");
     let (mut calls, mut expression_ends) = (Vec::new(), 0);
     for at in 0..tokens.len() {
         let has_arguments = text(at + 1) == "(";
+        // Outside an expression, `date(…)` may be the name of a table or a type.
         if at < expression_ends {
             if has_arguments && TIME_FUNCTIONS.iter().any(|name| is(at, name)) {
                 calls.extend(closing(at + 1).map(|last| &sql[tokens[at].start..tokens[last].end]));

@@ -1,7 +1,7 @@
 //! Decides which statements a command may prepare.
 //!
-//! A command that is in a log must have the same result in every release. So neither set of rules
-//! may ever change. New rules need a new version of kontiki's data.
+//! A command in the log must have the same result in every release. So the rules must never change,
+//! for commands with or without an envelope. New rules need a new version of kontiki's data format.
 
 use rusqlite::hooks::AuthAction::{
     AlterTable, Analyze, Attach, CreateIndex, CreateTable, CreateTrigger, CreateView, CreateVtable,
@@ -35,7 +35,8 @@ pub(super) fn authorize(
             match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
                 ("foreign_keys", Some(value)) => {
                     seen.foreign_keys_off |= has_foreign_keys && is_off(value);
-                    // The command then runs again without foreign keys.
+                    // The pragma has no effect inside a transaction. So abort the command, and let
+                    // the writer retry it with foreign keys off.
                     if seen.foreign_keys_off { DENY } else { IGNORE }
                 }
                 ("encoding" | "page_size", Some(_)) if is_migration => IGNORE,
@@ -43,12 +44,14 @@ pub(super) fn authorize(
                 (name, value) => pragma(name, value.is_some(), seen),
             }
         }
-        // The transaction then ends with this command, so no later one can use its savepoint.
+        // Force a commit after this command. Otherwise, a later command could roll back to the
+        // savepoint, but only on servers that batch both commands.
         Savepoint { .. } => {
             seen.connection_state = true;
             Ok(Authorization::Allow)
         }
-        // Scripts of other tools wrap themselves in a transaction. `Unknown` is `COMMIT`.
+        // Migration scripts from other tools often contain `BEGIN` and `COMMIT`. rusqlite reports
+        // `COMMIT` as `Unknown`.
         Transaction { operation: Begin | Unknown } if is_migration => IGNORE,
         _ => refusal(context, is_migration),
     };
@@ -58,7 +61,7 @@ pub(super) fn authorize(
     })
 }
 
-/// Records what may outlast the command in the connection.
+/// Records whether a statement may change the schema, or leave state in the connection.
 fn note_effects(context: &AuthContext<'_>, seen: &mut Seen) {
     match context.action {
         AlterTable { .. }
@@ -73,7 +76,8 @@ fn note_effects(context: &AuthContext<'_>, seen: &mut Seen) {
         | DropView { .. }
         | DropVtable { .. } => seen.schema_statement = true,
         Analyze { .. } | DropTempTrigger { .. } => seen.connection_state = true,
-        // A connection reads the statistics only when it loads the schema.
+        // A connection reads `sqlite_stat*` only when it loads the schema. Without a reset after a
+        // write, only servers that restart would plan queries with the new statistics.
         Delete { table_name } | Insert { table_name } | Update { table_name, .. } => {
             seen.connection_state |= table_name.starts_with("sqlite_stat");
             seen.configurations.extend(table_name.strip_suffix("_config").map(String::from));
@@ -82,7 +86,7 @@ fn note_effects(context: &AuthContext<'_>, seen: &mut Seen) {
     }
 }
 
-/// The rules of the first release.
+/// Returns whether a command without an envelope may do this. These are the first release's rules.
 fn legacy_permits(context: &AuthContext<'_>) -> bool {
     match context.action {
         Attach { .. } | Detach { .. } | Savepoint { .. } | Transaction { .. } => false,
@@ -96,7 +100,8 @@ fn legacy_permits(context: &AuthContext<'_>) -> bool {
 
 fn pragma(name: &str, has_value: bool, seen: &mut Seen) -> Result<Authorization, String> {
     let reason = match name {
-        // It counts the commits of other programs. FTS5 also works without a result.
+        // `data_version` counts the commits of other connections, so it differs between servers. It
+        // is ignored instead of refused, because FTS5 queries it, and works without a result.
         "data_version" => return IGNORE,
         _ if LEGACY_PRAGMAS.contains(&name) || CONTENT_PRAGMAS.contains(&name) => {
             return Ok(Authorization::Allow);
@@ -113,7 +118,7 @@ fn pragma(name: &str, has_value: bool, seen: &mut Seen) -> Result<Authorization,
     Err(format!("PRAGMA {name} is refused: {reason}"))
 }
 
-/// Returns an error if a command in an envelope must not do this.
+/// Authorizes an action of a command in an envelope. Returns the reason if it is refused.
 fn refusal(context: &AuthContext<'_>, is_migration: bool) -> Result<Authorization, String> {
     let is_local = |name: &str| LOCAL_TABLES.iter().any(|local| local.eq_ignore_ascii_case(name));
     let (what, reason) = match context.action {
@@ -134,7 +139,8 @@ fn refusal(context: &AuthContext<'_>, is_migration: bool) -> Result<Authorizatio
     Err(format!("{what} is refused: {reason}"))
 }
 
-/// Each temporary table, view and trigger is inserted into the temporary schema.
+/// Returns whether the action inserts into the database `temp`. Creating a temporary table, view or
+/// trigger does that, because it adds a row to the temporary schema.
 fn is_temporary(context: &AuthContext<'_>) -> bool {
     matches!(context.action, Insert { .. }) && context.database_name == Some("temp")
 }
@@ -165,7 +171,8 @@ const IGNORE: Result<Authorization, String> = Ok(Authorization::Ignore);
 const ATOMIC: &str = "each command is one transaction; return an error to undo it";
 const LOCAL: &str = "its result differs between servers";
 
-/// These concern only the content of the database. `ALTER TABLE` uses `quick_check`.
+/// The pragmas that all commands may use, because they depend only on the content of the database.
+/// `ALTER TABLE` uses `quick_check` internally.
 const LEGACY_PRAGMAS: [&str; 7] = [
     "foreign_key_list",
     "index_info",
@@ -175,14 +182,15 @@ const LEGACY_PRAGMAS: [&str; 7] = [
     "table_xinfo",
     "user_version",
 ];
-/// The modules for full-text search and R-trees read these.
+/// The pragmas that the FTS and R-tree modules read internally.
 const MODULE_PRAGMAS: [&str; 2] = ["data_version", "page_size"];
+/// Further pragmas that depend only on the content. Only commands in an envelope may use them.
 const CONTENT_PRAGMAS: [&str; 5] =
     ["application_id", "foreign_key_check", "index_xinfo", "integrity_check", "table_list"];
-/// These settings last until the end of the command.
+/// The pragmas that a command may set. The writer resets them before the next command.
 pub(super) const COMMAND_PRAGMAS: [&str; 3] =
     ["defer_foreign_keys", "legacy_alter_table", "recursive_triggers"];
-/// Schema files often begin with these. They do not change the content.
+/// The pragmas that migrations ignore. Schema files often set them, and they change no content.
 const IGNORED_IN_MIGRATIONS: [&str; 11] = [
     "auto_vacuum",
     "busy_timeout",

@@ -21,18 +21,20 @@ pub(super) struct Settings {
     pragmas: Vec<(&'static str, bool)>,
 }
 
-/// What the writer knows about the schema, while its connection is prepared for one kind of rules.
+/// What the writer has read from the schema at the last reset of its connection.
 pub(super) struct Loaded {
+    /// Whether the connection was set up for commands with an envelope.
     pub(super) has_envelopes: bool,
     /// `PRAGMA schema_version`, which each change of the schema increases.
     pub(super) cookie: i64,
-    /// It is empty for commands without an envelope.
+    /// The tables to hash. Empty for commands without an envelope, which are not hashed.
     pub(super) schema: Schema,
     /// A table may have a deferred foreign key.
     pub(super) has_deferred: bool,
-    /// The planner compares the constants in a statement with samples of the indexes.
+    /// Whether `sqlite_stat4` exists. Query plans then depend on the constants in a statement.
     pub(super) has_samples: bool,
-    /// The tables that had the largest rowid. No command can add it.
+    /// The tables that contained the rowid `i64::MAX` at the reset. The list cannot grow, because a
+    /// command that writes this rowid is rejected.
     full_tables: Vec<String>,
 }
 
@@ -48,8 +50,8 @@ impl Settings {
 
     /// Sets the flags for the next command. Unchanged flags keep the prepared statements valid.
     ///
-    /// `is_defensive` keeps the command out of the tables of a module, which would not notice the
-    /// change until the next restart.
+    /// `is_defensive` forbids direct writes to shadow tables. Their virtual table would notice such
+    /// a write only after a restart, so servers that restart at different times would diverge.
     pub(super) fn set_flags(
         &self,
         connection: &Connection,
@@ -67,8 +69,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Lets the connection forget everything, and prepares it for commands with or without an
-    /// envelope. No transaction may be open.
+    /// Resets the hooks, settings and caches of the connection, and sets it up for commands with or
+    /// without an envelope. No transaction may be open.
     pub(super) fn reload(
         &self,
         connection: &Connection,
@@ -79,7 +81,8 @@ impl Settings {
         guards.install_hooks(connection);
         guards.limit_steps(connection, None);
         self.pragmas.iter().try_for_each(|(name, on)| connection.pragma_update(None, name, on))?;
-        // Another program may change the schema at any time. The writer then finds another cookie.
+        // Read the schema cookie before the schema. If another process changes the schema in
+        // between, the writer then finds the cookie stale, and resets again.
         let cookie = cookie(connection)?;
         let schema = if has_envelopes { Schema::load(connection)? } else { Schema::default() };
         self.set_flags(connection, has_envelopes && !schema.has_own_shadow_table, true)?;
@@ -99,14 +102,15 @@ impl Settings {
 }
 
 impl Loaded {
-    /// Returns the tables that have the largest rowid now. SQLite gives their new rows random ones.
+    /// Returns the tables that contain the rowid `i64::MAX` now. SQLite picks their new rowids at
+    /// random.
     pub(super) fn full_tables(&self, connection: &Connection) -> Result<Vec<String>> {
         let mut full = Vec::new();
         for (name, table) in self.full_tables.iter().map(|name| (name, &self.schema.tables[name])) {
             let ([rowid], true) = (&table.key[..], table.has_rowid) else { continue };
             let select = format!("SELECT 1 FROM {} WHERE {rowid} = {}", table.name, i64::MAX);
             match connection.prepare(&select).and_then(|mut select| select.exists([])) {
-                // Only a command that uses this table needs to fail.
+                // Skip an unreadable table, so that commands on the other tables still work.
                 Err(error) if has_code(&error, ffi::SQLITE_CORRUPT) || is_certain(&error) => {}
                 exists => full.extend(exists?.then(|| name.clone())),
             }
