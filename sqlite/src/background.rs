@@ -9,18 +9,19 @@ use kontiki::runtime::Runtime;
 use crate::Error;
 use crate::files::readers::Control;
 
-/// Runs `work` on a thread that may block. If the future is dropped, its reader is cancelled.
+/// Runs `work` on a thread that may block. Dropping the future cancels the [`Control`] that `work`
+/// receives, which interrupts its query.
 pub(crate) async fn unblock<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce(Arc<Control>) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let (control, (sender, result)) = (CancelOnDrop(Arc::default()), oneshot::channel());
     let shared = Arc::clone(&control.0);
-    // The work continues after this future is dropped.
+    // Dropping the result of `spawn_blocking` detaches the task. The channel delivers its result.
     drop(runtime.spawn_blocking(Box::new(move || {
         let _ = sender.send(catch_unwind(AssertUnwindSafe(|| work(shared))));
     })));
-    // Only a runtime that shuts down drops the work.
+    // The channel closes without a result only if the runtime shuts down before it runs `work`.
     result.await.map_err(|_| Error::NotStarted)?.unwrap_or_else(|panic| resume_unwind(panic))
 }
 

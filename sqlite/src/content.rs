@@ -16,7 +16,7 @@ use crate::schema::{self, Schema};
 /// The hash of each table, and of the schema.
 pub(crate) type Hashes = BTreeMap<String, u64>;
 
-/// The last comparisons of this server.
+/// The table hashes that this server has computed for the most recent content comparisons.
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     /// The hashes by position. `None` means that they are being computed.
@@ -34,16 +34,17 @@ impl Content {
         lock(&self.results).last_key_value().map(|(index, _)| *index)
     }
 
-    /// Ends the running computation, and waits until it has released the database.
+    /// Cancels the hashing thread, and waits until it has released the database.
     pub(crate) fn cancel(&self) {
         let Some((control, thread)) = lock(&self.running).take() else { return };
         control.cancel();
-        // A panic was reported by its thread.
+        // If the thread has panicked, the panic hook has already reported it.
         let _ = thread.join();
     }
 
-    /// Announces hashes for a position. Call this before the position counts as applied, because
-    /// another server would otherwise conclude that there will be none.
+    /// Records that hashes will be computed for `index`. Call this before `index` counts as
+    /// applied. Otherwise, a peer that queries in between concludes that this server has skipped
+    /// the comparison.
     pub(crate) fn expect(&self, index: u64) {
         let mut results = lock(&self.results);
         results.insert(index, None);
@@ -60,8 +61,10 @@ impl Content {
     }
 }
 
-/// Starts to hash the current state, whose position is `index`. An earlier computation ends.
-/// Otherwise, a server that catches up would miss the comparison for which the others wait.
+/// Starts a thread that hashes the current state, whose position is `index`.
+///
+/// An earlier computation is cancelled. Otherwise, a server that catches up would be busy with an
+/// old comparison, and miss the one for which its peers wait.
 pub(crate) fn start_hashing(files: &Arc<Files>, index: u64) -> Result<(), BoxError> {
     let (content, server) = (&files.server.content, Arc::clone(&files.server));
     content.cancel();
@@ -89,7 +92,8 @@ fn hash_content(connection: &Connection) -> Result<Hashes> {
     let tables = Schema::load(connection)?.tables;
     for (name, table) in &tables {
         let select = match name.starts_with("sqlite_stat") {
-            // `ANALYZE` also describes the tables that differ between servers.
+            // `ANALYZE` also stores statistics for tables that differ between servers, such as
+            // `_kontiki`. Hashing those rows would report a false divergence.
             true => {
                 let own = tables.keys().map(|name| format!("'{}'", name.replace('\'', "''")));
                 let own = own.collect::<Vec<_>>().join(", ");
@@ -104,5 +108,5 @@ fn hash_content(connection: &Connection) -> Result<Hashes> {
     Ok(hashes)
 }
 
-/// The number of comparisons for which this server still responds to slower ones.
+/// The number of comparisons whose hashes are kept for queries from slower peers.
 const MAX_RESULTS: usize = 4;

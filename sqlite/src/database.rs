@@ -21,7 +21,7 @@ use crate::progress::Progress;
 use crate::writer::Apply;
 use crate::{Comparison, Error, Options, position, schema};
 
-/// A replicated SQLite database. Clones use the same one.
+/// A replicated SQLite database. Clones refer to the same database.
 ///
 /// Its commands and responses are bytes. [`Sqlite`](crate::Sqlite) adds types and async reads.
 #[derive(Clone)]
@@ -88,8 +88,8 @@ impl Database {
         builder.configure(|config| config.application_version = version)
     }
 
-    /// Returns the state machine for a node. One that an earlier call has returned fails from now
-    /// on, because each server needs its own database.
+    /// Returns the state machine for a node. State machines from earlier calls fail from now on,
+    /// because two nodes that share a database would apply each command twice.
     #[must_use]
     pub fn machine(&self) -> Box<dyn StateMachine> {
         Box::new(Machine::new(self.clone()))
@@ -122,8 +122,8 @@ impl Database {
         self.files.server.progress().schema_version
     }
 
-    /// Runs the missing migrations now, also one that has failed before. Returns the version of the
-    /// schema. The node does this by itself, so call it only to wait for the result.
+    /// Runs the pending migrations now, and retries a migration that has failed. Returns the schema
+    /// version. The node runs migrations automatically, so call this only to wait for the result.
     ///
     /// Never call it before the server reports that it is ready: a rollout would then wait for a
     /// migration that waits for the rollout.
@@ -197,13 +197,14 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::File`] if the file is no intact database with tables, needs a missing
-    /// function, or does not fit the migrations. Otherwise see [`Error::Restore`].
+    /// Returns [`Error::File`] if the file is corrupt, has no tables, needs a missing function, or
+    /// does not fit the migrations. Otherwise see [`Error::Restore`].
     pub async fn import(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
         let (peers, runtime) = (files.server.peers()?, files.server.runtime()?);
         peers.raft().ensure_linearizable().await?;
-        // A migration that fails on the current content may succeed on the new one.
+        // Ignore the result: a migration that fails on the current content may succeed on the
+        // imported content.
         let _ = migrations::prepare(&files.server, 0).await;
         let copy =
             move |_| Import::new(&files, &path).map_err(|source| Error::File { path, source });
@@ -230,8 +231,9 @@ impl Database {
         self.files.wal_bytes()
     }
 
-    /// Removes the position and the owner, so that a new cluster can begin with this content. No
-    /// node may use the database during this call, and its data directory must be empty afterwards.
+    /// Removes the applied log position and the id of the owning server from the file, so that a
+    /// new cluster can begin with this content. No node may use the database during this call, and
+    /// the node's data directory must be empty afterwards.
     ///
     /// Use it if the only server of a cluster has lost its log.
     ///
@@ -252,7 +254,8 @@ impl Database {
         let server = &self.files.server;
         match server.options.check_imported_version(self.schema_version()) {
             Err(reason) if server.progress().is_imported() => return Err(reason.into()),
-            // Only a command can correct the version now, so the server must start.
+            // The file is already replicated, so only a command can change its `user_version`. The
+            // server must be able to start for that.
             Err(_) => tracing::warn!(
                 user_version = self.schema_version(),
                 "the schema is newer than the migrations of this release"

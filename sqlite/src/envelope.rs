@@ -1,4 +1,5 @@
-//! The envelope of a command: everything besides the database on which its result depends.
+//! An envelope wraps a command with all inputs besides the database on which its result depends:
+//! the time, a random seed, and settings.
 //!
 //! The proposer decides these values, so servers with different clocks and options still get the
 //! same result. `docs/formats.md` describes the bytes.
@@ -35,8 +36,8 @@ pub(crate) struct Envelope<'a> {
     pub(crate) stamp: Stamp,
 }
 
-/// Seeds from the operating system. A system call for each would take a twentieth of the CPU time
-/// of a small command.
+/// Random seeds, fetched from the operating system in batches. One system call per seed would take
+/// 5% of the CPU time of a small command.
 #[derive(Default)]
 pub(crate) struct Seeds(Vec<[u8; 32]>);
 
@@ -53,7 +54,7 @@ impl Seeds {
 }
 
 impl<'a> Envelope<'a> {
-    /// Returns `None` for bytes that no release has proposed.
+    /// Returns `None` if the bytes are truncated, or have an unknown operation or flag.
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (&[kind, flags], rest) = bytes.split_first_chunk()?;
         let (time, rest) = rest.split_first_chunk()?;

@@ -31,7 +31,7 @@ pub enum Error {
     /// A file cannot be imported or exported.
     #[error("the import or export of {} has failed", path.display())]
     File {
-        /// The other file.
+        /// The file that was to be imported or exported.
         path: PathBuf,
         /// The cause.
         source: BoxError,
@@ -83,8 +83,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Creates the error with which `apply` rejects a command. Never pass it an error of the
-    /// database: other servers may not get this one.
+    /// Creates the error with which `apply` rejects a command. Never pass it a database error: if
+    /// the error is local, such as a full disk, the other servers apply the command, and the
+    /// replicas diverge.
     pub fn rejected(reason: impl Display) -> Self {
         Self::Rejected(reason.to_string())
     }
@@ -126,7 +127,7 @@ pub enum Constraint {
     ForeignKey,
     /// A `NOT NULL` constraint.
     NotNull,
-    /// Any other one, such as the type of a column in a `STRICT` table.
+    /// Any other constraint, such as the type of a column in a `STRICT` table.
     Other,
     /// A trigger has called `RAISE`.
     Trigger,
@@ -141,7 +142,8 @@ impl Constraint {
             ffi::SQLITE_CONSTRAINT_CHECK => Some(Self::Check),
             ffi::SQLITE_CONSTRAINT_FOREIGNKEY => Some(Self::ForeignKey),
             ffi::SQLITE_CONSTRAINT_NOTNULL => Some(Self::NotNull),
-            // rusqlite uses this code for each error of a function.
+            // Not a constraint: rusqlite reports each error of a user-defined function with this
+            // code.
             ffi::SQLITE_CONSTRAINT_FUNCTION => None,
             ffi::SQLITE_CONSTRAINT_TRIGGER => Some(Self::Trigger),
             ffi::SQLITE_CONSTRAINT_PRIMARYKEY
@@ -172,16 +174,18 @@ pub(crate) fn has_code(error: &rusqlite::Error, code: i32) -> bool {
     extended_code(error).map(primary) == Some(code)
 }
 
-/// Returns whether only the statement and the content of the database can cause this error.
+/// Returns whether an error is deterministic: it depends only on the statement and the content of
+/// the database, so all servers get it.
 pub(crate) fn is_certain(error: &rusqlite::Error) -> bool {
-    // Without a code, rusqlite reports a wrong type or a missing row.
+    // Errors without a result code come from rusqlite itself, such as a wrong type or a missing
+    // row.
     extended_code(error).is_none_or(|code| {
         matches!(
             primary(code),
             ffi::SQLITE_AUTH
                 | ffi::SQLITE_CONSTRAINT
                 | ffi::SQLITE_ERROR
-                // A running statement of the same command uses the table.
+                // Unlike BUSY, LOCKED is a conflict between two statements of the same command.
                 | ffi::SQLITE_LOCKED
                 | ffi::SQLITE_MISMATCH
                 | ffi::SQLITE_MISUSE

@@ -4,12 +4,12 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Params, Result, Statement};
 use twox_hash::XxHash64;
 
-/// Returns the hash of `bytes`, which follow on what has the hash `before`.
+/// Extends the hash chain `before` with `bytes`.
 pub(crate) fn chain(before: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(before, bytes)
 }
 
-/// Returns the hash of a value and its type.
+/// Extends the hash chain `before` with a value and its type.
 pub(crate) fn chain_value(before: u64, value: ValueRef<'_>) -> u64 {
     match value {
         ValueRef::Null => chain(before, &[]),

@@ -39,6 +39,21 @@
 //! The feature `bundled`, which is on by default, compiles SQLite from source. Without it, all
 //! servers must have the same version of SQLite.
 
+// Terms in the private modules:
+//
+// - *Position*: the log id or log index of a command. The position of the database is that of its
+//   last applied command (`position.rs`).
+// - *Envelope*: a command together with the time, random seed and settings that its proposer chose
+//   (`envelope.rs`). A *legacy* command has none, and follows the rules of the first release.
+// - *Rejected*: a command is committed in the Raft log, but fails on all servers and changes no
+//   row.
+// - *Ambiguous error*: an error that may be deterministic, or local to one server. The server
+//   queries its peers before it rejects the command or stops.
+// - *Running hash*: a hash chain over the outcomes of all envelopes, which the servers compare to
+//   detect divergence.
+// - *WAL checkpoint*: SQLite moves pages from its write-ahead log into the database file. It is
+//   unrelated to a *Raft checkpoint*, the snapshot without state that permits log compaction.
+
 pub use rusqlite::{self, Connection, Transaction};
 
 mod background;

@@ -20,7 +20,7 @@ pub struct Options {
     pub(crate) migrations: Vec<String>,
     pub(crate) on_connect: Arc<OnConnect>,
     pub(crate) has_foreign_keys: bool,
-    /// 0 means no limit.
+    /// The limit for the steps of SQLite's virtual machine per command, or 0 for none.
     pub(crate) max_steps: u64,
     pub(crate) max_wal_bytes: u64,
     pub(crate) stops_on_divergence: bool,
@@ -111,7 +111,8 @@ impl Options {
         u32::try_from(self.migrations.len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns an error if a file uses `user_version` for another purpose. No migration would run.
+    /// Returns an error if the `user_version` of an imported file is above the last migration. Such
+    /// a file uses the field for another purpose, and all migrations would be skipped silently.
     pub(crate) fn check_imported_version(&self, version: u32) -> Result<(), String> {
         match self.schema_version() {
             known if known == 0 || version <= known => Ok(()),
@@ -131,5 +132,6 @@ impl fmt::Debug for Options {
 /// The advice for a file whose schema does not come from the migrations.
 pub(crate) const OWN_VERSION: &str =
     "set `PRAGMA user_version` to the number of migrations that the schema already has";
-/// Cached statements shift the count by up to 1,000 steps each. Half of this is far more.
+/// The lowest step limit. Each cached statement shifts the step count by up to 1,000, and the
+/// writer's safety margin, half of the limit, must be far larger than that.
 const MIN_STEPS: u64 = 1_000_000;

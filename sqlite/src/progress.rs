@@ -1,5 +1,5 @@
-//! What this server has applied. The event loop reads it for the queries of other servers, so it is
-//! in memory.
+//! An in-memory summary of what this server has applied. The node's event loop responds to peer
+//! queries from this summary, because it must not block on the database.
 
 use std::collections::VecDeque;
 
@@ -10,13 +10,15 @@ use crate::schema;
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The position of the database.
+    /// The log index up to which the database has applied commands.
     pub(crate) applied: u64,
-    /// The running hash from each of the last positions on, oldest first.
+    /// The running hash after each recent envelope, oldest first. Each value is valid until the
+    /// index of the next one.
     hashes: VecDeque<(u64, u64)>,
-    /// The last commands that the servers have agreed to reject.
+    /// The log indexes of the most recent commands that were rejected because a quorum had the same
+    /// ambiguous error, in ascending order.
     rejections: VecDeque<u64>,
-    /// The command at which this server waits for the others, and the code of its error.
+    /// The command whose ambiguous error blocks this server until its peers report their outcomes.
     pub(crate) doubt: Option<(u64, i32)>,
     pub(crate) schema_version: u32,
     pub(crate) has_tables: bool,
@@ -69,6 +71,8 @@ impl Progress {
     /// Returns whether the servers have agreed to reject an applied command, or `None` if this
     /// server has forgotten that.
     pub(crate) fn was_rejected(&self, index: u64) -> Option<bool> {
+        // An index before the oldest record may have been evicted. Reporting that command as not
+        // rejected would make a lagging peer conclude that its own error is local.
         let is_forgotten = self.rejections.len() >= MAX_REJECTIONS && index < self.rejections[0];
         (!is_forgotten).then(|| self.rejections.binary_search(&index).is_ok())
     }
@@ -77,12 +81,13 @@ impl Progress {
         self.rejections.iter().copied().collect()
     }
 
-    /// Returns whether the tables did not come from a cluster.
+    /// Returns whether the file has tables although it has never applied a command. Such content
+    /// comes from the user, not from a cluster.
     pub(crate) fn is_imported(&self) -> bool {
         self.applied == 0 && self.has_tables
     }
 }
 
-/// A server that is more commands behind the others is compared after it has caught up. These
-/// hashes need 1 MiB.
+/// The number of running hashes that are kept (1 MiB). A peer that lags by more commands is
+/// compared only after it has caught up.
 const MAX_HASHES: usize = 1 << 16;

@@ -4,7 +4,7 @@ use kontiki::Bytes;
 
 use crate::{Constraint, Error};
 
-/// Why a command has failed on all servers.
+/// The error that the proposer receives if its command is rejected.
 #[derive(Debug)]
 pub(crate) struct Rejection {
     pub(crate) reason: String,
@@ -17,7 +17,8 @@ impl Rejection {
         Self { reason: reason.into(), code: 0 }
     }
 
-    /// Applications with commands in bytes expect [`Error::Rejected`] for constraints, too.
+    /// Encodes the response. Only the typed API gets [`Error::Constraint`]: applications of the
+    /// byte API expect [`Error::Rejected`] for a violated constraint, too.
     pub(crate) fn encode(&self, is_typed: bool) -> Bytes {
         let reason = self.reason.as_bytes();
         match is_typed && Constraint::of(self.code).is_some() {

@@ -1,4 +1,4 @@
-//! The tables of the application, as far as their rows are equal on all servers.
+//! Describes the tables whose rows must be equal on all servers, so that they can be hashed.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,13 @@ use crate::hash::hash_rows;
 /// The schema without the tables of kontiki and Litestream.
 #[derive(Debug, Default)]
 pub(crate) struct Schema {
-    /// The ordinary tables. Full-text indexes are missing: their pages depend on when each server
-    /// has committed.
+    /// The ordinary tables, by name. Shadow tables with a full-text index are excluded, because
+    /// their rows depend on how each server has batched commands into transactions.
     pub(crate) tables: BTreeMap<String, Table>,
     pub(crate) virtual_tables: Vec<String>,
-    /// SQLite takes a table of the application for one of a module, as in
-    /// `docs USING fts5 (body, content = docs_content)`.
+    /// Whether SQLite mistakes an application table for a shadow table because of its name, as in
+    /// `docs USING fts5 (body, content = docs_content)`. Defensive mode would make that table
+    /// read-only.
     pub(crate) has_own_shadow_table: bool,
 }
 
@@ -29,17 +30,18 @@ pub(crate) struct Table {
     /// The quoted collation of each column of a primary key.
     pub(crate) collations: Vec<String>,
     pub(crate) has_rowid: bool,
-    /// It belongs to a virtual table.
+    /// Whether this is a shadow table, in which a virtual table stores its data.
     pub(crate) is_shadow: bool,
-    /// The rowid and the stored columns. A virtual column may need a function that is missing.
+    /// The `SELECT` list for hashing: the rowid and the stored columns. Virtual generated columns
+    /// are excluded, because they may need a function that the connection lacks.
     pub(crate) columns: String,
     /// The statements that have created the table and its indexes.
     pub(crate) definitions: Vec<String>,
 }
 
 impl Schema {
-    /// Leaves out a table that no statement can use, for example because the name of a column is
-    /// not valid UTF-8. It must not keep the other tables from working.
+    /// Reads the schema. Skips a table that cannot be queried, for example because a column name is
+    /// not valid UTF-8, so that commands on the other tables still work.
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
         let select = format!(
             "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql
@@ -55,6 +57,7 @@ impl Schema {
         }
         let mut shadows = if modules.is_empty() { Vec::new() } else { shadow_tables(connection)? };
         let all = shadows.len();
+        // A table that the definition of the virtual table names belongs to the application.
         shadows.retain(|name| {
             let module = name.rsplit_once('_').and_then(|(module, _)| modules.get(module));
             module.is_none_or(|sql| !sql.contains(&name.to_lowercase()))
@@ -87,7 +90,8 @@ impl Table {
         if all.is_empty() {
             return Err(rusqlite::Error::QueryReturnedNoRows);
         }
-        // For the name of a table, this pragma returns the key of a table without a rowid.
+        // Given a table name, this pragma returns the primary key of a `WITHOUT ROWID` table, and
+        // no rows for other tables.
         let mut key = connection.prepare(&format!("PRAGMA main.index_xinfo({})", quote(name)))?;
         let mut rows = key.query([])?;
         let (mut key, mut collations) = (Vec::new(), Vec::new());
@@ -177,7 +181,8 @@ fn shadow_tables(connection: &Connection) -> Result<Vec<String>> {
     Ok(shadows)
 }
 
-/// SQLite does not check the encoding, so an old schema may have a comment in Latin-1.
+/// Reads a text column, and replaces invalid UTF-8. SQLite does not check the encoding, so an old
+/// schema may have a comment in Latin-1.
 pub(crate) fn text(row: &Row<'_>, column: usize) -> Result<String> {
     Ok(String::from_utf8_lossy(row.get_ref(column)?.as_bytes().unwrap_or_default()).into_owned())
 }
@@ -186,7 +191,8 @@ pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Excludes what only some servers have. Litestream adds two tables to the file that it copies.
+/// An SQL condition that excludes the tables which differ between servers: kontiki's metadata, and
+/// the two tables that Litestream adds to a file that it backs up.
 const IS_OWN: &str = "tbl_name NOT IN ('_kontiki', '_litestream_lock', '_litestream_seq')";
 /// The tables in which FTS3, FTS4 and FTS5 keep an index.
 const INDEX_SUFFIXES: [&str; 6] = ["_data", "_docsize", "_idx", "_segdir", "_segments", "_stat"];

@@ -37,8 +37,8 @@ pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
     /// Pass on all errors of the database with `?`: an error of the disk must stop the node.
     fn apply(self, db: &Transaction<'_>) -> Result<Self::Response, Error>;
 
-    /// Returns the number of the [migration](Options::migrations) that this command needs. Until
-    /// that has run, it is not proposed. The default is 0.
+    /// Returns the number of the [migration](Options::migrations) that this command needs. The
+    /// command is not proposed until that migration has run. The default is 0.
     ///
     /// A release that adds a command must add a migration, if necessary an empty one, and return
     /// its number here. Servers with the previous release could not decode the command.
@@ -47,8 +47,8 @@ pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
     }
 }
 
-/// A running server with a replicated SQLite database. Clones refer to the same one, which stops
-/// when the last of them is dropped.
+/// A running server with a replicated SQLite database. Clones refer to the same server, which stops
+/// when the last clone is dropped.
 ///
 /// The [crate's documentation](crate) has an example.
 pub struct Sqlite<C> {
@@ -156,10 +156,12 @@ impl<C: Command> Sqlite<C> {
     async fn prepare(&self, command: &C) -> Result<Bytes, Error> {
         let json =
             serde_json::to_vec(command).map_err(|error| Error::Encoding(error.to_string()))?;
-        // JSON has no NaN, for example.
+        // Keep a command that no server can decode out of the log. For example, NaN is encoded as
+        // `null`, which does not decode as a float.
         decode::<C>(&json)?;
         migrations::prepare(&self.database.files.server, command.needs()).await?;
-        // An imported file may have a schema that is newer than the release of some servers.
+        // The schema version does not prove that all servers can decode the command: an imported
+        // file may have a schema that is newer than the release of some servers.
         self.raft.ensure_version(command.needs()).await?;
         Ok(json.into())
     }
@@ -187,5 +189,6 @@ fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(json).map_err(|error| Error::Encoding(error.to_string()))
 }
 
-/// The runtime's threads for blocking work also write the log, so reads must not take all of them.
+/// The limit for concurrent reads. The runtime's blocking threads also write the Raft log, so reads
+/// must not occupy all of them.
 const MAX_READS: usize = 16;

@@ -68,14 +68,14 @@ impl fmt::Display for Comparison {
     }
 }
 
-/// What is compared.
+/// What a comparison covers: all rows, or the running hash of the commands' outcomes.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Subject {
     Content,
     Outcomes,
 }
 
-/// The last comparison of each subject, and the last one whose difference is not resolved.
+/// The results of past comparisons, for each kind of comparison.
 #[derive(Debug, Default)]
 pub(crate) struct Findings(Mutex<BTreeMap<Subject, (Comparison, Option<Comparison>)>>);
 
@@ -87,8 +87,8 @@ impl Findings {
     }
 }
 
-/// Counts a comparison, and reports a new difference. Stops this server if it is outvoted and the
-/// application has asked for that.
+/// Records a comparison, updates the metrics, and reports a new divergence. With
+/// `stop_on_divergence`, stops this server if a quorum agrees on a different state.
 pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &Comparison) {
     let mut findings = lock(&server.findings.0);
     let (last, known) = findings.remove(&subject).unzip();
@@ -97,7 +97,8 @@ pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &C
         new.different.iter().all(|id| it.different.contains(id))
             && it.is_outvoted >= new.is_outvoted
     });
-    // A server that has not responded still differs.
+    // Keep an earlier divergence while a diverged peer is missing from the new comparison: silence
+    // does not prove that the peer was repaired.
     known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
     findings.insert(subject, (new.clone(), if is_different { Some(new.clone()) } else { known }));
     drop(findings);
@@ -111,6 +112,8 @@ pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &C
         };
         peers.report(format!("replicas have diverged: {new}; {advice}"));
     }
+    // Both sides see a difference, so stopping without a quorum against this server would also stop
+    // the healthy servers.
     if new.is_outvoted && server.options.stops_on_divergence {
         peers.stop(StopReason::DifferentState { at: new.at });
     }

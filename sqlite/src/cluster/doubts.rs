@@ -1,8 +1,9 @@
-//! Decides about a command whose error may come from the command, or from this server.
+//! Resolves ambiguous errors, which may be deterministic or local to this server.
 //!
-//! Deleting a row that an FTS5 index lacks has the same result code as a corrupt page. If the
-//! server stopped, such a command would stop all of them. If it rejected the command, a corrupt
-//! page would make it differ from the others. So it waits inside `apply`, and asks them.
+//! For example, deleting a row that an FTS5 index lacks has the same result code as a corrupt page.
+//! If servers always stopped at that code, one command could stop the whole cluster. If they always
+//! rejected the command, a server with a corrupt page would diverge. So the server blocks inside
+//! `apply`, and queries its peers for their outcomes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(crate) async fn decide(
     server.progress().doubt = Some((index, doubt.code));
     let (began, mut pause, mut has_warned) = (runtime.now(), FIRST_PAUSE, false);
     loop {
-        // The node applies its first commands before it starts the companion.
+        // At startup, the node applies commands before the peers are available, so keep polling.
         if let Ok(peers) = server.peers() {
             let outcomes = queries::send(&peers, Query::Outcome(index)).await.map_err(undecided)?;
             let (own, is_late) = (peers.raft().id(), runtime.now() >= began + MAX_WAIT_FOR_ALL);
@@ -35,6 +36,7 @@ pub(crate) async fn decide(
                 |id| id == own || outcomes.get(&id) == Some(&Outcome::Doubtful(doubt.code));
             match judge(&outcomes, peers.is_quorum(has_error), is_late) {
                 Judgement::Agreed => return Ok(Verdict::Reject(doubt)),
+                // A peer has finished within the step limit, so this server must finish, too.
                 Judgement::Contradicted(_) if doubt.code == STEP_LIMIT => {
                     server.progress().doubt = None;
                     return Ok(Verdict::Accept);
@@ -60,6 +62,7 @@ pub(crate) async fn decide(
                 Judgement::Open => {}
             }
         } else if !lock(&server.node).has_companion {
+            // Without a companion, the peers never become available, so the wait would not end.
             return Err(undecided(crate::Error::NotStarted));
         }
         runtime.timer(runtime.now() + pause).await;
@@ -69,21 +72,27 @@ pub(crate) async fn decide(
 
 #[derive(Debug, Eq, PartialEq)]
 enum Judgement {
+    /// A quorum has the same error, so the command is rejected.
     Agreed,
+    /// This peer has processed the command without the error.
     Contradicted(NodeId),
+    /// No responding peer remembers the outcome.
     Forgotten,
     Open,
 }
 
-/// `has_quorum` says whether a quorum, with this server, has the same error.
+/// Evaluates the peers' outcomes. `has_quorum` says whether a quorum, counting this server, has the
+/// same error. `is_late` says whether [`MAX_WAIT_FOR_ALL`] has elapsed.
 fn judge(outcomes: &BTreeMap<NodeId, Outcome>, has_quorum: bool, is_late: bool) -> Judgement {
     let with = |outcome| outcomes.iter().find(|(_, it)| **it == outcome).map(|(id, _)| *id);
     if with(Outcome::Rejected).is_some() {
-        // A quorum has agreed before, and its servers have continued.
+        // A quorum has confirmed the error earlier, and its servers have moved on to later
+        // commands.
         Judgement::Agreed
     } else if let Some(other) = with(Outcome::Passed) {
-        // That server may have told a client that the command has succeeded. This counts more than
-        // a quorum, whose servers may have received the same corrupt file.
+        // That peer may have told a client that the command has succeeded, so a rejection could
+        // lose an acknowledged write. This outweighs a quorum with the error, whose servers may all
+        // have received the same corrupt file.
         Judgement::Contradicted(other)
     } else if has_quorum && (is_late || with(Outcome::Pending).is_none()) {
         Judgement::Agreed

@@ -19,18 +19,18 @@ use crate::options::OWN_VERSION;
 #[derive(Debug, Default)]
 pub(super) struct Migrations {
     running: async_lock::Mutex<()>,
-    /// The number of the migration that the cluster has rejected, and the reason. It is not
-    /// repeated by itself, because each attempt may copy large tables.
+    /// The migration that the cluster has rejected. It is not retried automatically, because each
+    /// attempt may copy large tables.
     failure: Mutex<Option<(u32, String)>>,
 }
 
-/// Runs all missing migrations, also one that has failed before. Returns the version of the schema.
+/// Runs all pending migrations, and retries a failed one. Returns the schema version.
 pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
     forget_failure(server);
     run(server).await
 }
 
-/// Lets a failed migration run again, because the content may have been its problem.
+/// Allows a failed migration to run again. It may succeed after the content has changed.
 pub(crate) fn forget_failure(server: &Server) {
     *lock(&server.migrations.failure) = None;
 }
@@ -87,12 +87,13 @@ async fn run(server: &Server) -> Result<u32, Error> {
         let version = state(server).0;
         let Some(sql) = server.options.migrations.get(version as usize) else { return Ok(version) };
         if !std::mem::replace(&mut is_current, true) {
-            // Another server may have run it already.
+            // Catch up with the leader first, because another server may have run the migration.
             peers.raft().ensure_linearizable().await?;
             continue;
         }
         let number = version + 1;
         failure(server, number).map_or(Ok(()), Err)?;
+        // A server with an older release must not get a schema that its commands do not expect.
         peers.raft().ensure_version(number).await?;
         match server.propose(Operation::Migrate { number, sql }).await {
             Err(Error::Constraint { message: reason, .. } | Error::Rejected(reason)) => {

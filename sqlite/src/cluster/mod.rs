@@ -1,4 +1,5 @@
-//! What the database does with its node and with the other servers, outside of `apply`.
+//! Coordination with the Raft node and its peers: migrations, divergence checks, and ambiguous
+//! errors.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +26,8 @@ use crate::lock::lock;
 use crate::progress::Progress;
 use crate::{Error, Options};
 
-/// The part of a database that is in memory. Tasks of the node keep it without locking the file.
+/// The in-memory state of this replica. It is separate from the open files, so that the node's
+/// background tasks can hold it without keeping the database locked.
 pub(crate) struct Server {
     pub(crate) options: Options,
     pub(crate) content: Content,
@@ -36,10 +38,11 @@ pub(crate) struct Server {
     is_corrupt: AtomicBool,
 }
 
-/// The node that uses the database, as far as it has started.
+/// Handles of the Raft node that uses the database. They are set one by one while the node starts.
 #[derive(Default)]
 struct Node {
-    /// A wrapper of the state machine may not pass on the companion. No peers will follow then.
+    /// Whether the node has requested the [`Companion`]. If the application wraps the state machine
+    /// and does not forward that call, `peers` is never set.
     has_companion: bool,
     runtime: Option<Arc<dyn Runtime>>,
     peers: Option<Peers>,
@@ -52,7 +55,7 @@ impl Server {
         Self { options, content, findings, migrations, progress, node, is_corrupt }
     }
 
-    /// Forgets the last node, because another one will start.
+    /// Drops the handles of the previous node, before a new node starts with this database.
     pub(crate) fn disconnect(&self) {
         *lock(&self.node) = Node::default();
     }
@@ -78,7 +81,7 @@ impl Server {
         lock(&self.node).runtime.clone().ok_or(Error::NotStarted)
     }
 
-    /// Proposes an operation of this crate. Returns its position.
+    /// Proposes a migration, a vacuum or a comparison. Returns its log index.
     pub(crate) async fn propose(&self, operation: Operation<'_>) -> Result<u64, Error> {
         let reason = |error: BoxError| ProposeError::Encoding { reason: error.to_string() };
         let envelope = self.envelope(operation, 0).map_err(reason)?;
@@ -86,8 +89,8 @@ impl Server {
         crate::response(response).map(|_| log_id.index)
     }
 
-    /// Repeats `write` while another program has the write lock, and the node runs. Each attempt
-    /// waits for the busy timeout of the connection.
+    /// Retries `write` while another process holds the write lock, as long as the node runs. Each
+    /// attempt waits for the busy timeout of the connection.
     pub(crate) fn retry_while_locked<T>(
         &self,
         mut write: impl FnMut() -> rusqlite::Result<T>,
@@ -129,7 +132,8 @@ impl Server {
         }
     }
 
-    /// Lets another server lead, because this one cannot send its state to a follower.
+    /// Transfers leadership to the most up-to-date voter. A leader with a corrupt database cannot
+    /// send snapshots, so a lagging follower would never catch up.
     pub(crate) fn leave_leadership(&self) {
         let Ok(peers) = self.peers() else { return };
         peers.raft().spawn(|raft| async move {
@@ -139,7 +143,7 @@ impl Server {
             let others = status.progress.iter().filter(|it| it.id != status.id && is_voter(it.id));
             let ready = others.filter(|it| it.recently_active && !it.snapshot);
             if let Some(successor) = ready.max_by_key(|it| it.matched) {
-                // The next failed transfer of the state leads to another attempt.
+                // If this fails, the next failed snapshot transfer triggers another attempt.
                 let _ = raft.transfer_leadership(successor.id).await;
             }
         });
@@ -167,7 +171,8 @@ impl Server {
     }
 }
 
-/// The server keeps the handle of its node, which keeps the companion.
+/// The [`Companion`] of the state machine. The reference is weak to avoid a cycle: [`Server`] holds
+/// a handle of the node, and the node holds the companion.
 struct WeakServer(Weak<Server>);
 
 impl Companion for WeakServer {
@@ -211,5 +216,6 @@ impl fmt::Debug for WeakServer {
 pub(crate) const REPLACE_DATABASE: &str = "\
     if the other servers are healthy, stop this one, run `kontiki data reset`, and start it again; \
     otherwise, restore a backup";
-/// `on_connect` may have set the busy timeout to zero.
+/// The delay between attempts to get the write lock. It prevents a busy loop if `on_connect` has
+/// set the busy timeout to zero.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);

@@ -1,7 +1,8 @@
-//! Compares the running hash of the outcomes, and the versions of SQLite.
+//! Detects divergence by comparing the running hash and the SQLite version with those of the peers.
 //!
-//! Each envelope adds to the hash whether it was accepted, and the rows that it has changed. Two
-//! hashes that differ once therefore differ at each later position, and any position will do.
+//! Each command in an envelope extends the hash with its outcome: whether it was accepted, and the
+//! rows that it has changed. Once the hashes of two servers differ, they differ at all later
+//! positions, so it is enough to compare one recent position.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,7 +15,8 @@ use super::comparison::{Comparison, Subject, conclude};
 use super::queries::{self, Query, RunningHash};
 use crate::Error;
 
-/// Compares after new commands. An idle group sends nothing, so that it can sleep.
+/// Compares the hashes periodically, but only after new commands, so that an idle Raft group sends
+/// no queries and can quiesce.
 pub(super) async fn compare_regularly(server: &Server) -> Result<Infallible, Error> {
     let (peers, mut versions) = (server.peers()?, BTreeMap::new());
     let (mut compared, mut attempts) = (None, 0);
@@ -41,7 +43,7 @@ async fn compare(
     let (mut at, mut own) = (applied, server.progress().hash_at(applied));
     let mut others: BTreeMap<_, RunningHash> = queries::send(peers, Query::RunningHash(at)).await?;
     report_versions(peers, &others, versions);
-    // A member that is behind lacks this position, so all use the one of that member.
+    // A lagging peer has no hash for this index yet, so also try the slowest peer's index.
     let earlier = {
         let progress = server.progress();
         let behind = others.values().map(|other| other.applied).filter(|index| *index < applied);
@@ -52,7 +54,8 @@ async fn compare(
             queries::send(peers, Query::RunningHash(index)).await?;
         let known =
             |all: &BTreeMap<_, RunningHash>| all.values().filter(|it| it.hash.is_some()).count();
-        // A member that is stuck must not hide later differences between the other ones.
+        // Use the earlier index only if the later one showed no difference, and no fewer peers have
+        // a hash for it. Otherwise, one stuck peer would hide all later divergence.
         if others.values().all(|it| it.hash.is_none() || it.hash == own)
             && known(&responses) >= known(&others)
         {
@@ -66,7 +69,7 @@ async fn compare(
     Ok(at == applied && comparison.missing.is_empty())
 }
 
-/// Reports each member once for each version that differs.
+/// Reports each peer whose SQLite version differs from this server's, once per peer and version.
 fn report_versions(
     peers: &Peers,
     others: &BTreeMap<NodeId, RunningHash>,
@@ -85,5 +88,6 @@ fn report_versions(
 }
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// A member that was missing in this many comparisons makes its own when it has caught up.
+/// The limit for incomplete comparisons at one index. A peer that has missed all of them runs its
+/// own comparison when it has caught up.
 const MAX_ATTEMPTS: u32 = 6;

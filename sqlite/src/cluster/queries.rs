@@ -1,5 +1,5 @@
-//! The queries between servers, and their responses. Both are JSON. A server ignores what it does
-//! not know, so a later release may add queries and fields.
+//! The queries between servers, and their responses. Both are JSON. A server ignores unknown
+//! queries and fields, so a later release may add some.
 
 use std::collections::BTreeMap;
 
@@ -12,29 +12,29 @@ use crate::Error;
 use crate::content::Hashes;
 use crate::hash::chain;
 
-/// Each query has a position.
+/// A request to a peer. Each variant contains the log index that it refers to.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(super) enum Query {
-    /// Asks for the [`Content`].
+    /// Requests the hashes of all tables. The response is a [`Content`].
     Content(u64),
-    /// Asks for the [`Outcome`] of a command.
+    /// Requests the [`Outcome`] of a command.
     Outcome(u64),
-    /// Asks for the [`RunningHash`].
+    /// Requests the [`RunningHash`].
     RunningHash(u64),
 }
 
-/// What a server has done with a command that has a doubtful error on another one.
+/// A peer's outcome for a command that has failed with an ambiguous error on the querying server.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) enum Outcome {
-    /// It has an error with this code, and waits, too.
+    /// The peer is also blocked at the command, by an ambiguous error with this code.
     Doubtful(i32),
-    /// It has passed the command too long ago.
+    /// The peer has processed the command so long ago that it no longer knows the outcome.
     Forgotten,
-    /// It has passed the command without such an error.
+    /// The peer has processed the command without an ambiguous error.
     Passed,
-    /// It has not reached the command yet.
+    /// The peer has not reached the command yet.
     Pending,
-    /// It has rejected the command, after a quorum had the error.
+    /// The peer has rejected the command, after a quorum had the same error.
     Rejected,
 }
 
@@ -50,20 +50,22 @@ pub(super) struct RunningHash {
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) enum Content {
     Computing,
-    /// The hash of everything, and for the first tables a short hash of the name with the rows.
+    /// `hash` covers the whole content. `tables` has a 32-bit hash of the name and rows of each
+    /// table, up to [`MAX_LISTED_TABLES`].
     Done {
         hash: u64,
         tables: Vec<u32>,
     },
     /// The server has not reached the position yet.
     Pending,
-    /// The server has passed the position without a result.
+    /// The server is past the position, but has no hashes for it.
     Skipped,
 }
 
 impl Content {
     pub(super) fn of(server: &Server, index: u64) -> Self {
-        // The result is announced before the position is applied, so read them in the other order.
+        // The writer registers the computation, and then advances `applied`. Read in the opposite
+        // order, or a computation that starts between the two reads would be reported as skipped.
         let is_pending = server.progress().applied < index;
         match server.content.at(index) {
             Some(Some(hashes)) => Self::Done {
@@ -123,7 +125,7 @@ fn outcome(server: &Server, index: u64) -> Outcome {
     }
 }
 
-/// Their hashes fit into one response.
+/// The limit for per-table hashes, so that they fit into one response.
 const MAX_LISTED_TABLES: usize = 2_500;
 
 #[cfg(test)]

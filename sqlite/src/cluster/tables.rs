@@ -13,13 +13,14 @@ use super::queries::{self, Content, Query, listed_tables};
 use crate::Error;
 use crate::envelope::Operation;
 
-/// Lets all servers compare their content now.
+/// Starts a content comparison on all servers, and waits for the result.
 pub(crate) async fn compare(server: &Server) -> Result<Comparison, Error> {
     let index = server.propose(Operation::CompareContent).await?;
     collect(server, index).await?.ok_or(Error::Interrupted)
 }
 
-/// Concludes the comparisons that any server has started. The leader starts the regular ones.
+/// Collects the result of each comparison, whichever server has proposed it. On the leader, also
+/// proposes the periodic comparisons.
 pub(super) async fn compare_regularly(server: &Server) -> Result<Infallible, Error> {
     let (peers, runtime) = (server.peers()?, server.runtime()?);
     let (mut concluded, mut last_end) = (None, runtime.now());
@@ -30,7 +31,8 @@ pub(super) async fn compare_regularly(server: &Server) -> Result<Infallible, Err
             && runtime.now() >= last_end + interval
             && peers.raft().status().can_serve
         {
-            // Until all servers support it, the next interval tries again.
+            // The proposal fails while a server's release lacks comparisons. Retry after the next
+            // interval.
             let _ = server.propose(Operation::CompareContent).await;
             last_end = runtime.now();
         }
@@ -48,7 +50,8 @@ async fn collect(server: &Server, index: u64) -> Result<Option<Comparison>, Erro
         (BTreeMap::<NodeId, Content>::new(), runtime.now() + MAX_WAIT_FOR_POSITION);
     loop {
         if Content::of(server, index) != Content::Computing {
-            // A member that has gone silent does not delay the result, and keeps what it has said.
+            // Keep only finished results between rounds. A peer that reported `Computing` and then
+            // crashed would otherwise block the comparison forever.
             others.retain(|_, content| matches!(content, Content::Done { .. }));
             others.extend(queries::send(&peers, Query::Content(index)).await?);
             let is_awaited = |content: &Content| match content {
