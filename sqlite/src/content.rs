@@ -19,14 +19,21 @@ pub(crate) type Hashes = BTreeMap<String, u64>;
 /// The table hashes that this server has computed for the most recent content comparisons.
 #[derive(Debug, Default)]
 pub(crate) struct Content {
-    /// The hashes by position. `None` means that they are being computed.
-    results: Mutex<BTreeMap<u64, Option<Arc<Hashes>>>>,
+    /// The computations by log index.
+    results: Mutex<BTreeMap<u64, HashState>>,
     running: Mutex<Option<(Arc<Control>, JoinHandle<()>)>>,
 }
 
+/// The state of the computation for one log index.
+#[derive(Clone, Debug)]
+pub(crate) enum HashState {
+    Computing,
+    Done(Arc<Hashes>),
+}
+
 impl Content {
-    /// Returns `None` if this server has no hashes for the position, and will get none.
-    pub(crate) fn at(&self, index: u64) -> Option<Option<Arc<Hashes>>> {
+    /// Returns `None` if the computation for `index` has not begun, has failed, or was evicted.
+    pub(crate) fn at(&self, index: u64) -> Option<HashState> {
         lock(&self.results).get(&index).cloned()
     }
 
@@ -47,7 +54,7 @@ impl Content {
     /// the comparison.
     pub(crate) fn expect(&self, index: u64) {
         let mut results = lock(&self.results);
-        results.insert(index, None);
+        results.insert(index, HashState::Computing);
         if results.len() > MAX_RESULTS {
             results.pop_first();
         }
@@ -56,7 +63,7 @@ impl Content {
     fn finish(&self, index: u64, hashes: Option<Hashes>) {
         let mut results = lock(&self.results);
         if results.remove(&index).is_some() {
-            results.extend(hashes.map(|hashes| (index, Some(Arc::new(hashes)))));
+            results.extend(hashes.map(|hashes| (index, HashState::Done(Arc::new(hashes)))));
         }
     }
 }

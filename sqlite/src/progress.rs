@@ -14,14 +14,39 @@ pub(crate) struct Progress {
     pub(crate) applied: u64,
     /// The running hash after each recent envelope, oldest first. Each value is valid until the
     /// index of the next one.
-    hashes: VecDeque<(u64, u64)>,
+    hashes: VecDeque<IndexedHash>,
     /// The log indexes of the most recent commands that were rejected because a quorum had the same
     /// ambiguous error, in ascending order.
     rejections: VecDeque<u64>,
     /// The command whose ambiguous error blocks this server until its peers report their outcomes.
-    pub(crate) doubt: Option<(u64, i32)>,
+    pub(crate) doubt: Option<BlockedCommand>,
     pub(crate) schema_version: u32,
     pub(crate) has_tables: bool,
+}
+
+/// The running hash after the command at a log index.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IndexedHash {
+    pub(crate) index: u64,
+    pub(crate) hash: u64,
+}
+
+/// A command that has failed with an ambiguous error, and waits for the outcomes of the peers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BlockedCommand {
+    pub(crate) index: u64,
+    /// The error code, which the servers compare.
+    pub(crate) code: i32,
+}
+
+/// Whether a command was rejected because a quorum had the same ambiguous error.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum QuorumRejection {
+    /// The command was accepted, or rejected for a deterministic error.
+    Absent,
+    /// The command is older than the oldest rejection that this server remembers.
+    Forgotten,
+    Recorded,
 }
 
 impl Progress {
@@ -29,7 +54,7 @@ impl Progress {
         let applied = position::get(connection)?.index;
         Ok(Self {
             applied,
-            hashes: [(applied, position::hash(connection)?)].into(),
+            hashes: [IndexedHash { index: applied, hash: position::hash(connection)? }].into(),
             rejections: position::rejections(connection)?.into(),
             doubt: None,
             schema_version: schema::user_version(connection)?,
@@ -38,9 +63,9 @@ impl Progress {
     }
 
     /// Records a committed transaction, with the hash after each of its envelopes.
-    pub(crate) fn committed(&mut self, applied: u64, hashes: &[(u64, u64)]) {
+    pub(crate) fn committed(&mut self, applied: u64, hashes: &[IndexedHash]) {
         self.applied = applied;
-        self.doubt.take_if(|(index, _)| *index <= applied);
+        self.doubt.take_if(|blocked| blocked.index <= applied);
         for hash in hashes {
             if self.hashes.len() == MAX_HASHES {
                 self.hashes.pop_front();
@@ -58,23 +83,27 @@ impl Progress {
 
     /// Returns the current running hash.
     pub(crate) fn hash(&self) -> u64 {
-        self.hashes.back().map_or(0, |(_, hash)| *hash)
+        self.hashes.back().map_or(0, |last| last.hash)
     }
 
     /// Returns the running hash after a position, if this server still knows it.
     pub(crate) fn hash_at(&self, index: u64) -> Option<u64> {
-        let later = self.hashes.partition_point(|(at, _)| *at <= index);
-        let (_, hash) = self.hashes.get(later.checked_sub(1)?)?;
+        let later = self.hashes.partition_point(|entry| entry.index <= index);
+        let IndexedHash { hash, .. } = self.hashes.get(later.checked_sub(1)?)?;
         (index <= self.applied).then_some(*hash)
     }
 
-    /// Returns whether the servers have agreed to reject an applied command, or `None` if this
-    /// server has forgotten that.
-    pub(crate) fn was_rejected(&self, index: u64) -> Option<bool> {
+    /// Looks up whether a quorum has rejected the already processed command at `index`.
+    pub(crate) fn quorum_rejection(&self, index: u64) -> QuorumRejection {
         // An index before the oldest record may have been evicted. Reporting that command as not
         // rejected would make a lagging peer conclude that its own error is local.
-        let is_forgotten = self.rejections.len() >= MAX_REJECTIONS && index < self.rejections[0];
-        (!is_forgotten).then(|| self.rejections.binary_search(&index).is_ok())
+        if self.rejections.len() >= MAX_REJECTIONS && index < self.rejections[0] {
+            return QuorumRejection::Forgotten;
+        }
+        match self.rejections.binary_search(&index) {
+            Ok(_) => QuorumRejection::Recorded,
+            Err(_) => QuorumRejection::Absent,
+        }
     }
 
     pub(crate) fn rejections(&self) -> Vec<u64> {

@@ -145,7 +145,7 @@ impl StoredLog {
             return Ok(None);
         }
         let location = format!("{files:?}");
-        let (mut recovered, is_host) = recover(files).await?;
+        let RecoveredLog { mut recovered, is_host } = recover(files).await?;
         format_0::convert(&mut recovered);
         let Some(identity) = recovered.identity.filter(|known| !known.cluster.is_nil()) else {
             return Ok(None);
@@ -159,12 +159,21 @@ impl StoredLog {
     }
 }
 
-/// Reads the log of a single group, or that of the catalog of a host. Returns whether it is a host.
-async fn recover(files: Arc<dyn Files>) -> Result<(Recovered, bool), StorageError> {
+struct RecoveredLog {
+    recovered: Recovered,
+    /// Whether the log belongs to a host, which runs several Raft groups.
+    is_host: bool,
+}
+
+/// Reads the log of a single group or, on a host, the log of the catalog group.
+async fn recover(files: Arc<dyn Files>) -> Result<RecoveredLog, StorageError> {
     match FileLogStore::open(Arc::clone(&files), FileStoreConfig::default()).await {
-        Ok(mut log) => Ok((log.recover().await?, false)),
+        Ok(mut log) => Ok(RecoveredLog { recovered: log.recover().await?, is_host: false }),
         #[cfg(feature = "typed")]
-        Err(StorageError::DataOfHost) => Ok((SharedLog::read(files, LogKey::CATALOG).await?, true)),
+        Err(StorageError::DataOfHost) => {
+            let recovered = SharedLog::read(files, LogKey::CATALOG).await?;
+            Ok(RecoveredLog { recovered, is_host: true })
+        }
         Err(error) => Err(error),
     }
 }

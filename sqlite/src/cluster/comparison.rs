@@ -77,13 +77,20 @@ pub(super) enum Subject {
 
 /// The results of past comparisons, for each kind of comparison.
 #[derive(Debug, Default)]
-pub(crate) struct Findings(Mutex<BTreeMap<Subject, (Comparison, Option<Comparison>)>>);
+pub(crate) struct Findings(Mutex<BTreeMap<Subject, LastResults>>);
+
+#[derive(Debug)]
+struct LastResults {
+    comparison: Comparison,
+    /// The last comparison that has found a divergence, until that divergence is resolved.
+    divergence: Option<Comparison>,
+}
 
 impl Findings {
     pub(crate) fn divergence(&self, members: &Membership) -> Option<Comparison> {
         let is_current =
             |it: &Comparison| it.different.iter().any(|id| members.member(*id).is_some());
-        lock(&self.0).values().filter_map(|(_, difference)| difference.clone()).find(is_current)
+        lock(&self.0).values().filter_map(|last| last.divergence.clone()).find(is_current)
     }
 }
 
@@ -91,7 +98,7 @@ impl Findings {
 /// `stop_on_divergence`, stops this server if a quorum agrees on a different state.
 pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &Comparison) {
     let mut findings = lock(&server.findings.0);
-    let (last, known) = findings.remove(&subject).unzip();
+    let (last, known) = findings.remove(&subject).map(|it| (it.comparison, it.divergence)).unzip();
     let (mut known, is_different) = (known.flatten(), !new.different.is_empty());
     let is_known = known.as_ref().is_some_and(|it| {
         new.different.iter().all(|id| it.different.contains(id))
@@ -100,7 +107,8 @@ pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &C
     // Keep an earlier divergence while a diverged peer is missing from the new comparison: silence
     // does not prove that the peer was repaired.
     known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
-    findings.insert(subject, (new.clone(), if is_different { Some(new.clone()) } else { known }));
+    let divergence = if is_different { Some(new.clone()) } else { known };
+    findings.insert(subject, LastResults { comparison: new.clone(), divergence });
     drop(findings);
     if last.as_ref() != Some(new) && (is_different || !new.equal.is_empty()) {
         peers.count_comparison(is_different);

@@ -13,6 +13,7 @@ use kontiki::NodeId;
 use super::queries::{self, Outcome, Query};
 use super::{REPLACE_DATABASE, Server};
 use crate::lock::lock;
+use crate::progress::BlockedCommand;
 use crate::response::Rejection;
 use crate::writer::{STEP_LIMIT, Verdict};
 
@@ -25,7 +26,7 @@ pub(crate) async fn decide(
     let reason = doubt.reason.clone();
     let undecided = |_| format!("{reason}; the other servers have not confirmed this error");
     let runtime = server.runtime().map_err(undecided)?;
-    server.progress().doubt = Some((index, doubt.code));
+    server.progress().doubt = Some(BlockedCommand { index, code: doubt.code });
     let (began, mut pause, mut has_warned) = (runtime.now(), FIRST_PAUSE, false);
     loop {
         // At startup, the node applies commands before the peers are available, so keep polling.

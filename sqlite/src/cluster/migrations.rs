@@ -21,7 +21,18 @@ pub(super) struct Migrations {
     running: async_lock::Mutex<()>,
     /// The migration that the cluster has rejected. It is not retried automatically, because each
     /// attempt may copy large tables.
-    failure: Mutex<Option<(u32, String)>>,
+    failure: Mutex<Option<FailedMigration>>,
+}
+
+#[derive(Clone, Debug)]
+struct FailedMigration {
+    number: u32,
+    reason: String,
+}
+
+struct SchemaState {
+    version: u32,
+    has_tables: bool,
 }
 
 /// Runs all pending migrations, and retries a failed one. Returns the schema version.
@@ -38,13 +49,13 @@ pub(crate) fn forget_failure(server: &Server) {
 /// Waits for the migrations that can run now. Returns an error if the schema is older than `needs`
 /// afterwards, or if there is no schema at all.
 pub(crate) async fn prepare(server: &Server, needs: u32) -> Result<(), Error> {
-    let (version, has_tables) = state(server);
+    let SchemaState { version, has_tables } = state(server);
     if version >= server.options.schema_version().max(needs) {
         return Ok(());
     }
     let (peers, must_wait) = (server.peers()?, version < needs || !has_tables);
     let result = if must_wait || may_run(server, &peers) { run(server).await } else { Ok(version) };
-    let (version, has_tables) = state(server);
+    let SchemaState { version, has_tables } = state(server);
     match result {
         // During a rollout, the old schema serves the commands that do not need the new one.
         Err(Error::Migration { .. } | Error::Propose(ProposeError::NotYet { .. }))
@@ -74,7 +85,7 @@ pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Err
 
 /// Returns whether there is a next migration that has not failed, and that all members have.
 fn may_run(server: &Server, peers: &Peers) -> bool {
-    let next = state(server).0.saturating_add(1);
+    let next = state(server).version.saturating_add(1);
     next <= server.options.schema_version()
         && failure(server, next).is_none()
         && peers.may_use_version(next)
@@ -84,7 +95,7 @@ async fn run(server: &Server) -> Result<u32, Error> {
     let (peers, _only_one) = (server.peers()?, server.migrations.running.lock().await);
     let mut is_current = false;
     loop {
-        let version = state(server).0;
+        let version = state(server).version;
         let Some(sql) = server.options.migrations.get(version as usize) else { return Ok(version) };
         if !std::mem::replace(&mut is_current, true) {
             // Catch up with the leader first, because another server may have run the migration.
@@ -97,7 +108,8 @@ async fn run(server: &Server) -> Result<u32, Error> {
         peers.raft().ensure_version(number).await?;
         match server.propose(Operation::Migrate { number, sql }).await {
             Err(Error::Constraint { message: reason, .. } | Error::Rejected(reason)) => {
-                *lock(&server.migrations.failure) = Some((number, reason.clone()));
+                *lock(&server.migrations.failure) =
+                    Some(FailedMigration { number, reason: reason.clone() });
                 let advice = match reason.contains("already exists") {
                     true => format!(", or, if the database began as a plain file, {OWN_VERSION}"),
                     false => String::new(),
@@ -115,14 +127,13 @@ async fn run(server: &Server) -> Result<u32, Error> {
 }
 
 fn failure(server: &Server, next: u32) -> Option<Error> {
-    let (number, reason) = lock(&server.migrations.failure).clone()?;
+    let FailedMigration { number, reason } = lock(&server.migrations.failure).clone()?;
     (number == next).then_some(Error::Migration { number, reason })
 }
 
-/// Returns the version of the schema, and whether there are tables.
-fn state(server: &Server) -> (u32, bool) {
+fn state(server: &Server) -> SchemaState {
     let progress = server.progress();
-    (progress.schema_version, progress.has_tables)
+    SchemaState { version: progress.schema_version, has_tables: progress.has_tables }
 }
 
 const INTERVAL: Duration = Duration::from_millis(500);

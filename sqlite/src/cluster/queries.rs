@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Server;
 use crate::Error;
-use crate::content::Hashes;
+use crate::content::{HashState, Hashes};
 use crate::hash::chain;
+use crate::progress::{BlockedCommand, QuorumRejection};
 
 /// A request to a peer. Each variant contains the log index that it refers to.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -68,11 +69,11 @@ impl Content {
         // order, or a computation that starts between the two reads would be reported as skipped.
         let is_pending = server.progress().applied < index;
         match server.content.at(index) {
-            Some(Some(hashes)) => Self::Done {
+            Some(HashState::Done(hashes)) => Self::Done {
                 hash: table_hashes(&hashes).fold(0, |sum, (_, hash)| sum.wrapping_add(hash)),
                 tables: listed_tables(&hashes).map(|(_, hash)| hash).collect(),
             },
-            Some(None) => Self::Computing,
+            Some(HashState::Computing) => Self::Computing,
             None if is_pending => Self::Pending,
             None => Self::Skipped,
         }
@@ -116,12 +117,12 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
 
 fn outcome(server: &Server, index: u64) -> Outcome {
     let progress = server.progress();
-    match (progress.doubt, progress.was_rejected(index)) {
-        (Some((at, code)), _) if at == index => Outcome::Doubtful(code),
+    match (progress.doubt, progress.quorum_rejection(index)) {
+        (Some(BlockedCommand { index: at, code }), _) if at == index => Outcome::Doubtful(code),
         _ if progress.applied < index => Outcome::Pending,
-        (_, Some(true)) => Outcome::Rejected,
-        (_, Some(false)) => Outcome::Passed,
-        (_, None) => Outcome::Forgotten,
+        (_, QuorumRejection::Recorded) => Outcome::Rejected,
+        (_, QuorumRejection::Absent) => Outcome::Passed,
+        (_, QuorumRejection::Forgotten) => Outcome::Forgotten,
     }
 }
 

@@ -11,6 +11,7 @@ use super::Server;
 use super::comparison::{Comparison, Subject, conclude};
 use super::queries::{self, Content, Query, listed_tables};
 use crate::Error;
+use crate::content::HashState;
 use crate::envelope::Operation;
 
 /// Starts a content comparison on all servers, and waits for the result.
@@ -66,7 +67,7 @@ async fn collect(server: &Server, index: u64) -> Result<Option<Comparison>, Erro
         server.sleep(pause).await?;
         pause = CHECK_INTERVAL.min(2 * pause);
     }
-    let (Content::Done { hash, .. }, Some(Some(own))) =
+    let (Content::Done { hash, .. }, Some(HashState::Done(own))) =
         (Content::of(server, index), server.content.at(index))
     else {
         return Ok(None);

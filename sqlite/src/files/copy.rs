@@ -62,7 +62,9 @@ impl Captured {
         let number =
             |db: &Connection, name| db.pragma_query_value(None, name, |row| row.get::<_, u64>(0));
         let checkpoint = || {
-            let frames = |row: &rusqlite::Row<'_>| Ok([row.get::<_, i64>(2)?, row.get(1)?]);
+            let frames = |row: &rusqlite::Row<'_>| {
+                Ok(FrameCounts { checkpointed: row.get(2)?, total: row.get(1)? })
+            };
             writer.query_row("PRAGMA main.wal_checkpoint(PASSIVE)", [], frames)
         };
         let commits_of_others = number(writer, "data_version")?;
@@ -74,7 +76,10 @@ impl Captured {
         let pages = number(reader.connection(), "page_count")?;
         // A second WAL checkpoint tells which frames the file still lacks. SQLite returns -1 for
         // both counts while another process runs a WAL checkpoint.
-        let [Ok(first), Ok(end)] = checkpoint()?.map(u64::try_from) else { return Ok(None) };
+        let FrameCounts { checkpointed, total } = checkpoint()?;
+        let [Ok(first), Ok(end)] = [checkpointed, total].map(u64::try_from) else {
+            return Ok(None);
+        };
         // If another process has committed meanwhile, the frames could include a transaction that
         // the page count does not, and the snapshot would be corrupt.
         if number(writer, "data_version")? != commits_of_others {
@@ -140,7 +145,7 @@ impl Captured {
                 let len = (block.len() - skip) as u64;
                 io::copy(&mut file.take(len), &mut &mut block[skip..])?;
                 // Without the newer pages from the WAL, the snapshot would lack the last commits.
-                let Some((wal, offsets)) = &mut wal else { return Ok(()) };
+                let Some(WalPages { wal, offsets }) = &mut wal else { return Ok(()) };
                 for (page, offset) in offsets.range(pages.clone()) {
                     wal.seek(SeekFrom::Start(*offset))?;
                     let at = usize::try_from(page - first)? * page_bytes;
@@ -157,7 +162,7 @@ impl Captured {
 
     /// Returns the WAL, and the offset of the newest version of each page that the file lacks.
     /// Pages are counted from 0.
-    fn open_wal(&self) -> Result<Option<Wal>, BoxError> {
+    fn open_wal(&self) -> Result<Option<WalPages>, BoxError> {
         if self.frames.is_empty() {
             return Ok(None);
         }
@@ -170,7 +175,7 @@ impl Captured {
             let page = u64::from(u32::from_be_bytes(page)).saturating_sub(1);
             offsets.insert(page, offset + FRAME_HEADER_BYTES);
         }
-        Ok(Some((wal, offsets)))
+        Ok(Some(WalPages { wal, offsets }))
     }
 
     fn with_file(
@@ -191,7 +196,18 @@ impl Captured {
     }
 }
 
-type Wal = (File, BTreeMap<u64, u64>);
+/// The numbers of WAL frames that `PRAGMA wal_checkpoint` reports.
+struct FrameCounts {
+    checkpointed: i64,
+    total: i64,
+}
+
+/// The pages of a snapshot that must be read from the WAL.
+struct WalPages {
+    wal: File,
+    /// The offset in the WAL for each page number, counted from 0.
+    offsets: BTreeMap<u64, u64>,
+}
 
 /// Returns the snapshot header for a database file of `len` bytes at the position `at`.
 pub(super) fn header(at: LogId, len: u64) -> Vec<u8> {

@@ -14,7 +14,7 @@ use super::{Files, connect, copy, integrity};
 use crate::cluster::Server;
 use crate::envelope::Operation;
 use crate::options::OWN_VERSION;
-use crate::writer::{Job, Writer};
+use crate::writer::{BatchEnd, Job, Writer};
 use crate::{Error, position, schema};
 
 /// Writes the current content to a new file, without the table `_kontiki`.
@@ -101,8 +101,10 @@ fn migrate(files: &Files, copy: Connection) -> Result<Connection, BoxError> {
     for (number, sql) in scripts.filter(|(number, _)| first < *number && *number <= last) {
         let data = server.envelope(Operation::Migrate { number, sql }, 0)?;
         let (command, mut responses) = (Command { log_id: LogId::default(), data }, Vec::new());
-        let doubt = writer.apply(job, &[command], None, &mut responses)?;
-        let response = doubt.map_or_else(|| responses.remove(0), |doubt| doubt.encode(false));
+        let response = match writer.apply(job, &[command], None, &mut responses)? {
+            BatchEnd::Ambiguous(error) => error.encode(false),
+            BatchEnd::Complete => responses.remove(0),
+        };
         if let Err(Error::Rejected(reason)) = crate::response(response) {
             return Err(format!("{}; {OWN_VERSION}", Error::Migration { number, reason }).into());
         }

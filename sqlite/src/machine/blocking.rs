@@ -16,7 +16,7 @@ use crate::files::copy::{self, Captured};
 use crate::files::integrity::is_corruption;
 use crate::lock::lock;
 use crate::response::{self, Rejection};
-use crate::writer::{Job, Writer};
+use crate::writer::{BatchEnd, Job, Writer};
 use crate::{Database, Error, content, position};
 
 pub(super) struct Blocking {
@@ -57,7 +57,7 @@ impl Blocking {
         writer: &mut Writer,
         commands: &[Command],
         responses: &mut Vec<Bytes>,
-    ) -> Result<Option<Rejection>, BoxError> {
+    ) -> Result<BatchEnd, BoxError> {
         let Handover { has_envelopes, mut verdict, .. } =
             std::mem::take(&mut *lock(&self.handover));
         let (files, apply, is_typed) =
@@ -82,8 +82,8 @@ impl Blocking {
             let own = run.last().and_then(|last| Some((last, operation(last)?)));
             let (job, run) =
                 (Job { apply, is_typed, has_envelopes }, &run[..run.len() - own.iter().len()]);
-            if let Some(doubt) = writer.apply(job, run, verdict.take(), responses)? {
-                return Ok(Some(doubt));
+            if let BatchEnd::Ambiguous(doubt) = writer.apply(job, run, verdict.take(), responses)? {
+                return Ok(BatchEnd::Ambiguous(doubt));
             }
             let Some((command, operation)) = own else { continue };
             command.started();
@@ -101,7 +101,7 @@ impl Blocking {
             );
         }
         files.limit_wal(&writer.connection)?;
-        Ok(None)
+        Ok(BatchEnd::Complete)
     }
 
     fn failed(&self, error: &(dyn std::error::Error + 'static)) -> Bytes {
@@ -137,7 +137,7 @@ impl BlockingStateMachine for Blocking {
     /// commands in the [`Handover`].
     fn apply(&mut self, mut commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
-        if let Some(doubt) =
+        if let BatchEnd::Ambiguous(doubt) =
             self.with(|writer| self.apply_some(writer, &commands, &mut responses))?
         {
             lock(&self.handover).doubt = Some((doubt, commands.split_off(responses.len())));

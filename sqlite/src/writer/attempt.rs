@@ -14,6 +14,7 @@ use super::state::{Loaded, Settings, cookie, has_deferred};
 use crate::cluster::Server;
 use crate::envelope::{Envelope, Operation};
 use crate::hash::chain;
+use crate::progress::IndexedHash;
 use crate::response::{self, Rejection};
 use crate::schema::{self, Schema};
 use crate::{Error, position};
@@ -32,7 +33,7 @@ pub(super) enum Outcome {
     /// A prefix of the batch was committed, with these responses.
     Committed(Vec<Bytes>),
     /// The command at this offset in the batch has failed, and the transaction was rolled back.
-    Failed(usize, Failure),
+    Failed { offset: usize, failure: Failure },
 }
 
 pub(super) struct Attempt<'a> {
@@ -43,7 +44,7 @@ pub(super) struct Attempt<'a> {
     settings: &'a Settings,
     server: &'a Server,
     /// The running hash after each envelope.
-    hashes: Vec<(u64, u64)>,
+    hashes: Vec<IndexedHash>,
     /// The foreign key setting with which the connection's flags were last set. `None` if the flags
     /// must be set again, because a command may have changed them.
     flags_for: Option<bool>,
@@ -61,6 +62,13 @@ struct Before {
     temporary: Option<Vec<String>>,
     /// The violated foreign keys, if SQLite does not check them during the command.
     violations: Option<Violations>,
+}
+
+/// The schema at the end of a transaction.
+struct SchemaUpdate {
+    schema_version: u32,
+    /// `None` if no command can have created or dropped a table.
+    has_tables: Option<bool>,
 }
 
 /// The response to a command, or why it must be rolled back. The outer error is local to this
@@ -133,7 +141,8 @@ impl<'a> Attempt<'a> {
         }
         drop((selects, counter_reset));
         let last = responses.len() - 1;
-        let (schema_version, has_tables) = self.store_position(connection, &commands[last])?;
+        let SchemaUpdate { schema_version, has_tables } =
+            self.store_position(connection, &commands[last])?;
         if let Err(error) = transaction.commit() {
             // A constraint error at the commit is a deferred foreign key of the last command. Other
             // errors may come from any command, because FTS flushes its index for the whole batch.
@@ -153,26 +162,22 @@ impl<'a> Attempt<'a> {
         Ok(Outcome::Committed(responses))
     }
 
-    fn failed(&mut self, before: usize, failure: Failure) -> Outcome {
+    fn failed(&mut self, offset: usize, failure: Failure) -> Outcome {
         // After a rollback of DDL, the connection's in-memory schema may have another order than on
         // a server that has restarted, so the connection needs a reset.
         self.has_changed_connection |= self.has_schema_statement && self.job.has_envelopes;
-        Outcome::Failed(before, failure)
+        Outcome::Failed { offset, failure }
     }
 
-    /// Returns the version of the schema, and whether it has tables, if that may have changed.
-    fn store_position(
-        &self,
-        db: &Connection,
-        last: &Command,
-    ) -> rusqlite::Result<(u32, Option<bool>)> {
+    /// Stores the position of `last` and the running hash in the open transaction.
+    fn store_position(&self, db: &Connection, last: &Command) -> rusqlite::Result<SchemaUpdate> {
         position::remove_scratch_row(db)?;
         // The position must commit together with the commands. After a crash between two separate
         // commits, the node would apply the commands twice.
         position::set(db, last.log_id)?;
-        self.hashes.last().map_or(Ok(()), |(_, hash)| position::set_hash(db, *hash))?;
+        self.hashes.last().map_or(Ok(()), |newest| position::set_hash(db, newest.hash))?;
         let has_tables = self.has_schema_statement.then(|| schema::has_tables(db)).transpose()?;
-        Ok((schema::user_version(db)?, has_tables))
+        Ok(SchemaUpdate { schema_version: schema::user_version(db)?, has_tables })
     }
 
     /// Executes a command without an envelope, exactly as the first release does.
@@ -314,9 +319,10 @@ impl<'a> Attempt<'a> {
             false => (rows.hash(selects, schema)?, 0),
         };
         self.guards.execution().rows = rows;
-        let last = self.hashes.last().map_or_else(|| self.server.progress().hash(), |it| it.1);
+        let last = self.hashes.last().map_or_else(|| self.server.progress().hash(), |it| it.hash);
         let outcome = [command.log_id.index, changes, rows_hash, schema_hash].map(u64::to_le_bytes);
-        self.hashes.push((command.log_id.index, chain(last, outcome.as_flattened())));
+        let hash = chain(last, outcome.as_flattened());
+        self.hashes.push(IndexedHash { index: command.log_id.index, hash });
         Ok(())
     }
 }

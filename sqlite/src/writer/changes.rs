@@ -22,9 +22,16 @@ pub(super) struct ChangedRows(Vec<(String, Keys)>);
 #[derive(Debug, Default)]
 struct Keys {
     /// The changed rowids, as ranges of consecutive values.
-    rowids: Vec<[i64; 2]>,
+    rowids: Vec<RowidRange>,
     primary: Vec<Vec<Value>>,
     has_inserts: bool,
+}
+
+/// Consecutive rowids, including both ends.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct RowidRange {
+    first: i64,
+    last: i64,
 }
 
 impl ChangedRows {
@@ -41,8 +48,8 @@ impl ChangedRows {
         let keys = self.keys(table);
         keys.has_inserts |= is_insert;
         match keys.rowids.last_mut() {
-            Some([_, last]) if last.checked_add(1) == Some(rowid) => *last = rowid,
-            _ => keys.rowids.push([rowid, rowid]),
+            Some(RowidRange { last, .. }) if last.checked_add(1) == Some(rowid) => *last = rowid,
+            _ => keys.rowids.push(RowidRange { first: rowid, last: rowid }),
         }
     }
 
@@ -126,7 +133,7 @@ impl ChangedRows {
 impl Keys {
     fn merge_runs(&mut self) {
         self.rowids.sort_unstable();
-        self.rowids.dedup_by(|[first, last], [_, end]| {
+        self.rowids.dedup_by(|RowidRange { first, last }, RowidRange { last: end, .. }| {
             let continues = *first <= end.saturating_add(1);
             *end = if continues { *last.max(end) } else { *end };
             continues
@@ -137,7 +144,8 @@ impl Keys {
     fn for_each(&self, table: &Table, mut visit: impl FnMut(&[Value]) -> Result<()>) -> Result<()> {
         // The command may have replaced the table by one with another key.
         let runs = self.rowids.iter().filter(|_| table.has_rowid && !table.key.is_empty());
-        runs.map(|run| run.map(Value::Integer)).try_for_each(|run| visit(&run))?;
+        runs.map(|run| [run.first, run.last].map(Value::Integer))
+            .try_for_each(|run| visit(&run))?;
         let keys = self.primary.iter();
         keys.filter(|key| !table.has_rowid && key.len() == table.key.len())
             .try_for_each(|it| visit(it))

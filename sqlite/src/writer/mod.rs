@@ -27,6 +27,7 @@ use self::state::{Loaded, Settings};
 use crate::cluster::Server;
 use crate::files::temporary;
 use crate::hash::chain;
+use crate::progress::IndexedHash;
 use crate::response::Rejection;
 use crate::{Error, position};
 
@@ -62,6 +63,22 @@ pub(crate) enum Verdict {
     Accept,
     /// Reject the command, because a quorum has the same error.
     Reject(Rejection),
+}
+
+/// How far the writer has processed a batch of commands.
+pub(crate) enum BatchEnd {
+    /// The first command without a response has this ambiguous error, and was rolled back.
+    Ambiguous(Rejection),
+    /// Each command was applied or rejected, and has a response.
+    Complete,
+}
+
+/// How this server knows that its peers reject a command, too.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum RejectionKind {
+    /// The error is ambiguous, but a quorum has the same one.
+    ConfirmedByQuorum,
+    Deterministic,
 }
 
 impl Writer {
@@ -101,7 +118,7 @@ impl Writer {
         commands: &[Command],
         verdict: Option<Verdict>,
         responses: &mut Vec<Bytes>,
-    ) -> Result<Option<Rejection>, BoxError> {
+    ) -> Result<BatchEnd, BoxError> {
         let (mut done, mut mode) = (0, Mode::default());
         // The offset and the failure of a command that has rolled back its batch. The failure is
         // handled after the preceding commands were executed again and committed.
@@ -109,7 +126,7 @@ impl Writer {
         match verdict {
             Some(Verdict::Accept) => (mode.is_alone, mode.is_unlimited) = (true, true),
             Some(Verdict::Reject(rejection)) => {
-                self.reject(job, commands[0].log_id, true)?;
+                self.reject(job, commands[0].log_id, RejectionKind::ConfirmedByQuorum)?;
                 responses.push(rejection.encode(job.is_typed));
                 done = 1;
             }
@@ -124,19 +141,22 @@ impl Writer {
                         (done, mode) = (done + new.len(), Mode::default());
                         responses.extend(new);
                     }
-                    Outcome::Failed(before, failure) => failed = Some((done + before, failure)),
+                    Outcome::Failed { offset, failure } => failed = Some((done + offset, failure)),
                 }
                 continue;
             };
             commands[done].started();
             match failure {
-                Failure::Doubtful(doubt) => return Ok(Some(doubt)),
+                Failure::Doubtful(doubt) => return Ok(BatchEnd::Ambiguous(doubt)),
                 Failure::Full { error, has_changed_sequence } => {
                     // An exhausted AUTOINCREMENT counter has the same result code as a full disk,
                     // but would stop all servers. Only the peers can tell which one it is.
                     if has_changed_sequence || self.has_exhausted_sequence()? {
                         let reason = "an AUTOINCREMENT column has no numbers left".to_owned();
-                        return Ok(Some(Rejection { reason, code: ffi::SQLITE_FULL }));
+                        return Ok(BatchEnd::Ambiguous(Rejection {
+                            reason,
+                            code: ffi::SQLITE_FULL,
+                        }));
                     } else if std::mem::replace(&mut mode.has_moved_temporary_files, true) {
                         return Err(error.into());
                     }
@@ -146,14 +166,14 @@ impl Writer {
                     mode.is_alone = true;
                 }
                 Failure::Rejected(rejection) => {
-                    self.reject(job, commands[done].log_id, false)?;
+                    self.reject(job, commands[done].log_id, RejectionKind::Deterministic)?;
                     responses.push(rejection.encode(job.is_typed));
                     (done, mode) = (done + 1, Mode::default());
                 }
                 Failure::Retry(retry) => mode = mode.with(retry),
             }
         }
-        Ok(None)
+        Ok(BatchEnd::Complete)
     }
 
     /// Advances the applied position, for a log entry that does not change the content.
@@ -193,7 +213,7 @@ impl Writer {
             attempt.has_schema_statement = self.has_schema_statement;
             let outcome = attempt.run(&self.connection, transaction, commands)?;
             self.has_schema_statement = attempt.has_schema_statement;
-            let is_undone = matches!(outcome, Outcome::Failed(..));
+            let is_undone = matches!(outcome, Outcome::Failed { .. });
             if attempt.has_changed_connection && is_undone && !job.has_envelopes {
                 // Reload the schema, because the connection keeps the statistics of an `ANALYZE`
                 // that was rolled back. Do not reset anything else: a peer with the first release
@@ -207,20 +227,21 @@ impl Writer {
     }
 
     /// Advances the position and the running hash past a rejected command.
-    fn reject(&self, job: Job<'_>, at: LogId, is_agreed: bool) -> rusqlite::Result<()> {
+    fn reject(&self, job: Job<'_>, at: LogId, kind: RejectionKind) -> rusqlite::Result<()> {
         let transaction = begin(&self.connection, &self.server)?;
         position::set(&transaction, at)?;
         let hash = chain(self.server.progress().hash(), &at.index.to_le_bytes());
-        let hashes = if job.has_envelopes { &[(at.index, hash)][..] } else { &[] };
-        hashes.iter().try_for_each(|(_, hash)| position::set_hash(&transaction, *hash))?;
-        if is_agreed {
+        let hashes =
+            if job.has_envelopes { &[IndexedHash { index: at.index, hash }][..] } else { &[] };
+        hashes.iter().try_for_each(|new| position::set_hash(&transaction, new.hash))?;
+        if kind == RejectionKind::ConfirmedByQuorum {
             // A lagging peer will get the same error, and query the outcome. Without this record,
             // it would learn that this server had no error, and stop or diverge.
             position::add_rejection(&transaction, at.index)?;
         }
         transaction.commit()?;
         let mut progress = self.server.progress();
-        if is_agreed {
+        if kind == RejectionKind::ConfirmedByQuorum {
             progress.add_rejection(at.index);
         }
         progress.committed(at.index, hashes);
