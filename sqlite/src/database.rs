@@ -16,9 +16,9 @@ use crate::envelope::Operation;
 use crate::files::Files;
 use crate::files::plain::{self, Import};
 use crate::files::readers::{Purpose, Reader};
-use crate::machine::Machine;
+use crate::machine::SqliteMachine;
 use crate::progress::Progress;
-use crate::writer::Apply;
+use crate::writer::ApplyFn;
 use crate::{Comparison, Error, Options, position, schema};
 
 /// A replicated SQLite database. Clones refer to the same database.
@@ -27,7 +27,7 @@ use crate::{Comparison, Error, Options, position, schema};
 #[derive(Clone)]
 pub struct Database {
     pub(crate) files: Arc<Files>,
-    pub(crate) apply: Arc<Apply>,
+    pub(crate) apply: Arc<ApplyFn>,
     pub(crate) is_typed: bool,
 }
 
@@ -75,7 +75,7 @@ impl Database {
         Ok(database)
     }
 
-    fn new(options: Options, apply: Arc<Apply>) -> Result<Self, Error> {
+    fn new(options: Options, apply: Arc<ApplyFn>) -> Result<Self, Error> {
         Ok(Self { files: Arc::new(Files::open(options)?), apply, is_typed: false })
     }
 
@@ -92,7 +92,7 @@ impl Database {
     /// because two nodes that share a database would apply each command twice.
     #[must_use]
     pub fn machine(&self) -> Box<dyn StateMachine> {
-        Box::new(Machine::new(self.clone()))
+        Box::new(SqliteMachine::new(self.clone()))
     }
 
     /// Calls `read` with a connection that sees one state, and cannot write. Commands are applied

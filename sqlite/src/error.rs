@@ -149,7 +149,7 @@ impl Constraint {
             ffi::SQLITE_CONSTRAINT_PRIMARYKEY
             | ffi::SQLITE_CONSTRAINT_ROWID
             | ffi::SQLITE_CONSTRAINT_UNIQUE => Some(Self::Unique),
-            _ => (primary(code) == ffi::SQLITE_CONSTRAINT).then_some(Self::Other),
+            _ => (primary_code(code) == ffi::SQLITE_CONSTRAINT).then_some(Self::Other),
         }
     }
 }
@@ -165,23 +165,23 @@ pub(crate) fn extended_code(error: &rusqlite::Error) -> Option<i32> {
 }
 
 /// Returns the primary result code of an extended one.
-pub(crate) fn primary(code: i32) -> i32 {
+pub(crate) fn primary_code(code: i32) -> i32 {
     code & 0xff
 }
 
 /// Returns whether an error has this primary result code.
 pub(crate) fn has_code(error: &rusqlite::Error, code: i32) -> bool {
-    extended_code(error).map(primary) == Some(code)
+    extended_code(error).map(primary_code) == Some(code)
 }
 
 /// Returns whether an error is deterministic: it depends only on the statement and the content of
 /// the database, so all servers get it.
-pub(crate) fn is_certain(error: &rusqlite::Error) -> bool {
+pub(crate) fn is_deterministic(error: &rusqlite::Error) -> bool {
     // Errors without a result code come from rusqlite itself, such as a wrong type or a missing
     // row.
     extended_code(error).is_none_or(|code| {
         matches!(
-            primary(code),
+            primary_code(code),
             ffi::SQLITE_AUTH
                 | ffi::SQLITE_CONSTRAINT
                 | ffi::SQLITE_ERROR

@@ -28,10 +28,10 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
         let select = "WITH own AS (SELECT * FROM _kontiki WHERE term NOT NULL ORDER BY rowid)
                       SELECT coalesce((SELECT term FROM own), 0),
                              coalesce((SELECT position FROM own), 0), (SELECT max(owner) FROM own)";
-        let own: (i64, i64, Option<String>) =
+        let position_row: (i64, i64, Option<String>) =
             connection.query_row(select, [], |row| row.try_into())?;
         connection.execute("DELETE FROM _kontiki", [])?;
-        connection.execute("INSERT INTO _kontiki VALUES (?1, ?2, ?3, 0)", own)?;
+        connection.execute("INSERT INTO _kontiki VALUES (?1, ?2, ?3, 0)", position_row)?;
         let insert = "INSERT INTO _kontiki VALUES (NULL, ?1, 'hash', NULL)";
         connection.execute(insert, [hash.cast_signed()])?;
         set_rejections(connection, &rejections)?;
@@ -68,7 +68,7 @@ pub(crate) fn reset(connection: &Connection, at: LogId) -> Result<()> {
 ///
 /// A database that has applied nothing also accepts a new owner: the previous owner may have formed
 /// a cluster that was never used.
-pub(crate) fn claim(connection: &Connection, owner: NodeId) -> Result<String> {
+pub(crate) fn bind_owner(connection: &Connection, owner: NodeId) -> Result<String> {
     let update =
         "UPDATE _kontiki SET owner = ?1 WHERE rowid = 1 AND (owner IS NULL OR position = 0)";
     connection.execute(update, [owner.to_string()])?;
@@ -109,7 +109,7 @@ pub(crate) fn add_rejection(connection: &Connection, index: u64) -> Result<()> {
 /// Returns a statement that resets `last_insert_rowid()` and `changes()` by writing a scratch row.
 /// Without the reset, a command would read values that depend on batching and restarts, and so
 /// differ between servers. Call [`remove_scratch_row`] before the commit.
-pub(crate) fn counter_reset(connection: &Connection) -> Result<CachedStatement<'_>> {
+pub(crate) fn prepare_counter_reset(connection: &Connection) -> Result<CachedStatement<'_>> {
     connection.prepare_cached("REPLACE INTO _kontiki (rowid) VALUES (0)")
 }
 

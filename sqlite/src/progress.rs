@@ -19,7 +19,7 @@ pub(crate) struct Progress {
     /// ambiguous error, in ascending order.
     rejections: VecDeque<u64>,
     /// The command whose ambiguous error blocks this server until its peers report their outcomes.
-    pub(crate) doubt: Option<BlockedCommand>,
+    pub(crate) blocked_command: Option<BlockedCommand>,
     pub(crate) schema_version: u32,
     pub(crate) has_tables: bool,
 }
@@ -56,7 +56,7 @@ impl Progress {
             applied,
             hashes: [IndexedHash { index: applied, hash: position::hash(connection)? }].into(),
             rejections: position::rejections(connection)?.into(),
-            doubt: None,
+            blocked_command: None,
             schema_version: schema::user_version(connection)?,
             has_tables: schema::has_tables(connection)?,
         })
@@ -65,7 +65,7 @@ impl Progress {
     /// Records a committed transaction, with the hash after each of its envelopes.
     pub(crate) fn committed(&mut self, applied: u64, hashes: &[IndexedHash]) {
         self.applied = applied;
-        self.doubt.take_if(|blocked| blocked.index <= applied);
+        self.blocked_command.take_if(|blocked| blocked.index <= applied);
         for hash in hashes {
             if self.hashes.len() == MAX_HASHES {
                 self.hashes.pop_front();

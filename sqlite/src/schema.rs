@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, Result, Row};
 
-use crate::error::{is_certain, lacks_extension};
+use crate::error::{is_deterministic, lacks_extension};
 use crate::hash::hash_rows;
 
 /// The schema without the tables of kontiki and Litestream.
@@ -17,7 +17,7 @@ pub(crate) struct Schema {
     /// Whether SQLite mistakes an application table for a shadow table because of its name, as in
     /// `docs USING fts5 (body, content = docs_content)`. Defensive mode would make that table
     /// read-only.
-    pub(crate) has_own_shadow_table: bool,
+    pub(crate) has_false_shadow_table: bool,
 }
 
 #[derive(Debug)]
@@ -69,13 +69,13 @@ impl Schema {
                 continue;
             }
             match Table::load(connection, &name, definitions) {
-                Err(error) if is_certain(&error) => {}
+                Err(error) if is_deterministic(&error) => {}
                 table => drop(tables.insert(name, Table { is_shadow, ..table? })),
             }
         }
-        let (virtual_tables, has_own_shadow_table) =
+        let (virtual_tables, has_false_shadow_table) =
             (modules.into_keys().collect(), shadows.len() < all);
-        Ok(Self { tables, virtual_tables, has_own_shadow_table })
+        Ok(Self { tables, virtual_tables, has_false_shadow_table })
     }
 }
 

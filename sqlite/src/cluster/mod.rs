@@ -10,8 +10,8 @@ use kontiki::runtime::Runtime;
 use kontiki::{Applied, BoxError, Bytes, Companion, Peers, ProposeError, Role};
 use rusqlite::ffi;
 
+pub(crate) mod ambiguous;
 pub(crate) mod comparison;
-pub(crate) mod doubts;
 pub(crate) mod migrations;
 mod outcomes;
 mod queries;

@@ -28,7 +28,8 @@ pub(super) enum Query {
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) enum Outcome {
     /// The peer is also blocked at the command, by an ambiguous error with this code.
-    Doubtful(i32),
+    #[serde(rename = "Doubtful")]
+    Ambiguous(i32),
     /// The peer has processed the command so long ago that it no longer knows the outcome.
     Forgotten,
     /// The peer has processed the command without an ambiguous error.
@@ -117,8 +118,8 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
 
 fn outcome(server: &Server, index: u64) -> Outcome {
     let progress = server.progress();
-    match (progress.doubt, progress.quorum_rejection(index)) {
-        (Some(BlockedCommand { index: at, code }), _) if at == index => Outcome::Doubtful(code),
+    match (progress.blocked_command, progress.quorum_rejection(index)) {
+        (Some(BlockedCommand { index: at, code }), _) if at == index => Outcome::Ambiguous(code),
         _ if progress.applied < index => Outcome::Pending,
         (_, QuorumRejection::Recorded) => Outcome::Rejected,
         (_, QuorumRejection::Absent) => Outcome::Passed,
@@ -137,7 +138,7 @@ mod tests {
     fn encoding_does_not_change() {
         let queries = [Query::Content(1), Query::Outcome(2), Query::RunningHash(3)];
         let outcomes = [
-            Outcome::Doubtful(267),
+            Outcome::Ambiguous(267),
             Outcome::Forgotten,
             Outcome::Passed,
             Outcome::Pending,

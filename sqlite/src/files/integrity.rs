@@ -30,7 +30,7 @@ pub(crate) fn check(connection: &Connection) -> Result<(), BoxError> {
         Err(error) if is_corruption(&error) => Err(Corrupt(error.to_string()).into()),
         Err(error) => match extended_code(&error) {
             Some(ffi::SQLITE_CORRUPT_VTAB) => Ok(()),
-            Some(code) if crate::error::primary(code) == ffi::SQLITE_ERROR => {
+            Some(code) if crate::error::primary_code(code) == ffi::SQLITE_ERROR => {
                 tracing::warn!(%error, "the integrity of the database cannot be checked");
                 Ok(())
             }

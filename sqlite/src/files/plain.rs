@@ -14,7 +14,7 @@ use super::{Files, connect, copy, integrity};
 use crate::cluster::Server;
 use crate::envelope::Operation;
 use crate::options::OWN_VERSION;
-use crate::writer::{BatchEnd, Job, Writer};
+use crate::writer::{ApplyContext, BatchEnd, Writer};
 use crate::{Error, position, schema};
 
 /// Writes the current content to a new file, without the table `_kontiki`.
@@ -97,11 +97,12 @@ fn migrate(files: &Files, copy: Connection) -> Result<Connection, BoxError> {
     let (server, first) = (&files.server, schema::user_version(&copy)?);
     let (last, scripts) = (server.progress().schema_version, (1..).zip(&server.options.migrations));
     let mut writer = Writer::new(copy, Arc::new(Server::new(server.options.clone())))?;
-    let job = Job { apply: &|_, _, _| Ok(Vec::new()), is_typed: false, has_envelopes: true };
+    let context =
+        ApplyContext { apply: &|_, _, _| Ok(Vec::new()), is_typed: false, has_envelopes: true };
     for (number, sql) in scripts.filter(|(number, _)| first < *number && *number <= last) {
         let data = server.envelope(Operation::Migrate { number, sql }, 0)?;
         let (command, mut responses) = (Command { log_id: LogId::default(), data }, Vec::new());
-        let response = match writer.apply(job, &[command], None, &mut responses)? {
+        let response = match writer.apply(context, &[command], None, &mut responses)? {
             BatchEnd::Ambiguous(error) => error.encode(false),
             BatchEnd::Complete => responses.remove(0),
         };

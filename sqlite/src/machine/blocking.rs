@@ -9,67 +9,67 @@ use kontiki::storage::{SnapshotMeta, StorageError};
 use kontiki::{BoxError, Bytes, Command, LogId, Membership, NodeId};
 use rusqlite::ffi;
 
-use super::Handover;
+use super::ApplySideChannel;
 use crate::envelope::{Envelope, Operation};
-use crate::error::{extended_code, primary};
+use crate::error::{extended_code, primary_code};
 use crate::files::copy::{self, Captured};
 use crate::files::integrity::is_corruption;
 use crate::lock::lock;
 use crate::response::{self, Rejection};
-use crate::writer::{BatchEnd, Job, Writer};
+use crate::writer::{ApplyContext, BatchEnd, Writer};
 use crate::{Database, Error, content, position};
 
-pub(super) struct Blocking {
+pub(super) struct BlockingMachine {
     database: Database,
     /// Identifies this state machine among all that were created for the database.
-    number: u64,
-    handover: Arc<Mutex<Handover>>,
+    generation: u64,
+    side_channel: Arc<Mutex<ApplySideChannel>>,
     /// The size of the last snapshot in bytes.
-    size: u64,
+    snapshot_bytes: u64,
 }
 
-impl Blocking {
-    pub(super) fn new(database: Database, handover: Arc<Mutex<Handover>>) -> Self {
-        let number = database.files.machines.fetch_add(1, Ordering::Relaxed) + 1;
-        Self { database, number, handover, size: 0 }
+impl BlockingMachine {
+    pub(super) fn new(database: Database, side_channel: Arc<Mutex<ApplySideChannel>>) -> Self {
+        let generation = database.files.machines.fetch_add(1, Ordering::Relaxed) + 1;
+        Self { database, generation, side_channel, snapshot_bytes: 0 }
     }
 
     /// Fails if a later state machine uses the database. Two nodes that write to one file would
     /// apply each command twice.
-    fn ensure_newest(&self) -> Result<(), BoxError> {
-        match self.database.files.machines.load(Ordering::Relaxed) == self.number {
+    fn ensure_not_superseded(&self) -> Result<(), BoxError> {
+        match self.database.files.machines.load(Ordering::Relaxed) == self.generation {
             true => Ok(()),
             false => Err("another node uses the database; give each server its own".into()),
         }
     }
 
-    fn with<T>(
+    fn with_writer<T>(
         &self,
         work: impl FnOnce(&mut Writer) -> Result<T, BoxError>,
     ) -> Result<T, BoxError> {
-        self.ensure_newest()?;
-        self.database.files.with_writer(work).map_err(explain)
+        self.ensure_not_superseded()?;
+        self.database.files.with_writer(work).map_err(with_operator_advice)
     }
 
     /// Applies commands, and appends their responses. Stops at the first ambiguous error.
-    fn apply_some(
+    fn apply_batch(
         &self,
         writer: &mut Writer,
         commands: &[Command],
         responses: &mut Vec<Bytes>,
     ) -> Result<BatchEnd, BoxError> {
-        let Handover { has_envelopes, mut verdict, .. } =
-            std::mem::take(&mut *lock(&self.handover));
+        let ApplySideChannel { has_envelopes, mut resolution, .. } =
+            std::mem::take(&mut *lock(&self.side_channel));
         let (files, apply, is_typed) =
             (&self.database.files, &*self.database.apply, self.database.is_typed);
         // A scan, such as a snapshot transfer, keeps WAL checkpoints from completing. SQLite would
         // still sort the growing WAL at each commit, so disable automatic WAL checkpoints.
-        writer.set_checkpoint_pages(if files.readers.has_scans() {
+        writer.set_wal_autocheckpoint(if files.readers.has_scans() {
             0
         } else {
-            CHECKPOINT_PAGES
+            WAL_AUTOCHECKPOINT_PAGES
         })?;
-        let operation = |command: &'_ Command| {
+        let maintenance_of = |command: &'_ Command| {
             let envelope = Envelope::decode(&command.data).filter(|_| has_envelopes)?;
             match envelope.operation {
                 Operation::CompareContent => Some(Operation::CompareContent),
@@ -78,33 +78,38 @@ impl Blocking {
             }
         };
         // A vacuum or a comparison runs outside a transaction, so it splits the batch.
-        for run in commands.split_inclusive(|command| operation(command).is_some()) {
-            let own = run.last().and_then(|last| Some((last, operation(last)?)));
-            let (job, run) =
-                (Job { apply, is_typed, has_envelopes }, &run[..run.len() - own.iter().len()]);
-            if let BatchEnd::Ambiguous(doubt) = writer.apply(job, run, verdict.take(), responses)? {
-                return Ok(BatchEnd::Ambiguous(doubt));
+        for batch in commands.split_inclusive(|command| maintenance_of(command).is_some()) {
+            let maintenance = batch.last().and_then(|last| Some((last, maintenance_of(last)?)));
+            let (context, batch) = (
+                ApplyContext { apply, is_typed, has_envelopes },
+                &batch[..batch.len() - maintenance.iter().len()],
+            );
+            if let BatchEnd::Ambiguous(ambiguous_error) =
+                writer.apply(context, batch, resolution.take(), responses)?
+            {
+                return Ok(BatchEnd::Ambiguous(ambiguous_error));
             }
-            let Some((command, operation)) = own else { continue };
+            let Some((command, operation)) = maintenance else { continue };
             command.started();
             if operation == Operation::CompareContent {
                 files.server.content.expect(command.log_id.index);
             }
-            writer.skip_to(command.log_id)?;
+            writer.advance_position(command.log_id)?;
             // Neither operation changes the content, so a local failure causes no divergence.
             let result = match operation {
                 Operation::Vacuum => files.vacuum(&writer.connection),
                 _ => content::start_hashing(files, command.log_id.index),
             };
-            responses.push(
-                result.map_or_else(|error| self.failed(&*error), |()| response::applied(&[])),
-            );
+            responses.push(result.map_or_else(
+                |error| self.report_maintenance_failure(&*error),
+                |()| response::applied(&[]),
+            ));
         }
         files.limit_wal(&writer.connection)?;
         Ok(BatchEnd::Complete)
     }
 
-    fn failed(&self, error: &(dyn std::error::Error + 'static)) -> Bytes {
+    fn report_maintenance_failure(&self, error: &(dyn std::error::Error + 'static)) -> Bytes {
         let reason = format!(
             "a vacuum or a comparison has failed on this server: {}",
             kontiki::Chain(error)
@@ -114,33 +119,36 @@ impl Blocking {
     }
 }
 
-impl BlockingStateMachine for Blocking {
+impl BlockingStateMachine for BlockingMachine {
     fn applied(&mut self) -> Result<LogId, BoxError> {
-        self.with(|writer| Ok(position::get(&writer.connection)?))
+        self.with_writer(|writer| Ok(position::get(&writer.connection)?))
     }
 
     fn sync(&mut self) -> Result<LogId, BoxError> {
         let server = &self.database.files.server;
-        self.with(|writer| Ok(server.retry_while_locked(|| position::sync(&writer.connection))?))?;
+        self.with_writer(|writer| {
+            Ok(server.retry_while_locked(|| position::sync(&writer.connection))?)
+        })?;
         self.applied()
     }
 
     fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
         let server = &self.database.files.server;
-        let claim = |writer: &Writer| {
-            server.retry_while_locked(|| position::claim(&writer.connection, owner))
+        let bind_owner = |writer: &Writer| {
+            server.retry_while_locked(|| position::bind_owner(&writer.connection, owner))
         };
-        self.with(|writer| Ok(claim(writer)?.parse()?))
+        self.with_writer(|writer| Ok(bind_owner(writer)?.parse()?))
     }
 
     /// Stops early at a command with an ambiguous error, and leaves the error and the unapplied
-    /// commands in the [`Handover`].
+    /// commands in the [`ApplySideChannel`].
     fn apply(&mut self, mut commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
-        if let BatchEnd::Ambiguous(doubt) =
-            self.with(|writer| self.apply_some(writer, &commands, &mut responses))?
+        if let BatchEnd::Ambiguous(ambiguous_error) =
+            self.with_writer(|writer| self.apply_batch(writer, &commands, &mut responses))?
         {
-            lock(&self.handover).doubt = Some((doubt, commands.split_off(responses.len())));
+            lock(&self.side_channel).ambiguous_error =
+                Some((ambiguous_error, commands.split_off(responses.len())));
         }
         Ok(responses)
     }
@@ -149,19 +157,19 @@ impl BlockingStateMachine for Blocking {
     /// instead of Raft checkpoints, so it would keep copying an imported database until the first
     /// command.
     fn membership_changed(&mut self, at: LogId, _: &Membership) -> Result<(), BoxError> {
-        self.with(|writer| Ok(writer.skip_to(at)?))
+        self.with_writer(|writer| Ok(writer.advance_position(at)?))
     }
 
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError> {
-        self.ensure_newest()?;
+        self.ensure_not_superseded()?;
         let files = &self.database.files;
         let captured = files.with_writer(|writer| Captured::new(files, &writer.connection))?;
-        self.size = captured.size();
+        self.snapshot_bytes = captured.size();
         Ok(Box::new(move |to| captured.write(to)))
     }
 
     fn snapshot_size(&mut self) -> Result<Option<u64>, BoxError> {
-        Ok(Some(self.size))
+        Ok(Some(self.snapshot_bytes))
     }
 
     fn check_backup(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
@@ -172,7 +180,7 @@ impl BlockingStateMachine for Blocking {
     }
 
     fn restore(&mut self, meta: &SnapshotMeta, from: &mut dyn Read) -> Result<(), BoxError> {
-        self.ensure_newest()?;
+        self.ensure_not_superseded()?;
         let (files, is_backup) = (&self.database.files, meta.size_bytes == 0);
         let replaced = files.replace(|file, path| {
             let connection = copy::load(from, file, path, &files.server.options)?;
@@ -188,14 +196,14 @@ impl BlockingStateMachine for Blocking {
             transaction.commit()?;
             copy::close(connection)
         });
-        replaced.map_err(explain)
+        replaced.map_err(with_operator_advice)
     }
 }
 
-impl Drop for Blocking {
+impl Drop for BlockingMachine {
     fn drop(&mut self) {
         // A running hashing thread would keep the database open and locked after the shutdown.
-        if self.ensure_newest().is_ok() {
+        if self.ensure_not_superseded().is_ok() {
             self.database.files.server.content.cancel();
         }
     }
@@ -204,12 +212,12 @@ impl Drop for Blocking {
 /// Classifies an error as local to this server, and adds advice for the operator. Otherwise, the
 /// node would advise skipping a command that is valid. Only disk errors get the advice to repair
 /// the disk.
-fn explain(error: BoxError) -> BoxError {
+fn with_operator_advice(error: BoxError) -> BoxError {
     let sqlite = match error.downcast_ref() {
         Some(Error::Sqlite(error)) => Some(error),
         _ => error.downcast_ref::<rusqlite::Error>(),
     };
-    let advice = match sqlite.and_then(extended_code).map(primary) {
+    let advice = match sqlite.and_then(extended_code).map(primary_code) {
         _ if sqlite.is_some_and(is_corruption) => crate::cluster::REPLACE_DATABASE,
         Some(ffi::SQLITE_BUSY | ffi::SQLITE_PROTOCOL) => {
             "another program keeps it locked; end that one, and start again"
@@ -228,4 +236,4 @@ fn explain(error: BoxError) -> BoxError {
 }
 
 /// The WAL size in pages that triggers an automatic WAL checkpoint. This is SQLite's default.
-const CHECKPOINT_PAGES: u32 = 1_000;
+const WAL_AUTOCHECKPOINT_PAGES: u32 = 1_000;

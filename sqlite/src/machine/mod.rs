@@ -13,36 +13,37 @@ use kontiki::{
 
 mod blocking;
 
-use self::blocking::Blocking;
+use self::blocking::BlockingMachine;
 use crate::Database;
 use crate::cluster::{self, Server};
 use crate::lock::lock;
 use crate::response::Rejection;
-use crate::writer::Verdict;
+use crate::writer::Resolution;
 
-pub(crate) struct Machine {
+pub(crate) struct SqliteMachine {
     blocking: Box<dyn StateMachine>,
-    handover: Arc<Mutex<Handover>>,
+    side_channel: Arc<Mutex<ApplySideChannel>>,
     server: Arc<Server>,
 }
 
 /// Additional arguments and results of the blocking `apply`, whose signature has only commands and
 /// responses.
 #[derive(Default)]
-struct Handover {
+struct ApplySideChannel {
     has_envelopes: bool,
     /// Input: how to treat the first command, which had an ambiguous error in the previous call.
-    verdict: Option<Verdict>,
+    resolution: Option<Resolution>,
     /// Output: an ambiguous error, and the unapplied commands, beginning with the failed one.
-    doubt: Option<(Rejection, Vec<Command>)>,
+    ambiguous_error: Option<(Rejection, Vec<Command>)>,
 }
 
-impl Machine {
+impl SqliteMachine {
     pub(crate) fn new(database: Database) -> Self {
-        let (server, handover) = (Arc::clone(&database.files.server), Arc::default());
+        let (server, side_channel) = (Arc::clone(&database.files.server), Arc::default());
         server.disconnect();
-        let blocking = kontiki::blocking::machine(Blocking::new(database, Arc::clone(&handover)));
-        Self { blocking, handover, server }
+        let blocking =
+            kontiki::blocking::machine(BlockingMachine::new(database, Arc::clone(&side_channel)));
+        Self { blocking, side_channel, server }
     }
 
     async fn apply_all(
@@ -50,21 +51,25 @@ impl Machine {
         mut commands: Vec<Command>,
         has_envelopes: bool,
     ) -> Result<Vec<Bytes>, BoxError> {
-        let (mut responses, mut verdict) = (Vec::new(), None);
+        let (mut responses, mut resolution) = (Vec::new(), None);
         loop {
-            *lock(&self.handover) = Handover { has_envelopes, verdict, doubt: None };
+            *lock(&self.side_channel) =
+                ApplySideChannel { has_envelopes, resolution, ambiguous_error: None };
             responses.extend(self.blocking.apply(commands).await?);
-            let Some((doubt, rest)) = lock(&self.handover).doubt.take() else {
+            let Some((ambiguous_error, rest)) = lock(&self.side_channel).ambiguous_error.take()
+            else {
                 return Ok(responses);
             };
-            let decided = cluster::doubts::decide(&self.server, rest[0].log_id.index, doubt).await;
-            (verdict, commands) = (Some(decided.map_err(local_failure)?), rest);
+            let decided =
+                cluster::ambiguous::resolve(&self.server, rest[0].log_id.index, ambiguous_error)
+                    .await;
+            (resolution, commands) = (Some(decided.map_err(local_failure)?), rest);
         }
     }
 }
 
 #[async_trait]
-impl StateMachine for Machine {
+impl StateMachine for SqliteMachine {
     fn attach(&mut self, runtime: Arc<dyn Runtime>) {
         self.server.attach(Arc::clone(&runtime));
         self.blocking.attach(runtime);

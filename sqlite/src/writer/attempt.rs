@@ -5,12 +5,14 @@ use std::sync::Arc;
 use kontiki::{BoxError, Bytes, Command};
 use rusqlite::{Connection, StatementStatus, Transaction, ffi};
 
-use super::Job;
-use super::changes::Selects;
-use super::failure::{ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT, classify, doubt};
-use super::foreign_keys::Violations;
-use super::guards::{Guards, Rules, Seen};
-use super::state::{Loaded, Settings, cookie, has_deferred};
+use super::ApplyContext;
+use super::changes::RowQueries;
+use super::failure::{
+    ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT_EXCEEDED, ambiguous_error, classify,
+};
+use super::foreign_keys::ForeignKeyViolations;
+use super::sandbox::{Effects, Rules, Sandbox};
+use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
 use crate::cluster::Server;
 use crate::envelope::{Envelope, Operation};
 use crate::hash::chain;
@@ -21,15 +23,15 @@ use crate::{Error, position};
 
 /// How a command is retried. The default is for the first attempt.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Mode {
+pub(super) struct RetryMode {
     /// The command gets its own transaction and, if it has an envelope, a freshly reset connection.
-    pub(super) is_alone: bool,
-    pub(super) is_unlimited: bool,
+    pub(super) has_own_transaction: bool,
+    pub(super) ignores_step_limit: bool,
     pub(super) is_without_foreign_keys: bool,
     pub(super) has_moved_temporary_files: bool,
 }
 
-pub(super) enum Outcome {
+pub(super) enum AttemptOutcome {
     /// A prefix of the batch was committed, with these responses.
     Committed(Vec<Bytes>),
     /// The command at this offset in the batch has failed, and the transaction was rolled back.
@@ -37,31 +39,31 @@ pub(super) enum Outcome {
 }
 
 pub(super) struct Attempt<'a> {
-    job: Job<'a>,
-    mode: Mode,
-    loaded: &'a Loaded,
-    guards: &'a Arc<Guards>,
-    settings: &'a Settings,
+    context: ApplyContext<'a>,
+    mode: RetryMode,
+    schema_cache: &'a SchemaCache,
+    sandbox: &'a Arc<Sandbox>,
+    settings: &'a ConnectionSettings,
     server: &'a Server,
     /// The running hash after each envelope.
     hashes: Vec<IndexedHash>,
     /// The foreign key setting with which the connection's flags were last set. `None` if the flags
     /// must be set again, because a command may have changed them.
-    flags_for: Option<bool>,
+    foreign_keys_flag: Option<bool>,
     /// The transaction must end with the current command.
     must_commit: bool,
-    pub(super) has_schema_statement: bool,
+    pub(super) has_prepared_ddl: bool,
     /// Whether a command has left state in the connection that a newly opened connection lacks.
     pub(super) has_changed_connection: bool,
 }
 
 /// The state before a command, which the checks after the command need.
-struct Before {
-    full_tables: Vec<String>,
+struct StateBeforeCommand {
+    max_rowid_tables: Vec<String>,
     /// The names of the temporary objects. Set only for migrations, which may create more.
-    temporary: Option<Vec<String>>,
+    temp_objects: Option<Vec<String>>,
     /// The violated foreign keys, if SQLite does not check them during the command.
-    violations: Option<Violations>,
+    violations: Option<ForeignKeyViolations>,
 }
 
 /// The schema at the end of a transaction.
@@ -73,28 +75,28 @@ struct SchemaUpdate {
 
 /// The response to a command, or why it must be rolled back. The outer error is local to this
 /// server, and stops it.
-type Executed = Result<Result<Vec<u8>, Failure>, Error>;
+type CommandResult = Result<Result<Vec<u8>, Failure>, Error>;
 
 impl<'a> Attempt<'a> {
     pub(super) fn new(
-        job: Job<'a>,
-        mode: Mode,
-        loaded: &'a Loaded,
-        guards: &'a Arc<Guards>,
-        settings: &'a Settings,
+        context: ApplyContext<'a>,
+        mode: RetryMode,
+        schema_cache: &'a SchemaCache,
+        sandbox: &'a Arc<Sandbox>,
+        settings: &'a ConnectionSettings,
         server: &'a Server,
     ) -> Self {
         Self {
-            job,
+            context,
             mode,
-            loaded,
-            guards,
+            schema_cache,
+            sandbox,
             settings,
             server,
             hashes: Vec::new(),
-            flags_for: None,
+            foreign_keys_flag: None,
             must_commit: false,
-            has_schema_statement: false,
+            has_prepared_ddl: false,
             has_changed_connection: false,
         }
     }
@@ -105,68 +107,71 @@ impl<'a> Attempt<'a> {
         connection: &Connection,
         transaction: Transaction<'_>,
         commands: &[Command],
-    ) -> Result<Outcome, BoxError> {
+    ) -> Result<AttemptOutcome, BoxError> {
         // With deferred foreign keys, commit after each command. Only the commit checks them, so
         // the next command could repair a violation on just those servers that batch both commands.
-        self.must_commit = match self.job.has_envelopes {
-            true => self.loaded.has_deferred,
-            false => commands.len() > 1 && has_deferred(connection)?,
+        self.must_commit = match self.context.has_envelopes {
+            true => self.schema_cache.has_deferred_keys,
+            false => commands.len() > 1 && has_deferred_keys(connection)?,
         };
-        let (mut responses, mut selects) = (Vec::new(), Selects::new(connection));
-        let (mut counter_reset, mut preparations) = (position::counter_reset(connection)?, None);
+        let (mut responses, mut row_queries) = (Vec::new(), RowQueries::new(connection));
+        let (mut counter_reset, mut reprepare_count) =
+            (position::prepare_counter_reset(connection)?, None);
         responses.reserve(commands.len());
         for command in commands {
             command.started();
             counter_reset.execute([])?;
             // Changing a connection flag makes SQLite prepare all statements again. So a new count
             // reveals that the previous command may have changed a flag.
-            let now = counter_reset.get_status(StatementStatus::RePrepare);
-            self.flags_for.take_if(|_| preparations.replace(now) != Some(now));
-            let executed = match self.job.has_envelopes {
-                true => self.envelope(&transaction, command, &mut selects),
-                false => self.legacy(&transaction, command),
+            let count = counter_reset.get_status(StatementStatus::RePrepare);
+            self.foreign_keys_flag.take_if(|_| reprepare_count.replace(count) != Some(count));
+            let executed = match self.context.has_envelopes {
+                true => self.execute_envelope(&transaction, command, &mut row_queries),
+                false => self.execute_legacy(&transaction, command),
             };
             match executed? {
                 Ok(response) => responses.push(response::applied(&response)),
                 // SQLite has rolled back the whole batch during this command. The command may then
                 // have read a state without its predecessors, so its error depends on the batching.
                 Err(_) if connection.is_autocommit() && !responses.is_empty() => {
-                    return Ok(self.failed(responses.len(), Failure::Retry(Retry::First)));
+                    return Ok(
+                        self.failed_at(responses.len(), Failure::Retry(Retry::FirstInTransaction))
+                    );
                 }
-                Err(failure) => return Ok(self.failed(responses.len(), failure)),
+                Err(failure) => return Ok(self.failed_at(responses.len(), failure)),
             }
             if self.must_commit || self.has_changed_connection {
                 break;
             }
         }
-        drop((selects, counter_reset));
+        drop((row_queries, counter_reset));
         let last = responses.len() - 1;
         let SchemaUpdate { schema_version, has_tables } =
             self.store_position(connection, &commands[last])?;
         if let Err(error) = transaction.commit() {
             // A constraint error at the commit is a deferred foreign key of the last command. Other
             // errors may come from any command, because FTS flushes its index for the whole batch.
-            let failure = match classify(error.into(), &Rules::Legacy, &Seen::default())? {
-                Failure::Rejected(rejection) if is_conflict(rejection.code) => {
+            let failure = match classify(error.into(), &Rules::Legacy, &Effects::default())? {
+                Failure::Rejected(rejection) if is_constraint_violation(rejection.code) => {
                     Failure::Rejected(rejection)
                 }
-                _ if last > 0 => Failure::Retry(Retry::Alone),
+                _ if last > 0 => Failure::Retry(Retry::AloneInTransaction),
                 failure => failure,
             };
-            return Ok(self.failed(last, failure));
+            return Ok(self.failed_at(last, failure));
         }
         let mut progress = self.server.progress();
         progress.committed(commands[last].log_id.index, &self.hashes);
         progress.schema_version = schema_version;
         progress.has_tables = has_tables.unwrap_or(progress.has_tables);
-        Ok(Outcome::Committed(responses))
+        Ok(AttemptOutcome::Committed(responses))
     }
 
-    fn failed(&mut self, offset: usize, failure: Failure) -> Outcome {
+    fn failed_at(&mut self, offset: usize, failure: Failure) -> AttemptOutcome {
         // After a rollback of DDL, the connection's in-memory schema may have another order than on
         // a server that has restarted, so the connection needs a reset.
-        self.has_changed_connection |= self.has_schema_statement && self.job.has_envelopes;
-        Outcome::Failed { offset, failure }
+        self.has_changed_connection |= self.has_prepared_ddl && self.context.has_envelopes;
+        AttemptOutcome::Failed { offset, failure }
     }
 
     /// Stores the position of `last` and the running hash in the open transaction.
@@ -176,105 +181,108 @@ impl<'a> Attempt<'a> {
         // commits, the node would apply the commands twice.
         position::set(db, last.log_id)?;
         self.hashes.last().map_or(Ok(()), |newest| position::set_hash(db, newest.hash))?;
-        let has_tables = self.has_schema_statement.then(|| schema::has_tables(db)).transpose()?;
+        let has_tables = self.has_prepared_ddl.then(|| schema::has_tables(db)).transpose()?;
         Ok(SchemaUpdate { schema_version: schema::user_version(db)?, has_tables })
     }
 
     /// Executes a command without an envelope, exactly as the first release does.
-    fn legacy(&mut self, db: &Transaction<'_>, command: &Command) -> Executed {
-        let apply = || (self.job.apply)(db, command.log_id, &command.data);
-        let (result, seen) = self.guards.run(Rules::Legacy, apply);
-        self.has_schema_statement |= seen.schema_statement;
-        let result = check_result(db, result, &Rules::Legacy, &seen)?;
-        self.has_changed_connection |= seen.connection_state;
-        self.must_commit |= result.is_ok() && seen.schema_statement && has_deferred(db)?;
+    fn execute_legacy(&mut self, db: &Transaction<'_>, command: &Command) -> CommandResult {
+        let apply = || (self.context.apply)(db, command.log_id, &command.data);
+        let (result, effects) = self.sandbox.run(Rules::Legacy, apply);
+        self.has_prepared_ddl |= effects.has_ddl;
+        let result = check_result(db, result, &Rules::Legacy, &effects)?;
+        self.has_changed_connection |= effects.changes_connection;
+        self.must_commit |= result.is_ok() && effects.has_ddl && has_deferred_keys(db)?;
         Ok(result)
     }
 
-    fn envelope(
+    fn execute_envelope(
         &mut self,
         db: &Transaction<'_>,
         command: &Command,
-        selects: &mut Selects<'_>,
-    ) -> Executed {
+        row_queries: &mut RowQueries<'_>,
+    ) -> CommandResult {
         let unknown = || Error::Encoding("the envelope of the command is unknown".to_owned());
         let Envelope { operation, stamp } = Envelope::decode(&command.data).ok_or_else(unknown)?;
         // Several servers may propose a migration. It runs only if it is the next one.
         let is_migration = matches!(operation, Operation::Migrate { number, .. }
             if schema::user_version(db)?.checked_add(1) == Some(number));
-        let is_checked_later = is_migration || self.mode.is_without_foreign_keys;
-        let has_foreign_keys = stamp.has_foreign_keys && !is_checked_later;
+        let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
+        let has_foreign_keys = stamp.has_foreign_keys && !checks_keys_afterwards;
         // A migration bypasses the statement cache, so stale statements cannot affect it.
-        let is_warm = !self.mode.is_alone && !is_migration;
-        let rules = Rules::Envelope { stamp, is_migration, has_foreign_keys, is_warm };
+        let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
+        let rules = Rules::Envelope { stamp, is_migration, has_foreign_keys, has_warm_cache };
         // Step counts vary slightly with each server's caches. So the first attempt gets only half
         // of the limit, and a command that exceeds it is retried with empty caches and the full
         // limit. Otherwise, one server could accept a command that another one interrupts.
-        let max_steps = stamp.max_steps / if self.mode.is_alone { 1 } else { 2 };
-        let is_limited = max_steps > 0 && !self.mode.is_unlimited;
-        if self.flags_for.replace(has_foreign_keys) != Some(has_foreign_keys) {
-            let is_defensive = !self.loaded.schema.has_own_shadow_table;
+        let max_steps = stamp.max_steps / if self.mode.has_own_transaction { 1 } else { 2 };
+        let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
+        if self.foreign_keys_flag.replace(has_foreign_keys) != Some(has_foreign_keys) {
+            let is_defensive = !self.schema_cache.schema.has_false_shadow_table;
             self.settings.set_flags(db, is_defensive, has_foreign_keys)?;
         }
-        self.guards.install_hooks(db);
-        self.guards.limit_steps(db, is_limited.then_some(max_steps));
-        let before = Before {
-            full_tables: self.loaded.full_tables(db)?,
-            temporary: is_migration.then(|| schema::names(db, "temp", "1")).transpose()?,
-            violations: (stamp.has_foreign_keys && is_checked_later)
-                .then(|| Violations::count(db))
+        self.sandbox.install_hooks(db);
+        self.sandbox.limit_steps(db, is_limited.then_some(max_steps));
+        let before = StateBeforeCommand {
+            max_rowid_tables: self.schema_cache.max_rowid_tables(db)?,
+            temp_objects: is_migration.then(|| schema::names(db, "temp", "1")).transpose()?,
+            violations: (stamp.has_foreign_keys && checks_keys_afterwards)
+                .then(|| ForeignKeyViolations::count(db))
                 .transpose()?,
         };
-        let (result, seen) = self.guards.run(rules, || match operation {
-            Operation::Command(data) => (self.job.apply)(db, command.log_id, data),
+        let (result, effects) = self.sandbox.run(rules, || match operation {
+            Operation::Command(data) => (self.context.apply)(db, command.log_id, data),
             Operation::Migrate { number, sql } if is_migration => migrate(db, number, sql),
             _ => Ok(Vec::new()),
         });
         // Remove the progress handler even without a step limit. The command may have installed its
         // own handler, which would interrupt later statements.
-        self.guards.limit_steps(db, None);
-        self.note_effects(db, &seen, is_migration);
-        if let Some(failure) = self.interruption(&seen, max_steps) {
+        self.sandbox.limit_steps(db, None);
+        self.record_effects(db, &effects, is_migration);
+        if let Some(failure) = self.interruption(&effects, max_steps) {
             return Ok(Err(failure));
         }
         // In a table that contains the largest rowid, SQLite picks new rowids at random, so an
         // insert would make the servers diverge.
-        let is_full = |table: &&String| self.guards.execution().rows.has_inserts(table);
-        if let Some(table) = before.full_tables.iter().find(is_full) {
-            let reason = format!("the table {table} has the largest rowid, so {RANDOM_ROWID}");
+        let has_inserts = |table: &&String| self.sandbox.execution().rows.has_inserts(table);
+        if let Some(table) = before.max_rowid_tables.iter().find(has_inserts) {
+            let reason =
+                format!("the table {table} has the largest rowid, so {RANDOM_ROWID_MESSAGE}");
             return Ok(Err(Failure::Rejected(Rejection::new(reason))));
         }
-        let response = match check_result(db, result, &rules, &seen)? {
+        let response = match check_result(db, result, &rules, &effects)? {
             Ok(response) => response,
             failed => return Ok(failed),
         };
-        match self.finish(db, command, &seen, &before, selects) {
+        match self.check_and_hash_changes(db, command, &effects, &before, row_queries) {
             Ok(()) => Ok(Ok(response)),
-            Err(error) => classify(error, &rules, &seen).map(Err),
+            Err(error) => classify(error, &rules, &effects).map(Err),
         }
     }
 
     /// Returns the failure if the authorizer or the step limit has interrupted the command. It
     /// overrides the command's result, because `apply` may have ignored the error.
-    fn interruption(&self, seen: &Seen, max_steps: u64) -> Option<Failure> {
-        if seen.foreign_keys_off {
+    fn interruption(&self, effects: &Effects, max_steps: u64) -> Option<Failure> {
+        if effects.disables_foreign_keys {
             return Some(Failure::Retry(Retry::WithoutForeignKeys));
-        } else if seen.needs_empty_cache || seen.step_limit && !self.mode.is_alone {
-            return Some(Failure::Retry(Retry::Alone));
+        } else if effects.needs_empty_cache
+            || effects.exceeds_step_limit && !self.mode.has_own_transaction
+        {
+            return Some(Failure::Retry(Retry::AloneInTransaction));
         }
         let reason = || format!("the command has exceeded the limit of {max_steps} steps");
-        seen.step_limit.then(|| doubt(STEP_LIMIT, reason()))
+        effects.exceeds_step_limit.then(|| ambiguous_error(STEP_LIMIT_EXCEEDED, reason()))
     }
 
-    fn note_effects(&mut self, db: &Connection, seen: &Seen, is_migration: bool) {
-        self.has_schema_statement |= seen.schema_statement;
+    fn record_effects(&mut self, db: &Connection, effects: &Effects, is_migration: bool) {
+        self.has_prepared_ddl |= effects.has_ddl;
         // Reset after a migration, too. Statements that only a migration may use must not stay
         // cached, because a cached statement is not authorized again.
-        self.has_changed_connection |= seen.connection_state || is_migration;
+        self.has_changed_connection |= effects.changes_connection || is_migration;
         // FTS5 caches its configuration in the connection, even if the change is rolled back.
-        let is_virtual = |name| self.loaded.schema.virtual_tables.contains(name);
-        self.has_changed_connection |= seen.configurations.iter().any(is_virtual);
-        if seen.current_time && self.loaded.has_samples {
+        let is_virtual = |name| self.schema_cache.schema.virtual_tables.contains(name);
+        self.has_changed_connection |= effects.reconfigured_tables.iter().any(is_virtual);
+        if effects.reads_current_time && self.schema_cache.has_stat4 {
             // With `sqlite_stat4`, the planner evaluates `'now'` when it prepares a statement. A
             // cached plan could then differ from the plan on a server that has restarted.
             db.flush_prepared_statement_cache();
@@ -282,20 +290,21 @@ impl<'a> Attempt<'a> {
     }
 
     /// Checks what a command has changed, and adds that to the running hash.
-    fn finish(
+    fn check_and_hash_changes(
         &mut self,
         db: &Connection,
         command: &Command,
-        seen: &Seen,
-        before: &Before,
-        selects: &mut Selects<'_>,
+        effects: &Effects,
+        before: &StateBeforeCommand,
+        row_queries: &mut RowQueries<'_>,
     ) -> Result<(), Error> {
         let changes = db.changes();
-        before.temporary.iter().try_for_each(|except| drop_temporary(db, except))?;
-        let is_new = self.has_schema_statement && cookie(db)? != self.loaded.cookie;
-        self.has_changed_connection |= is_new;
-        let new_schema = is_new.then(|| Schema::load(db)).transpose()?;
-        let schema = new_schema.as_ref().unwrap_or(&self.loaded.schema);
+        before.temp_objects.iter().try_for_each(|except| drop_temp_objects(db, except))?;
+        let has_new_schema =
+            self.has_prepared_ddl && schema_cookie(db)? != self.schema_cache.schema_cookie;
+        self.has_changed_connection |= has_new_schema;
+        let new_schema = has_new_schema.then(|| Schema::load(db)).transpose()?;
+        let schema = new_schema.as_ref().unwrap_or(&self.schema_cache.schema);
         if !schema.virtual_tables.is_empty() {
             // A savepoint makes FTS flush its pending changes. Otherwise, the index that the next
             // command sees would depend on whether this server has committed in between.
@@ -305,20 +314,20 @@ impl<'a> Attempt<'a> {
         }
         before.violations.iter().try_for_each(|violations| violations.check(db))?;
         // Take the rows out of the mutex. The queries below may call SQL functions that lock it.
-        let mut rows = std::mem::take(&mut self.guards.execution().rows);
-        if seen.current_time
-            && let Some(call) = rows.impure_call(db, schema, is_new)?
+        let mut rows = std::mem::take(&mut self.sandbox.execution().rows);
+        if effects.reads_current_time
+            && let Some(call) = rows.find_forbidden_now(db, schema, has_new_schema)?
         {
             let place = "an index, a CHECK constraint or a generated column";
             return Err(Error::rejected(format!(
                 "non-deterministic use of 'now' in {place}: {call}"
             )));
         }
-        let (rows_hash, schema_hash) = match is_new {
-            true => (rows.hash(&mut Selects::new(db), schema)?, schema::hash(db)?),
-            false => (rows.hash(selects, schema)?, 0),
+        let (rows_hash, schema_hash) = match has_new_schema {
+            true => (rows.hash(&mut RowQueries::new(db), schema)?, schema::hash(db)?),
+            false => (rows.hash(row_queries, schema)?, 0),
         };
-        self.guards.execution().rows = rows;
+        self.sandbox.execution().rows = rows;
         let last = self.hashes.last().map_or_else(|| self.server.progress().hash(), |it| it.hash);
         let outcome = [command.log_id.index, changes, rows_hash, schema_hash].map(u64::to_le_bytes);
         let hash = chain(last, outcome.as_flattened());
@@ -332,31 +341,31 @@ fn check_result(
     db: &Connection,
     result: Result<Vec<u8>, Error>,
     rules: &Rules,
-    seen: &Seen,
-) -> Executed {
+    effects: &Effects,
+) -> CommandResult {
     match result {
         // After the largest rowid, SQLite picks rowids at random, so the servers would diverge.
-        _ if seen.largest_rowid => {
-            let reason = format!("after the largest rowid, {RANDOM_ROWID}");
+        _ if effects.writes_max_rowid => {
+            let reason = format!("after the largest rowid, {RANDOM_ROWID_MESSAGE}");
             Ok(Err(Failure::Rejected(Rejection::new(reason))))
         }
         // `apply` has ignored an error that rolled back the transaction. That error may be
         // deterministic (`ON CONFLICT ROLLBACK`) or local (the disk).
         Ok(_) if db.is_autocommit() => {
             let reason = "`apply` has ignored an error that ended the transaction".to_owned();
-            Ok(Err(doubt(ENDED_TRANSACTION, reason)))
+            Ok(Err(ambiguous_error(ENDED_TRANSACTION, reason)))
         }
         Ok(response) => Ok(Ok(response)),
-        Err(error) => Ok(Err(match classify(error, rules, seen)? {
+        Err(error) => Ok(Err(match classify(error, rules, effects)? {
             // Only a constraint violation rolls back the transaction on all servers. Any other
             // rejection has followed an error that `apply` ignored, and that may be a local disk
             // error.
             Failure::Rejected(Rejection { reason, code })
                 if db.is_autocommit()
                     && matches!(rules, Rules::Envelope { .. })
-                    && !is_conflict(code) =>
+                    && !is_constraint_violation(code) =>
             {
-                doubt(ENDED_TRANSACTION, reason)
+                ambiguous_error(ENDED_TRANSACTION, reason)
             }
             failure => failure,
         })),
@@ -379,7 +388,7 @@ fn migrate(db: &Connection, number: u32, sql: &str) -> Result<Vec<u8>, Error> {
 }
 
 /// Drops the temporary objects that a migration has left. A restarted server would lack them.
-fn drop_temporary(db: &Connection, except: &[String]) -> rusqlite::Result<()> {
+fn drop_temp_objects(db: &Connection, except: &[String]) -> rusqlite::Result<()> {
     for kind in ["trigger", "view", "table"] {
         let condition = format!("type = '{kind}' AND name NOT GLOB 'sqlite_*'");
         for name in schema::names(db, "temp", &condition)?.iter().filter(|it| !except.contains(it))
@@ -390,9 +399,9 @@ fn drop_temporary(db: &Connection, except: &[String]) -> rusqlite::Result<()> {
     Ok(())
 }
 
-fn is_conflict(code: i32) -> bool {
-    crate::error::primary(code) == ffi::SQLITE_CONSTRAINT
+fn is_constraint_violation(code: i32) -> bool {
+    crate::error::primary_code(code) == ffi::SQLITE_CONSTRAINT
         && code != ffi::SQLITE_CONSTRAINT_COMMITHOOK
 }
 
-const RANDOM_ROWID: &str = "the next one differs between servers";
+const RANDOM_ROWID_MESSAGE: &str = "the next one differs between servers";

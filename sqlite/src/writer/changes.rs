@@ -8,22 +8,22 @@ use rusqlite::functions::FunctionFlags;
 use rusqlite::types::Value;
 use rusqlite::{CachedStatement, Connection, Error, Result, params_from_iter};
 
-use super::functions::DIFFERS;
-use super::guards::Guards;
+use super::functions::NONDETERMINISTIC_MESSAGE;
 use super::pure::time_calls;
-use crate::error::is_certain;
+use super::sandbox::Sandbox;
+use crate::error::is_deterministic;
 use crate::hash::{chain, chain_value, hash_rows};
 use crate::schema::{self, Schema, Table, quote};
 
 /// The keys of the rows that the current command has changed, by table name.
 #[derive(Debug, Default)]
-pub(super) struct ChangedRows(Vec<(String, Keys)>);
+pub(super) struct ChangedRows(Vec<(String, ChangedKeys)>);
 
 #[derive(Debug, Default)]
-struct Keys {
+struct ChangedKeys {
     /// The changed rowids, as ranges of consecutive values.
     rowids: Vec<RowidRange>,
-    primary: Vec<Vec<Value>>,
+    primary_keys: Vec<Vec<Value>>,
     has_inserts: bool,
 }
 
@@ -37,10 +37,10 @@ struct RowidRange {
 impl ChangedRows {
     pub(super) fn clear(&mut self) {
         // Keep the allocations, because most commands change the same tables as the previous one.
-        self.0.retain(|(_, keys)| !keys.is_empty() && keys.rowids.capacity() <= MAX_KEPT_RUNS);
+        self.0.retain(|(_, keys)| !keys.is_empty() && keys.rowids.capacity() <= MAX_REUSED_RANGES);
         for (_, keys) in &mut self.0 {
             keys.rowids.clear();
-            (keys.primary, keys.has_inserts) = Default::default();
+            (keys.primary_keys, keys.has_inserts) = Default::default();
         }
     }
 
@@ -59,15 +59,19 @@ impl ChangedRows {
 
     /// Returns the hash of the changed keys and their current rows. The hash does not depend on the
     /// order of the changes, which varies with the query plan.
-    pub(super) fn hash(&mut self, selects: &mut Selects<'_>, schema: &Schema) -> Result<u64> {
+    pub(super) fn hash(
+        &mut self,
+        row_queries: &mut RowQueries<'_>,
+        schema: &Schema,
+    ) -> Result<u64> {
         let mut sum = 0_u64;
         // Skip `sqlite_stat*`, which also describes tables that differ between servers.
         for (name, keys) in self.0.iter_mut().filter(|(name, _)| !name.starts_with("sqlite_stat")) {
             let Some(table) = schema.tables.get(name).filter(|_| !keys.is_empty()) else {
                 continue;
             };
-            keys.merge_runs();
-            let (select, mut hash) = (selects.of(name, table)?, 0_u64);
+            keys.merge_ranges();
+            let (select, mut hash) = (row_queries.for_table(name, table)?, 0_u64);
             keys.for_each(table, |key| {
                 let rows = hash_rows(select, params_from_iter(key))?;
                 let row = key.iter().fold(rows, |hash, value| chain_value(hash, value.into()));
@@ -82,14 +86,14 @@ impl ChangedRows {
     /// Returns the first call that uses `'now'` in an index, a `CHECK` constraint or a generated
     /// column; see `pure.rs`. Checks the changed rows, or all rows after a schema change, which may
     /// have added an index or a column.
-    pub(super) fn impure_call(
+    pub(super) fn find_forbidden_now(
         &self,
         connection: &Connection,
         schema: &Schema,
         has_new_schema: bool,
     ) -> Result<Option<String>> {
         let changed = self.0.iter().filter(|(_, keys)| !keys.is_empty());
-        let tables: Vec<(&Table, Option<&Keys>)> = match has_new_schema {
+        let tables: Vec<(&Table, Option<&ChangedKeys>)> = match has_new_schema {
             true => schema.tables.values().map(|table| (table, None)).collect(),
             false => changed
                 .filter_map(|(it, keys)| Some((schema.tables.get(it)?, Some(keys))))
@@ -108,12 +112,12 @@ impl ChangedRows {
                     }
                 });
                 match evaluated {
-                    Err(error) if error.to_string().contains(DIFFERS) => {
+                    Err(error) if error.to_string().contains(NONDETERMINISTIC_MESSAGE) => {
                         return Ok(Some(format!("{call} in the table {}", table.name)));
                     }
                     // The call is evaluated out of context, for example without its `CASE`. Other
                     // SQL errors therefore say nothing about the command.
-                    Err(error) if is_certain(&error) => {}
+                    Err(error) if is_deterministic(&error) => {}
                     evaluated => evaluated?,
                 }
             }
@@ -121,17 +125,17 @@ impl ChangedRows {
         Ok(None)
     }
 
-    fn keys(&mut self, table: &str) -> &mut Keys {
+    fn keys(&mut self, table: &str) -> &mut ChangedKeys {
         let at = self.0.iter().position(|(name, _)| name == table).unwrap_or_else(|| {
-            self.0.push((table.to_owned(), Keys::default()));
+            self.0.push((table.to_owned(), ChangedKeys::default()));
             self.0.len() - 1
         });
         &mut self.0[at].1
     }
 }
 
-impl Keys {
-    fn merge_runs(&mut self) {
+impl ChangedKeys {
+    fn merge_ranges(&mut self) {
         self.rowids.sort_unstable();
         self.rowids.dedup_by(|RowidRange { first, last }, RowidRange { last: end, .. }| {
             let continues = *first <= end.saturating_add(1);
@@ -143,31 +147,32 @@ impl Keys {
     /// Calls `visit` with the parameters of [`key_filter`] for each rowid range or primary key.
     fn for_each(&self, table: &Table, mut visit: impl FnMut(&[Value]) -> Result<()>) -> Result<()> {
         // The command may have replaced the table by one with another key.
-        let runs = self.rowids.iter().filter(|_| table.has_rowid && !table.key.is_empty());
-        runs.map(|run| [run.first, run.last].map(Value::Integer))
-            .try_for_each(|run| visit(&run))?;
-        let keys = self.primary.iter();
+        let ranges = self.rowids.iter().filter(|_| table.has_rowid && !table.key.is_empty());
+        ranges
+            .map(|range| [range.first, range.last].map(Value::Integer))
+            .try_for_each(|range| visit(&range))?;
+        let keys = self.primary_keys.iter();
         keys.filter(|key| !table.has_rowid && key.len() == table.key.len())
             .try_for_each(|it| visit(it))
     }
 
     fn is_empty(&self) -> bool {
-        self.rowids.is_empty() && self.primary.is_empty()
+        self.rowids.is_empty() && self.primary_keys.is_empty()
     }
 }
 
 /// The statements that read changed rows, for one transaction and one schema.
-pub(super) struct Selects<'a> {
+pub(super) struct RowQueries<'a> {
     connection: &'a Connection,
     by_table: BTreeMap<String, CachedStatement<'a>>,
 }
 
-impl<'a> Selects<'a> {
+impl<'a> RowQueries<'a> {
     pub(super) fn new(connection: &'a Connection) -> Self {
         Self { connection, by_table: BTreeMap::new() }
     }
 
-    fn of(&mut self, name: &str, table: &Table) -> Result<&mut CachedStatement<'a>> {
+    fn for_table(&mut self, name: &str, table: &Table) -> Result<&mut CachedStatement<'a>> {
         if !self.by_table.contains_key(name) {
             let select =
                 format!("SELECT {} FROM {} {}", table.columns, table.name, key_filter(table));
@@ -190,29 +195,36 @@ fn key_filter(table: &Table) -> String {
     }
 }
 
-/// Adds the function with which the triggers of [`watch_tables`] report a row.
-pub(super) fn install_function(connection: &Connection, guards: &Arc<Guards>) -> Result<()> {
-    let guards = AssertUnwindSafe(Arc::clone(guards));
-    connection.create_scalar_function(FUNCTION, -1, FunctionFlags::SQLITE_UTF8, move |context| {
-        let mut execution = guards.execution();
-        if execution.stamp().is_none() || context.is_empty() {
-            return Err(Error::UserFunctionError(format!("{FUNCTION} is internal").into()));
-        }
-        let key = (1..context.len()).map(|at| match context.get_raw(at) {
-            // rusqlite's conversion to `Value` would panic on invalid UTF-8.
-            rusqlite::types::ValueRef::Text(text) => {
-                String::from_utf8_lossy(text).into_owned().into()
+/// Adds the function with which the triggers of [`install_change_triggers`] report a row.
+pub(super) fn install_function(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
+    let sandbox = AssertUnwindSafe(Arc::clone(sandbox));
+    connection.create_scalar_function(
+        ROW_CHANGED_FUNCTION,
+        -1,
+        FunctionFlags::SQLITE_UTF8,
+        move |context| {
+            let mut execution = sandbox.execution();
+            if execution.stamp().is_none() || context.is_empty() {
+                return Err(Error::UserFunctionError(
+                    format!("{ROW_CHANGED_FUNCTION} is internal").into(),
+                ));
             }
-            other => other.into(),
-        });
-        execution.rows.keys(&context.get::<String>(0)?).primary.push(key.collect());
-        Ok(0)
-    })
+            let key = (1..context.len()).map(|at| match context.get_raw(at) {
+                // rusqlite's conversion to `Value` would panic on invalid UTF-8.
+                rusqlite::types::ValueRef::Text(text) => {
+                    String::from_utf8_lossy(text).into_owned().into()
+                }
+                other => other.into(),
+            });
+            execution.rows.keys(&context.get::<String>(0)?).primary_keys.push(key.collect());
+            Ok(0)
+        },
+    )
 }
 
 /// Recreates the temporary triggers that record changes of `WITHOUT ROWID` tables, for which SQLite
 /// calls no update hook. They name only the primary key, so they do not prevent `DROP COLUMN`.
-pub(super) fn watch_tables(connection: &Connection, schema: &Schema) -> Result<()> {
+pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) -> Result<()> {
     for name in schema::names(connection, "temp", "name GLOB '_kontiki_*'")? {
         connection.execute_batch(&format!("DROP TRIGGER temp.{}", quote(&name)))?;
     }
@@ -221,7 +233,11 @@ pub(super) fn watch_tables(connection: &Connection, schema: &Schema) -> Result<(
     for (number, (name, table)) in schema.tables.iter().filter(is_watched).enumerate() {
         let report = |row: &&str| {
             let key = table.key.iter().map(|column| format!(", {row}.{column}"));
-            format!("{FUNCTION}('{}'{})", name.replace('\'', "''"), key.collect::<String>())
+            format!(
+                "{ROW_CHANGED_FUNCTION}('{}'{})",
+                name.replace('\'', "''"),
+                key.collect::<String>()
+            )
         };
         let events = [("DELETE", &["old"][..]), ("INSERT", &["new"]), ("UPDATE", &["old", "new"])];
         for (event, rows) in events {
@@ -236,6 +252,6 @@ pub(super) fn watch_tables(connection: &Connection, schema: &Schema) -> Result<(
     Ok(())
 }
 
-const FUNCTION: &str = "_kontiki_changed";
+const ROW_CHANGED_FUNCTION: &str = "_kontiki_changed";
 /// The largest list of rowid ranges whose allocation is reused for the next command.
-const MAX_KEPT_RUNS: usize = 1_024;
+const MAX_REUSED_RANGES: usize = 1_024;

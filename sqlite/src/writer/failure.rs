@@ -6,16 +6,16 @@
 
 use rusqlite::ffi;
 
-use super::guards::{Rules, Seen};
+use super::sandbox::{Effects, Rules};
 use crate::Error;
-use crate::error::{extended_code, is_certain, lacks_extension, primary};
+use crate::error::{extended_code, is_deterministic, lacks_extension, primary_code};
 use crate::response::Rejection;
 
 /// Why a command was rolled back.
 #[derive(Debug)]
 pub(super) enum Failure {
     /// The error may be deterministic or local. The outcomes of the peers decide.
-    Doubtful(Rejection),
+    Ambiguous(Rejection),
     /// `SQLITE_FULL`: either a disk is full, or an `AUTOINCREMENT` counter is exhausted.
     Full {
         error: rusqlite::Error,
@@ -30,24 +30,24 @@ pub(super) enum Failure {
 pub(super) enum Retry {
     /// Retry in a separate transaction, because the commit of a batch has failed, or because the
     /// command needs empty caches.
-    Alone,
+    AloneInTransaction,
     /// Retry as the first command of a transaction. The command has caused a rollback, and may then
     /// have read a state without the earlier commands of its batch.
-    First,
+    FirstInTransaction,
     WithoutForeignKeys,
 }
 
 /// Classifies the error of a command. Returns `Err` for a local error, which stops this server.
-pub(super) fn classify(error: Error, rules: &Rules, seen: &Seen) -> Result<Failure, Error> {
+pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result<Failure, Error> {
     let error = match error {
         Error::Rejected(reason) => return Ok(Failure::Rejected(Rejection::new(reason))),
         // A peer with another release may decode and apply the command.
-        Error::Encoding(_) => return Ok(doubt(UNDECODABLE, error.to_string())),
+        Error::Encoding(_) => return Ok(ambiguous_error(UNDECODABLE, error.to_string())),
         Error::Sqlite(error) => error,
         other => return Err(other),
     };
     let (code, mut reason) = (extended_code(&error).unwrap_or(0), error.to_string());
-    if let Some(refusal) = &seen.refusal
+    if let Some(refusal) = &effects.refusal
         && ["not authorized", "is prohibited", "authorization denied"]
             .iter()
             .any(|it| reason.contains(it))
@@ -56,28 +56,35 @@ pub(super) fn classify(error: Error, rules: &Rules, seen: &Seen) -> Result<Failu
     } else if reason.contains("cannot VACUUM") && matches!(rules, Rules::Envelope { .. }) {
         reason = format!("{reason}; call `Database::vacuum` instead");
     }
-    match primary(code) {
+    match primary_code(code) {
         // A peer may have the missing function, and apply the command. Without an envelope, the
         // command is still rejected at once, because a peer with the first release does that.
         _ if lacks_extension(&error) && matches!(rules, Rules::Envelope { .. }) => {
-            Ok(doubt(code, reason))
+            Ok(ambiguous_error(code, reason))
         }
         ffi::SQLITE_MISUSE => {
             let reason = format!("{reason}, for example a statement that is only a comment");
             Ok(Failure::Rejected(Rejection { reason, code }))
         }
-        _ if is_certain(&error) => Ok(Failure::Rejected(Rejection { reason, code })),
+        _ if is_deterministic(&error) => Ok(Failure::Rejected(Rejection { reason, code })),
         // These codes may be local: the application's progress handler or SQL function may depend
         // on a clock, and an abort may follow an ignored disk error as well as an ignored conflict.
-        ffi::SQLITE_ABORT | ffi::SQLITE_INTERRUPT | ffi::SQLITE_SCHEMA => Ok(doubt(code, reason)),
+        ffi::SQLITE_ABORT | ffi::SQLITE_INTERRUPT | ffi::SQLITE_SCHEMA => {
+            Ok(ambiguous_error(code, reason))
+        }
         // Commands can cause the extended corruption codes in an intact file: by deleting a row
         // that an FTS index lacks, with a non-deterministic function in an index, or by changing
         // `sqlite_sequence`.
         ffi::SQLITE_CORRUPT if code != ffi::SQLITE_CORRUPT => {
             let causes = "an index does not match its table, or the file is corrupt";
-            Ok(doubt(code, format!("{reason}: {causes}; a full-text index may need a 'rebuild'")))
+            Ok(ambiguous_error(
+                code,
+                format!("{reason}: {causes}; a full-text index may need a 'rebuild'"),
+            ))
         }
-        ffi::SQLITE_FULL => Ok(Failure::Full { error, has_changed_sequence: seen.sequence }),
+        ffi::SQLITE_FULL => {
+            Ok(Failure::Full { error, has_changed_sequence: effects.changes_autoincrement })
+        }
         // BUSY, CANTOPEN, CORRUPT, INTERNAL, IOERR, NOLFS, NOMEM, NOTADB, NOTFOUND, PERM, PROTOCOL
         // and READONLY come from this server's files, locks or memory, and so may unknown codes.
         // The peers apply the command, so rejecting it here would make the replicas diverge.
@@ -85,12 +92,12 @@ pub(super) fn classify(error: Error, rules: &Rules, seen: &Seen) -> Result<Failu
     }
 }
 
-pub(super) fn doubt(code: i32, reason: String) -> Failure {
-    Failure::Doubtful(Rejection { reason, code })
+pub(super) fn ambiguous_error(code: i32, reason: String) -> Failure {
+    Failure::Ambiguous(Rejection { reason, code })
 }
 
 /// Codes for ambiguous errors that have no SQLite result code. Servers exchange them, so the values
 /// must not change.
 pub(super) const ENDED_TRANSACTION: i32 = -1;
-pub(crate) const STEP_LIMIT: i32 = -2;
+pub(crate) const STEP_LIMIT_EXCEEDED: i32 = -2;
 const UNDECODABLE: i32 = -3;

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, Error, Result, ffi};
 
-use crate::error::is_certain;
+use crate::error::is_deterministic;
 use crate::schema::{self, quote};
 
 /// The number of foreign key violations, by a message that names the child and the parent table.
-pub(super) struct Violations(BTreeMap<String, u64>);
+pub(super) struct ForeignKeyViolations(BTreeMap<String, u64>);
 
-impl Violations {
+impl ForeignKeyViolations {
     pub(super) fn count(db: &Connection) -> Result<Self> {
         let mut all = BTreeMap::new();
         for table in schema::names(db, "main", "type = 'table' AND rootpage > 0")? {
@@ -29,7 +29,7 @@ impl Violations {
             };
             match check() {
                 // The foreign key refers to parent columns that are missing or not unique.
-                Err(error) if is_certain(&error) => add(error.to_string()),
+                Err(error) if is_deterministic(&error) => add(error.to_string()),
                 checked => checked?,
             }
         }

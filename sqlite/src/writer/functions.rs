@@ -12,44 +12,47 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{ToSqlOutput, Value, ValueRef};
 use rusqlite::{Connection, Error, Result, ffi, params_from_iter};
 
-use super::guards::Guards;
-use crate::error::{extended_code, is_certain};
+use super::sandbox::Sandbox;
+use crate::error::{extended_code, is_deterministic};
 use crate::lock::lock;
 
-pub(super) fn install(connection: &Connection, guards: &Arc<Guards>) -> Result<()> {
+pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
     // The replacements hide SQLite's built-in functions, so they call those on a second connection.
-    let original = Mutex::new(Connection::open_in_memory()?);
-    let functions = Arc::new(Functions { guards: Arc::clone(guards), original });
-    let add = |name, flags, call: fn(&Functions, &str, &Context<'_>) -> Result<Value>| {
-        let functions = AssertUnwindSafe(Arc::clone(&functions));
-        let flags = flags | FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-        connection.create_scalar_function(name, -1, flags, move |context| {
-            call(&functions, name, context).map_err(keep_local_code)
-        })
-    };
-    let varies = FunctionFlags::empty();
+    let builtins = Mutex::new(Connection::open_in_memory()?);
+    let functions = Arc::new(DeterministicFunctions { sandbox: Arc::clone(sandbox), builtins });
+    let add =
+        |name, flags, call: fn(&DeterministicFunctions, &str, &Context<'_>) -> Result<Value>| {
+            let functions = AssertUnwindSafe(Arc::clone(&functions));
+            let flags = flags | FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
+            connection.create_scalar_function(name, -1, flags, move |context| {
+                call(&functions, name, context).map_err(preserve_local_error_code)
+            })
+        };
+    let nondeterministic = FunctionFlags::empty();
     for name in ["sqlite_source_id", "sqlite_version", "total_changes"] {
-        add(name, varies, |_, name, _| Err(differs(name)))?;
+        add(name, nondeterministic, |_, name, _| Err(nondeterministic_error(name)))?;
     }
-    add("random", varies, Functions::random)?;
-    add("randomblob", varies, Functions::randomblob)?;
+    add("random", nondeterministic, DeterministicFunctions::random)?;
+    add("randomblob", nondeterministic, DeterministicFunctions::randomblob)?;
     for name in TIME_KEYWORDS {
-        add(name, varies, Functions::keyword)?;
+        add(name, nondeterministic, DeterministicFunctions::time_keyword)?;
     }
     // Indexes and generated columns need this flag. `pure.rs` keeps the current time out of them.
-    let constant = FunctionFlags::SQLITE_DETERMINISTIC;
-    TIME_FUNCTIONS.into_iter().try_for_each(|name| add(name, constant, Functions::time))
+    let deterministic = FunctionFlags::SQLITE_DETERMINISTIC;
+    TIME_FUNCTIONS
+        .into_iter()
+        .try_for_each(|name| add(name, deterministic, DeterministicFunctions::time))
 }
 
-struct Functions {
-    guards: Arc<Guards>,
-    original: Mutex<Connection>,
+struct DeterministicFunctions {
+    sandbox: Arc<Sandbox>,
+    builtins: Mutex<Connection>,
 }
 
-impl Functions {
+impl DeterministicFunctions {
     fn random(&self, name: &str, context: &Context<'_>) -> Result<Value> {
         let mut bytes = [0; 8];
-        self.fill(name, &mut bytes)?;
+        self.fill_random(name, &mut bytes)?;
         check_arguments(name, context, 0)?;
         // Like SQLite, never return `i64::MIN`, for which `abs` overflows.
         let number = i64::from_le_bytes(bytes);
@@ -57,35 +60,35 @@ impl Functions {
     }
 
     fn randomblob(&self, name: &str, context: &Context<'_>) -> Result<Value> {
-        self.fill(name, &mut [])?;
+        self.fill_random(name, &mut [])?;
         check_arguments(name, context, 1)?;
         let len = match context.get_raw(0) {
             ValueRef::Integer(len) => len,
             other => {
-                let (original, other) = (lock(&self.original), ToSqlOutput::Borrowed(other));
+                let (builtins, other) = (lock(&self.builtins), ToSqlOutput::Borrowed(other));
                 let cast = "SELECT coalesce(CAST(?1 AS INTEGER), 0)";
-                original.query_row(cast, [other], |row| row.get(0))?
+                builtins.query_row(cast, [other], |row| row.get(0))?
             }
         };
         let len = usize::try_from(len.max(1)).ok().filter(|len| *len <= MAX_BLOB_BYTES);
         let too_big = || Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_TOOBIG), None);
         let mut bytes = vec![0; len.ok_or_else(too_big)?];
-        self.fill(name, &mut bytes).map(|()| Value::Blob(bytes))
+        self.fill_random(name, &mut bytes).map(|()| Value::Blob(bytes))
     }
 
-    fn fill(&self, name: &str, bytes: &mut [u8]) -> Result<()> {
-        let mut execution = self.guards.execution();
-        let seed = execution.stamp().ok_or_else(|| differs(name))?.seed;
+    fn fill_random(&self, name: &str, bytes: &mut [u8]) -> Result<()> {
+        let mut execution = self.sandbox.execution();
+        let seed = execution.stamp().ok_or_else(|| nondeterministic_error(name))?.seed;
         let new = || Box::new(ChaCha20Rng::from_seed(seed));
-        execution.generator.get_or_insert_with(new).fill_bytes(bytes);
+        execution.rng.get_or_insert_with(new).fill_bytes(bytes);
         Ok(())
     }
 
-    fn keyword(&self, name: &str, context: &Context<'_>) -> Result<Value> {
-        let now = self.now()?.ok_or_else(|| differs(name))?;
+    fn time_keyword(&self, name: &str, context: &Context<'_>) -> Result<Value> {
+        let now = self.now()?.ok_or_else(|| nondeterministic_error(name))?;
         check_arguments(name, context, 0)?;
         let function = name.strip_prefix("current_").filter(|it| *it != "timestamp");
-        self.call_original(function.unwrap_or("datetime"), vec![now.as_str().into()])
+        self.call_builtin(function.unwrap_or("datetime"), vec![now.as_str().into()])
     }
 
     /// Calls a function for dates and times with the time of the envelope in the place of `'now'`.
@@ -96,7 +99,7 @@ impl Functions {
             "timediff" => 0..2,
             _ => 0..1,
         };
-        let is_now = |time: &ValueRef<'_>| is_any(time, &["now", "subsec", "subsecond"]);
+        let is_now = |time: &ValueRef<'_>| matches_any(time, &["now", "subsec", "subsecond"]);
         let uses_clock = arguments.get(times.clone()).is_none_or(|it| it.iter().any(is_now));
         let now = if uses_clock { self.now()? } else { None };
         if let Some(now) = &now {
@@ -104,57 +107,60 @@ impl Functions {
                 arguments.push("now".into());
             }
             // Drop the modifier `'utc'`, because the envelope's time is in UTC already.
-            arguments.retain(|modifier| name == "timediff" || !is_any(modifier, &["utc"]));
+            arguments.retain(|modifier| name == "timediff" || !matches_any(modifier, &["utc"]));
             for at in times {
                 let Some(time) = arguments.get_mut(at).filter(|time| is_now(time)) else {
                     continue;
                 };
-                let has_fraction = !is_any(time, &["now"]) && name != "timediff";
+                let has_fraction = !matches_any(time, &["now"]) && name != "timediff";
                 *time = now.as_str().into();
                 arguments.extend(has_fraction.then_some(ValueRef::from("subsec")));
             }
         }
-        let uses_zone = arguments.iter().any(|modifier| is_any(modifier, &["localtime", "utc"]));
-        if uses_zone && self.guards.execution().stamp().is_some() {
+        let uses_zone =
+            arguments.iter().any(|modifier| matches_any(modifier, &["localtime", "utc"]));
+        if uses_zone && self.sandbox.execution().stamp().is_some() {
             let reason = "'localtime' and 'utc' depend on the time zone of each server";
             return Err(Error::UserFunctionError(format!("{name} is refused: {reason}").into()));
         }
         if uses_zone || uses_clock && now.is_none() {
-            return Err(differs(&format!("{name} with the current time or the time zone")));
+            return Err(nondeterministic_error(&format!(
+                "{name} with the current time or the time zone"
+            )));
         }
-        self.call_original(name, arguments)
+        self.call_builtin(name, arguments)
     }
 
     /// Returns the time of the envelope as text, or `None` outside of an envelope.
     fn now(&self) -> Result<Option<String>> {
-        let mut execution = self.guards.execution();
+        let mut execution = self.sandbox.execution();
         let Some(stamp) = execution.stamp() else { return Ok(None) };
-        execution.seen.current_time = true;
+        execution.effects.reads_current_time = true;
         drop(execution);
         let select = "SELECT datetime(?1 / 1000, 'unixepoch') || printf('.%03d', ?1 % 1000)";
-        let original = lock(&self.original);
-        original.prepare_cached(select)?.query_row([stamp.time], |row| row.get(0))
+        let builtins = lock(&self.builtins);
+        builtins.prepare_cached(select)?.query_row([stamp.time], |row| row.get(0))
     }
 
-    fn call_original(&self, name: &str, arguments: Vec<ValueRef<'_>>) -> Result<Value> {
+    fn call_builtin(&self, name: &str, arguments: Vec<ValueRef<'_>>) -> Result<Value> {
         let call = format!("SELECT {name}({})", vec!["?"; arguments.len()].join(", "));
         let arguments = params_from_iter(arguments.into_iter().map(ToSqlOutput::Borrowed));
-        let original = lock(&self.original);
-        original.prepare_cached(&call)?.query_row(arguments, |row| row.get(0))
+        let builtins = lock(&self.builtins);
+        builtins.prepare_cached(&call)?.query_row(arguments, |row| row.get(0))
     }
 }
 
 /// Strips the message from a local error, such as `SQLITE_NOMEM`, so that its result code survives.
 /// With a message, rusqlite would report an ordinary SQL error, and only this server would reject
 /// the command.
-fn keep_local_code(error: Error) -> Error {
-    match extended_code(&error).filter(|_| !is_certain(&error)) {
+fn preserve_local_error_code(error: Error) -> Error {
+    match extended_code(&error).filter(|_| !is_deterministic(&error)) {
         Some(code) => Error::SqliteFailure(ffi::Error::new(code), None),
         None => error,
     }
 }
 
-fn is_any(argument: &ValueRef<'_>, words: &[&str]) -> bool {
+fn matches_any(argument: &ValueRef<'_>, words: &[&str]) -> bool {
     // SQLite reads the text only up to its first NUL, so `'now\0x'` would also read the clock.
     let text = argument.as_bytes().ok().and_then(|text| text.split(|byte| *byte == 0).next());
     words.iter().any(|word| text.is_some_and(|text| text.eq_ignore_ascii_case(word.as_bytes())))
@@ -165,12 +171,14 @@ fn check_arguments(name: &str, context: &Context<'_>, count: usize) -> Result<()
     if context.len() == count { Ok(()) } else { Err(Error::UserFunctionError(wrong().into())) }
 }
 
-fn differs(what: &str) -> Error {
-    Error::UserFunctionError(format!("{what} {DIFFERS}; put the value into the command").into())
+fn nondeterministic_error(what: &str) -> Error {
+    Error::UserFunctionError(
+        format!("{what} {NONDETERMINISTIC_MESSAGE}; put the value into the command").into(),
+    )
 }
 
 /// The text by which the error of a refused non-deterministic function is recognized.
-pub(super) const DIFFERS: &str = "differs between servers";
+pub(super) const NONDETERMINISTIC_MESSAGE: &str = "differs between servers";
 const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
 pub(super) const TIME_FUNCTIONS: [&str; 7] =
     ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];

@@ -14,16 +14,16 @@ mod changes;
 mod failure;
 mod foreign_keys;
 mod functions;
-mod guards;
 mod pure;
 mod rules;
+mod sandbox;
 mod state;
 
-use self::attempt::{Attempt, Mode, Outcome};
-pub(crate) use self::failure::STEP_LIMIT;
+use self::attempt::{Attempt, AttemptOutcome, RetryMode};
+pub(crate) use self::failure::STEP_LIMIT_EXCEEDED;
 use self::failure::{Failure, Retry};
-use self::guards::Guards;
-use self::state::{Loaded, Settings};
+use self::sandbox::Sandbox;
+use self::state::{ConnectionSettings, SchemaCache};
 use crate::cluster::Server;
 use crate::files::temporary;
 use crate::hash::chain;
@@ -31,36 +31,36 @@ use crate::progress::IndexedHash;
 use crate::response::Rejection;
 use crate::{Error, position};
 
-pub(crate) type Apply =
+pub(crate) type ApplyFn =
     dyn Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync;
 
 /// The only connection that writes.
 pub(crate) struct Writer {
     pub(crate) connection: Connection,
     server: Arc<Server>,
-    guards: Arc<Guards>,
-    settings: Settings,
+    sandbox: Arc<Sandbox>,
+    settings: ConnectionSettings,
     /// The cached schema. `None` if the connection must be reset before the next command.
-    loaded: Option<Loaded>,
+    schema_cache: Option<SchemaCache>,
     /// Whether DDL was prepared since the last reset of the connection. A later command can run
     /// that statement from the cache, and so change the schema without a call of the authorizer.
-    has_schema_statement: bool,
-    checkpoint_pages: Option<u32>,
+    has_prepared_ddl: bool,
+    wal_autocheckpoint_pages: Option<u32>,
 }
 
 /// The application's `apply` function, and the formats of a batch's commands and responses.
 #[derive(Clone, Copy)]
-pub(crate) struct Job<'a> {
-    pub(crate) apply: &'a Apply,
+pub(crate) struct ApplyContext<'a> {
+    pub(crate) apply: &'a ApplyFn,
     pub(crate) is_typed: bool,
     pub(crate) has_envelopes: bool,
 }
 
 /// How to continue with a command that had an ambiguous error, given the outcomes of the peers.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum Resolution {
     /// Run the command without the step limit, because a peer has finished it within the limit.
-    Accept,
+    IgnoreStepLimit,
     /// Reject the command, because a quorum has the same error.
     Reject(Rejection),
 }
@@ -83,51 +83,53 @@ enum RejectionKind {
 
 impl Writer {
     pub(crate) fn new(connection: Connection, server: Arc<Server>) -> rusqlite::Result<Self> {
-        let (guards, settings) = (Arc::default(), Settings::read(&connection)?);
-        functions::install(&connection, &guards)?;
-        changes::install_function(&connection, &guards)?;
-        let (loaded, checkpoint_pages, has_schema_statement) = Default::default();
+        let (sandbox, settings) = (Arc::default(), ConnectionSettings::read(&connection)?);
+        functions::install(&connection, &sandbox)?;
+        changes::install_function(&connection, &sandbox)?;
+        let (schema_cache, wal_autocheckpoint_pages, has_prepared_ddl) = Default::default();
         Ok(Self {
             connection,
             server,
-            guards,
+            sandbox,
             settings,
-            loaded,
-            has_schema_statement,
-            checkpoint_pages,
+            schema_cache,
+            has_prepared_ddl,
+            wal_autocheckpoint_pages,
         })
     }
 
     /// Sets the WAL size in pages that triggers an automatic WAL checkpoint. 0 disables them.
-    pub(crate) fn set_checkpoint_pages(&mut self, pages: u32) -> rusqlite::Result<()> {
-        if self.checkpoint_pages != Some(pages) {
+    pub(crate) fn set_wal_autocheckpoint(&mut self, pages: u32) -> rusqlite::Result<()> {
+        if self.wal_autocheckpoint_pages != Some(pages) {
             self.connection.pragma_update(None, "wal_autocheckpoint", pages)?;
-            self.checkpoint_pages = Some(pages);
+            self.wal_autocheckpoint_pages = Some(pages);
         }
         Ok(())
     }
 
-    /// Applies commands, and appends their responses. A `verdict` resolves the ambiguous error that
-    /// the first command had in the previous call.
+    /// Applies commands, and appends their responses. A `resolution` resolves the ambiguous error
+    /// that the first command had in the previous call.
     ///
     /// Stops at a command with an ambiguous error, which stays unapplied. Returns `Err` only for a
     /// failure that is local to this server.
     pub(crate) fn apply(
         &mut self,
-        job: Job<'_>,
+        context: ApplyContext<'_>,
         commands: &[Command],
-        verdict: Option<Verdict>,
+        resolution: Option<Resolution>,
         responses: &mut Vec<Bytes>,
     ) -> Result<BatchEnd, BoxError> {
-        let (mut done, mut mode) = (0, Mode::default());
+        let (mut done, mut mode) = (0, RetryMode::default());
         // The offset and the failure of a command that has rolled back its batch. The failure is
         // handled after the preceding commands were executed again and committed.
         let mut failed: Option<(usize, Failure)> = None;
-        match verdict {
-            Some(Verdict::Accept) => (mode.is_alone, mode.is_unlimited) = (true, true),
-            Some(Verdict::Reject(rejection)) => {
-                self.reject(job, commands[0].log_id, RejectionKind::ConfirmedByQuorum)?;
-                responses.push(rejection.encode(job.is_typed));
+        match resolution {
+            Some(Resolution::IgnoreStepLimit) => {
+                (mode.has_own_transaction, mode.ignores_step_limit) = (true, true)
+            }
+            Some(Resolution::Reject(rejection)) => {
+                self.reject(context, commands[0].log_id, RejectionKind::ConfirmedByQuorum)?;
+                responses.push(rejection.encode(context.is_typed));
                 done = 1;
             }
             None => {}
@@ -135,19 +137,23 @@ impl Writer {
         while done < commands.len() {
             let Some((_, failure)) = failed.take_if(|(at, _)| *at == done) else {
                 let end = failed.as_ref().map_or(commands.len(), |(at, _)| *at);
-                let end = if mode.is_alone { done + 1 } else { end };
-                match self.attempt(job, &commands[done..end], mode)? {
-                    Outcome::Committed(new) => {
-                        (done, mode) = (done + new.len(), Mode::default());
+                let end = if mode.has_own_transaction { done + 1 } else { end };
+                match self.attempt(context, &commands[done..end], mode)? {
+                    AttemptOutcome::Committed(new) => {
+                        (done, mode) = (done + new.len(), RetryMode::default());
                         responses.extend(new);
                     }
-                    Outcome::Failed { offset, failure } => failed = Some((done + offset, failure)),
+                    AttemptOutcome::Failed { offset, failure } => {
+                        failed = Some((done + offset, failure))
+                    }
                 }
                 continue;
             };
             commands[done].started();
             match failure {
-                Failure::Doubtful(doubt) => return Ok(BatchEnd::Ambiguous(doubt)),
+                Failure::Ambiguous(ambiguous_error) => {
+                    return Ok(BatchEnd::Ambiguous(ambiguous_error));
+                }
                 Failure::Full { error, has_changed_sequence } => {
                     // An exhausted AUTOINCREMENT counter has the same result code as a full disk,
                     // but would stop all servers. Only the peers can tell which one it is.
@@ -163,21 +169,21 @@ impl Writer {
                     // A large sort may have filled a small temporary directory, so retry once with
                     // the directory of the database.
                     temporary::use_directory_of(&self.server.options.path)?;
-                    mode.is_alone = true;
+                    mode.has_own_transaction = true;
                 }
                 Failure::Rejected(rejection) => {
-                    self.reject(job, commands[done].log_id, RejectionKind::Deterministic)?;
-                    responses.push(rejection.encode(job.is_typed));
-                    (done, mode) = (done + 1, Mode::default());
+                    self.reject(context, commands[done].log_id, RejectionKind::Deterministic)?;
+                    responses.push(rejection.encode(context.is_typed));
+                    (done, mode) = (done + 1, RetryMode::default());
                 }
-                Failure::Retry(retry) => mode = mode.with(retry),
+                Failure::Retry(retry) => mode = mode.for_retry(retry),
             }
         }
         Ok(BatchEnd::Complete)
     }
 
     /// Advances the applied position, for a log entry that does not change the content.
-    pub(crate) fn skip_to(&self, at: LogId) -> rusqlite::Result<()> {
+    pub(crate) fn advance_position(&self, at: LogId) -> rusqlite::Result<()> {
         self.server.retry_while_locked(|| position::set(&self.connection, at))?;
         self.server.progress().committed(at.index, &[]);
         Ok(())
@@ -186,53 +192,65 @@ impl Writer {
     /// Executes a non-empty prefix of `commands` in one transaction.
     fn attempt(
         &mut self,
-        job: Job<'_>,
+        context: ApplyContext<'_>,
         commands: &[Command],
-        mode: Mode,
-    ) -> Result<Outcome, BoxError> {
+        mode: RetryMode,
+    ) -> Result<AttemptOutcome, BoxError> {
         // Take the cached schema out, so that an error or a panic forces a reset of the connection.
-        let mut loaded = self.loaded.take().filter(|it| it.has_envelopes == job.has_envelopes);
-        loaded.take_if(|_| job.has_envelopes && mode.is_alone);
+        let mut schema_cache =
+            self.schema_cache.take().filter(|it| it.has_envelopes == context.has_envelopes);
+        schema_cache.take_if(|_| context.has_envelopes && mode.has_own_transaction);
         loop {
-            let current = match loaded.take() {
-                Some(loaded) => loaded,
+            let current = match schema_cache.take() {
+                Some(schema_cache) => schema_cache,
                 None => {
-                    self.has_schema_statement = false;
-                    let reload =
-                        || self.settings.reload(&self.connection, &self.guards, job.has_envelopes);
-                    self.server.retry_while_locked(reload)?
+                    self.has_prepared_ddl = false;
+                    let reset_connection = || {
+                        self.settings.reset_connection(
+                            &self.connection,
+                            &self.sandbox,
+                            context.has_envelopes,
+                        )
+                    };
+                    self.server.retry_while_locked(reset_connection)?
                 }
             };
-            let transaction = begin(&self.connection, &self.server)?;
-            if job.has_envelopes && state::cookie(&transaction)? != current.cookie {
+            let transaction = begin_immediate(&self.connection, &self.server)?;
+            if context.has_envelopes && state::schema_cookie(&transaction)? != current.schema_cookie
+            {
                 // Another process has changed the schema, so the cached schema is stale.
                 continue;
             }
-            let (guards, settings, server) = (&self.guards, &self.settings, &*self.server);
-            let mut attempt = Attempt::new(job, mode, &current, guards, settings, server);
-            attempt.has_schema_statement = self.has_schema_statement;
+            let (sandbox, settings, server) = (&self.sandbox, &self.settings, &*self.server);
+            let mut attempt = Attempt::new(context, mode, &current, sandbox, settings, server);
+            attempt.has_prepared_ddl = self.has_prepared_ddl;
             let outcome = attempt.run(&self.connection, transaction, commands)?;
-            self.has_schema_statement = attempt.has_schema_statement;
-            let is_undone = matches!(outcome, Outcome::Failed { .. });
-            if attempt.has_changed_connection && is_undone && !job.has_envelopes {
+            self.has_prepared_ddl = attempt.has_prepared_ddl;
+            let is_rolled_back = matches!(outcome, AttemptOutcome::Failed { .. });
+            if attempt.has_changed_connection && is_rolled_back && !context.has_envelopes {
                 // Reload the schema, because the connection keeps the statistics of an `ANALYZE`
                 // that was rolled back. Do not reset anything else: a peer with the first release
                 // does not, and must get the same results for commands without an envelope.
                 self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
             }
-            let is_valid = !attempt.has_changed_connection || !job.has_envelopes;
-            self.loaded = is_valid.then_some(current);
+            let is_valid = !attempt.has_changed_connection || !context.has_envelopes;
+            self.schema_cache = is_valid.then_some(current);
             return Ok(outcome);
         }
     }
 
     /// Advances the position and the running hash past a rejected command.
-    fn reject(&self, job: Job<'_>, at: LogId, kind: RejectionKind) -> rusqlite::Result<()> {
-        let transaction = begin(&self.connection, &self.server)?;
+    fn reject(
+        &self,
+        context: ApplyContext<'_>,
+        at: LogId,
+        kind: RejectionKind,
+    ) -> rusqlite::Result<()> {
+        let transaction = begin_immediate(&self.connection, &self.server)?;
         position::set(&transaction, at)?;
         let hash = chain(self.server.progress().hash(), &at.index.to_le_bytes());
         let hashes =
-            if job.has_envelopes { &[IndexedHash { index: at.index, hash }][..] } else { &[] };
+            if context.has_envelopes { &[IndexedHash { index: at.index, hash }][..] } else { &[] };
         hashes.iter().try_for_each(|new| position::set_hash(&transaction, new.hash))?;
         if kind == RejectionKind::ConfirmedByQuorum {
             // A lagging peer will get the same error, and query the outcome. Without this record,
@@ -255,12 +273,12 @@ impl Writer {
     }
 }
 
-impl Mode {
-    fn with(self, retry: Retry) -> Self {
-        let alone = Self { is_alone: true, ..self };
+impl RetryMode {
+    fn for_retry(self, retry: Retry) -> Self {
+        let alone = Self { has_own_transaction: true, ..self };
         match retry {
-            Retry::Alone => alone,
-            Retry::First => self,
+            Retry::AloneInTransaction => alone,
+            Retry::FirstInTransaction => self,
             Retry::WithoutForeignKeys => Self { is_without_foreign_keys: true, ..alone },
         }
     }
@@ -268,7 +286,10 @@ impl Mode {
 
 /// Begins a transaction that takes the write lock at once. A deferred transaction cannot wait for
 /// the lock after its first read, and would fail whenever another process runs a WAL checkpoint.
-fn begin<'a>(connection: &'a Connection, server: &Server) -> rusqlite::Result<Transaction<'a>> {
+fn begin_immediate<'a>(
+    connection: &'a Connection,
+    server: &Server,
+) -> rusqlite::Result<Transaction<'a>> {
     server.retry_while_locked(|| {
         Transaction::new_unchecked(connection, TransactionBehavior::Immediate)
     })

@@ -16,7 +16,7 @@ use super::functions::TIME_FUNCTIONS;
 pub(super) fn time_calls(sql: &str) -> Vec<&str> {
     let tokens = tokens(sql);
     let text = |at: usize| tokens.get(at).map_or("", |range| &sql[range.clone()]);
-    let is =
+    let is_word =
         |at, word: &str| text(at).trim_matches(['"', '`', '[', ']']).eq_ignore_ascii_case(word);
     let closing = |opening: usize| {
         let mut depth = 0;
@@ -32,7 +32,7 @@ pub(super) fn time_calls(sql: &str) -> Vec<&str> {
         let has_arguments = text(at + 1) == "(";
         // Outside an expression, `date(…)` may be the name of a table or a type.
         if at < expression_ends {
-            if has_arguments && TIME_FUNCTIONS.iter().any(|name| is(at, name)) {
+            if has_arguments && TIME_FUNCTIONS.iter().any(|name| is_word(at, name)) {
                 calls.extend(closing(at + 1).map(|last| &sql[tokens[at].start..tokens[last].end]));
             }
         } else if has_arguments && is_index {

@@ -11,58 +11,58 @@ use rusqlite::hooks::AuthAction::{
 use rusqlite::hooks::TransactionOperation::{Begin, Unknown};
 use rusqlite::hooks::{AuthContext, Authorization};
 
-use super::guards::{Rules, Seen};
+use super::sandbox::{Effects, Rules};
 use crate::position;
 
 pub(super) fn authorize(
     rules: &Rules,
     context: &AuthContext<'_>,
-    seen: &mut Seen,
+    effects: &mut Effects,
 ) -> Authorization {
-    note_effects(context, seen);
-    let &Rules::Envelope { is_migration, has_foreign_keys, is_warm, .. } = rules else {
+    record_effects(context, effects);
+    let &Rules::Envelope { is_migration, has_foreign_keys, has_warm_cache, .. } = rules else {
         return if legacy_permits(context) { Authorization::Allow } else { Authorization::Deny };
     };
     let decision = match context.action {
         // rusqlite keeps the old columns of a cached statement until its next step, and a server
         // that has restarted lacks that statement. So the command runs again with an empty cache.
         AlterTable { .. } | DropTable { .. } | DropView { .. } | DropVtable { .. } => {
-            seen.connection_state = true;
-            seen.needs_empty_cache |= is_warm;
-            if is_warm { DENY } else { refusal(context, is_migration) }
+            effects.changes_connection = true;
+            effects.needs_empty_cache |= has_warm_cache;
+            if has_warm_cache { DENY } else { authorize_action(context, is_migration) }
         }
         Pragma { pragma_name, pragma_value } => {
             match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
                 ("foreign_keys", Some(value)) => {
-                    seen.foreign_keys_off |= has_foreign_keys && is_off(value);
+                    effects.disables_foreign_keys |= has_foreign_keys && is_off(value);
                     // The pragma has no effect inside a transaction. So abort the command, and let
                     // the writer retry it with foreign keys off.
-                    if seen.foreign_keys_off { DENY } else { IGNORE }
+                    if effects.disables_foreign_keys { DENY } else { IGNORE }
                 }
                 ("encoding" | "page_size", Some(_)) if is_migration => IGNORE,
                 (name, _) if is_migration && IGNORED_IN_MIGRATIONS.contains(&name) => IGNORE,
-                (name, value) => pragma(name, value.is_some(), seen),
+                (name, value) => authorize_pragma(name, value.is_some(), effects),
             }
         }
         // Force a commit after this command. Otherwise, a later command could roll back to the
         // savepoint, but only on servers that batch both commands.
         Savepoint { .. } => {
-            seen.connection_state = true;
+            effects.changes_connection = true;
             Ok(Authorization::Allow)
         }
         // Migration scripts from other tools often contain `BEGIN` and `COMMIT`. rusqlite reports
         // `COMMIT` as `Unknown`.
         Transaction { operation: Begin | Unknown } if is_migration => IGNORE,
-        _ => refusal(context, is_migration),
+        _ => authorize_action(context, is_migration),
     };
     decision.unwrap_or_else(|refusal| {
-        seen.refusal = Some(refusal);
+        effects.refusal = Some(refusal);
         Authorization::Deny
     })
 }
 
 /// Records whether a statement may change the schema, or leave state in the connection.
-fn note_effects(context: &AuthContext<'_>, seen: &mut Seen) {
+fn record_effects(context: &AuthContext<'_>, effects: &mut Effects) {
     match context.action {
         AlterTable { .. }
         | CreateIndex { .. }
@@ -74,13 +74,15 @@ fn note_effects(context: &AuthContext<'_>, seen: &mut Seen) {
         | DropTable { .. }
         | DropTrigger { .. }
         | DropView { .. }
-        | DropVtable { .. } => seen.schema_statement = true,
-        Analyze { .. } | DropTempTrigger { .. } => seen.connection_state = true,
+        | DropVtable { .. } => effects.has_ddl = true,
+        Analyze { .. } | DropTempTrigger { .. } => effects.changes_connection = true,
         // A connection reads `sqlite_stat*` only when it loads the schema. Without a reset after a
         // write, only servers that restart would plan queries with the new statistics.
         Delete { table_name } | Insert { table_name } | Update { table_name, .. } => {
-            seen.connection_state |= table_name.starts_with("sqlite_stat");
-            seen.configurations.extend(table_name.strip_suffix("_config").map(String::from));
+            effects.changes_connection |= table_name.starts_with("sqlite_stat");
+            effects
+                .reconfigured_tables
+                .extend(table_name.strip_suffix("_config").map(String::from));
         }
         _ => {}
     }
@@ -94,11 +96,15 @@ fn legacy_permits(context: &AuthContext<'_>) -> bool {
             let is = |name: &&str| name.eq_ignore_ascii_case(pragma_name);
             LEGACY_PRAGMAS.iter().any(is) || pragma_value.is_none() && MODULE_PRAGMAS.iter().any(is)
         }
-        _ => !is_temporary(context) && !is_own_table(context),
+        _ => !is_temporary(context) && !uses_metadata_table(context),
     }
 }
 
-fn pragma(name: &str, has_value: bool, seen: &mut Seen) -> Result<Authorization, String> {
+fn authorize_pragma(
+    name: &str,
+    has_value: bool,
+    effects: &mut Effects,
+) -> Result<Authorization, String> {
     let reason = match name {
         // `data_version` counts the commits of other connections, so it differs between servers. It
         // is ignored instead of refused, because FTS5 queries it, and works without a result.
@@ -107,8 +113,8 @@ fn pragma(name: &str, has_value: bool, seen: &mut Seen) -> Result<Authorization,
             return Ok(Authorization::Allow);
         }
         "encoding" | "foreign_keys" | "page_size" if !has_value => return Ok(Authorization::Allow),
-        _ if COMMAND_PRAGMAS.contains(&name) => {
-            seen.connection_state = true;
+        _ if PER_COMMAND_PRAGMAS.contains(&name) => {
+            effects.changes_connection = true;
             return Ok(Authorization::Allow);
         }
         "auto_vacuum" | "incremental_vacuum" => "call `Database::vacuum` to shrink the file",
@@ -119,21 +125,25 @@ fn pragma(name: &str, has_value: bool, seen: &mut Seen) -> Result<Authorization,
 }
 
 /// Authorizes an action of a command in an envelope. Returns the reason if it is refused.
-fn refusal(context: &AuthContext<'_>, is_migration: bool) -> Result<Authorization, String> {
-    let is_local = |name: &str| LOCAL_TABLES.iter().any(|local| local.eq_ignore_ascii_case(name));
+fn authorize_action(
+    context: &AuthContext<'_>,
+    is_migration: bool,
+) -> Result<Authorization, String> {
+    let is_local =
+        |name: &str| SERVER_SPECIFIC_NAMES.iter().any(|local| local.eq_ignore_ascii_case(name));
     let (what, reason) = match context.action {
         Attach { .. } | Detach { .. } => ("ATTACH or DETACH", "only one file is replicated"),
-        Transaction { .. } => ("BEGIN, COMMIT or ROLLBACK", ATOMIC),
+        Transaction { .. } => ("BEGIN, COMMIT or ROLLBACK", TRANSACTION_REFUSAL),
         CreateVtable { module_name: name, .. } | Read { table_name: name, .. }
             if is_local(name) =>
         {
-            (name, LOCAL)
+            (name, SERVER_SPECIFIC_REFUSAL)
         }
-        Function { function_name: name } if is_local(name) => (name, LOCAL),
+        Function { function_name: name } if is_local(name) => (name, SERVER_SPECIFIC_REFUSAL),
         _ if is_temporary(context) && !is_migration => {
             ("a temporary table, view or trigger", "a restarted server would lack it")
         }
-        _ if is_own_table(context) => ("the table _kontiki", "it differs between servers"),
+        _ if uses_metadata_table(context) => ("the table _kontiki", "it differs between servers"),
         _ => return Ok(Authorization::Allow),
     };
     Err(format!("{what} is refused: {reason}"))
@@ -145,7 +155,7 @@ fn is_temporary(context: &AuthContext<'_>) -> bool {
     matches!(context.action, Insert { .. }) && context.database_name == Some("temp")
 }
 
-fn is_own_table(context: &AuthContext<'_>) -> bool {
+fn uses_metadata_table(context: &AuthContext<'_>) -> bool {
     match context.action {
         AlterTable { table_name, .. }
         | CreateIndex { table_name, .. }
@@ -168,8 +178,8 @@ fn is_off(value: &str) -> bool {
 const DENY: Result<Authorization, String> = Ok(Authorization::Deny);
 /// Turns the statement into one without an effect.
 const IGNORE: Result<Authorization, String> = Ok(Authorization::Ignore);
-const ATOMIC: &str = "each command is one transaction; return an error to undo it";
-const LOCAL: &str = "its result differs between servers";
+const TRANSACTION_REFUSAL: &str = "each command is one transaction; return an error to undo it";
+const SERVER_SPECIFIC_REFUSAL: &str = "its result differs between servers";
 
 /// The pragmas that all commands may use, because they depend only on the content of the database.
 /// `ALTER TABLE` uses `quick_check` internally.
@@ -188,7 +198,7 @@ const MODULE_PRAGMAS: [&str; 2] = ["data_version", "page_size"];
 const CONTENT_PRAGMAS: [&str; 5] =
     ["application_id", "foreign_key_check", "index_xinfo", "integrity_check", "table_list"];
 /// The pragmas that a command may set. The writer resets them before the next command.
-pub(super) const COMMAND_PRAGMAS: [&str; 3] =
+pub(super) const PER_COMMAND_PRAGMAS: [&str; 3] =
     ["defer_foreign_keys", "legacy_alter_table", "recursive_triggers"];
 /// The pragmas that migrations ignore. Schema files often set them, and they change no content.
 const IGNORED_IN_MIGRATIONS: [&str; 11] = [
@@ -205,7 +215,7 @@ const IGNORED_IN_MIGRATIONS: [&str; 11] = [
     "wal_autocheckpoint",
 ];
 /// The virtual tables and functions that show the file, the connection or the build of SQLite.
-const LOCAL_TABLES: [&str; 10] = [
+const SERVER_SPECIFIC_NAMES: [&str; 10] = [
     "bytecode",
     "dbstat",
     "pragma_data_version",

@@ -9,42 +9,42 @@ use std::sync::Arc;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Result, ffi};
 
-use super::changes::watch_tables;
-use super::guards::Guards;
-use super::rules::COMMAND_PRAGMAS;
-use crate::error::{has_code, is_certain};
+use super::changes::install_change_triggers;
+use super::rules::PER_COMMAND_PRAGMAS;
+use super::sandbox::Sandbox;
+use crate::error::{has_code, is_deterministic};
 use crate::schema::Schema;
 
 /// The values of the settings that a command can change, as they were after `on_connect`.
-pub(super) struct Settings {
+pub(super) struct ConnectionSettings {
     flags: Vec<(DbConfig, bool)>,
     pragmas: Vec<(&'static str, bool)>,
 }
 
 /// What the writer has read from the schema at the last reset of its connection.
-pub(super) struct Loaded {
+pub(super) struct SchemaCache {
     /// Whether the connection was set up for commands with an envelope.
     pub(super) has_envelopes: bool,
     /// `PRAGMA schema_version`, which each change of the schema increases.
-    pub(super) cookie: i64,
+    pub(super) schema_cookie: i64,
     /// The tables to hash. Empty for commands without an envelope, which are not hashed.
     pub(super) schema: Schema,
     /// A table may have a deferred foreign key.
-    pub(super) has_deferred: bool,
+    pub(super) has_deferred_keys: bool,
     /// Whether `sqlite_stat4` exists. Query plans then depend on the constants in a statement.
-    pub(super) has_samples: bool,
+    pub(super) has_stat4: bool,
     /// The tables that contained the rowid `i64::MAX` at the reset. The list cannot grow, because a
     /// command that writes this rowid is rejected.
-    full_tables: Vec<String>,
+    max_rowid_tables: Vec<String>,
 }
 
-impl Settings {
+impl ConnectionSettings {
     pub(super) fn read(connection: &Connection) -> Result<Self> {
         // An older SQLite lacks some flags.
         let flags = FLAGS.into_iter().filter_map(|it| Some((it, connection.db_config(it).ok()?)));
         let pragma =
             |name| Ok((name, connection.pragma_query_value(None, name, |row| row.get(0))?));
-        let pragmas = COMMAND_PRAGMAS.into_iter().map(pragma).collect::<Result<_>>()?;
+        let pragmas = PER_COMMAND_PRAGMAS.into_iter().map(pragma).collect::<Result<_>>()?;
         Ok(Self { flags: flags.collect(), pragmas })
     }
 
@@ -71,59 +71,68 @@ impl Settings {
 
     /// Resets the hooks, settings and caches of the connection, and sets it up for commands with or
     /// without an envelope. No transaction may be open.
-    pub(super) fn reload(
+    pub(super) fn reset_connection(
         &self,
         connection: &Connection,
-        guards: &Arc<Guards>,
+        sandbox: &Arc<Sandbox>,
         has_envelopes: bool,
-    ) -> Result<Loaded> {
-        guards.install_authorizer(connection);
-        guards.install_hooks(connection);
-        guards.limit_steps(connection, None);
+    ) -> Result<SchemaCache> {
+        sandbox.install_authorizer(connection);
+        sandbox.install_hooks(connection);
+        sandbox.limit_steps(connection, None);
         self.pragmas.iter().try_for_each(|(name, on)| connection.pragma_update(None, name, on))?;
         // Read the schema cookie before the schema. If another process changes the schema in
         // between, the writer then finds the cookie stale, and resets again.
-        let cookie = cookie(connection)?;
+        let schema_cookie = schema_cookie(connection)?;
         let schema = if has_envelopes { Schema::load(connection)? } else { Schema::default() };
-        self.set_flags(connection, has_envelopes && !schema.has_own_shadow_table, true)?;
-        watch_tables(connection, &schema)?;
+        self.set_flags(connection, has_envelopes && !schema.has_false_shadow_table, true)?;
+        install_change_triggers(connection, &schema)?;
         connection.flush_prepared_statement_cache();
         connection.execute_batch("PRAGMA writable_schema = RESET")?;
         let samples = "SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_stat4'";
-        let has_samples = connection.prepare(samples)?.exists([])?;
-        let (has_deferred, full_tables) =
-            (has_deferred(connection)?, schema.tables.keys().cloned());
-        let full_tables = full_tables.collect();
-        let mut loaded =
-            Loaded { has_envelopes, cookie, schema, has_deferred, has_samples, full_tables };
-        loaded.full_tables = loaded.full_tables(connection)?;
-        Ok(loaded)
+        let has_stat4 = connection.prepare(samples)?.exists([])?;
+        let (has_deferred_keys, max_rowid_tables) =
+            (has_deferred_keys(connection)?, schema.tables.keys().cloned());
+        let max_rowid_tables = max_rowid_tables.collect();
+        let mut schema_cache = SchemaCache {
+            has_envelopes,
+            schema_cookie,
+            schema,
+            has_deferred_keys,
+            has_stat4,
+            max_rowid_tables,
+        };
+        schema_cache.max_rowid_tables = schema_cache.max_rowid_tables(connection)?;
+        Ok(schema_cache)
     }
 }
 
-impl Loaded {
+impl SchemaCache {
     /// Returns the tables that contain the rowid `i64::MAX` now. SQLite picks their new rowids at
     /// random.
-    pub(super) fn full_tables(&self, connection: &Connection) -> Result<Vec<String>> {
-        let mut full = Vec::new();
-        for (name, table) in self.full_tables.iter().map(|name| (name, &self.schema.tables[name])) {
+    pub(super) fn max_rowid_tables(&self, connection: &Connection) -> Result<Vec<String>> {
+        let mut tables = Vec::new();
+        for (name, table) in
+            self.max_rowid_tables.iter().map(|name| (name, &self.schema.tables[name]))
+        {
             let ([rowid], true) = (&table.key[..], table.has_rowid) else { continue };
             let select = format!("SELECT 1 FROM {} WHERE {rowid} = {}", table.name, i64::MAX);
             match connection.prepare(&select).and_then(|mut select| select.exists([])) {
                 // Skip an unreadable table, so that commands on the other tables still work.
-                Err(error) if has_code(&error, ffi::SQLITE_CORRUPT) || is_certain(&error) => {}
-                exists => full.extend(exists?.then(|| name.clone())),
+                Err(error) if has_code(&error, ffi::SQLITE_CORRUPT) || is_deterministic(&error) => {
+                }
+                exists => tables.extend(exists?.then(|| name.clone())),
             }
         }
-        Ok(full)
+        Ok(tables)
     }
 }
 
-pub(super) fn cookie(connection: &Connection) -> Result<i64> {
+pub(super) fn schema_cookie(connection: &Connection) -> Result<i64> {
     connection.prepare_cached("PRAGMA main.schema_version")?.query_row([], |row| row.get(0))
 }
 
-pub(super) fn has_deferred(connection: &Connection) -> Result<bool> {
+pub(super) fn has_deferred_keys(connection: &Connection) -> Result<bool> {
     let select =
         "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND instr(lower(sql), 'deferred')";
     connection.prepare_cached(select)?.exists([])

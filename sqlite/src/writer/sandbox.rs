@@ -17,11 +17,11 @@ use crate::lock::lock;
 
 /// The state that the callbacks of the writer's connection share.
 #[derive(Debug, Default)]
-pub(super) struct Guards {
+pub(super) struct Sandbox {
     execution: Mutex<Execution>,
     /// The commit hook and the update hook each hold a clone, so a reference count of 3 shows that
     /// both are still installed.
-    hooks: Arc<()>,
+    hook_token: Arc<()>,
 }
 
 /// One execution of a command.
@@ -32,8 +32,8 @@ pub(super) struct Execution {
     pub(super) rules: Option<Rules>,
     /// The source of `random()` and `randomblob()`. Each execution seeds it from the envelope on
     /// first use, so a retry gets the same values.
-    pub(super) generator: Option<Box<ChaCha20Rng>>,
-    pub(super) seen: Seen,
+    pub(super) rng: Option<Box<ChaCha20Rng>>,
+    pub(super) effects: Effects,
     pub(super) rows: ChangedRows,
     /// The steps that the command may still take.
     steps_left: u64,
@@ -50,42 +50,42 @@ pub(super) enum Rules {
         is_migration: bool,
         has_foreign_keys: bool,
         /// Earlier commands may have left statements in the cache.
-        is_warm: bool,
+        has_warm_cache: bool,
     },
 }
 
 /// The effects of a command that SQLite's callbacks have observed.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Effects {
     /// The command has prepared a statement that may change the schema.
-    pub(super) schema_statement: bool,
+    pub(super) has_ddl: bool,
     /// The command may have left state in the connection, such as statistics or a pragma.
-    pub(super) connection_state: bool,
+    pub(super) changes_connection: bool,
     /// The command has switched foreign keys off, which cannot be done inside a transaction.
-    pub(super) foreign_keys_off: bool,
+    pub(super) disables_foreign_keys: bool,
     /// `ALTER` or `DROP` was denied, because cached statements would keep the old columns. The
     /// command must be retried with an empty statement cache.
     pub(super) needs_empty_cache: bool,
     /// Each `name` for which the command may have written to `<name>_config`, the table in which
     /// FTS5 stores its configuration.
-    pub(super) configurations: Vec<String>,
-    pub(super) largest_rowid: bool,
+    pub(super) reconfigured_tables: Vec<String>,
+    pub(super) writes_max_rowid: bool,
     /// The command has changed the counter of an `AUTOINCREMENT` column.
-    pub(super) sequence: bool,
-    pub(super) current_time: bool,
-    pub(super) step_limit: bool,
+    pub(super) changes_autoincrement: bool,
+    pub(super) reads_current_time: bool,
+    pub(super) exceeds_step_limit: bool,
     /// The last statement that was refused, and why.
     pub(super) refusal: Option<String>,
 }
 
-impl Guards {
+impl Sandbox {
     /// Installs the authorizer. As a side effect, SQLite expires all prepared statements.
     pub(super) fn install_authorizer(self: &Arc<Self>, connection: &Connection) {
-        let guards = Arc::clone(self);
+        let sandbox = Arc::clone(self);
         connection.authorizer(Some(move |context: AuthContext<'_>| {
-            let execution = &mut *guards.execution();
+            let execution = &mut *sandbox.execution();
             match &execution.rules {
-                Some(rules) => rules::authorize(rules, &context, &mut execution.seen),
+                Some(rules) => rules::authorize(rules, &context, &mut execution.effects),
                 None => Authorization::Allow,
             }
         }));
@@ -94,21 +94,21 @@ impl Guards {
     /// Installs the commit hook and the update hook, unless both are still installed. A command may
     /// have replaced them.
     pub(super) fn install_hooks(self: &Arc<Self>, connection: &Connection) {
-        if Arc::strong_count(&self.hooks) == 3 {
+        if Arc::strong_count(&self.hook_token) == 3 {
             return;
         }
         // Veto commits during a command. If `apply` ignores an error that has rolled back the
         // transaction, its next statements would otherwise autocommit, without the applied
         // position.
-        let (guards, counted) = (Arc::clone(self), Arc::clone(&self.hooks));
+        let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
         connection.commit_hook(Some(move || {
-            let _until_the_hook_is_replaced = &counted;
-            guards.execution().rules.is_some()
+            let _until_the_hook_is_replaced = &token;
+            sandbox.execution().rules.is_some()
         }));
-        let (guards, counted) = (Arc::clone(self), Arc::clone(&self.hooks));
+        let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
         connection.update_hook(Some(move |action, database: &str, table: &str, rowid| {
-            let _until_the_hook_is_replaced = &counted;
-            guards.execution().row_changed(action, database, table, rowid);
+            let _until_the_hook_is_replaced = &token;
+            sandbox.execution().row_changed(action, database, table, rowid);
         }));
     }
 
@@ -119,35 +119,37 @@ impl Guards {
             return connection.progress_handler(0, None::<fn() -> bool>);
         };
         self.execution().steps_left = steps;
-        let guards = Arc::clone(self);
+        let sandbox = Arc::clone(self);
         let is_exceeded = move || {
-            let execution = &mut *guards.execution();
+            let execution = &mut *sandbox.execution();
             if execution.rules.is_some() {
-                execution.seen.step_limit |= execution.steps_left < STEPS_PER_CALL.into();
-                execution.steps_left = execution.steps_left.saturating_sub(STEPS_PER_CALL.into());
+                execution.effects.exceeds_step_limit |=
+                    execution.steps_left < PROGRESS_HANDLER_STEPS.into();
+                execution.steps_left =
+                    execution.steps_left.saturating_sub(PROGRESS_HANDLER_STEPS.into());
             }
-            execution.rules.is_some() && execution.seen.step_limit
+            execution.rules.is_some() && execution.effects.exceeds_step_limit
         };
-        connection.progress_handler(STEPS_PER_CALL.into(), Some(is_exceeded));
+        connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded));
     }
 
     /// Runs a command. Returns its result, and what it has done.
-    pub(super) fn run<T>(&self, rules: Rules, command: impl FnOnce() -> T) -> (T, Seen) {
-        struct Active<'a>(&'a Guards);
-        impl Drop for Active<'_> {
+    pub(super) fn run<T>(&self, rules: Rules, command: impl FnOnce() -> T) -> (T, Effects) {
+        struct ClearRulesOnDrop<'a>(&'a Sandbox);
+        impl Drop for ClearRulesOnDrop<'_> {
             fn drop(&mut self) {
                 self.0.execution().rules = None;
             }
         }
         {
             let execution = &mut *self.execution();
-            (execution.rules, execution.generator) = (Some(rules), None);
+            (execution.rules, execution.rng) = (Some(rules), None);
             execution.rows.clear();
         }
-        let also_after_a_panic = Active(self);
+        let clear_rules = ClearRulesOnDrop(self);
         let result = command();
-        drop(also_after_a_panic);
-        (result, std::mem::take(&mut self.execution().seen))
+        drop(clear_rules);
+        (result, std::mem::take(&mut self.execution().effects))
     }
 
     pub(super) fn execution(&self) -> MutexGuard<'_, Execution> {
@@ -166,8 +168,8 @@ impl Execution {
 
     fn row_changed(&mut self, action: Action, database: &str, table: &str, rowid: i64) {
         let Some(rules) = &self.rules else { return };
-        self.seen.largest_rowid |= rowid == i64::MAX && action != Action::SQLITE_DELETE;
-        self.seen.sequence |= table == "sqlite_sequence";
+        self.effects.writes_max_rowid |= rowid == i64::MAX && action != Action::SQLITE_DELETE;
+        self.effects.changes_autoincrement |= table == "sqlite_sequence";
         if matches!(rules, Rules::Envelope { .. }) && database == "main" {
             self.rows.add_rowid(table, rowid, action == Action::SQLITE_INSERT);
         }
@@ -175,4 +177,4 @@ impl Execution {
 }
 
 /// The number of steps between two calls of the progress handler.
-const STEPS_PER_CALL: u16 = 1_000;
+const PROGRESS_HANDLER_STEPS: u16 = 1_000;

@@ -1,0 +1,152 @@
+//! Resolves ambiguous errors, which may be deterministic or local to this server.
+//!
+//! For example, deleting a row that an FTS5 index lacks has the same result code as a corrupt page.
+//! If servers always stopped at that code, one command could stop the whole cluster. If they always
+//! rejected the command, a server with a corrupt page would diverge. So the server blocks inside
+//! `apply`, and queries its peers for their outcomes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kontiki::NodeId;
+
+use super::queries::{self, Outcome, Query};
+use super::{REPLACE_DATABASE, Server};
+use crate::lock::lock;
+use crate::progress::BlockedCommand;
+use crate::response::Rejection;
+use crate::writer::{Resolution, STEP_LIMIT_EXCEEDED};
+
+/// Waits until the outcome of a command is certain. Returns the reason if this server must stop.
+pub(crate) async fn resolve(
+    server: &Server,
+    index: u64,
+    error: Rejection,
+) -> Result<Resolution, String> {
+    let reason = error.reason.clone();
+    let unconfirmed_error =
+        |_| format!("{reason}; the other servers have not confirmed this error");
+    let runtime = server.runtime().map_err(unconfirmed_error)?;
+    server.progress().blocked_command = Some(BlockedCommand { index, code: error.code });
+    let (began, mut backoff, mut has_warned) = (runtime.now(), INITIAL_BACKOFF, false);
+    loop {
+        // At startup, the node applies commands before the peers are available, so keep polling.
+        if let Ok(peers) = server.peers() {
+            let outcomes =
+                queries::send(&peers, Query::Outcome(index)).await.map_err(unconfirmed_error)?;
+            let (own_id, has_timed_out) =
+                (peers.raft().id(), runtime.now() >= began + LAGGING_PEER_TIMEOUT);
+            let has_error =
+                |id| id == own_id || outcomes.get(&id) == Some(&Outcome::Ambiguous(error.code));
+            match evaluate_outcomes(&outcomes, peers.is_quorum(has_error), has_timed_out) {
+                PeerEvidence::Confirmed => return Ok(Resolution::Reject(error)),
+                // A peer has finished within the step limit, so this server must finish, too.
+                PeerEvidence::Contradicted(_) if error.code == STEP_LIMIT_EXCEEDED => {
+                    server.progress().blocked_command = None;
+                    return Ok(Resolution::IgnoreStepLimit);
+                }
+                PeerEvidence::Contradicted(other) => {
+                    return Err(format!(
+                        "{reason}; server {other} did not get this error, so start this server \
+                         with the same release, functions and version of SQLite; if it has these, \
+                         its database is corrupt: {REPLACE_DATABASE}"
+                    ));
+                }
+                PeerEvidence::Forgotten => {
+                    return Err(format!(
+                        "{reason}; the others have forgotten this command; {REPLACE_DATABASE}"
+                    ));
+                }
+                PeerEvidence::Inconclusive
+                    if has_timed_out && !std::mem::replace(&mut has_warned, true) =>
+                {
+                    peers.report(format!(
+                        "the command {index} has failed ({reason}); this server waits until a \
+                         quorum has the same error, or another server has applied the command"
+                    ));
+                }
+                PeerEvidence::Inconclusive => {}
+            }
+        } else if !lock(&server.node).has_companion {
+            // Without a companion, the peers never become available, so the wait would not end.
+            return Err(unconfirmed_error(crate::Error::NotStarted));
+        }
+        runtime.timer(runtime.now() + backoff).await;
+        backoff = MAX_BACKOFF.min(2 * backoff);
+    }
+}
+
+#[derive(Debug, Eq, PartialEq)]
+enum PeerEvidence {
+    /// A quorum has the same error, so the command is rejected.
+    Confirmed,
+    /// This peer has processed the command without the error.
+    Contradicted(NodeId),
+    /// No responding peer remembers the outcome.
+    Forgotten,
+    Inconclusive,
+}
+
+/// Evaluates the peers' outcomes. `has_quorum` says whether a quorum, counting this server, has the
+/// same error. `has_timed_out` says whether [`LAGGING_PEER_TIMEOUT`] has elapsed.
+fn evaluate_outcomes(
+    outcomes: &BTreeMap<NodeId, Outcome>,
+    has_quorum: bool,
+    has_timed_out: bool,
+) -> PeerEvidence {
+    let peer_with = |outcome| outcomes.iter().find(|(_, it)| **it == outcome).map(|(id, _)| *id);
+    if peer_with(Outcome::Rejected).is_some() {
+        // A quorum has confirmed the error earlier, and its servers have moved on to later
+        // commands.
+        PeerEvidence::Confirmed
+    } else if let Some(other) = peer_with(Outcome::Passed) {
+        // That peer may have told a client that the command has succeeded, so a rejection could
+        // lose an acknowledged write. This outweighs a quorum with the error, whose servers may all
+        // have received the same corrupt file.
+        PeerEvidence::Contradicted(other)
+    } else if has_quorum && (has_timed_out || peer_with(Outcome::Pending).is_none()) {
+        PeerEvidence::Confirmed
+    } else if has_timed_out
+        && !outcomes.is_empty()
+        && outcomes.values().all(|it| *it == Outcome::Forgotten)
+    {
+        PeerEvidence::Forgotten
+    } else {
+        PeerEvidence::Inconclusive
+    }
+}
+
+/// The time for which a quorum waits for the outcome of a server that responds, but is behind.
+const LAGGING_PEER_TIMEOUT: Duration = Duration::from_secs(3);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_is_rejected_only_if_a_quorum_agrees_and_no_server_has_passed_it() {
+        use Outcome::{Ambiguous, Forgotten, Passed, Pending, Rejected};
+        use PeerEvidence::{Confirmed, Contradicted, Inconclusive};
+        let cases: [(&[Outcome], bool, bool, PeerEvidence); 9] = [
+            (&[], true, false, Confirmed),
+            (&[], false, true, Inconclusive),
+            (&[Ambiguous(1), Pending], true, false, Inconclusive),
+            (&[Ambiguous(1), Pending], true, true, Confirmed),
+            (&[Ambiguous(1), Passed], true, true, Contradicted(2.into())),
+            (&[Passed, Rejected], false, false, Confirmed),
+            (&[Forgotten, Pending], false, true, Inconclusive),
+            (&[Forgotten], false, false, Inconclusive),
+            (&[Forgotten], false, true, PeerEvidence::Forgotten),
+        ];
+        for (outcomes, has_quorum, has_timed_out, expected) in cases {
+            let by_id = (1..).map(NodeId::from).zip(outcomes.iter().copied()).collect();
+            assert_eq!(
+                evaluate_outcomes(&by_id, has_quorum, has_timed_out),
+                expected,
+                "{outcomes:?}"
+            );
+        }
+    }
+}
