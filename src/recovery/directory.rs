@@ -40,9 +40,10 @@ pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
         return Ok(false);
     }
     let is_shared = |path: PathBuf| {
-        let mut start = [0; SHARED.len()];
+        let mut start = [0; SHARED_LOG_HEADER.len()];
         // A segment that is shorter than its header has never held an entry.
-        File::open(path).map(|mut file| file.read_exact(&mut start).is_ok() && start == *SHARED)
+        File::open(path)
+            .map(|mut file| file.read_exact(&mut start).is_ok() && start == *SHARED_LOG_HEADER)
     };
     let search = || {
         for entry in fs::read_dir(log)? {
@@ -87,7 +88,7 @@ async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
 }
 
 /// The magic bytes and the format version that begin each segment of a host's shared log.
-const SHARED: &[u8; 12] = b"kontiki\0\x02\0\0\0";
+const SHARED_LOG_HEADER: &[u8; 12] = b"kontiki\0\x02\0\0\0";
 
 #[cfg(test)]
 #[cfg(all(unix, feature = "backup"))]
@@ -211,7 +212,7 @@ mod tests {
         let data = directory.path();
         fs::create_dir(data.join(LOG)).unwrap();
         let segment = data.join(LOG).join("log-00000000000000000001.seg");
-        fs::write(&segment, [&SHARED[..], &[7; 100]].concat()).unwrap();
+        fs::write(&segment, [&SHARED_LOG_HEADER[..], &[7; 100]].concat()).unwrap();
         futures::executor::block_on(async {
             assert!(matches!(open(data).await.err(), Some(RecoveryError::SeveralGroups)));
             let backup = Box::pin(Cursor::new(backup().await));

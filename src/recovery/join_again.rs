@@ -50,7 +50,7 @@ use crate::storage::{
 /// [the guide](crate::guide::lost_disks).
 pub async fn join_again(data_dir: impl AsRef<Path>) -> Result<(), RecoveryError> {
     let open = |path: &Path| Ok(Arc::new(OsFiles::new(path)?.keep_owner()?) as Arc<dyn Files>);
-    prepare(&DataDir::new(data_dir.as_ref(), open)?).await
+    prepare_rejoin(&DataDir::new(data_dir.as_ref(), open)?).await
 }
 
 /// Like [`join_again`], for a [directory of a runtime](Runtime::directory), such as that of a
@@ -65,7 +65,7 @@ pub async fn join_again_on(
 ) -> Result<(), RecoveryError> {
     let directory = DataDir::new(data_dir.as_ref(), move |path| runtime.directory(path))?;
     directory.system().map_err(StorageError::io("moving the old data"))?;
-    prepare(&directory).await
+    prepare_rejoin(&directory).await
 }
 
 /// Returns the cluster that the log in [`REPLACED`] belongs to, if there is such a log.
@@ -73,7 +73,7 @@ pub(crate) async fn former_cluster(directory: &DataDir) -> Result<Option<Cluster
     if !directory.has_old_data().await? {
         return Ok(None);
     }
-    let stored = StoredLog::read(directory.files(Path::new(REPLACED).join(LOG))?).await?;
+    let stored = LogSummary::read(directory.files(Path::new(REPLACED).join(LOG))?).await?;
     Ok(stored.map(|stored| stored.cluster))
 }
 
@@ -95,7 +95,7 @@ pub(super) async fn lock_stores(directory: &DataDir) -> Result<Vec<Arc<dyn Files
     Ok(locks)
 }
 
-async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
+async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
     // A server that has detected data loss may have the only copy of a committed command, and
     // rejoining would eventually delete that copy.
     if directory.is_kept().await? {
@@ -106,7 +106,7 @@ async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
     if !directory.has(LOG).await? {
         return former.map(drop).ok_or(RecoveryError::Uninitialized);
     }
-    let current = StoredLog::read(directory.files(LOG)?).await?;
+    let current = LogSummary::read(directory.files(LOG)?).await?;
     let _locks = lock_stores(directory).await?;
     let Some(current) = current else {
         // The log belongs to no cluster. Change nothing: the snapshots may be the only data left.
@@ -128,7 +128,7 @@ async fn prepare(directory: &DataDir) -> Result<(), RecoveryError> {
 }
 
 /// What the log of a stopped server records about its cluster and its own membership.
-struct StoredLog {
+struct LogSummary {
     /// The cluster id, and the last membership in the log, which may not be committed.
     cluster: Cluster,
     /// Whether the log contains the membership change that gave this server its final role, or
@@ -137,7 +137,7 @@ struct StoredLog {
     is_host: bool,
 }
 
-impl StoredLog {
+impl LogSummary {
     /// Returns `None` if the server was never part of a cluster.
     async fn read(files: Arc<dyn Files>) -> Result<Option<Self>, StorageError> {
         if files.list().await.map_err(StorageError::io("listing the log"))?.is_empty() {

@@ -62,17 +62,17 @@ impl DataDir {
         self.has(Path::new(REPLACED).join(LOG)).await
     }
 
-    /// Returns whether the marker file [`KEEP`] exists, which forbids deleting any data.
+    /// Returns whether the marker file [`KEEP_FILE`] exists, which forbids deleting any data.
     pub(crate) async fn is_kept(&self) -> Result<bool, StorageError> {
-        self.has(KEEP).await
+        self.has(KEEP_FILE).await
     }
 
-    /// Creates the marker file [`KEEP`]. A node that has detected data loss may have the only copy
-    /// of a committed command, so its data must not be deleted automatically.
+    /// Creates the marker file [`KEEP_FILE`]. A node that has detected data loss may have the only
+    /// copy of a committed command, so its data must not be deleted automatically.
     pub(crate) async fn keep(&self, reason: &str) -> Result<(), StorageError> {
         let created = async {
             let files = (self.open)(&self.path)?;
-            let file = files.open(KEEP, OpenMode::Create).await?;
+            let file = files.open(KEEP_FILE, OpenMode::Create).await?;
             // Only the file's existence matters. So fsync the directory first, and ignore a failure
             // to write the reason: the disk may be full.
             let synced = files.run(vec![FileOp::SyncDir]).await;
@@ -86,12 +86,12 @@ impl DataDir {
 
     /// Moves both stores to the directory [`REPLACED`], which must not exist.
     pub(crate) async fn replace_stores(&self) -> Result<(), StorageError> {
-        self.move_stores(MOVING, REPLACED).await
+        self.move_stores(MOVING_DIR, REPLACED).await
     }
 
     /// Deletes both stores.
     pub(crate) async fn discard_stores(&self) -> Result<(), StorageError> {
-        self.move_stores(DISCARDING, DELETING).await?;
+        self.move_stores(DISCARDING_DIR, DELETING_DIR).await?;
         self.finish_deletion().await
     }
 
@@ -101,7 +101,7 @@ impl DataDir {
         if self.has(REPLACED).await? {
             // Rename first. A crash during the deletion would otherwise leave a partial log that
             // the next start reads as the old data.
-            self.rename(REPLACED, DELETING).await?;
+            self.rename(REPLACED, DELETING_DIR).await?;
         }
         self.finish_deletion().await
     }
@@ -115,16 +115,16 @@ impl DataDir {
     /// deletes. Returns its path.
     pub(crate) async fn archive_all(&self) -> Result<PathBuf, StorageError> {
         if self.has_old_data().await? {
-            self.rename(REPLACED, Path::new(ARCHIVING).join(REPLACED)).await?;
+            self.rename(REPLACED, Path::new(ARCHIVING_DIR).join(REPLACED)).await?;
         }
         let name = self.archive_name().await?;
-        self.move_stores(ARCHIVING, &name).await?;
+        self.move_stores(ARCHIVING_DIR, &name).await?;
         Ok(self.path.join(name))
     }
 
     /// Returns whether a crash has interrupted [`archive_all`](Self::archive_all).
     pub(crate) async fn is_archiving(&self) -> Result<bool, StorageError> {
-        self.has(ARCHIVING).await
+        self.has(ARCHIVING_DIR).await
     }
 
     /// Completes the operations that a crash has interrupted. Call this before the stores are
@@ -132,10 +132,10 @@ impl DataDir {
     /// its snapshots, and never start again.
     pub(crate) async fn finish_moves(&self) -> Result<(), StorageError> {
         self.finish_deletion().await?;
-        if self.has(MOVING).await? {
+        if self.has(MOVING_DIR).await? {
             self.replace_stores().await?;
         }
-        if self.has(DISCARDING).await? {
+        if self.has(DISCARDING_DIR).await? {
             self.discard_stores().await?;
         }
         if self.is_archiving().await? {
@@ -152,23 +152,24 @@ impl DataDir {
         Ok(format!("old-{number}"))
     }
 
-    async fn move_stores(&self, through: &str, to: &str) -> Result<(), StorageError> {
+    async fn move_stores(&self, staging: &str, to: &str) -> Result<(), StorageError> {
         for store in [SNAPSHOTS, LOG] {
-            let moved = Path::new(through).join(store);
+            let moved = Path::new(staging).join(store);
             // After a crash, an application that opens its own stores may have recreated a store
             // that was already moved. The new, empty store must not replace the moved one.
             if self.has(store).await? && !self.has(&moved).await? {
                 self.rename(store, moved).await?;
             }
         }
-        self.rename(through, to).await
+        self.rename(staging, to).await
     }
 
     async fn finish_deletion(&self) -> Result<(), StorageError> {
-        if !self.has(DELETING).await? {
+        if !self.has(DELETING_DIR).await? {
             return Ok(());
         }
-        let removed = async { self.system()?.remove_directory(&self.path.join(DELETING)).await };
+        let removed =
+            async { self.system()?.remove_directory(&self.path.join(DELETING_DIR)).await };
         removed.await.map_err(StorageError::io("deleting the old data"))
     }
 
@@ -195,12 +196,12 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// The directory with the stores that the server used before it rejoined under a new id.
 pub(crate) const REPLACED: &str = "replaced";
 /// The staging directory that is renamed to [`REPLACED`] once it has both stores.
-const MOVING: &str = "replaced.moving";
-/// The staging directory that is renamed to [`DELETING`] once it has both stores.
-const DISCARDING: &str = "replaced.discarding";
+const MOVING_DIR: &str = "replaced.moving";
+/// The staging directory that is renamed to [`DELETING_DIR`] once it has both stores.
+const DISCARDING_DIR: &str = "replaced.discarding";
 /// The directory that is being deleted. Its content is never read.
-const DELETING: &str = "replaced.deleting";
+const DELETING_DIR: &str = "replaced.deleting";
 /// The staging directory that is renamed to `old-N` once it has all data.
-const ARCHIVING: &str = "old.moving";
+const ARCHIVING_DIR: &str = "old.moving";
 /// The marker file that forbids deleting data.
-const KEEP: &str = "keep";
+const KEEP_FILE: &str = "keep";

@@ -31,7 +31,7 @@ pub(super) fn read_captured(
     size: u64,
     decoder: Option<Arc<dyn Decoder>>,
 ) -> ByteReader {
-    let written = Arc::<Mutex<Written>>::default();
+    let written = Arc::<Mutex<WriteBuffer>>::default();
     let shared = Arc::clone(&written);
     let writing = async move {
         let write = |cx: &mut Context<'_>, bytes: &[u8]| lock(&shared).add(cx, bytes, size);
@@ -43,23 +43,23 @@ pub(super) fn read_captured(
             missing => Err(format!("the state is {missing} bytes shorter than its `size`")),
         }
     };
-    Box::pin(Chunks { writing: Some(Box::pin(writing)), written, size }.into_async_read())
+    Box::pin(ChunkStream { writing: Some(Box::pin(writing)), written, size }.into_async_read())
 }
 
-struct Chunks {
+struct ChunkStream {
     /// The future in which the state machine writes the snapshot. `None` once it has finished.
     writing: Option<BoxFuture<'static, Result<(), String>>>,
-    written: Arc<Mutex<Written>>,
+    written: Arc<Mutex<WriteBuffer>>,
     size: u64,
 }
 
 #[derive(Default)]
-struct Written {
+struct WriteBuffer {
     chunk: BytesMut,
     total: u64,
 }
 
-impl Written {
+impl WriteBuffer {
     fn add(&mut self, cx: &Context<'_>, bytes: &[u8], size: u64) -> Poll<io::Result<usize>> {
         // The size was announced in advance, so the receiver would get a truncated state.
         if self.total + bytes.len() as u64 > size {
@@ -77,7 +77,7 @@ impl Written {
     }
 }
 
-impl Stream for Chunks {
+impl Stream for ChunkStream {
     type Item = io::Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -97,11 +97,11 @@ impl Stream for Chunks {
 }
 
 /// A snapshot that is being streamed to one follower. Dropping it makes its readers fail.
-pub(super) struct LiveState(Arc<Mutex<Window>>);
+pub(super) struct LiveState(Arc<Mutex<ResendBuffer>>);
 
 /// The unread part of a snapshot, and the most recently read chunks, which can be sent again.
-struct Window {
-    rest: ByteReader,
+struct ResendBuffer {
+    unread: ByteReader,
     chunks: VecDeque<Bytes>,
     /// The offsets of the first byte of `chunks`, and of the byte after them.
     start: u64,
@@ -110,7 +110,7 @@ struct Window {
     hash: Sha256,
     /// The id of the only reader that may read. A transport may still hold readers of interrupted
     /// transfers.
-    reader: u64,
+    current_reader: u64,
     /// Wakes a pending reader when it is superseded, or when the snapshot is dropped. The state
     /// machine would not wake it in these cases, so its transfer would hang.
     waker: AtomicWaker,
@@ -121,20 +121,20 @@ struct Window {
 }
 
 impl LiveState {
-    pub(super) fn new(rest: ByteReader, limits: Arc<Limits>) -> Self {
+    pub(super) fn new(unread: ByteReader, limits: Arc<Limits>) -> Self {
         let (chunks, hash, waker) = Default::default();
-        let window = Window {
-            rest,
+        let buffer = ResendBuffer {
+            unread,
             chunks,
             start: 0,
             end: 0,
             hash,
-            reader: 0,
+            current_reader: 0,
             waker,
             is_useless: false,
             limits,
         };
-        Self(Arc::new(Mutex::new(window)))
+        Self(Arc::new(Mutex::new(buffer)))
     }
 
     pub(super) fn source(&self) -> LiveSource {
@@ -153,28 +153,28 @@ impl LiveState {
 
 /// A weak handle through which a transfer reads a [`LiveState`].
 #[derive(Clone)]
-pub(super) struct LiveSource(Weak<Mutex<Window>>);
+pub(super) struct LiveSource(Weak<Mutex<ResendBuffer>>);
 
 impl LiveSource {
     /// Returns a reader that starts at the offset `from`, or `None` if that offset is outside the
     /// buffer. Earlier readers fail from now on.
     pub(super) fn open(&self, from: u64) -> Option<ByteReader> {
-        let window = self.0.upgrade()?;
-        let mut window = lock(&window);
-        window.reader += 1;
-        window.waker.wake();
-        let reader = LiveReader { source: self.clone(), number: window.reader, at: from };
-        (window.start..=window.end).contains(&from).then(|| Box::pin(reader) as ByteReader)
+        let buffer = self.0.upgrade()?;
+        let mut buffer = lock(&buffer);
+        buffer.current_reader += 1;
+        buffer.waker.wake();
+        let reader = LiveReader { source: self.clone(), id: buffer.current_reader, offset: from };
+        (buffer.start..=buffer.end).contains(&from).then(|| Box::pin(reader) as ByteReader)
     }
 
     /// Returns whether a transfer can resume after `part`, the prefix that the receiver already
     /// has.
     pub(super) fn begins_with(&self, part: ReceivedPart) -> bool {
-        let Some(window) = self.0.upgrade() else { return false };
-        let window = lock(&window);
-        let Some(mut rest) = part.bytes.checked_sub(window.start) else { return false };
-        let mut hash = window.hash.clone();
-        for chunk in &window.chunks {
+        let Some(buffer) = self.0.upgrade() else { return false };
+        let buffer = lock(&buffer);
+        let Some(mut rest) = part.bytes.checked_sub(buffer.start) else { return false };
+        let mut hash = buffer.hash.clone();
+        for chunk in &buffer.chunks {
             let len = usize::try_from(rest).unwrap_or(usize::MAX).min(chunk.len());
             hash.update(&chunk[..len]);
             rest -= len as u64;
@@ -187,16 +187,16 @@ impl LiveSource {
     /// Marks the snapshot as unusable, because the receiver needs bytes that are no longer
     /// buffered.
     pub(super) fn give_up(&self) {
-        if let Some(window) = self.0.upgrade() {
-            lock(&window).is_useless = true;
+        if let Some(buffer) = self.0.upgrade() {
+            lock(&buffer).is_useless = true;
         }
     }
 }
 
 struct LiveReader {
     source: LiveSource,
-    number: u64,
-    at: u64,
+    id: u64,
+    offset: u64,
 }
 
 impl AsyncRead for LiveReader {
@@ -206,36 +206,36 @@ impl AsyncRead for LiveReader {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let ended = || Poll::Ready(Err(io::Error::other("the transfer has ended")));
-        let Some(window) = self.source.0.upgrade() else { return ended() };
-        let mut window = lock(&window);
+        let Some(buffer) = self.source.0.upgrade() else { return ended() };
+        let mut buffer = lock(&buffer);
         // A superseded reader could evict chunks that the current reader still needs. After a read
         // error, the stream would appear to end normally, although it is incomplete.
-        if window.reader != self.number || window.is_useless {
+        if buffer.current_reader != self.id || buffer.is_useless {
             return ended();
         }
-        window.waker.register(cx.waker());
-        if self.at == window.end {
+        buffer.waker.register(cx.waker());
+        if self.offset == buffer.end {
             let len = into.len().min(CHUNK_BYTES);
-            let read = ready!(window.rest.as_mut().poll_read(cx, &mut into[..len]));
-            window.is_useless = read.is_err();
+            let read = ready!(buffer.unread.as_mut().poll_read(cx, &mut into[..len]));
+            buffer.is_useless = read.is_err();
             let len = read?;
-            window.push(&into[..len]);
-            self.at = window.end;
+            buffer.push(&into[..len]);
+            self.offset = buffer.end;
             return Poll::Ready(Ok(len));
         }
-        let len = window.copy(self.at, into);
-        self.at += len as u64;
+        let len = buffer.copy(self.offset, into);
+        self.offset += len as u64;
         Poll::Ready(Ok(len))
     }
 }
 
-impl Drop for Window {
+impl Drop for ResendBuffer {
     fn drop(&mut self) {
         self.waker.wake();
     }
 }
 
-impl Window {
+impl ResendBuffer {
     /// Evicts the oldest chunks while the buffer exceeds its limit, and appends `bytes`.
     fn push(&mut self, bytes: &[u8]) {
         while self.limits.max_resent_bytes.is_exceeded(self.end - self.start)
@@ -248,12 +248,12 @@ impl Window {
         self.chunks.extend((!bytes.is_empty()).then(|| Bytes::copy_from_slice(bytes)));
     }
 
-    /// Copies bytes from the offset `at` on, up to the end of their chunk.
-    fn copy(&self, at: u64, into: &mut [u8]) -> usize {
+    /// Copies bytes from the offset `offset` on, up to the end of their chunk.
+    fn copy(&self, offset: u64, into: &mut [u8]) -> usize {
         let mut start = self.end;
         for chunk in self.chunks.iter().rev() {
             start -= chunk.len() as u64;
-            if let Some(skip) = at.checked_sub(start) {
+            if let Some(skip) = offset.checked_sub(start) {
                 let rest = &chunk[usize::try_from(skip).expect("it is within the chunk")..];
                 let len = rest.len().min(into.len());
                 into[..len].copy_from_slice(&rest[..len]);
