@@ -7,16 +7,16 @@ use futures::channel::oneshot;
 use kontiki::runtime::Runtime;
 
 use crate::Error;
-use crate::files::readers::Control;
+use crate::files::readers::CancelToken;
 
-/// Runs `work` on a thread that may block. Dropping the future cancels the [`Control`] that `work`
-/// receives, which interrupts its query.
-pub(crate) async fn unblock<T: Send + 'static>(
+/// Runs `work` on a thread that may block. Dropping the future cancels the [`CancelToken`] that
+/// `work` receives, which interrupts its query.
+pub(crate) async fn run_blocking<T: Send + 'static>(
     runtime: &dyn Runtime,
-    work: impl FnOnce(Arc<Control>) -> Result<T, Error> + Send + 'static,
+    work: impl FnOnce(Arc<CancelToken>) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let (control, (sender, result)) = (CancelOnDrop(Arc::default()), oneshot::channel());
-    let shared = Arc::clone(&control.0);
+    let (cancel_token, (sender, result)) = (CancelOnDrop(Arc::default()), oneshot::channel());
+    let shared = Arc::clone(&cancel_token.0);
     // Dropping the result of `spawn_blocking` detaches the task. The channel delivers its result.
     drop(runtime.spawn_blocking(Box::new(move || {
         let _ = sender.send(catch_unwind(AssertUnwindSafe(|| work(shared))));
@@ -25,7 +25,7 @@ pub(crate) async fn unblock<T: Send + 'static>(
     result.await.map_err(|_| Error::NotStarted)?.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-struct CancelOnDrop(Arc<Control>);
+struct CancelOnDrop(Arc<CancelToken>);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {

@@ -7,8 +7,8 @@ use std::thread::{self, JoinHandle};
 use kontiki::BoxError;
 use rusqlite::{Connection, Result};
 
-use crate::files::Files;
-use crate::files::readers::{Control, Purpose, Reader};
+use crate::files::DatabaseFiles;
+use crate::files::readers::{CancelToken, Reader, ReaderKind};
 use crate::hash::hash_rows;
 use crate::lock::lock;
 use crate::schema::{self, Schema};
@@ -21,7 +21,7 @@ pub(crate) type Hashes = BTreeMap<String, u64>;
 pub(crate) struct Content {
     /// The computations by log index.
     results: Mutex<BTreeMap<u64, HashState>>,
-    running: Mutex<Option<(Arc<Control>, JoinHandle<()>)>>,
+    running: Mutex<Option<(Arc<CancelToken>, JoinHandle<()>)>>,
 }
 
 /// The state of the computation for one log index.
@@ -43,8 +43,8 @@ impl Content {
 
     /// Cancels the hashing thread, and waits until it has released the database.
     pub(crate) fn cancel(&self) {
-        let Some((control, thread)) = lock(&self.running).take() else { return };
-        control.cancel();
+        let Some((cancel_token, thread)) = lock(&self.running).take() else { return };
+        cancel_token.cancel();
         // If the thread has panicked, the panic hook has already reported it.
         let _ = thread.join();
     }
@@ -72,22 +72,22 @@ impl Content {
 ///
 /// An earlier computation is cancelled. Otherwise, a server that catches up would be busy with an
 /// old comparison, and miss the one for which its peers wait.
-pub(crate) fn start_hashing(files: &Arc<Files>, index: u64) -> Result<(), BoxError> {
+pub(crate) fn start_hashing(files: &Arc<DatabaseFiles>, index: u64) -> Result<(), BoxError> {
     let (content, server) = (&files.server.content, Arc::clone(&files.server));
     content.cancel();
     let start = || {
-        let control = Arc::<Control>::default();
-        let reader = Reader::new(files, Purpose::Scan, Arc::clone(&control))?;
+        let cancel_token = Arc::<CancelToken>::default();
+        let reader = Reader::new(files, ReaderKind::Scan, Arc::clone(&cancel_token))?;
         let hash = move || {
             let hashes = reader.run(hash_content);
-            if let (Err(error), false) = (&hashes, reader.control.is_cancelled()) {
+            if let (Err(error), false) = (&hashes, reader.cancel_token.is_cancelled()) {
                 server.report(format!("the content of this server cannot be compared: {error}"));
             }
             drop(reader);
             server.content.finish(index, hashes.ok());
         };
         let thread = thread::Builder::new().name("kontiki-sqlite-hash".to_owned()).spawn(hash)?;
-        *lock(&content.running) = Some((control, thread));
+        *lock(&content.running) = Some((cancel_token, thread));
         Ok(())
     };
     start().inspect_err(|_| content.finish(index, None))

@@ -10,12 +10,12 @@ use kontiki::runtime::{Net, Runtime};
 use kontiki::{BoxError, Builder, LogId, Raft, StateMachine};
 use rusqlite::{Connection, Transaction};
 
-use crate::background::unblock;
+use crate::background::run_blocking;
 use crate::cluster::{migrations, tables};
 use crate::envelope::Operation;
-use crate::files::Files;
+use crate::files::DatabaseFiles;
 use crate::files::plain::{self, Import};
-use crate::files::readers::{Purpose, Reader};
+use crate::files::readers::{Reader, ReaderKind};
 use crate::machine::SqliteMachine;
 use crate::progress::Progress;
 use crate::writer::ApplyFn;
@@ -26,7 +26,7 @@ use crate::{Comparison, Error, Options, position, schema};
 /// Its commands and responses are bytes. [`Sqlite`](crate::Sqlite) adds types and async reads.
 #[derive(Clone)]
 pub struct Database {
-    pub(crate) files: Arc<Files>,
+    pub(crate) files: Arc<DatabaseFiles>,
     pub(crate) apply: Arc<ApplyFn>,
     pub(crate) is_typed: bool,
 }
@@ -76,7 +76,7 @@ impl Database {
     }
 
     fn new(options: Options, apply: Arc<ApplyFn>) -> Result<Self, Error> {
-        Ok(Self { files: Arc::new(Files::open(options)?), apply, is_typed: false })
+        Ok(Self { files: Arc::new(DatabaseFiles::open(options)?), apply, is_typed: false })
     }
 
     /// Returns the builder of a node for this database. It sets `exactly_once`, and the number of
@@ -110,7 +110,7 @@ impl Database {
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<T, Error> {
-        Reader::new(&self.files, Purpose::Read, Arc::default())?.run(read)
+        Reader::new(&self.files, ReaderKind::Read, Arc::default())?.run(read)
     }
 
     /// Returns the number of the last [migration](Options::migrations) that has run here.
@@ -182,10 +182,11 @@ impl Database {
     pub async fn export(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
         files.server.peers()?.raft().ensure_linearizable().await?;
-        let export = move |control| {
-            plain::export(&files, &path, control).map_err(|source| Error::File { path, source })
+        let export = move |cancel_token| {
+            plain::export(&files, &path, cancel_token)
+                .map_err(|source| Error::File { path, source })
         };
-        unblock(&*self.files.server.runtime()?, export).await
+        run_blocking(&*self.files.server.runtime()?, export).await
     }
 
     /// **Replaces the content** on all servers by that of a plain SQLite file, which stays
@@ -208,19 +209,20 @@ impl Database {
         let _ = migrations::prepare(&files.server, 0).await;
         let copy =
             move |_| Import::new(&files, &path).map_err(|source| Error::File { path, source });
-        let import = unblock(&*runtime, copy).await?;
-        let next_part = move |mut import: Import| {
-            let (runtime, mut part) = (Arc::clone(&runtime), Vec::new());
-            let read =
-                move |_| Ok(((&mut import).take(PART_BYTES).read_to_end(&mut part), part, import));
+        let import = run_blocking(&*runtime, copy).await?;
+        let next_chunk = move |mut import: Import| {
+            let (runtime, mut chunk) = (Arc::clone(&runtime), Vec::new());
+            let read = move |_| {
+                Ok(((&mut import).take(IMPORT_CHUNK_BYTES).read_to_end(&mut chunk), chunk, import))
+            };
             async move {
-                let (len, part, import) =
-                    unblock(&*runtime, read).await.map_err(io::Error::other)?;
-                Ok::<_, io::Error>((len? > 0).then_some((part, import)))
+                let (len, chunk, import) =
+                    run_blocking(&*runtime, read).await.map_err(io::Error::other)?;
+                Ok::<_, io::Error>((len? > 0).then_some((chunk, import)))
             }
         };
-        let parts = Box::pin(futures::stream::try_unfold(import, next_part));
-        peers.replace_state(Box::pin(parts.into_async_read())).await?;
+        let chunks = Box::pin(futures::stream::try_unfold(import, next_chunk));
+        peers.replace_state(Box::pin(chunks.into_async_read())).await?;
         migrations::forget_failure(&self.files.server);
         Ok(())
     }
@@ -276,4 +278,4 @@ impl fmt::Debug for Database {
 }
 
 /// The size of the parts in which an imported file is read.
-const PART_BYTES: u64 = 512 << 10;
+const IMPORT_CHUNK_BYTES: u64 = 512 << 10;

@@ -117,7 +117,7 @@ impl Options {
         match self.schema_version() {
             known if known == 0 || version <= known => Ok(()),
             known => Err(format!(
-                "its user_version is {version}, but the last migration is {known}; {OWN_VERSION}"
+                "its user_version is {version}, but the last migration is {known}; {VERSION_ADVICE}"
             )),
         }
     }
@@ -130,7 +130,7 @@ impl fmt::Debug for Options {
 }
 
 /// The advice for a file whose schema does not come from the migrations.
-pub(crate) const OWN_VERSION: &str =
+pub(crate) const VERSION_ADVICE: &str =
     "set `PRAGMA user_version` to the number of migrations that the schema already has";
 /// The lowest step limit. Each cached statement shifts the step count by up to 1,000, and the
 /// writer's safety margin, half of the limit, must be far larger than that.

@@ -11,9 +11,9 @@ use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::background::unblock;
+use crate::background::run_blocking;
 use crate::cluster::migrations;
-use crate::files::readers::{Purpose, Reader};
+use crate::files::readers::{Reader, ReaderKind};
 use crate::{Database, Error, Options};
 
 /// A change of the database. It is stored in the log as JSON.
@@ -134,11 +134,11 @@ impl<C: Command> Sqlite<C> {
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let (files, permit) = (Arc::clone(&self.database.files), self.reads.acquire_arc().await);
-        let read = move |control| {
+        let read = move |cancel_token| {
             let _until_the_query_has_ended = permit;
-            Reader::new(&files, Purpose::Read, control)?.run(read)
+            Reader::new(&files, ReaderKind::Read, cancel_token)?.run(read)
         };
-        unblock(&*self.database.files.server.runtime()?, read).await
+        run_blocking(&*self.database.files.server.runtime()?, read).await
     }
 
     /// Returns the handle for the members, the status, backups, the operator API and the shutdown.

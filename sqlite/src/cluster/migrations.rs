@@ -14,7 +14,7 @@ use super::Server;
 use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
-use crate::options::OWN_VERSION;
+use crate::options::VERSION_ADVICE;
 
 #[derive(Debug, Default)]
 pub(super) struct Migrations {
@@ -111,7 +111,9 @@ async fn run(server: &Server) -> Result<u32, Error> {
                 *lock(&server.migrations.failure) =
                     Some(FailedMigration { number, reason: reason.clone() });
                 let advice = match reason.contains("already exists") {
-                    true => format!(", or, if the database began as a plain file, {OWN_VERSION}"),
+                    true => {
+                        format!(", or, if the database began as a plain file, {VERSION_ADVICE}")
+                    }
                     false => String::new(),
                 };
                 let error = Error::Migration { number, reason };

@@ -34,22 +34,22 @@ pub(super) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
         return Err("the file system does not support the write-ahead log of SQLite".into());
     }
     connection.pragma_update(None, "synchronous", "normal")?;
-    connection.pragma_update(None, "journal_size_limit", super::wal::MAX_IDLE_BYTES)?;
+    connection.pragma_update(None, "journal_size_limit", super::wal::WAL_TRUNCATE_BYTES)?;
     Ok(())
 }
 
-/// Replaces all pages of `to` in one transaction. `between` runs after each batch of pages, and can
-/// abort the copy with an error.
+/// Replaces all pages of `to` in one transaction. `after_step` runs after each batch of pages, and
+/// can abort the copy with an error.
 pub(super) fn copy_pages(
     from: &Connection,
     to: &mut Connection,
-    mut between: impl FnMut() -> Result<()>,
+    mut after_step: impl FnMut() -> Result<()>,
 ) -> Result<()> {
     let backup = Backup::new(from, to)?;
     loop {
         match backup.step(PAGES_PER_STEP)? {
             StepResult::Done => return Ok(()),
-            StepResult::More => between()?,
+            StepResult::More => after_step()?,
             _ => return Err(Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_BUSY), None)),
         }
     }

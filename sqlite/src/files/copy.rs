@@ -18,15 +18,15 @@ use kontiki::{BoxError, LogId};
 use rusqlite::Connection;
 
 use super::integrity::{self, Corrupt};
-use super::paths::WAL;
-use super::readers::{Control, Purpose, Reader};
-use super::{Files, connect};
+use super::paths::WAL_SUFFIX;
+use super::readers::{CancelToken, Reader, ReaderKind};
+use super::{DatabaseFiles, connect};
 use crate::lock::lock;
 use crate::{Options, position};
 
 /// A snapshot of the database at one log position. It is readable until it is dropped or cancelled.
-pub(crate) struct Captured {
-    files: Arc<Files>,
+pub(crate) struct PinnedSnapshot {
+    files: Arc<DatabaseFiles>,
     reader: Reader,
     at: LogId,
     page_bytes: u64,
@@ -38,14 +38,14 @@ pub(crate) struct Captured {
 /// The error for a stream that is not a complete, intact snapshot.
 #[derive(Debug, thiserror::Error)]
 #[error("the state is no copy of a database of kontiki-sqlite: {0}")]
-pub(crate) struct Invalid(String);
+pub(crate) struct InvalidSnapshot(String);
 
-impl Captured {
+impl PinnedSnapshot {
     /// Pins the current state. No command may be applied during this call, or the pages would not
     /// match the position.
-    pub(crate) fn new(files: &Arc<Files>, writer: &Connection) -> Result<Self, BoxError> {
+    pub(crate) fn new(files: &Arc<DatabaseFiles>, writer: &Connection) -> Result<Self, BoxError> {
         for _ in 0..MAX_ATTEMPTS {
-            if let Some(captured) = Self::attempt(files, writer)? {
+            if let Some(captured) = Self::try_pin(files, writer)? {
                 return Ok(captured);
             }
             #[expect(
@@ -58,31 +58,31 @@ impl Captured {
     }
 
     /// Returns `None` if another process has committed or run a WAL checkpoint at the same time.
-    fn attempt(files: &Arc<Files>, writer: &Connection) -> Result<Option<Self>, BoxError> {
-        let number =
+    fn try_pin(files: &Arc<DatabaseFiles>, writer: &Connection) -> Result<Option<Self>, BoxError> {
+        let read_pragma =
             |db: &Connection, name| db.pragma_query_value(None, name, |row| row.get::<_, u64>(0));
-        let checkpoint = || {
+        let wal_checkpoint = || {
             let frames = |row: &rusqlite::Row<'_>| {
                 Ok(FrameCounts { checkpointed: row.get(2)?, total: row.get(1)? })
             };
             writer.query_row("PRAGMA main.wal_checkpoint(PASSIVE)", [], frames)
         };
-        let commits_of_others = number(writer, "data_version")?;
+        let data_version = read_pragma(writer, "data_version")?;
         // Checkpoint first: a reader that begins on a fully checkpointed WAL does not keep SQLite
         // from resetting the WAL.
-        checkpoint()?;
-        let mut reader = Reader::new(files, Purpose::Scan, Arc::default())?;
+        wal_checkpoint()?;
+        let mut reader = Reader::new(files, ReaderKind::Scan, Arc::default())?;
         let page_bytes = connect::page_size(reader.connection())?;
-        let pages = number(reader.connection(), "page_count")?;
+        let pages = read_pragma(reader.connection(), "page_count")?;
         // A second WAL checkpoint tells which frames the file still lacks. SQLite returns -1 for
         // both counts while another process runs a WAL checkpoint.
-        let FrameCounts { checkpointed, total } = checkpoint()?;
+        let FrameCounts { checkpointed, total } = wal_checkpoint()?;
         let [Ok(first), Ok(end)] = [checkpointed, total].map(u64::try_from) else {
             return Ok(None);
         };
         // If another process has committed meanwhile, the frames could include a transaction that
         // the page count does not, and the snapshot would be corrupt.
-        if number(writer, "data_version")? != commits_of_others {
+        if read_pragma(writer, "data_version")? != data_version {
             return Ok(None);
         }
         reader.park();
@@ -98,9 +98,9 @@ impl Captured {
     /// for the check. So the transfer starts at once, but a file that fails the check never arrives
     /// completely.
     pub(crate) fn write(&self, to: &mut dyn Write) -> Result<(), BoxError> {
-        let (files, control) = (&self.files, Arc::<Control>::default());
+        let (files, cancel_token) = (&self.files, Arc::<CancelToken>::default());
         let check = || {
-            let reader = Reader::new(files, Purpose::Scan, Arc::clone(&control))?;
+            let reader = Reader::new(files, ReaderKind::Scan, Arc::clone(&cancel_token))?;
             integrity::check(reader.connection()).inspect_err(|error| {
                 if let Some(Corrupt(fault)) = error.downcast_ref() {
                     files.server.report_corruption(fault);
@@ -117,7 +117,7 @@ impl Captured {
                     it.join().unwrap_or_else(|_| Err("the check has panicked".into()))
                 })
             });
-            control.cancel();
+            cancel_token.cancel();
             written
         })
     }
@@ -140,7 +140,7 @@ impl Captured {
             self.with_file(|file| {
                 // Skip SQLite's lock-byte page, which Windows does not permit reading. A short read
                 // is fine: pages beyond the end of the file are in the WAL.
-                let skip = if first * self.page_bytes == LOCK_PAGE { page_bytes } else { 0 };
+                let skip = if first * self.page_bytes == LOCK_PAGE_OFFSET { page_bytes } else { 0 };
                 file.seek(SeekFrom::Start(first * self.page_bytes + skip as u64))?;
                 let len = (block.len() - skip) as u64;
                 io::copy(&mut file.take(len), &mut &mut block[skip..])?;
@@ -166,7 +166,8 @@ impl Captured {
         if self.frames.is_empty() {
             return Ok(None);
         }
-        let (mut wal, mut offsets) = (File::open(self.files.beside(WAL))?, BTreeMap::new());
+        let (mut wal, mut offsets) =
+            (File::open(self.files.path_with_suffix(WAL_SUFFIX))?, BTreeMap::new());
         for frame in self.frames.clone() {
             let offset = WAL_HEADER_BYTES + frame * (FRAME_HEADER_BYTES + self.page_bytes);
             let mut page = [0; 4];
@@ -192,7 +193,7 @@ impl Captured {
     fn unless_cancelled<T>(&self, read: Result<T, BoxError>) -> Result<T, BoxError> {
         let reason = "the database was replaced while it was copied, or the copy has stalled while \
                       the WAL grew by `max_wal_bytes`";
-        self.reader.control.proceed().map_err(|_| reason.into()).and(read)
+        self.reader.cancel_token.check_cancelled().map_err(|_| reason.into()).and(read)
     }
 }
 
@@ -221,7 +222,7 @@ pub(crate) fn load(
     path: &Path,
     options: &Options,
 ) -> Result<Connection, BoxError> {
-    let announced = read(from, &mut file)?;
+    let announced = extract_database(from, &mut file)?;
     drop(file);
     let open = || {
         let connection = connect::open(path, options)?;
@@ -235,12 +236,12 @@ pub(crate) fn load(
     let (found, connection) = open().map_err(|error: BoxError| {
         let is_corrupt =
             error.is::<Corrupt>() || error.downcast_ref().is_some_and(integrity::is_corruption);
-        if is_corrupt { Invalid(error.to_string()).into() } else { error }
+        if is_corrupt { InvalidSnapshot(error.to_string()).into() } else { error }
     })?;
     // A file that lacks its last transactions passes the integrity check. The restore would give it
     // the snapshot's position, and this server would silently miss those commands.
     if found != announced {
-        return Err(Invalid(format!("its position is {found}, not {announced}")).into());
+        return Err(InvalidSnapshot(format!("its position is {found}, not {announced}")).into());
     }
     Ok(connection)
 }
@@ -248,25 +249,25 @@ pub(crate) fn load(
 /// Checkpoints and closes a loaded snapshot. Only its main file is renamed later, so commits that
 /// stayed in its WAL would be lost.
 pub(crate) fn close(connection: Connection) -> Result<(), BoxError> {
-    if !super::wal::empty(&connection)? {
+    if !super::wal::checkpoint_and_truncate(&connection)? {
         return Err("another program has opened the new database".into());
     }
     Ok(connection.close().map_err(|(_, error)| error)?)
 }
 
 /// Writes the database file in a snapshot to `to`. Returns the position in the header.
-fn read(from: &mut dyn Read, to: &mut dyn Write) -> Result<LogId, BoxError> {
+fn extract_database(from: &mut dyn Read, to: &mut dyn Write) -> Result<LogId, BoxError> {
     let mut start = Vec::new();
     from.take((HEADER_BYTES + SQLITE_MAGIC.len()) as u64).read_to_end(&mut start)?;
     let numbers = start.strip_prefix(MAGIC).and_then(|rest| rest.strip_suffix(SQLITE_MAGIC));
     let Some((&[term, index, len], [])) = numbers.map(<[u8]>::as_chunks) else {
-        return Err(Invalid("it has another header".to_owned()).into());
+        return Err(InvalidSnapshot("it has another header".to_owned()).into());
     };
     let [term, index, len] = [term, index, len].map(u64::from_le_bytes);
     let found = io::copy(&mut SQLITE_MAGIC.chain(from), to)?;
     // A truncated stream must not replace the database.
     if found != len {
-        return Err(Invalid(format!("its file is {found} bytes long, not {len}")).into());
+        return Err(InvalidSnapshot(format!("its file is {found} bytes long, not {len}")).into());
     }
     Ok(LogId { term, index })
 }
@@ -279,7 +280,7 @@ const WAL_HEADER_BYTES: u64 = 32;
 const FRAME_HEADER_BYTES: u64 = 24;
 /// The offset of SQLite's lock-byte page, which holds no data. It is a multiple of [`BLOCK_BYTES`],
 /// so the page is always the first of its block.
-const LOCK_PAGE: u64 = 1 << 30;
+const LOCK_PAGE_OFFSET: u64 = 1 << 30;
 const BLOCK_BYTES: u64 = 256 << 10;
 const MAX_ATTEMPTS: usize = 500;
 const RETRY_DELAY: Duration = Duration::from_millis(10);

@@ -20,9 +20,9 @@ pub(crate) mod temporary;
 mod vacuum;
 mod wal;
 
-use self::paths::{SCRATCH_FILES, beside, prepare, remove_database};
-use self::readers::Readers;
-use self::retired::Retired;
+use self::paths::{SCRATCH_SUFFIXES, open_lock_file, path_with_suffix, remove_database};
+use self::readers::ReaderPool;
+use self::retired::RetiredFileLock;
 use crate::cluster::Server;
 use crate::lock::lock;
 use crate::progress::Progress;
@@ -31,9 +31,9 @@ use crate::{Error, Options, position};
 
 /// A database that this process has locked. Fields are dropped in declaration order, so the
 /// connections close before the file handle, and the lock is released last.
-pub(crate) struct Files {
+pub(crate) struct DatabaseFiles {
     pub(crate) server: Arc<Server>,
-    pub(crate) readers: Readers,
+    pub(crate) readers: ReaderPool,
     /// `None` if the database could not be opened after it was replaced.
     writer: Mutex<Option<Writer>>,
     /// The handle from which snapshots read the database file. It must outlive the connections: on
@@ -41,46 +41,48 @@ pub(crate) struct Files {
     /// file.
     file: Mutex<Option<File>>,
     /// The lock on the database file that the last restore has replaced; see `retired.rs`.
-    retired: Mutex<Option<Retired>>,
+    retired: Mutex<Option<RetiredFileLock>>,
     /// Counts the state machines created for this database. Only the newest one may write.
-    pub(crate) machines: AtomicU64,
+    pub(crate) machine_generation: AtomicU64,
     /// The size of the WAL at which the writer tries again to empty it.
-    next_wal_check: AtomicU64,
-    _lock: Lock,
+    next_truncation_bytes: AtomicU64,
+    _lock: LockFile,
 }
 
 /// A lock file that is unlocked explicitly on drop. Closing it is not enough: a child process that
 /// another thread is spawning briefly shares the descriptor, and so the lock.
-struct Lock(File);
+struct LockFile(File);
 
-impl Drop for Lock {
+impl Drop for LockFile {
     fn drop(&mut self) {
         let _ = FileExt::unlock(&self.0);
     }
 }
 
-impl Files {
+impl DatabaseFiles {
     pub(crate) fn open(options: Options) -> Result<Self, Error> {
         let path = options.path.clone();
         let failed = |source: BoxError| Error::Open { path: path.clone(), source };
-        let (real, file) = prepare(&path).map_err(|error| failed(error.into()))?;
+        let (resolved, file) = open_lock_file(&path).map_err(|error| failed(error.into()))?;
         // Two servers with the same path would apply each command twice. The lock has its own file,
         // because a restore replaces the database file.
         if !FileExt::try_lock_exclusive(&file).map_err(|error| failed(error.into()))? {
             return Err(Error::InUse { path });
         }
         let files = Self {
-            server: Arc::new(Server::new(Options { path: real, ..options })),
-            readers: Readers::default(),
+            server: Arc::new(Server::new(Options { path: resolved, ..options })),
+            readers: ReaderPool::default(),
             writer: Mutex::default(),
             file: Mutex::default(),
             retired: Mutex::default(),
-            machines: AtomicU64::default(),
-            next_wal_check: AtomicU64::default(),
-            _lock: Lock(file),
+            machine_generation: AtomicU64::default(),
+            next_truncation_bytes: AtomicU64::default(),
+            _lock: LockFile(file),
         };
         let open = || {
-            SCRATCH_FILES.into_iter().try_for_each(|it| remove_database(&files.beside(it)))?;
+            SCRATCH_SUFFIXES
+                .into_iter()
+                .try_for_each(|it| remove_database(&files.path_with_suffix(it)))?;
             temporary::ensure_directory(files.path())?;
             files.open_writer(&mut lock(&files.writer))
         };
@@ -116,8 +118,8 @@ impl Files {
         Ok(())
     }
 
-    fn beside(&self, suffix: &str) -> PathBuf {
-        beside(self.path(), suffix)
+    fn path_with_suffix(&self, suffix: &str) -> PathBuf {
+        path_with_suffix(self.path(), suffix)
     }
 
     /// Creates an empty file with the permissions of the database. Fails if the file exists.

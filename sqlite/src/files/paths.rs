@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// Returns the path of the database with `suffix` appended to its file name.
-pub(super) fn beside(database: &Path, suffix: &str) -> PathBuf {
+pub(super) fn path_with_suffix(database: &Path, suffix: &str) -> PathBuf {
     let mut name = database.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -13,28 +13,33 @@ pub(super) fn beside(database: &Path, suffix: &str) -> PathBuf {
 
 /// Creates the parent directories, and opens the lock file. Also returns the path of the database
 /// with symlinks resolved, because SQLite puts its WAL beside the target of a symlink.
-pub(super) fn prepare(path: &Path) -> io::Result<(PathBuf, File)> {
+pub(super) fn open_lock_file(path: &Path) -> io::Result<(PathBuf, File)> {
     let mut path = std::path::absolute(path)?;
-    let missing: Vec<&Path> = path.ancestors().skip(1).take_while(|one| !one.exists()).collect();
+    let missing: Vec<&Path> =
+        path.ancestors().skip(1).take_while(|ancestor| !ancestor.exists()).collect();
     for directory in missing.into_iter().rev() {
         fs::create_dir_all(directory)?;
         sync_parent(directory)?;
     }
     // `canonicalize` would fail for a target that does not exist yet. The target's directory is not
     // created: if it is missing, its disk is probably not mounted.
-    for _ in 0..MAX_LINKS {
+    for _ in 0..MAX_SYMLINKS {
         let Ok(target) = fs::read_link(&path) else { break };
         path.pop();
         path.push(target);
     }
-    let lock = File::options().create(true).append(true).read(true).open(beside(&path, "-lock"))?;
+    let lock = File::options()
+        .create(true)
+        .append(true)
+        .read(true)
+        .open(path_with_suffix(&path, "-lock"))?;
     Ok((path, lock))
 }
 
 /// The path of a temporary database, which is deleted with its journals on drop.
-pub(super) struct Scratch(pub(super) PathBuf);
+pub(super) struct ScratchDatabase(pub(super) PathBuf);
 
-impl Drop for Scratch {
+impl Drop for ScratchDatabase {
     fn drop(&mut self) {
         // A leftover file is removed at the next start, or before its name is used again.
         let _ = remove_database(&self.0);
@@ -47,7 +52,9 @@ pub(super) fn remove_database(path: &Path) -> io::Result<()> {
 }
 
 pub(super) fn remove_journals(path: &Path) -> io::Result<()> {
-    [WAL, "-shm", "-journal"].into_iter().try_for_each(|suffix| remove(&beside(path, suffix)))
+    [WAL_SUFFIX, "-shm", "-journal"]
+        .into_iter()
+        .try_for_each(|suffix| remove(&path_with_suffix(path, suffix)))
 }
 
 fn remove(path: &Path) -> io::Result<()> {
@@ -63,12 +70,12 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     path.parent().filter(|_| cfg!(unix)).map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
-pub(super) const WAL: &str = "-wal";
+pub(super) const WAL_SUFFIX: &str = "-wal";
 /// The suffix of the file that will replace the database. Only the state machine uses it.
-pub(super) const NEW: &str = "-new";
+pub(super) const REPLACEMENT_SUFFIX: &str = "-new";
 /// The suffix of the working copy of a file that is being imported.
-pub(super) const IMPORT: &str = "-kontiki-import";
+pub(super) const IMPORT_SUFFIX: &str = "-kontiki-import";
 /// The suffixes of the files that a crash may leave behind. Opening the database removes them.
-pub(super) const SCRATCH_FILES: [&str; 2] = [NEW, IMPORT];
+pub(super) const SCRATCH_SUFFIXES: [&str; 2] = [REPLACEMENT_SUFFIX, IMPORT_SUFFIX];
 /// The longest chain of symlinks that is followed, as in Linux.
-const MAX_LINKS: usize = 40;
+const MAX_SYMLINKS: usize = 40;

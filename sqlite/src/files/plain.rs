@@ -8,39 +8,46 @@ use std::sync::Arc;
 use kontiki::{BoxError, Command, LogId};
 use rusqlite::Connection;
 
-use super::paths::{IMPORT, Scratch, beside, remove_database, sync_parent};
-use super::readers::{Control, Purpose, Reader};
-use super::{Files, connect, copy, integrity};
+use super::paths::{
+    IMPORT_SUFFIX, ScratchDatabase, path_with_suffix, remove_database, sync_parent,
+};
+use super::readers::{CancelToken, Reader, ReaderKind};
+use super::{DatabaseFiles, connect, copy, integrity};
 use crate::cluster::Server;
 use crate::envelope::Operation;
-use crate::options::OWN_VERSION;
+use crate::options::VERSION_ADVICE;
 use crate::writer::{ApplyContext, BatchEnd, Writer};
 use crate::{Error, position, schema};
 
 /// Writes the current content to a new file, without the table `_kontiki`.
 pub(crate) fn export(
-    files: &Arc<Files>,
+    files: &Arc<DatabaseFiles>,
     path: &Path,
-    control: Arc<Control>,
+    cancel_token: Arc<CancelToken>,
 ) -> Result<(), BoxError> {
     let path = std::path::absolute(path)?;
     // Reserve the name first, so that the final rename never overwrites an existing file.
     drop(files.create_private(&path)?);
-    let written = write_export(files, &path, control);
+    let written = write_export(files, &path, cancel_token);
     if written.is_err() {
         let _ = fs::remove_file(&path);
     }
     written
 }
 
-fn write_export(files: &Arc<Files>, path: &Path, control: Arc<Control>) -> Result<(), BoxError> {
+fn write_export(
+    files: &Arc<DatabaseFiles>,
+    path: &Path,
+    cancel_token: Arc<CancelToken>,
+) -> Result<(), BoxError> {
     // After a crash, an incomplete export must not have the final name.
-    let partial = Scratch(beside(path, "-kontiki-export"));
+    let partial = ScratchDatabase(path_with_suffix(path, "-kontiki-export"));
     remove_database(&partial.0)?;
     drop(files.create_private(&partial.0)?);
-    let reader = Reader::new(files, Purpose::Scan, control)?;
+    let reader = Reader::new(files, ReaderKind::Scan, cancel_token)?;
     let mut copy = connect::open(&partial.0, &files.server.options)?;
-    reader.run(|db| connect::copy_pages(db, &mut copy, || reader.control.proceed()))?;
+    reader
+        .run(|db| connect::copy_pages(db, &mut copy, || reader.cancel_token.check_cancelled()))?;
     drop(reader);
     integrity::check(&copy)?;
     copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE _kontiki")?;
@@ -53,20 +60,20 @@ fn write_export(files: &Arc<Files>, path: &Path, control: Arc<Control>) -> Resul
 /// A validated copy of a plain SQLite file. Reading it yields the snapshot format of `copy.rs`.
 pub(crate) struct Import {
     content: io::Chain<io::Cursor<Vec<u8>>, File>,
-    _file: Scratch,
+    _file: ScratchDatabase,
 }
 
 impl Import {
     /// Copies the file, which stays unchanged, and may be in use. The copy gets the migrations that
     /// the current database has.
-    pub(crate) fn new(files: &Files, path: &Path) -> Result<Self, BoxError> {
-        let (options, name) = (&files.server.options, files.beside(IMPORT));
+    pub(crate) fn new(files: &DatabaseFiles, path: &Path) -> Result<Self, BoxError> {
+        let (options, name) = (&files.server.options, files.path_with_suffix(IMPORT_SUFFIX));
         let created = files.create_private(&name).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => BoxError::from("another import is running"),
             _ => error.into(),
         });
         drop(created?);
-        let file = Scratch(name);
+        let file = ScratchDatabase(name);
         let (original, mut copy) =
             (connect::open_read_only(path, options)?, connect::open(&file.0, options)?);
         // Without a read transaction, each write by another process would restart the copy.
@@ -93,7 +100,7 @@ impl Import {
 
 /// Runs migrations on a copy. If they ran after the import, a failure would leave the cluster
 /// without its old content, and with a schema that the application cannot use.
-fn migrate(files: &Files, copy: Connection) -> Result<Connection, BoxError> {
+fn migrate(files: &DatabaseFiles, copy: Connection) -> Result<Connection, BoxError> {
     let (server, first) = (&files.server, schema::user_version(&copy)?);
     let (last, scripts) = (server.progress().schema_version, (1..).zip(&server.options.migrations));
     let mut writer = Writer::new(copy, Arc::new(Server::new(server.options.clone())))?;
@@ -107,7 +114,7 @@ fn migrate(files: &Files, copy: Connection) -> Result<Connection, BoxError> {
             BatchEnd::Complete => responses.remove(0),
         };
         if let Err(Error::Rejected(reason)) = crate::response(response) {
-            return Err(format!("{}; {OWN_VERSION}", Error::Migration { number, reason }).into());
+            return Err(format!("{}; {VERSION_ADVICE}", Error::Migration { number, reason }).into());
         }
     }
     Ok(writer.connection)

@@ -10,31 +10,31 @@ use std::time::Duration;
 
 use rusqlite::{Connection, ffi};
 
-use super::{Files, connect, integrity};
+use super::{DatabaseFiles, connect, integrity};
 use crate::error::has_code;
 use crate::lock::lock;
 use crate::{Error, position};
 
 #[derive(Default)]
-pub(crate) struct Readers {
-    state: Mutex<State>,
+pub(crate) struct ReaderPool {
+    state: Mutex<PoolState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     idle: Vec<Connection>,
-    active: BTreeMap<u64, Active>,
-    next_number: u64,
+    active: BTreeMap<u64, ActiveReader>,
+    next_id: u64,
     is_paused: bool,
     is_closed: bool,
     /// An active reader with a lower id has already caused a pause to time out.
-    outlasted: u64,
+    first_id_after_pause: u64,
 }
 
-struct Active {
-    purpose: Purpose,
-    control: Arc<Control>,
+struct ActiveReader {
+    kind: ReaderKind,
+    cancel_token: Arc<CancelToken>,
     /// The connection whose read transaction pins a snapshot. No thread uses it, so the writer can
     /// close it when it cancels the reader.
     parked: Option<Connection>,
@@ -43,7 +43,7 @@ struct Active {
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Purpose {
+pub(crate) enum ReaderKind {
     /// A query of the application.
     Read,
     /// A copy, integrity check or hash of the whole database. A scan may be slow but is finite, so
@@ -53,30 +53,30 @@ pub(crate) enum Purpose {
 
 /// Lets other threads cancel a reader, and see whether it makes progress.
 #[derive(Debug, Default)]
-pub(crate) struct Control {
+pub(crate) struct CancelToken {
     is_cancelled: AtomicBool,
     has_progressed: AtomicBool,
 }
 
 /// A connection with a read transaction.
 pub(crate) struct Reader {
-    files: Arc<Files>,
-    number: u64,
-    purpose: Purpose,
+    files: Arc<DatabaseFiles>,
+    id: u64,
+    kind: ReaderKind,
     connection: Option<Connection>,
-    pub(crate) control: Arc<Control>,
+    pub(crate) cancel_token: Arc<CancelToken>,
 }
 
 /// New reads wait until this value is dropped.
-pub(super) struct Pause<'a>(&'a Readers);
+pub(super) struct ReadPause<'a>(&'a ReaderPool);
 
-impl Control {
+impl CancelToken {
     pub(crate) fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::SeqCst);
     }
 
     /// Records progress. Returns an error if the reader must stop.
-    pub(crate) fn proceed(&self) -> rusqlite::Result<()> {
+    pub(crate) fn check_cancelled(&self) -> rusqlite::Result<()> {
         self.has_progressed.store(true, Ordering::Relaxed);
         let interrupted =
             || rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None);
@@ -91,9 +91,9 @@ impl Control {
 impl Reader {
     /// Begins a transaction on the current state.
     pub(crate) fn new(
-        files: &Arc<Files>,
-        purpose: Purpose,
-        control: Arc<Control>,
+        files: &Arc<DatabaseFiles>,
+        kind: ReaderKind,
+        cancel_token: Arc<CancelToken>,
     ) -> Result<Self, Error> {
         let (readers, server) = (&files.readers, &files.server);
         let state = readers.changed.wait_while(lock(&readers.state), |state| state.is_paused);
@@ -101,19 +101,27 @@ impl Reader {
         if state.is_closed {
             return Err(Error::Closed);
         }
-        let number = state.next_number;
-        state.next_number += 1;
-        control.has_progressed.store(true, Ordering::Relaxed);
-        let active = Active { purpose, control: Arc::clone(&control), parked: None, wal_bytes: 0 };
-        state.active.insert(number, active);
-        let idle = if purpose == Purpose::Read { state.idle.pop() } else { None };
+        let id = state.next_id;
+        state.next_id += 1;
+        cancel_token.has_progressed.store(true, Ordering::Relaxed);
+        let active = ActiveReader {
+            kind,
+            cancel_token: Arc::clone(&cancel_token),
+            parked: None,
+            wal_bytes: 0,
+        };
+        state.active.insert(id, active);
+        let idle = if kind == ReaderKind::Read { state.idle.pop() } else { None };
         drop(state);
         let mut reader =
-            Self { files: Arc::clone(files), number, purpose, connection: None, control };
+            Self { files: Arc::clone(files), id, kind, connection: None, cancel_token };
         let open = || connect::open_read_only(files.path(), &server.options);
         let connection = reader.connection.insert(idle.map_or_else(open, Ok)?);
-        let control = AssertUnwindSafe(Arc::clone(&reader.control));
-        connection.progress_handler(STEPS_PER_CHECK, Some(move || control.proceed().is_err()));
+        let cancel_token = AssertUnwindSafe(Arc::clone(&reader.cancel_token));
+        connection.progress_handler(
+            STEPS_PER_CANCEL_CHECK,
+            Some(move || cancel_token.check_cancelled().is_err()),
+        );
         connection.execute_batch("BEGIN")?;
         // `BEGIN` is deferred: the transaction gets its view of the database with its first read.
         // Without this query, a snapshot or hash could include later commands.
@@ -132,7 +140,7 @@ impl Reader {
                 self.files.server.report_corruption(&error.to_string());
             }
             let is_cancelled =
-                has_code(&error, ffi::SQLITE_INTERRUPT) && self.control.is_cancelled();
+                has_code(&error, ffi::SQLITE_INTERRUPT) && self.cancel_token.is_cancelled();
             if is_cancelled { Error::Interrupted } else { error.into() }
         })
     }
@@ -145,7 +153,7 @@ impl Reader {
     /// cancelled or dropped. The reader must not run queries afterwards.
     pub(super) fn park(&mut self) {
         let mut state = lock(&self.files.readers.state);
-        if let Some(active) = state.active.get_mut(&self.number) {
+        if let Some(active) = state.active.get_mut(&self.id) {
             active.parked = self.connection.take();
         }
     }
@@ -155,7 +163,7 @@ impl Drop for Reader {
     fn drop(&mut self) {
         let is_reusable = |connection: &Connection| {
             connection.progress_handler(0, None::<fn() -> bool>);
-            self.purpose == Purpose::Read
+            self.kind == ReaderKind::Read
                 && (connection.is_autocommit() || connection.execute_batch("COMMIT").is_ok())
         };
         let connection = self.connection.take().filter(is_reusable);
@@ -164,76 +172,83 @@ impl Drop for Reader {
         // waits in `pause` could replace the file while this connection is still open.
         let has_room = state.idle.len() < MAX_IDLE_READERS;
         state.idle.extend(connection.filter(|_| has_room));
-        state.active.remove(&self.number);
+        state.active.remove(&self.id);
         if state.is_paused {
             self.files.readers.changed.notify_all();
         }
     }
 }
 
-impl Readers {
+impl ReaderPool {
     pub(crate) fn has_scans(&self) -> bool {
-        lock(&self.state).active.values().any(|active| active.purpose == Purpose::Scan)
+        lock(&self.state).active.values().any(|active| active.kind == ReaderKind::Scan)
     }
 
     /// Cancels the readers with this purpose. A query ends at its next step.
-    pub(crate) fn cancel(&self, purpose: Purpose) {
-        cancel_if(lock(&self.state), |active| active.purpose == purpose);
+    pub(crate) fn cancel(&self, kind: ReaderKind) {
+        cancel_if(lock(&self.state), |active| active.kind == kind);
     }
 
     /// Cancels each scan that has made no progress while the WAL grew by more than `max_bytes`.
     pub(super) fn cancel_stalled(&self, wal_bytes: u64, max_bytes: u64) {
         cancel_if(lock(&self.state), |active| {
-            if active.control.has_progressed.swap(false, Ordering::Relaxed) {
+            if active.cancel_token.has_progressed.swap(false, Ordering::Relaxed) {
                 active.wal_bytes = wal_bytes;
             }
-            active.purpose == Purpose::Scan && wal_bytes > active.wal_bytes + max_bytes
+            active.kind == ReaderKind::Scan && wal_bytes > active.wal_bytes + max_bytes
         });
     }
 
     /// Blocks new reads, and waits for the running ones to finish. Returns `None` after `timeout`.
-    pub(super) fn pause(&self, timeout: Duration) -> Option<Pause<'_>> {
+    pub(super) fn pause(&self, timeout: Duration) -> Option<ReadPause<'_>> {
         let mut state = lock(&self.state);
         // Do not stall commands again for a reader that has already caused a timeout.
-        if state.active.range(..state.outlasted).any(|(_, it)| !it.control.is_cancelled()) {
+        if state
+            .active
+            .range(..state.first_id_after_pause)
+            .any(|(_, it)| !it.cancel_token.is_cancelled())
+        {
             return None;
         }
         state.is_paused = true;
         let waited = self.changed.wait_timeout_while(state, timeout, |it| !it.active.is_empty());
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let is_idle = state.active.is_empty();
-        state.outlasted = state.next_number;
+        state.first_id_after_pause = state.next_id;
         drop(state);
-        Some(Pause(self)).filter(|_| is_idle)
+        Some(ReadPause(self)).filter(|_| is_idle)
     }
 }
 
-impl Pause<'_> {
+impl ReadPause<'_> {
     pub(super) fn close_connections(&self) {
         lock(&self.0.state).idle.clear();
     }
 
     /// Makes all later reads fail with [`Error::Closed`].
-    pub(super) fn close(&self) {
+    pub(super) fn fail_future_reads(&self) {
         lock(&self.0.state).is_closed = true;
     }
 }
 
-impl Drop for Pause<'_> {
+impl Drop for ReadPause<'_> {
     fn drop(&mut self) {
         lock(&self.0.state).is_paused = false;
         self.0.changed.notify_all();
     }
 }
 
-fn cancel_if(mut state: MutexGuard<'_, State>, mut is_selected: impl FnMut(&mut Active) -> bool) {
+fn cancel_if(
+    mut state: MutexGuard<'_, PoolState>,
+    mut is_selected: impl FnMut(&mut ActiveReader) -> bool,
+) {
     state.active.retain(|_, active| {
         let is_cancelled = is_selected(active);
         if is_cancelled {
             // Set the flag before `retain` closes a parked connection. From then on, a WAL
             // checkpoint can change the pages, and a snapshot relies on the flag to discard what it
             // has read.
-            active.control.cancel();
+            active.cancel_token.cancel();
         }
         !is_cancelled || active.parked.is_none()
     });
@@ -241,4 +256,4 @@ fn cancel_if(mut state: MutexGuard<'_, State>, mut is_selected: impl FnMut(&mut 
 
 const MAX_IDLE_READERS: usize = 16;
 /// The steps of SQLite's virtual machine after which a query notices that it was cancelled.
-const STEPS_PER_CHECK: i32 = 1_000;
+const STEPS_PER_CANCEL_CHECK: i32 = 1_000;

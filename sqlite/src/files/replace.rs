@@ -11,21 +11,23 @@ use std::path::Path;
 use kontiki::BoxError;
 use rusqlite::Connection;
 
-use super::paths::{NEW, Scratch, remove_database, remove_journals, sync_parent};
-use super::readers::{Pause, Purpose};
-use super::retired::Retired;
-use super::{Files, connect, integrity, wal};
+use super::paths::{
+    REPLACEMENT_SUFFIX, ScratchDatabase, remove_database, remove_journals, sync_parent,
+};
+use super::readers::{ReadPause, ReaderKind};
+use super::retired::RetiredFileLock;
+use super::{DatabaseFiles, connect, integrity, wal};
 use crate::Error;
 use crate::lock::lock;
 use crate::writer::Writer;
 
-impl Files {
+impl DatabaseFiles {
     /// Replaces the database by the one that `write` creates in the given empty file.
     pub(crate) fn replace(
         &self,
         write: impl FnOnce(File, &Path) -> Result<(), BoxError>,
     ) -> Result<(), BoxError> {
-        self.with_new_file(|file, new| {
+        self.with_scratch_file(|file, new| {
             write(file, new)?;
             // Without this fsync, a power failure after the rename could leave a partly written
             // database, with the old one already gone.
@@ -33,40 +35,41 @@ impl Files {
             let mut writer = lock(&self.writer);
             writer.as_ref().ok_or(Error::Closed)?;
             // A snapshot that is being sent would otherwise mix pages of the old and the new file.
-            self.readers.cancel(Purpose::Scan);
-            self.exchange(new, &mut writer)
+            self.readers.cancel(ReaderKind::Scan);
+            self.install_file(new, &mut writer)
         })
     }
 
     /// Calls `work` with an empty scratch file beside the database, and removes the file
     /// afterwards.
-    pub(crate) fn with_new_file(
+    pub(crate) fn with_scratch_file(
         &self,
         work: impl FnOnce(File, &Path) -> Result<(), BoxError>,
     ) -> Result<(), BoxError> {
-        let new = Scratch(self.beside(NEW));
+        let new = ScratchDatabase(self.path_with_suffix(REPLACEMENT_SUFFIX));
         remove_database(&new.0)?;
         work(self.create_private(&new.0)?, &new.0)
     }
 
     /// Makes the file `new` the database, with the first method that works: a rename under an
     /// exclusive lock, a copy into the old file, or a rename after all reads were cancelled.
-    fn exchange(&self, new: &Path, writer: &mut Option<Writer>) -> Result<(), BoxError> {
+    fn install_file(&self, new: &Path, writer: &mut Option<Writer>) -> Result<(), BoxError> {
         let is_imported = self.server.progress().is_imported();
-        if let Some(pause) = self.readers.pause(wal::MAX_PAUSE) {
+        if let Some(pause) = self.readers.pause(wal::READER_DRAIN_TIMEOUT) {
             pause.close_connections();
             *writer = None;
-            if let Some(mut old) = Retired::lock(self.path()) {
+            if let Some(mut old) = RetiredFileLock::lock(self.path()) {
                 old.handles.extend(lock(&self.file).take());
                 // Only Unix needs the lock during the rename. Windows refuses to replace an open
                 // file.
                 let old = Some(old).filter(|_| cfg!(unix));
                 self.rename(new, &pause, writer)?;
                 // An imported file was preserved under another name, so unlock it for the user.
-                *lock(&self.retired) = old.filter(|_| !is_imported).inspect(Retired::shrink);
+                *lock(&self.retired) =
+                    old.filter(|_| !is_imported).inspect(RetiredFileLock::shrink);
                 return Ok(());
             }
-            self.open_writer(writer).inspect_err(|_| pause.close())?;
+            self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
         }
         // Copying in place would overwrite what may be the only copy of the user's data.
         if is_imported {
@@ -88,15 +91,17 @@ impl Files {
             }
         }
         let pause = loop {
-            [Purpose::Read, Purpose::Scan].into_iter().for_each(|all| self.readers.cancel(all));
-            if let Some(pause) = self.readers.pause(wal::MAX_PAUSE) {
+            [ReaderKind::Read, ReaderKind::Scan]
+                .into_iter()
+                .for_each(|kind| self.readers.cancel(kind));
+            if let Some(pause) = self.readers.pause(wal::READER_DRAIN_TIMEOUT) {
                 break pause;
             }
         };
         pause.close_connections();
         // The rename deletes the old WAL first. If that WAL still had commits, a crash before the
         // new file is in place would leave the old database without them.
-        if !wal::empty(old)? {
+        if !wal::checkpoint_and_truncate(old)? {
             return Err("another program reads the database; end its transaction".into());
         }
         *writer = None;
@@ -107,7 +112,7 @@ impl Files {
     fn rename(
         &self,
         new: &Path,
-        pause: &Pause<'_>,
+        pause: &ReadPause<'_>,
         writer: &mut Option<Writer>,
     ) -> Result<(), BoxError> {
         let mut rename = || {
@@ -117,7 +122,7 @@ impl Files {
             remove_journals(self.path())?;
             sync_parent(self.path())?;
             if self.server.progress().is_imported() {
-                self.keep_old_file()?;
+                self.preserve_imported_file()?;
             }
             // The rename must be durable on return, because the node later deletes the snapshot
             // from which it could repeat the restore.
@@ -127,13 +132,13 @@ impl Files {
         };
         // After a failure, the path may name the old file, the new file or none, so reads must
         // fail.
-        rename().inspect_err(|_| pause.close())
+        rename().inspect_err(|_| pause.fail_future_reads())
     }
 
     /// Preserves an imported database as `<name>.kept-N`. It may be the only copy of the user's
     /// data.
-    fn keep_old_file(&self) -> Result<(), BoxError> {
-        let names = (1_u64..).map(|number| self.beside(&format!(".kept-{number}")));
+    fn preserve_imported_file(&self) -> Result<(), BoxError> {
+        let names = (1_u64..).map(|number| self.path_with_suffix(&format!(".kept-{number}")));
         let kept =
             names.into_iter().find(|it| it.symlink_metadata().is_err()).ok_or("no free name")?;
         fs::rename(self.path(), &kept)?;

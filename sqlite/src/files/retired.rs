@@ -11,14 +11,14 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 /// An exclusive SQLite lock on a database file that is being replaced, or has been.
-pub(super) struct Retired {
+pub(super) struct RetiredFileLock {
     _connection: Connection,
     /// Handles that must stay open, because closing any handle of the file releases its POSIX
     /// locks.
     pub(super) handles: Vec<File>,
 }
 
-impl Retired {
+impl RetiredFileLock {
     /// Locks the file, and checkpoints its WAL. Returns `None` if another connection uses the file.
     pub(super) fn lock(path: &Path) -> Option<Self> {
         let connection = Connection::open(path).ok()?;

@@ -7,14 +7,14 @@ use kontiki::BoxError;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Result};
 
-use super::Files;
+use super::DatabaseFiles;
 use crate::schema::text;
 
-impl Files {
+impl DatabaseFiles {
     /// Rebuilds the database without its free pages. Pass the writer's connection, because the
     /// schema may need SQL functions that commands have registered there.
     pub(crate) fn vacuum(&self, writer: &Connection) -> Result<(), BoxError> {
-        self.with_new_file(|file, new| {
+        self.with_scratch_file(|file, new| {
             drop(file);
             let name = new.to_str().ok_or("the path of the database is not valid Unicode")?;
             // Unlike plain `VACUUM`, `VACUUM INTO` keeps all rowids, which commands can observe.
@@ -22,7 +22,7 @@ impl Files {
             restore_schema(&Connection::open(new)?, &schema_rows(writer)?)?;
             self.copy_in_place(new)?;
             // The file shrinks with the next complete WAL checkpoint.
-            Ok(self.try_to_empty_wal(writer).map(drop)?)
+            Ok(self.try_truncate_wal(writer).map(drop)?)
         })
     }
 }

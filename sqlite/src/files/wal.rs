@@ -9,28 +9,28 @@ use std::time::Duration;
 
 use rusqlite::{Connection, Result};
 
-use super::Files;
-use super::paths::WAL;
-use super::readers::Purpose;
+use super::DatabaseFiles;
+use super::paths::WAL_SUFFIX;
+use super::readers::ReaderKind;
 
-impl Files {
+impl DatabaseFiles {
     /// Empties the WAL if it has become large. Call this with the writer's connection.
     pub(crate) fn limit_wal(&self, connection: &Connection) -> Result<()> {
         let max_bytes = self.server.options.max_wal_bytes;
-        let (bytes, usual) = (self.wal_bytes(), MAX_IDLE_BYTES.min(max_bytes / 2));
-        if bytes <= usual {
-            self.next_wal_check.store(0, Ordering::Relaxed);
+        let (bytes, threshold) = (self.wal_bytes(), WAL_TRUNCATE_BYTES.min(max_bytes / 2));
+        if bytes <= threshold {
+            self.next_truncation_bytes.store(0, Ordering::Relaxed);
             return Ok(());
-        } else if bytes < self.next_wal_check.load(Ordering::Relaxed) {
+        } else if bytes < self.next_truncation_bytes.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.next_wal_check.store(bytes + usual, Ordering::Relaxed);
+        self.next_truncation_bytes.store(bytes + threshold, Ordering::Relaxed);
         self.readers.cancel_stalled(bytes, max_bytes);
-        if self.readers.has_scans() || self.try_to_empty_wal(connection)? || bytes <= max_bytes {
+        if self.readers.has_scans() || self.try_truncate_wal(connection)? || bytes <= max_bytes {
             return Ok(());
         }
-        self.readers.cancel(Purpose::Read);
-        if !self.try_to_empty_wal(connection)? {
+        self.readers.cancel(ReaderKind::Read);
+        if !self.try_truncate_wal(connection)? {
             tracing::warn!(
                 database = %self.path().display(),
                 wal_bytes = bytes,
@@ -42,33 +42,34 @@ impl Files {
     }
 
     pub(crate) fn wal_bytes(&self) -> u64 {
-        fs::metadata(self.beside(WAL)).map_or(0, |metadata| metadata.len())
+        fs::metadata(self.path_with_suffix(WAL_SUFFIX)).map_or(0, |metadata| metadata.len())
     }
 
     /// Pauses new reads, and tries to checkpoint and truncate the WAL. Returns whether it is empty
     /// now.
-    pub(super) fn try_to_empty_wal(&self, connection: &Connection) -> Result<bool> {
-        let Some(_pause) = self.readers.pause(MAX_PAUSE) else { return Ok(false) };
+    pub(super) fn try_truncate_wal(&self, connection: &Connection) -> Result<bool> {
+        let Some(_pause) = self.readers.pause(READER_DRAIN_TIMEOUT) else { return Ok(false) };
         // Wait only briefly for other processes. Litestream, for example, always keeps a read
         // transaction open, and runs its own WAL checkpoints.
-        let usual: u64 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
-        connection.busy_timeout(MAX_WAIT_FOR_OTHERS)?;
-        let is_empty = empty(connection);
-        connection.busy_timeout(Duration::from_millis(usual))?;
+        let previous_timeout: u64 =
+            connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
+        connection.busy_timeout(WAL_CHECKPOINT_BUSY_TIMEOUT)?;
+        let is_empty = checkpoint_and_truncate(connection);
+        connection.busy_timeout(Duration::from_millis(previous_timeout))?;
         is_empty
     }
 }
 
 /// Checkpoints the whole WAL, fsyncs the database, and truncates the WAL. Returns `false` if
 /// another connection prevents that.
-pub(super) fn empty(connection: &Connection) -> Result<bool> {
+pub(super) fn checkpoint_and_truncate(connection: &Connection) -> Result<bool> {
     let is_busy =
         connection.query_row("PRAGMA main.wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
     is_busy.map(|is_busy: bool| !is_busy)
 }
 
 /// The WAL size above which the writer truncates the WAL. It is also the `journal_size_limit`.
-pub(super) const MAX_IDLE_BYTES: u64 = 64 << 20;
+pub(super) const WAL_TRUNCATE_BYTES: u64 = 64 << 20;
 /// The time for which commands and new reads wait for running reads.
-pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
-const MAX_WAIT_FOR_OTHERS: Duration = Duration::from_millis(100);
+pub(super) const READER_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const WAL_CHECKPOINT_BUSY_TIMEOUT: Duration = Duration::from_millis(100);

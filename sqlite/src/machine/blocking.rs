@@ -12,7 +12,7 @@ use rusqlite::ffi;
 use super::ApplySideChannel;
 use crate::envelope::{Envelope, Operation};
 use crate::error::{extended_code, primary_code};
-use crate::files::copy::{self, Captured};
+use crate::files::copy::{self, PinnedSnapshot};
 use crate::files::integrity::is_corruption;
 use crate::lock::lock;
 use crate::response::{self, Rejection};
@@ -30,14 +30,14 @@ pub(super) struct BlockingMachine {
 
 impl BlockingMachine {
     pub(super) fn new(database: Database, side_channel: Arc<Mutex<ApplySideChannel>>) -> Self {
-        let generation = database.files.machines.fetch_add(1, Ordering::Relaxed) + 1;
+        let generation = database.files.machine_generation.fetch_add(1, Ordering::Relaxed) + 1;
         Self { database, generation, side_channel, snapshot_bytes: 0 }
     }
 
     /// Fails if a later state machine uses the database. Two nodes that write to one file would
     /// apply each command twice.
     fn ensure_not_superseded(&self) -> Result<(), BoxError> {
-        match self.database.files.machines.load(Ordering::Relaxed) == self.generation {
+        match self.database.files.machine_generation.load(Ordering::Relaxed) == self.generation {
             true => Ok(()),
             false => Err("another node uses the database; give each server its own".into()),
         }
@@ -163,7 +163,8 @@ impl BlockingStateMachine for BlockingMachine {
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError> {
         self.ensure_not_superseded()?;
         let files = &self.database.files;
-        let captured = files.with_writer(|writer| Captured::new(files, &writer.connection))?;
+        let captured =
+            files.with_writer(|writer| PinnedSnapshot::new(files, &writer.connection))?;
         self.snapshot_bytes = captured.size();
         Ok(Box::new(move |to| captured.write(to)))
     }
@@ -174,7 +175,7 @@ impl BlockingStateMachine for BlockingMachine {
 
     fn check_backup(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
         let files = &self.database.files;
-        files.with_new_file(|file, path| {
+        files.with_scratch_file(|file, path| {
             copy::load(from, file, path, &files.server.options).map(drop)
         })
     }
