@@ -14,11 +14,11 @@ use crate::lock::lock;
 use crate::schema::{self, Schema};
 
 /// The hash of each table, and of the schema.
-pub(crate) type Hashes = BTreeMap<String, u64>;
+pub(crate) type TableHashes = BTreeMap<String, u64>;
 
 /// The table hashes that this server has computed for the most recent content comparisons.
 #[derive(Debug, Default)]
-pub(crate) struct Content {
+pub(crate) struct ContentHasher {
     /// The computations by log index.
     results: Mutex<BTreeMap<u64, HashState>>,
     running: Mutex<Option<(Arc<CancelToken>, JoinHandle<()>)>>,
@@ -28,16 +28,16 @@ pub(crate) struct Content {
 #[derive(Clone, Debug)]
 pub(crate) enum HashState {
     Computing,
-    Done(Arc<Hashes>),
+    Done(Arc<TableHashes>),
 }
 
-impl Content {
+impl ContentHasher {
     /// Returns `None` if the computation for `index` has not begun, has failed, or was evicted.
-    pub(crate) fn at(&self, index: u64) -> Option<HashState> {
+    pub(crate) fn state_at(&self, index: u64) -> Option<HashState> {
         lock(&self.results).get(&index).cloned()
     }
 
-    pub(crate) fn newest(&self) -> Option<u64> {
+    pub(crate) fn newest_index(&self) -> Option<u64> {
         lock(&self.results).last_key_value().map(|(index, _)| *index)
     }
 
@@ -52,7 +52,7 @@ impl Content {
     /// Records that hashes will be computed for `index`. Call this before `index` counts as
     /// applied. Otherwise, a peer that queries in between concludes that this server has skipped
     /// the comparison.
-    pub(crate) fn expect(&self, index: u64) {
+    pub(crate) fn register(&self, index: u64) {
         let mut results = lock(&self.results);
         results.insert(index, HashState::Computing);
         if results.len() > MAX_RESULTS {
@@ -60,7 +60,7 @@ impl Content {
         }
     }
 
-    fn finish(&self, index: u64, hashes: Option<Hashes>) {
+    fn finish(&self, index: u64, hashes: Option<TableHashes>) {
         let mut results = lock(&self.results);
         if results.remove(&index).is_some() {
             results.extend(hashes.map(|hashes| (index, HashState::Done(Arc::new(hashes)))));
@@ -93,18 +93,18 @@ pub(crate) fn start_hashing(files: &Arc<DatabaseFiles>, index: u64) -> Result<()
     start().inspect_err(|_| content.finish(index, None))
 }
 
-fn hash_content(connection: &Connection) -> Result<Hashes> {
+fn hash_content(connection: &Connection) -> Result<TableHashes> {
     let hash = |select: &str| hash_rows(&mut connection.prepare(select)?, []);
-    let mut hashes = Hashes::new();
+    let mut hashes = TableHashes::new();
     let tables = Schema::load(connection)?.tables;
     for (name, table) in &tables {
         let select = match name.starts_with("sqlite_stat") {
             // `ANALYZE` also stores statistics for tables that differ between servers, such as
             // `_kontiki`. Hashing those rows would report a false divergence.
             true => {
-                let own = tables.keys().map(|name| format!("'{}'", name.replace('\'', "''")));
-                let own = own.collect::<Vec<_>>().join(", ");
-                format!("SELECT * FROM {} WHERE tbl IN ({own})", table.name)
+                let names = tables.keys().map(|name| format!("'{}'", name.replace('\'', "''")));
+                let names = names.collect::<Vec<_>>().join(", ");
+                format!("SELECT * FROM {} WHERE tbl IN ({names})", table.name)
             }
             false => format!("SELECT {} FROM {}", table.columns, table.name),
         };

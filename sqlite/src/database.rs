@@ -17,7 +17,7 @@ use crate::files::DatabaseFiles;
 use crate::files::plain::{self, Import};
 use crate::files::readers::{Reader, ReaderKind};
 use crate::machine::SqliteMachine;
-use crate::progress::Progress;
+use crate::progress::ApplyProgress;
 use crate::writer::ApplyFn;
 use crate::{Comparison, Error, Options, position, schema};
 
@@ -145,7 +145,7 @@ impl Database {
     #[must_use]
     pub fn divergence(&self) -> Option<Comparison> {
         let members = self.files.server.peers().ok()?.raft().status().membership;
-        self.files.server.findings.divergence(&members)
+        self.files.server.comparisons.divergence(&members)
     }
 
     /// Compares all rows with those of the other servers. Each server reads its whole database,
@@ -206,7 +206,7 @@ impl Database {
         peers.raft().ensure_linearizable().await?;
         // Ignore the result: a migration that fails on the current content may succeed on the
         // imported content.
-        let _ = migrations::prepare(&files.server, 0).await;
+        let _ = migrations::ensure_schema(&files.server, 0).await;
         let copy =
             move |_| Import::new(&files, &path).map_err(|source| Error::File { path, source });
         let import = run_blocking(&*runtime, copy).await?;
@@ -223,7 +223,7 @@ impl Database {
         };
         let chunks = Box::pin(futures::stream::try_unfold(import, next_chunk));
         peers.replace_state(Box::pin(chunks.into_async_read())).await?;
-        migrations::forget_failure(&self.files.server);
+        migrations::clear_failure(&self.files.server);
         Ok(())
     }
 
@@ -246,7 +246,7 @@ impl Database {
         self.files.with_writer(|writer| {
             position::reset(&writer.connection, LogId::default())?;
             position::sync(&writer.connection)?;
-            *self.files.server.progress() = Progress::load(&writer.connection)?;
+            *self.files.server.progress() = ApplyProgress::load(&writer.connection)?;
             Ok(())
         })
     }

@@ -21,7 +21,7 @@ pub(crate) enum Operation<'a> {
 
 /// The values that the proposer adds to an operation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Stamp {
+pub(crate) struct ProposerInputs {
     pub(crate) has_foreign_keys: bool,
     /// The milliseconds since 1970.
     pub(crate) time: u64,
@@ -33,15 +33,15 @@ pub(crate) struct Stamp {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Envelope<'a> {
     pub(crate) operation: Operation<'a>,
-    pub(crate) stamp: Stamp,
+    pub(crate) inputs: ProposerInputs,
 }
 
 /// Random seeds, fetched from the operating system in batches. One system call per seed would take
 /// 5% of the CPU time of a small command.
 #[derive(Default)]
-pub(crate) struct Seeds(Vec<[u8; 32]>);
+pub(crate) struct SeedPool(Vec<[u8; 32]>);
 
-impl Seeds {
+impl SeedPool {
     pub(crate) fn take(&mut self) -> Result<[u8; 32], getrandom::Error> {
         if let Some(seed) = self.0.pop() {
             return Ok(seed);
@@ -72,8 +72,8 @@ impl<'a> Envelope<'a> {
             _ => return None,
         };
         let [time, max_steps] = [*time, *max_steps].map(u64::from_le_bytes);
-        let stamp = Stamp { has_foreign_keys: flags == 1, time, seed: *seed, max_steps };
-        (flags <= 1).then_some(Self { operation, stamp })
+        let inputs = ProposerInputs { has_foreign_keys: flags == 1, time, seed: *seed, max_steps };
+        (flags <= 1).then_some(Self { operation, inputs })
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -83,7 +83,7 @@ impl<'a> Envelope<'a> {
             Operation::Vacuum => (2, None, &[][..]),
             Operation::CompareContent => (3, None, &[][..]),
         };
-        let Stamp { has_foreign_keys, time, seed, max_steps } = &self.stamp;
+        let ProposerInputs { has_foreign_keys, time, seed, max_steps } = &self.inputs;
         let head = [kind, u8::from(*has_foreign_keys)];
         let number = number.as_ref().map_or(&[][..], |number| number);
         [&head, &time.to_le_bytes()[..], seed, &max_steps.to_le_bytes(), number, content]
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn no_seed_is_used_twice() {
-        let mut seeds = Seeds::default();
+        let mut seeds = SeedPool::default();
         let taken: std::collections::BTreeSet<_> =
             (0..200).map(|_| seeds.take().unwrap()).collect();
         assert_eq!(taken.len(), 200);
@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn encoding_does_not_change() {
-        let stamp = Stamp { has_foreign_keys: true, time: 2, seed: [3; 32], max_steps: 4 };
+        let inputs =
+            ProposerInputs { has_foreign_keys: true, time: 2, seed: [3; 32], max_steps: 4 };
         let fields =
             [&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &[3; 32], &[4, 0, 0, 0, 0, 0, 0, 0]].concat();
         let cases: [(_, u8, &[u8]); 4] = [
@@ -117,7 +118,7 @@ mod tests {
         ];
         for (operation, kind, content) in cases {
             let (envelope, bytes) =
-                (Envelope { operation, stamp }, [&[kind], &fields[..], content].concat());
+                (Envelope { operation, inputs }, [&[kind], &fields[..], content].concat());
             assert_eq!(envelope.encode(), bytes);
             assert_eq!(Envelope::decode(&bytes), Some(envelope));
             assert_eq!(Envelope::decode(&bytes[..49]), None);

@@ -95,7 +95,7 @@ impl Error {
     pub fn constraint(&self) -> Option<Constraint> {
         match self {
             Self::Constraint { kind, .. } => Some(*kind),
-            Self::Sqlite(error) => Constraint::of(extended_code(error)?),
+            Self::Sqlite(error) => Constraint::from_code(extended_code(error)?),
             _ => None,
         }
     }
@@ -137,7 +137,7 @@ pub enum Constraint {
 
 impl Constraint {
     /// Returns the constraint that an extended result code reports.
-    pub(crate) fn of(code: i32) -> Option<Self> {
+    pub(crate) fn from_code(code: i32) -> Option<Self> {
         match code {
             ffi::SQLITE_CONSTRAINT_CHECK => Some(Self::Check),
             ffi::SQLITE_CONSTRAINT_FOREIGNKEY => Some(Self::ForeignKey),
@@ -198,7 +198,7 @@ pub(crate) fn is_deterministic(error: &rusqlite::Error) -> bool {
 /// Returns whether the connection lacks a function, a collation or a module. SQLite has no result
 /// code for that.
 pub(crate) fn lacks_extension(error: &rusqlite::Error) -> bool {
-    const TEXTS: [&str; 6] = [
+    const MESSAGES: [&str; 6] = [
         "no such collation sequence",
         "no such function",
         "no such module",
@@ -211,5 +211,5 @@ pub(crate) fn lacks_extension(error: &rusqlite::Error) -> bool {
         | rusqlite::Error::SqliteFailure(_, Some(msg)) => msg.as_str(),
         _ => "",
     };
-    has_code(error, ffi::SQLITE_ERROR) && TEXTS.iter().any(|text| msg.contains(text))
+    has_code(error, ffi::SQLITE_ERROR) && MESSAGES.iter().any(|text| msg.contains(text))
 }

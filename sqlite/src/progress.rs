@@ -9,7 +9,7 @@ use crate::position::{self, MAX_REJECTIONS};
 use crate::schema;
 
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct ApplyProgress {
     /// The log index up to which the database has applied commands.
     pub(crate) applied: u64,
     /// The running hash after each recent envelope, oldest first. Each value is valid until the
@@ -49,7 +49,7 @@ pub(crate) enum QuorumRejection {
     Recorded,
 }
 
-impl Progress {
+impl ApplyProgress {
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
         let applied = position::get(connection)?.index;
         Ok(Self {
@@ -63,7 +63,7 @@ impl Progress {
     }
 
     /// Records a committed transaction, with the hash after each of its envelopes.
-    pub(crate) fn committed(&mut self, applied: u64, hashes: &[IndexedHash]) {
+    pub(crate) fn record_commit(&mut self, applied: u64, hashes: &[IndexedHash]) {
         self.applied = applied;
         self.blocked_command.take_if(|blocked| blocked.index <= applied);
         for hash in hashes {

@@ -21,7 +21,7 @@ impl Rejection {
     /// byte API expect [`Error::Rejected`] for a violated constraint, too.
     pub(crate) fn encode(&self, is_typed: bool) -> Bytes {
         let reason = self.reason.as_bytes();
-        match is_typed && Constraint::of(self.code).is_some() {
+        match is_typed && Constraint::from_code(self.code).is_some() {
             true => [&[CONSTRAINT], &self.code.to_le_bytes()[..], reason].concat().into(),
             false => [&[REJECTED], reason].concat().into(),
         }
@@ -46,7 +46,7 @@ pub fn response(response: Bytes) -> Result<Bytes, Error> {
         [APPLIED, ..] => Ok(response.slice(1..)),
         [REJECTED, reason @ ..] => Err(Error::Rejected(text(reason))),
         &[CONSTRAINT, a, b, c, d, ref message @ ..] => {
-            let kind = Constraint::of(i32::from_le_bytes([a, b, c, d]));
+            let kind = Constraint::from_code(i32::from_le_bytes([a, b, c, d]));
             Err(Error::Constraint {
                 kind: kind.unwrap_or(Constraint::Other),
                 message: text(message),

@@ -45,7 +45,7 @@ impl Schema {
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
         let select = format!(
             "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql
-             FROM main.sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_OWN}"
+             FROM main.sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_APP}"
         );
         let (mut definitions, mut modules) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         let mut select = connection.prepare(&select)?;
@@ -65,7 +65,7 @@ impl Schema {
         let mut tables = BTreeMap::new();
         for (name, definitions) in definitions {
             let is_shadow = shadows.contains(&name);
-            if is_shadow && INDEX_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
+            if is_shadow && FTS_INDEX_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
                 continue;
             }
             match Table::load(connection, &name, definitions) {
@@ -120,13 +120,13 @@ impl Table {
 /// Returns whether the database has a table or a view of the application.
 pub(crate) fn has_tables(connection: &Connection) -> Result<bool> {
     let select =
-        format!("SELECT 1 FROM main.sqlite_schema WHERE tbl_name NOT GLOB 'sqlite_*' AND {IS_OWN}");
+        format!("SELECT 1 FROM main.sqlite_schema WHERE tbl_name NOT GLOB 'sqlite_*' AND {IS_APP}");
     connection.prepare(&select)?.exists([])
 }
 
 /// Returns the hash of the statements that have created the schema.
 pub(crate) fn hash(connection: &Connection) -> Result<u64> {
-    let select = format!("SELECT type, name, sql FROM main.sqlite_schema WHERE {IS_OWN}");
+    let select = format!("SELECT type, name, sql FROM main.sqlite_schema WHERE {IS_APP}");
     hash_rows(&mut connection.prepare(&select)?, [])
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn user_version(connection: &Connection) -> Result<u32> {
 /// Returns the first function, collation or module that the schema needs and the connection lacks.
 /// SQLite looks for them only when it prepares a statement that uses them.
 pub(crate) fn missing_extension(connection: &Connection) -> Result<Option<String>> {
-    for name in names(connection, "main", &format!("type IN ('table', 'view') AND {IS_OWN}"))? {
+    for name in names(connection, "main", &format!("type IN ('table', 'view') AND {IS_APP}"))? {
         let table = quote(&name);
         // A trigger may watch any column. These statements are never executed.
         let mut assignments = Vec::new();
@@ -193,9 +193,10 @@ pub(crate) fn quote(name: &str) -> String {
 
 /// An SQL condition that excludes the tables which differ between servers: kontiki's metadata, and
 /// the two tables that Litestream adds to a file that it backs up.
-const IS_OWN: &str = "tbl_name NOT IN ('_kontiki', '_litestream_lock', '_litestream_seq')";
+const IS_APP: &str = "tbl_name NOT IN ('_kontiki', '_litestream_lock', '_litestream_seq')";
 /// The tables in which FTS3, FTS4 and FTS5 keep an index.
-const INDEX_SUFFIXES: [&str; 6] = ["_data", "_docsize", "_idx", "_segdir", "_segments", "_stat"];
+const FTS_INDEX_SUFFIXES: [&str; 6] =
+    ["_data", "_docsize", "_idx", "_segdir", "_segments", "_stat"];
 /// The value of `hidden` for a generated column that is not stored.
 const VIRTUAL_COLUMN: u8 = 2;
 /// SQLite's limit for the columns of a table, and of a result.

@@ -54,7 +54,7 @@ pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
 pub struct Sqlite<C> {
     raft: Raft,
     database: Database,
-    reads: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     command: PhantomData<fn(C)>,
 }
 
@@ -71,11 +71,11 @@ impl<C: Command> Sqlite<C> {
             serde_json::to_vec(&response).map_err(|error| Error::Encoding(error.to_string()))
         };
         let database = Database { is_typed: true, ..Database::open_with(options, apply)? };
-        let reads = Arc::new(Semaphore::new(MAX_READS));
+        let read_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_READS));
         Ok(database.builder(runtime).map(|raft| Self {
             raft,
             database,
-            reads,
+            read_permits,
             command: PhantomData,
         }))
     }
@@ -119,7 +119,7 @@ impl<C: Command> Sqlite<C> {
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         self.raft.ensure_linearizable().await?;
-        migrations::prepare(&self.database.files.server, 0).await?;
+        migrations::ensure_schema(&self.database.files.server, 0).await?;
         self.read_stale(read).await
     }
 
@@ -133,7 +133,8 @@ impl<C: Command> Sqlite<C> {
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
-        let (files, permit) = (Arc::clone(&self.database.files), self.reads.acquire_arc().await);
+        let (files, permit) =
+            (Arc::clone(&self.database.files), self.read_permits.acquire_arc().await);
         let read = move |cancel_token| {
             let _until_the_query_has_ended = permit;
             Reader::new(&files, ReaderKind::Read, cancel_token)?.run(read)
@@ -159,7 +160,7 @@ impl<C: Command> Sqlite<C> {
         // Keep a command that no server can decode out of the log. For example, NaN is encoded as
         // `null`, which does not decode as a float.
         decode::<C>(&json)?;
-        migrations::prepare(&self.database.files.server, command.needs()).await?;
+        migrations::ensure_schema(&self.database.files.server, command.needs()).await?;
         // The schema version does not prove that all servers can decode the command: an imported
         // file may have a schema that is newer than the release of some servers.
         self.raft.ensure_version(command.needs()).await?;
@@ -169,9 +170,9 @@ impl<C: Command> Sqlite<C> {
 
 impl<C> Clone for Sqlite<C> {
     fn clone(&self) -> Self {
-        let (raft, database, reads) =
-            (self.raft.clone(), self.database.clone(), Arc::clone(&self.reads));
-        Self { raft, database, reads, command: PhantomData }
+        let (raft, database, read_permits) =
+            (self.raft.clone(), self.database.clone(), Arc::clone(&self.read_permits));
+        Self { raft, database, read_permits, command: PhantomData }
     }
 }
 
@@ -191,4 +192,4 @@ fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Error> {
 
 /// The limit for concurrent reads. The runtime's blocking threads also write the Raft log, so reads
 /// must not occupy all of them.
-const MAX_READS: usize = 16;
+const MAX_CONCURRENT_READS: usize = 16;

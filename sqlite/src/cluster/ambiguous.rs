@@ -11,7 +11,7 @@ use std::time::Duration;
 use kontiki::NodeId;
 
 use super::queries::{self, Outcome, Query};
-use super::{REPLACE_DATABASE, Server};
+use super::{RESET_ADVICE, Server};
 use crate::lock::lock;
 use crate::progress::BlockedCommand;
 use crate::response::Rejection;
@@ -49,12 +49,12 @@ pub(crate) async fn resolve(
                     return Err(format!(
                         "{reason}; server {other} did not get this error, so start this server \
                          with the same release, functions and version of SQLite; if it has these, \
-                         its database is corrupt: {REPLACE_DATABASE}"
+                         its database is corrupt: {RESET_ADVICE}"
                     ));
                 }
                 PeerEvidence::Forgotten => {
                     return Err(format!(
-                        "{reason}; the others have forgotten this command; {REPLACE_DATABASE}"
+                        "{reason}; the others have forgotten this command; {RESET_ADVICE}"
                     ));
                 }
                 PeerEvidence::Inconclusive

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use kontiki::{Membership, NodeId, Peers, StopReason};
 
-use super::{REPLACE_DATABASE, Server};
+use super::{RESET_ADVICE, Server};
 use crate::lock::lock;
 
 /// How the database of this server compares with those of the other members at one position.
@@ -70,14 +70,14 @@ impl fmt::Display for Comparison {
 
 /// What a comparison covers: all rows, or the running hash of the commands' outcomes.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum Subject {
+pub(super) enum ComparisonKind {
     Content,
     Outcomes,
 }
 
 /// The results of past comparisons, for each kind of comparison.
 #[derive(Debug, Default)]
-pub(crate) struct Findings(Mutex<BTreeMap<Subject, LastResults>>);
+pub(crate) struct ComparisonHistory(Mutex<BTreeMap<ComparisonKind, LastResults>>);
 
 #[derive(Debug)]
 struct LastResults {
@@ -86,7 +86,7 @@ struct LastResults {
     divergence: Option<Comparison>,
 }
 
-impl Findings {
+impl ComparisonHistory {
     pub(crate) fn divergence(&self, members: &Membership) -> Option<Comparison> {
         let is_current =
             |it: &Comparison| it.different.iter().any(|id| members.member(*id).is_some());
@@ -96,9 +96,14 @@ impl Findings {
 
 /// Records a comparison, updates the metrics, and reports a new divergence. With
 /// `stop_on_divergence`, stops this server if a quorum agrees on a different state.
-pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &Comparison) {
-    let mut findings = lock(&server.findings.0);
-    let (last, known) = findings.remove(&subject).map(|it| (it.comparison, it.divergence)).unzip();
+pub(super) fn record_comparison(
+    server: &Server,
+    peers: &Peers,
+    kind: ComparisonKind,
+    new: &Comparison,
+) {
+    let mut comparisons = lock(&server.comparisons.0);
+    let (last, known) = comparisons.remove(&kind).map(|it| (it.comparison, it.divergence)).unzip();
     let (mut known, is_different) = (known.flatten(), !new.different.is_empty());
     let is_known = known.as_ref().is_some_and(|it| {
         new.different.iter().all(|id| it.different.contains(id))
@@ -108,14 +113,14 @@ pub(super) fn conclude(server: &Server, peers: &Peers, subject: Subject, new: &C
     // does not prove that the peer was repaired.
     known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
     let divergence = if is_different { Some(new.clone()) } else { known };
-    findings.insert(subject, LastResults { comparison: new.clone(), divergence });
-    drop(findings);
+    comparisons.insert(kind, LastResults { comparison: new.clone(), divergence });
+    drop(comparisons);
     if last.as_ref() != Some(new) && (is_different || !new.equal.is_empty()) {
         peers.count_comparison(is_different);
     }
     if is_different && !is_known {
         let advice = match new.is_outvoted {
-            true => format!("a quorum agrees against this server; {REPLACE_DATABASE}"),
+            true => format!("a quorum agrees against this server; {RESET_ADVICE}"),
             false => "run `kontiki data reset` for each server that is outvoted".to_owned(),
         };
         peers.report(format!("replicas have diverged: {new}; {advice}"));

@@ -37,34 +37,38 @@ struct SchemaState {
 
 /// Runs all pending migrations, and retries a failed one. Returns the schema version.
 pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
-    forget_failure(server);
-    run(server).await
+    clear_failure(server);
+    run_pending(server).await
 }
 
 /// Allows a failed migration to run again. It may succeed after the content has changed.
-pub(crate) fn forget_failure(server: &Server) {
+pub(crate) fn clear_failure(server: &Server) {
     *lock(&server.migrations.failure) = None;
 }
 
-/// Waits for the migrations that can run now. Returns an error if the schema is older than `needs`
-/// afterwards, or if there is no schema at all.
-pub(crate) async fn prepare(server: &Server, needs: u32) -> Result<(), Error> {
-    let SchemaState { version, has_tables } = state(server);
-    if version >= server.options.schema_version().max(needs) {
+/// Waits for the migrations that can run now. Returns an error if the schema is older than
+/// `min_version` afterwards, or if there is no schema at all.
+pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(), Error> {
+    let SchemaState { version, has_tables } = schema_state(server);
+    if version >= server.options.schema_version().max(min_version) {
         return Ok(());
     }
-    let (peers, must_wait) = (server.peers()?, version < needs || !has_tables);
-    let result = if must_wait || may_run(server, &peers) { run(server).await } else { Ok(version) };
-    let SchemaState { version, has_tables } = state(server);
+    let (peers, must_wait) = (server.peers()?, version < min_version || !has_tables);
+    let result = if must_wait || can_run_next(server, &peers) {
+        run_pending(server).await
+    } else {
+        Ok(version)
+    };
+    let SchemaState { version, has_tables } = schema_state(server);
     match result {
         // During a rollout, the old schema serves the commands that do not need the new one.
         Err(Error::Migration { .. } | Error::Propose(ProposeError::NotYet { .. }))
-            if version >= needs && has_tables =>
+            if version >= min_version && has_tables =>
         {
             Ok(())
         }
-        Ok(_) if version < needs => Err(Error::Migration {
-            number: needs,
+        Ok(_) if version < min_version => Err(Error::Migration {
+            number: min_version,
             reason: "this release does not contain it".to_owned(),
         }),
         result => result.map(drop),
@@ -75,29 +79,29 @@ pub(crate) async fn prepare(server: &Server, needs: u32) -> Result<(), Error> {
 pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Error> {
     let peers = server.peers()?;
     loop {
-        if may_run(server, &peers) {
-            // `run` reports a rejection. After any other error, the next round tries again.
-            let _ = run(server).await;
+        if can_run_next(server, &peers) {
+            // `run_pending` reports a rejection. After any other error, the next round tries again.
+            let _ = run_pending(server).await;
         }
-        server.sleep(INTERVAL).await?;
+        server.sleep(POLL_INTERVAL).await?;
     }
 }
 
 /// Returns whether there is a next migration that has not failed, and that all members have.
-fn may_run(server: &Server, peers: &Peers) -> bool {
-    let next = state(server).version.saturating_add(1);
+fn can_run_next(server: &Server, peers: &Peers) -> bool {
+    let next = schema_state(server).version.saturating_add(1);
     next <= server.options.schema_version()
         && failure(server, next).is_none()
         && peers.may_use_version(next)
 }
 
-async fn run(server: &Server) -> Result<u32, Error> {
-    let (peers, _only_one) = (server.peers()?, server.migrations.running.lock().await);
-    let mut is_current = false;
+async fn run_pending(server: &Server) -> Result<u32, Error> {
+    let (peers, _guard) = (server.peers()?, server.migrations.running.lock().await);
+    let mut has_caught_up = false;
     loop {
-        let version = state(server).version;
+        let version = schema_state(server).version;
         let Some(sql) = server.options.migrations.get(version as usize) else { return Ok(version) };
-        if !std::mem::replace(&mut is_current, true) {
+        if !std::mem::replace(&mut has_caught_up, true) {
             // Catch up with the leader first, because another server may have run the migration.
             peers.raft().ensure_linearizable().await?;
             continue;
@@ -133,9 +137,9 @@ fn failure(server: &Server, next: u32) -> Option<Error> {
     (number == next).then_some(Error::Migration { number, reason })
 }
 
-fn state(server: &Server) -> SchemaState {
+fn schema_state(server: &Server) -> SchemaState {
     let progress = server.progress();
     SchemaState { version: progress.schema_version, has_tables: progress.has_tables }
 }
 
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);

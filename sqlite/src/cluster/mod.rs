@@ -17,59 +17,59 @@ mod outcomes;
 mod queries;
 pub(crate) mod tables;
 
-use self::comparison::Findings;
+use self::comparison::ComparisonHistory;
 use self::migrations::Migrations;
-use crate::content::Content;
-use crate::envelope::{Envelope, Operation, Seeds, Stamp};
+use crate::content::ContentHasher;
+use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
 use crate::error::has_code;
 use crate::lock::lock;
-use crate::progress::Progress;
+use crate::progress::ApplyProgress;
 use crate::{Error, Options};
 
 /// The in-memory state of this replica. It is separate from the open files, so that the node's
 /// background tasks can hold it without keeping the database locked.
 pub(crate) struct Server {
     pub(crate) options: Options,
-    pub(crate) content: Content,
-    pub(crate) findings: Findings,
+    pub(crate) content: ContentHasher,
+    pub(crate) comparisons: ComparisonHistory,
     migrations: Migrations,
-    progress: Mutex<Progress>,
-    node: Mutex<Node>,
+    progress: Mutex<ApplyProgress>,
+    node: Mutex<NodeHandles>,
     is_corrupt: AtomicBool,
 }
 
 /// Handles of the Raft node that uses the database. They are set one by one while the node starts.
 #[derive(Default)]
-struct Node {
+struct NodeHandles {
     /// Whether the node has requested the [`Companion`]. If the application wraps the state machine
     /// and does not forward that call, `peers` is never set.
     has_companion: bool,
     runtime: Option<Arc<dyn Runtime>>,
     peers: Option<Peers>,
-    seeds: Seeds,
+    seeds: SeedPool,
 }
 
 impl Server {
     pub(crate) fn new(options: Options) -> Self {
-        let (content, findings, migrations, progress, node, is_corrupt) = Default::default();
-        Self { options, content, findings, migrations, progress, node, is_corrupt }
+        let (content, comparisons, migrations, progress, node, is_corrupt) = Default::default();
+        Self { options, content, comparisons, migrations, progress, node, is_corrupt }
     }
 
     /// Drops the handles of the previous node, before a new node starts with this database.
     pub(crate) fn disconnect(&self) {
-        *lock(&self.node) = Node::default();
+        *lock(&self.node) = NodeHandles::default();
     }
 
     pub(crate) fn companion(self: &Arc<Self>) -> Arc<dyn Companion> {
         lock(&self.node).has_companion = true;
-        Arc::new(WeakServer(Arc::downgrade(self)))
+        Arc::new(ServerCompanion(Arc::downgrade(self)))
     }
 
     pub(crate) fn attach(&self, runtime: Arc<dyn Runtime>) {
         lock(&self.node).runtime = Some(runtime);
     }
 
-    pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
+    pub(crate) fn progress(&self) -> MutexGuard<'_, ApplyProgress> {
         lock(&self.progress)
     }
 
@@ -95,12 +95,12 @@ impl Server {
         &self,
         mut write: impl FnMut() -> rusqlite::Result<T>,
     ) -> rusqlite::Result<T> {
-        let is_lock =
+        let is_busy =
             |error: &_| has_code(error, ffi::SQLITE_BUSY) || has_code(error, ffi::SQLITE_PROTOCOL);
         let mut has_warned = false;
         loop {
             match write() {
-                Err(error) if is_lock(&error) && self.peers().is_ok_and(|it| !it.is_stopping()) => {
+                Err(error) if is_busy(&error) && self.peers().is_ok_and(|it| !it.is_stopping()) => {
                 }
                 result => return result,
             }
@@ -127,14 +127,14 @@ impl Server {
     pub(crate) fn report_corruption(&self, fault: &str) {
         if !self.is_corrupt.swap(true, Ordering::Relaxed) {
             self.report(format!(
-                "the database of this server is corrupt ({fault}); {REPLACE_DATABASE}"
+                "the database of this server is corrupt ({fault}); {RESET_ADVICE}"
             ));
         }
     }
 
     /// Transfers leadership to the most up-to-date voter. A leader with a corrupt database cannot
     /// send snapshots, so a lagging follower would never catch up.
-    pub(crate) fn leave_leadership(&self) {
+    pub(crate) fn transfer_leadership(&self) {
         let Ok(peers) = self.peers() else { return };
         peers.raft().spawn(|raft| async move {
             let status = raft.status();
@@ -165,28 +165,36 @@ impl Server {
             (node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock(), node.seeds.take()?)
         };
         let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
-        let stamp =
-            Stamp { has_foreign_keys: self.options.has_foreign_keys, time, seed, max_steps };
-        Ok(Envelope { operation, stamp }.encode())
+        let inputs = ProposerInputs {
+            has_foreign_keys: self.options.has_foreign_keys,
+            time,
+            seed,
+            max_steps,
+        };
+        Ok(Envelope { operation, inputs }.encode())
     }
 }
 
 /// The [`Companion`] of the state machine. The reference is weak to avoid a cycle: [`Server`] holds
 /// a handle of the node, and the node holds the companion.
-struct WeakServer(Weak<Server>);
+struct ServerCompanion(Weak<Server>);
 
-impl Companion for WeakServer {
+impl Companion for ServerCompanion {
     fn start(&self, peers: Peers) {
         let Some(server) = self.0.upgrade() else { return };
         lock(&server.node).peers = Some(peers.clone());
-        let [one, two, three] = [(); 3].map(|()| Arc::clone(&server));
+        let [for_outcomes, for_tables, for_migrations] = [(); 3].map(|()| Arc::clone(&server));
         // The tasks fail only if the node stops.
-        peers.raft().spawn(|_| async move { drop(outcomes::compare_regularly(&one).await) });
-        peers.raft().spawn(|_| async move { drop(tables::compare_regularly(&two).await) });
+        peers
+            .raft()
+            .spawn(|_| async move { drop(outcomes::compare_periodically(&for_outcomes).await) });
+        peers
+            .raft()
+            .spawn(|_| async move { drop(tables::compare_periodically(&for_tables).await) });
         if !server.options.migrations.is_empty() {
-            peers
-                .raft()
-                .spawn(|_| async move { drop(migrations::run_when_possible(&three).await) });
+            peers.raft().spawn(|_| async move {
+                drop(migrations::run_when_possible(&for_migrations).await)
+            });
         }
     }
 
@@ -204,7 +212,7 @@ impl Companion for WeakServer {
     }
 }
 
-impl fmt::Debug for WeakServer {
+impl fmt::Debug for ServerCompanion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Database")
             .field(&self.0.upgrade().map(|it| it.options.path.clone()))
@@ -213,7 +221,7 @@ impl fmt::Debug for WeakServer {
 }
 
 /// The advice for a server whose database is corrupt or differs.
-pub(crate) const REPLACE_DATABASE: &str = "\
+pub(crate) const RESET_ADVICE: &str = "\
     if the other servers are healthy, stop this one, run `kontiki data reset`, and start it again; \
     otherwise, restore a backup";
 /// The delay between attempts to get the write lock. It prevents a busy loop if `on_connect` has

@@ -11,17 +11,17 @@ use std::time::Duration;
 use kontiki::{NodeId, Peers};
 
 use super::Server;
-use super::comparison::{Comparison, Subject, conclude};
+use super::comparison::{Comparison, ComparisonKind, record_comparison};
 use super::queries::{self, Query, RunningHash};
 use crate::Error;
 
 /// Compares the hashes periodically, but only after new commands, so that an idle Raft group sends
 /// no queries and can quiesce.
-pub(super) async fn compare_regularly(server: &Server) -> Result<Infallible, Error> {
+pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, Error> {
     let (peers, mut versions) = (server.peers()?, BTreeMap::new());
     let (mut compared, mut attempts) = (None, 0);
     loop {
-        server.sleep(INTERVAL).await?;
+        server.sleep(COMPARISON_INTERVAL).await?;
         let applied = server.progress().applied;
         if compared.replace(applied) != Some(applied) {
             attempts = 0;
@@ -65,7 +65,7 @@ async fn compare(
     let Some(own) = own else { return Ok(false) };
     let hashes = others.iter().filter_map(|(id, other)| Some((*id, other.hash?))).collect();
     let comparison = Comparison::new(peers, at, own, &hashes);
-    conclude(server, peers, Subject::Outcomes, &comparison);
+    record_comparison(server, peers, ComparisonKind::Outcomes, &comparison);
     Ok(at == applied && comparison.missing.is_empty())
 }
 
@@ -87,7 +87,7 @@ fn report_versions(
     }
 }
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
 /// The limit for incomplete comparisons at one index. A peer that has missed all of them runs its
 /// own comparison when it has caught up.
 const MAX_ATTEMPTS: u32 = 6;

@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use super::Server;
 use crate::Error;
-use crate::content::{HashState, Hashes};
+use crate::content::{HashState, TableHashes};
 use crate::hash::chain;
 use crate::progress::{BlockedCommand, QuorumRejection};
 
 /// A request to a peer. Each variant contains the log index that it refers to.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(super) enum Query {
-    /// Requests the hashes of all tables. The response is a [`Content`].
+    /// Requests the hashes of all tables. The response is a [`ContentStatus`].
     Content(u64),
     /// Requests the [`Outcome`] of a command.
     Outcome(u64),
@@ -50,7 +50,7 @@ pub(super) struct RunningHash {
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) enum Content {
+pub(super) enum ContentStatus {
     Computing,
     /// `hash` covers the whole content. `tables` has a 32-bit hash of the name and rows of each
     /// table, up to [`MAX_LISTED_TABLES`].
@@ -64,12 +64,12 @@ pub(super) enum Content {
     Skipped,
 }
 
-impl Content {
-    pub(super) fn of(server: &Server, index: u64) -> Self {
+impl ContentStatus {
+    pub(super) fn at_index(server: &Server, index: u64) -> Self {
         // The writer registers the computation, and then advances `applied`. Read in the opposite
         // order, or a computation that starts between the two reads would be reported as skipped.
         let is_pending = server.progress().applied < index;
-        match server.content.at(index) {
+        match server.content.state_at(index) {
             Some(HashState::Done(hashes)) => Self::Done {
                 hash: table_hashes(&hashes).fold(0, |sum, (_, hash)| sum.wrapping_add(hash)),
                 tables: listed_tables(&hashes).map(|(_, hash)| hash).collect(),
@@ -81,12 +81,12 @@ impl Content {
     }
 }
 
-/// Returns the names and the short hashes of the tables in [`Content::Done`].
-pub(super) fn listed_tables(hashes: &Hashes) -> impl Iterator<Item = (&String, u32)> {
+/// Returns the names and the short hashes of the tables in [`ContentStatus::Done`].
+pub(super) fn listed_tables(hashes: &TableHashes) -> impl Iterator<Item = (&String, u32)> {
     table_hashes(hashes).take(MAX_LISTED_TABLES).map(|(name, hash)| (name, hash as u32))
 }
 
-fn table_hashes(hashes: &Hashes) -> impl Iterator<Item = (&String, u64)> {
+fn table_hashes(hashes: &TableHashes) -> impl Iterator<Item = (&String, u64)> {
     hashes.iter().map(|(name, hash)| (name, chain(*hash, name.as_bytes())))
 }
 
@@ -102,7 +102,7 @@ pub(super) async fn send<T: DeserializeOwned>(
 
 pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
     let json = match serde_json::from_slice(query).ok()? {
-        Query::Content(index) => serde_json::to_vec(&Content::of(server, index)),
+        Query::Content(index) => serde_json::to_vec(&ContentStatus::at_index(server, index)),
         Query::Outcome(index) => serde_json::to_vec(&outcome(server, index)),
         Query::RunningHash(index) => {
             let (sqlite, progress) = (rusqlite::version().to_owned(), server.progress());
@@ -146,10 +146,10 @@ mod tests {
         ];
         let hash = RunningHash { sqlite: "3".to_owned(), applied: 4, hash: Some(5) };
         let contents = [
-            Content::Computing,
-            Content::Done { hash: 6, tables: vec![7] },
-            Content::Pending,
-            Content::Skipped,
+            ContentStatus::Computing,
+            ContentStatus::Done { hash: 6, tables: vec![7] },
+            ContentStatus::Pending,
+            ContentStatus::Skipped,
         ];
         let expected = concat!(
             r#"[[{"Content":1},{"Outcome":2},{"RunningHash":3}],"#,

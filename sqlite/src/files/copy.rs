@@ -104,7 +104,7 @@ impl PinnedSnapshot {
             integrity::check(reader.connection()).inspect_err(|error| {
                 if let Some(Corrupt(fault)) = error.downcast_ref() {
                     files.server.report_corruption(fault);
-                    files.server.leave_leadership();
+                    files.server.transfer_leadership();
                 }
             })
         };

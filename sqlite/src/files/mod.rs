@@ -25,7 +25,7 @@ use self::readers::ReaderPool;
 use self::retired::RetiredFileLock;
 use crate::cluster::Server;
 use crate::lock::lock;
-use crate::progress::Progress;
+use crate::progress::ApplyProgress;
 use crate::writer::Writer;
 use crate::{Error, Options, position};
 
@@ -107,7 +107,7 @@ impl DatabaseFiles {
             self.server.retry_while_locked(|| connect::open(self.path(), &self.server.options))?;
         connect::use_wal(&connection)?;
         self.server.retry_while_locked(|| position::create(&connection))?;
-        let progress = Progress::load(&connection)?;
+        let progress = ApplyProgress::load(&connection)?;
         let mut file = lock(&self.file);
         // Replacing an open handle would close it, and release the locks of all connections.
         if file.is_none() {

@@ -92,7 +92,7 @@ impl BlockingMachine {
             let Some((command, operation)) = maintenance else { continue };
             command.started();
             if operation == Operation::CompareContent {
-                files.server.content.expect(command.log_id.index);
+                files.server.content.register(command.log_id.index);
             }
             writer.advance_position(command.log_id)?;
             // Neither operation changes the content, so a local failure causes no divergence.
@@ -219,7 +219,7 @@ fn with_operator_advice(error: BoxError) -> BoxError {
         _ => error.downcast_ref::<rusqlite::Error>(),
     };
     let advice = match sqlite.and_then(extended_code).map(primary_code) {
-        _ if sqlite.is_some_and(is_corruption) => crate::cluster::REPLACE_DATABASE,
+        _ if sqlite.is_some_and(is_corruption) => crate::cluster::RESET_ADVICE,
         Some(ffi::SQLITE_BUSY | ffi::SQLITE_PROTOCOL) => {
             "another program keeps it locked; end that one, and start again"
         }

@@ -161,7 +161,7 @@ impl<'a> Attempt<'a> {
             return Ok(self.failed_at(last, failure));
         }
         let mut progress = self.server.progress();
-        progress.committed(commands[last].log_id.index, &self.hashes);
+        progress.record_commit(commands[last].log_id.index, &self.hashes);
         progress.schema_version = schema_version;
         progress.has_tables = has_tables.unwrap_or(progress.has_tables);
         Ok(AttemptOutcome::Committed(responses))
@@ -203,19 +203,19 @@ impl<'a> Attempt<'a> {
         row_queries: &mut RowQueries<'_>,
     ) -> CommandResult {
         let unknown = || Error::Encoding("the envelope of the command is unknown".to_owned());
-        let Envelope { operation, stamp } = Envelope::decode(&command.data).ok_or_else(unknown)?;
+        let Envelope { operation, inputs } = Envelope::decode(&command.data).ok_or_else(unknown)?;
         // Several servers may propose a migration. It runs only if it is the next one.
         let is_migration = matches!(operation, Operation::Migrate { number, .. }
             if schema::user_version(db)?.checked_add(1) == Some(number));
         let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
-        let has_foreign_keys = stamp.has_foreign_keys && !checks_keys_afterwards;
+        let has_foreign_keys = inputs.has_foreign_keys && !checks_keys_afterwards;
         // A migration bypasses the statement cache, so stale statements cannot affect it.
         let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
-        let rules = Rules::Envelope { stamp, is_migration, has_foreign_keys, has_warm_cache };
+        let rules = Rules::Envelope { inputs, is_migration, has_foreign_keys, has_warm_cache };
         // Step counts vary slightly with each server's caches. So the first attempt gets only half
         // of the limit, and a command that exceeds it is retried with empty caches and the full
         // limit. Otherwise, one server could accept a command that another one interrupts.
-        let max_steps = stamp.max_steps / if self.mode.has_own_transaction { 1 } else { 2 };
+        let max_steps = inputs.max_steps / if self.mode.has_own_transaction { 1 } else { 2 };
         let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
         if self.foreign_keys_flag.replace(has_foreign_keys) != Some(has_foreign_keys) {
             let is_defensive = !self.schema_cache.schema.has_false_shadow_table;
@@ -226,7 +226,7 @@ impl<'a> Attempt<'a> {
         let before = StateBeforeCommand {
             max_rowid_tables: self.schema_cache.max_rowid_tables(db)?,
             temp_objects: is_migration.then(|| schema::names(db, "temp", "1")).transpose()?,
-            violations: (stamp.has_foreign_keys && checks_keys_afterwards)
+            violations: (inputs.has_foreign_keys && checks_keys_afterwards)
                 .then(|| ForeignKeyViolations::count(db))
                 .transpose()?,
         };

@@ -204,7 +204,7 @@ pub(super) fn install_function(connection: &Connection, sandbox: &Arc<Sandbox>) 
         FunctionFlags::SQLITE_UTF8,
         move |context| {
             let mut execution = sandbox.execution();
-            if execution.stamp().is_none() || context.is_empty() {
+            if execution.inputs().is_none() || context.is_empty() {
                 return Err(Error::UserFunctionError(
                     format!("{ROW_CHANGED_FUNCTION} is internal").into(),
                 ));

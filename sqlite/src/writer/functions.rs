@@ -78,7 +78,7 @@ impl DeterministicFunctions {
 
     fn fill_random(&self, name: &str, bytes: &mut [u8]) -> Result<()> {
         let mut execution = self.sandbox.execution();
-        let seed = execution.stamp().ok_or_else(|| nondeterministic_error(name))?.seed;
+        let seed = execution.inputs().ok_or_else(|| nondeterministic_error(name))?.seed;
         let new = || Box::new(ChaCha20Rng::from_seed(seed));
         execution.rng.get_or_insert_with(new).fill_bytes(bytes);
         Ok(())
@@ -119,7 +119,7 @@ impl DeterministicFunctions {
         }
         let uses_zone =
             arguments.iter().any(|modifier| matches_any(modifier, &["localtime", "utc"]));
-        if uses_zone && self.sandbox.execution().stamp().is_some() {
+        if uses_zone && self.sandbox.execution().inputs().is_some() {
             let reason = "'localtime' and 'utc' depend on the time zone of each server";
             return Err(Error::UserFunctionError(format!("{name} is refused: {reason}").into()));
         }
@@ -134,12 +134,12 @@ impl DeterministicFunctions {
     /// Returns the time of the envelope as text, or `None` outside of an envelope.
     fn now(&self) -> Result<Option<String>> {
         let mut execution = self.sandbox.execution();
-        let Some(stamp) = execution.stamp() else { return Ok(None) };
+        let Some(inputs) = execution.inputs() else { return Ok(None) };
         execution.effects.reads_current_time = true;
         drop(execution);
         let select = "SELECT datetime(?1 / 1000, 'unixepoch') || printf('.%03d', ?1 % 1000)";
         let builtins = lock(&self.builtins);
-        builtins.prepare_cached(select)?.query_row([stamp.time], |row| row.get(0))
+        builtins.prepare_cached(select)?.query_row([inputs.time], |row| row.get(0))
     }
 
     fn call_builtin(&self, name: &str, arguments: Vec<ValueRef<'_>>) -> Result<Value> {

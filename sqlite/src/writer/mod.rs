@@ -185,7 +185,7 @@ impl Writer {
     /// Advances the applied position, for a log entry that does not change the content.
     pub(crate) fn advance_position(&self, at: LogId) -> rusqlite::Result<()> {
         self.server.retry_while_locked(|| position::set(&self.connection, at))?;
-        self.server.progress().committed(at.index, &[]);
+        self.server.progress().record_commit(at.index, &[]);
         Ok(())
     }
 
@@ -262,7 +262,7 @@ impl Writer {
         if kind == RejectionKind::ConfirmedByQuorum {
             progress.add_rejection(at.index);
         }
-        progress.committed(at.index, hashes);
+        progress.record_commit(at.index, hashes);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use rusqlite::hooks::{Action, AuthContext, Authorization};
 
 use super::changes::ChangedRows;
 use super::rules;
-use crate::envelope::Stamp;
+use crate::envelope::ProposerInputs;
 use crate::lock::lock;
 
 /// The state that the callbacks of the writer's connection share.
@@ -46,7 +46,7 @@ pub(super) enum Rules {
     /// The command has no envelope, so an earlier release may apply it, too.
     Legacy,
     Envelope {
-        stamp: Stamp,
+        inputs: ProposerInputs,
         is_migration: bool,
         has_foreign_keys: bool,
         /// Earlier commands may have left statements in the cache.
@@ -159,9 +159,9 @@ impl Sandbox {
 
 impl Execution {
     /// Returns the values that the proposer has added to the current command.
-    pub(super) fn stamp(&self) -> Option<Stamp> {
+    pub(super) fn inputs(&self) -> Option<ProposerInputs> {
         match self.rules? {
-            Rules::Envelope { stamp, .. } => Some(stamp),
+            Rules::Envelope { inputs, .. } => Some(inputs),
             Rules::Legacy => None,
         }
     }
