@@ -1,9 +1,12 @@
 //! Replaces the content of the database in one step. After a crash, there is either the complete
 //! old content, or the complete new one.
 //!
-//! Renaming the new file is the fast way. But a connection that stays open would keep the old file,
-//! and share the WAL of the new one. If there is such a connection, the new pages are copied into
-//! the old file in one transaction instead, which no reader delays.
+//! Renaming the new file is fastest. But a connection that stays open would keep the old file, and
+//! share the WAL of the new one. If there is such a connection, the new pages are copied into the
+//! old file in one transaction instead, which no reader delays.
+//!
+//! An imported database is first renamed to preserve it. A crash right after that leaves no
+//! database at the path, which is safe because the imported one had applied no command.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -182,6 +182,7 @@ impl BlockingStateMachine for BlockingMachine {
 
     fn restore(&mut self, meta: &SnapshotMeta, from: &mut dyn Read) -> Result<(), BoxError> {
         self.ensure_not_superseded()?;
+        // The node passes a size of 0 for a backup, and the real size for a snapshot.
         let (files, is_backup) = (&self.database.files, meta.size_bytes == 0);
         let replaced = files.replace(|file, path| {
             let connection = copy::load(from, file, path, &files.server.options)?;

@@ -2,7 +2,7 @@
 //! command must have the result that it would have in its own transaction.
 //!
 //! A savepoint for each command would copy every page that it changes. Instead, a failed command
-//! undoes the transaction, and the commands before it are executed once more.
+//! rolls back the transaction, and the commands before it are executed again.
 
 use std::sync::Arc;
 
@@ -155,8 +155,8 @@ impl Writer {
                     return Ok(BatchEnd::Ambiguous(ambiguous_error));
                 }
                 Failure::Full { error, has_changed_sequence } => {
-                    // An exhausted AUTOINCREMENT counter has the same result code as a full disk,
-                    // but would stop all servers. Only the peers can tell which one it is.
+                    // An exhausted AUTOINCREMENT counter has the same result code as a full disk.
+                    // Treating it as local would stop all servers, so the peers must decide.
                     if has_changed_sequence || self.has_exhausted_sequence()? {
                         let reason = "an AUTOINCREMENT column has no numbers left".to_owned();
                         return Ok(BatchEnd::Ambiguous(Rejection {
