@@ -34,8 +34,8 @@ impl Version {
     /// The first version in which the state has a clock and learns of membership changes, and in
     /// which typed values can be MessagePack.
     pub(crate) const TIME: u32 = 3;
-    /// The first version in which a server with a database stores marks instead of snapshots.
-    pub(crate) const MARKS: u32 = 4;
+    /// The first version in which a server with a database stores checkpoints instead of snapshots.
+    pub(crate) const CHECKPOINTS: u32 = 4;
     /// The first version in which a server without data can take the place of a voter.
     pub(crate) const PLACES: u32 = 5;
     /// The first version in which a membership can have a witness. It has nothing else, so it

@@ -246,18 +246,19 @@ pub struct Config {
     ///
     /// Each server delays a snapshot by a random part of this time, so that the servers do not
     /// write at the same moment. A snapshot for a joining server is taken immediately.
-    /// So is a [mark](crate::StateMachine::sync) after
+    /// So is a [checkpoint](crate::StateMachine::sync) after
     /// [`snapshot_after_bytes`](Self::snapshot_after_bytes).
     pub min_snapshot_interval: Duration,
-    /// The number of snapshots to keep. Default: 1. Two [marks](crate::StateMachine::sync) stay.
+    /// The number of snapshots to keep. Default: 1. Two [checkpoints](crate::StateMachine::sync)
+    /// stay.
     ///
     /// The log then keeps all entries after the oldest one, up to
     /// [`max_trailing_bytes`](Self::max_trailing_bytes). If the newest snapshot is damaged, the
     /// node starts from the one before.
     pub snapshots_to_keep: usize,
     /// The number of commands before a snapshot that stay in the log, for followers that are
-    /// slightly behind. Default: 10,240. Before a [mark](crate::StateMachine::sync), a million
-    /// entries stay.
+    /// slightly behind. Default: 10,240. Before a [checkpoint](crate::StateMachine::sync), a
+    /// million entries stay.
     pub trailing_entries: u64,
     /// The maximum size of the entries that stay in the log before a snapshot. Default: 512 MiB.
     /// Entries count as for [`snapshot_after_bytes`](Self::snapshot_after_bytes).

@@ -19,10 +19,16 @@ impl Core {
 
     /// Like [`handle_snapshot_taken`](Self::handle_snapshot_taken), for a state in a database.
     ///
-    /// The log always reaches back to the position `older`, from which the node starts if this mark
-    /// is damaged. It is as long as `max_trailing_bytes` permits, because a follower that needs
-    /// more receives the whole database. During such a transfer, the limit is `max_log_bytes`.
-    pub(crate) fn handle_mark_taken(&mut self, meta: SnapshotMeta, older: u64, max_log_bytes: u64) {
+    /// The log always reaches back to the position `older`, from which the node starts if this
+    /// checkpoint is damaged. It is as long as `max_trailing_bytes` permits, because a follower
+    /// that needs more receives the whole database. During such a transfer, the limit is
+    /// `max_log_bytes`.
+    pub(crate) fn handle_checkpoint_taken(
+        &mut self,
+        meta: SnapshotMeta,
+        older: u64,
+        max_log_bytes: u64,
+    ) {
         if self.is_installing() || self.snapshot().is_some_and(|newest| newest.log_id > meta.log_id)
         {
             return;
@@ -124,5 +130,5 @@ impl Core {
 /// The number of entries before the newest snapshot that a node keeps for a failed server while it
 /// sleeps. The log store needs about 40 bytes of memory for each.
 const MAX_OLD_ENTRIES: u64 = 500;
-/// The number of entries before a mark that a node keeps at most.
+/// The number of entries before a checkpoint that a node keeps at most.
 const MAX_TRAILING_ENTRIES: u64 = 1_000_000;

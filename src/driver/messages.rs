@@ -528,7 +528,7 @@ pub(super) enum JobDone {
     Fetched(Fetch, Result<Vec<Entry>, StorageError>),
     /// A snapshot could not be opened. The state machine is unchanged.
     NotRestored(SnapshotMeta, StorageError),
-    /// No mark was written, because the database has not synced its last changes yet.
+    /// No checkpoint was written, because the database has not synced its last changes yet.
     NotSynced {
         synced: LogId,
         needs: LogId,
@@ -611,17 +611,18 @@ pub(super) struct TakenSnapshot {
 /// What a file of the snapshot store contains.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum SnapshotKind {
-    /// A copy of a database. The second mark after it deletes it.
+    /// A copy of a database. The second checkpoint after it deletes it.
     Copy,
     /// No state, which is only in the database.
-    Mark,
+    Checkpoint,
     /// The state of a state machine that does not sync.
     State,
 }
 
 impl SnapshotKind {
-    /// Returns the number of files to keep if the newest one has this kind. Without a second mark,
-    /// one flipped bit would make the database useless, because its sessions would be unknown.
+    /// Returns the number of files to keep if the newest one has this kind. Without a second
+    /// checkpoint, one flipped bit would make the database useless, because its sessions would be
+    /// unknown.
     pub(super) fn files_to_keep(self, configured: usize) -> usize {
         if self == Self::State { configured } else { 2 }
     }

@@ -27,7 +27,7 @@ fn vacant_place_is_the_last_field() {
         let vacant = Membership { vacant: Some("n3".into()), ..before.clone() };
         assert_eq!(vacant.encode(), [&before.encode()[..], b"\x02\0\0\0n3"].concat());
         assert_eq!(Membership::decode(vacant.encode()).as_ref(), Ok(&vacant));
-        let version = Version { kontiki: Version::MARKS, application: 1 };
+        let version = Version { kontiki: Version::CHECKPOINTS, application: 1 };
         Membership::decode(Membership { version, ..vacant }.encode()).unwrap_err();
     }
 }

@@ -32,7 +32,9 @@ use crate::driver::messages::{
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
-use crate::driver::snapshots::save::{Mark, prune, read_sessions, restore_cost, write_snapshot};
+use crate::driver::snapshots::save::{
+    Checkpoint, prune, read_sessions, restore_cost, write_snapshot,
+};
 use crate::error::StopReason;
 use crate::membership::Membership;
 use crate::results::operations::{Applied, ProposeError};
@@ -127,9 +129,9 @@ pub(crate) struct Database {
     /// The last command that the state machine has received since the start.
     pub(super) last_command: LogId,
     pub(super) is_claimed: bool,
-    /// A mark that waits for a sync in the background. A newer one does not replace it, because
-    /// the sync might never catch up with the commands.
-    pub(super) unsynced: Option<(SnapshotMeta, Mark)>,
+    /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
+    /// because the sync might never catch up with the commands.
+    pub(super) unsynced: Option<(SnapshotMeta, Checkpoint)>,
 }
 
 /// Commands that are passed to the state machine together.

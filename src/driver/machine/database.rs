@@ -1,5 +1,5 @@
 //! What the task of the state machine does for a state in a database: it lets the database sync
-//! before a mark is written, claims it for this server, and captures it for others.
+//! before a checkpoint is written, claims it for this server, and captures it for others.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -10,7 +10,7 @@ use crate::common::id::LogId;
 use crate::common::version::Version;
 use crate::driver::jobs::{call_application, spawn_job};
 use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UploadEvent};
-use crate::driver::snapshots::save::{Mark, export, write_mark, write_snapshot};
+use crate::driver::snapshots::save::{Checkpoint, export, write_checkpoint, write_snapshot};
 use crate::error::StopReason;
 use crate::membership::Membership;
 use crate::results::database::DatabaseMismatch;
@@ -18,13 +18,13 @@ use crate::state::machine::{BoxError, Snapshot};
 use crate::storage::SnapshotMeta;
 
 impl Applier {
-    /// Starts to write a mark if the state is in a database, and otherwise a snapshot.
+    /// Starts to write a checkpoint if the state is in a database, and otherwise a snapshot.
     pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         self.report_changes().await?;
-        // Older releases cannot read marks. The first snapshot of a cluster has version 1, so it
-        // contains all that the database had before.
+        // Older releases cannot read checkpoints. The first snapshot of a cluster has version 1, so
+        // it contains all that the database had before.
         let version = Membership::decode(meta.system.clone()).unwrap_or_default().version();
-        let synced = match version.kontiki >= Version::MARKS {
+        let synced = match version.kontiki >= Version::CHECKPOINTS {
             true => self.sync().await?,
             false => LogId::default(),
         };
@@ -35,19 +35,20 @@ impl Applier {
         let applied = call_application(self.machine.lock().await.applied()).await;
         let applied = applied.map_err(|error| failed("applied", &error))?;
         let needs = applied.max(self.database.last_command);
-        let newest = (meta, Mark { needs, sessions: self.sessions.encode_without_responses() });
-        let (meta, mark) = match self.database.unsynced.take() {
+        let newest =
+            (meta, Checkpoint { needs, sessions: self.sessions.encode_without_responses() });
+        let (meta, checkpoint) = match self.database.unsynced.take() {
             Some(earlier) if synced < needs => earlier,
             _ => newest,
         };
-        if synced < mark.needs {
-            self.shared.job_done(JobDone::NotSynced { synced, needs: mark.needs });
-            self.database.unsynced = Some((meta, mark));
+        if synced < checkpoint.needs {
+            self.shared.job_done(JobDone::NotSynced { synced, needs: checkpoint.needs });
+            self.database.unsynced = Some((meta, checkpoint));
             return Ok(JobDone::Spawned);
         }
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
         spawn_job(&*self.runtime, &self.shared, async move {
-            JobDone::SnapshotTaken(write_mark(&*snapshots, &shared, meta, &mark).await)
+            JobDone::SnapshotTaken(write_checkpoint(&*snapshots, &shared, meta, &checkpoint).await)
         });
         Ok(JobDone::Spawned)
     }
@@ -69,7 +70,7 @@ impl Applier {
                 return Ok(JobDone::Spawned);
             }
         };
-        // A file at this position may follow, and no older mark must be written after it.
+        // A file at this position may follow, and no older checkpoint must be written after it.
         self.database.unsynced = None;
         let before_upload = self.upload.as_ref().map(|upload| upload.sessions.clone());
         let sessions = before_upload.unwrap_or_else(|| self.sessions.encode());
@@ -116,7 +117,7 @@ impl Applier {
         let Some(state) = upload.old_state.take() else { return false };
         let state = state.into_inner().unwrap_or_else(PoisonError::into_inner);
         let (meta, sessions, kind) = (meta.clone(), upload.sessions.clone(), SnapshotKind::Copy);
-        // No older mark must be written after this file.
+        // No older checkpoint must be written after this file.
         self.database.unsynced = None;
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
         spawn_job(&*self.runtime, &self.shared, async move {

@@ -186,7 +186,8 @@ impl Machine {
     /// state. But the restoration cannot end if the majority needs this receiver. It then gets the
     /// position before the first part, because no command was applied since.
     pub(super) fn export_position(&self, turn: &Turn) -> Option<LogId> {
-        // The marks of a removed server pass the upload, so an earlier state would serve no backup.
+        // The checkpoints of a removed server pass the upload, so an earlier state would serve no
+        // backup.
         if self.allows_snapshot(turn) {
             return Some(turn.core.applied());
         }

@@ -105,7 +105,7 @@ impl SessionTable {
         out.into_bytes()
     }
 
-    /// Encodes the table for a mark. The responses may take megabytes.
+    /// Encodes the table for a checkpoint. The responses may take megabytes.
     pub(crate) fn encode_without_responses(&self) -> Bytes {
         self.encode_sessions().into_bytes()
     }

@@ -1,4 +1,4 @@
-//! Gives the state to other servers and to backups while the newest snapshot is only a mark.
+//! Gives the state to other servers and to backups while the newest snapshot is only a checkpoint.
 //!
 //! The task of the state machine captures the state for one request at a time. If the state tells
 //! its size, the request reads it from the database (`live.rs`). Otherwise, a file is written, and
@@ -7,7 +7,7 @@
 use super::Snapshots;
 use super::live::LiveState;
 use super::pending_exports::{Exports, Request, SentState};
-use super::send::Source;
+use super::send::TransferBody;
 use crate::common::id::LogId;
 use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, Responder};
 use crate::driver::turn::Turn;
@@ -39,7 +39,7 @@ impl Snapshots {
         let Exports { requests, sent } = &mut self.exports;
         if let Some(earlier) = sent.get_mut(&to).filter(|earlier| earlier.is_interrupted) {
             earlier.is_interrupted = false;
-            let (meta, source) = (earlier.meta.clone(), Source::Live(earlier.state.source()));
+            let (meta, source) = (earlier.meta.clone(), TransferBody::Live(earlier.state.source()));
             turn.core.keep_log_for(to, meta.log_id.index);
             return self.start_transfer(turn, to, meta, source);
         }
@@ -88,9 +88,9 @@ impl Snapshots {
         }
     }
 
-    /// Serves all requests with the newest snapshot, unless it is a mark.
+    /// Serves all requests with the newest snapshot, unless it is a checkpoint.
     pub(super) fn export_file(&mut self, turn: &mut Turn) {
-        if self.exports.requests.is_empty() || self.is_mark(turn) {
+        if self.exports.requests.is_empty() || self.is_checkpoint(turn) {
             return;
         }
         let Some(meta) = turn.core.snapshot().cloned() else { return };
@@ -102,7 +102,7 @@ impl Snapshots {
                 }
                 Request::File => {}
                 Request::Transfer { to } if has_member(&meta, to) => {
-                    let source = Source::Stored(turn.env.snapshots.clone());
+                    let source = TransferBody::Stored(turn.env.snapshots.clone());
                     self.start_transfer(turn, to, meta.clone(), source);
                 }
                 Request::Transfer { to } => turn.core.handle_snapshot_sent(to, false),
@@ -117,7 +117,7 @@ impl Snapshots {
         if sent.state.written() > sent.progress.0 {
             sent.progress = (sent.state.written(), turn.now);
         }
-        if !arrived && !sent.state.is_useless() && !sent.has_expired(turn.now) {
+        if !arrived && !sent.state.cannot_resume() && !sent.has_expired(turn.now) {
             sent.is_interrupted = true;
             turn.core.keep_log_for(to, sent.meta.log_id.index);
             self.exports.sent.insert(to, sent);

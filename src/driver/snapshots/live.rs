@@ -116,7 +116,7 @@ struct ResendBuffer {
     waker: AtomicWaker,
     /// Whether no transfer can complete, because a read has failed, or because the receiver needs
     /// bytes that are no longer buffered.
-    is_useless: bool,
+    cannot_resume: bool,
     limits: Arc<Limits>,
 }
 
@@ -131,7 +131,7 @@ impl LiveState {
             hash,
             current_reader: 0,
             waker,
-            is_useless: false,
+            cannot_resume: false,
             limits,
         };
         Self(Arc::new(Mutex::new(buffer)))
@@ -146,8 +146,8 @@ impl LiveState {
         lock(&self.0).end
     }
 
-    pub(super) fn is_useless(&self) -> bool {
-        lock(&self.0).is_useless
+    pub(super) fn cannot_resume(&self) -> bool {
+        lock(&self.0).cannot_resume
     }
 }
 
@@ -186,9 +186,9 @@ impl LiveSource {
 
     /// Marks the snapshot as unusable, because the receiver needs bytes that are no longer
     /// buffered.
-    pub(super) fn give_up(&self) {
+    pub(super) fn abandon(&self) {
         if let Some(buffer) = self.0.upgrade() {
-            lock(&buffer).is_useless = true;
+            lock(&buffer).cannot_resume = true;
         }
     }
 }
@@ -210,14 +210,14 @@ impl AsyncRead for LiveReader {
         let mut buffer = lock(&buffer);
         // A superseded reader could evict chunks that the current reader still needs. After a read
         // error, the stream would appear to end normally, although it is incomplete.
-        if buffer.current_reader != self.id || buffer.is_useless {
+        if buffer.current_reader != self.id || buffer.cannot_resume {
             return ended();
         }
         buffer.waker.register(cx.waker());
         if self.offset == buffer.end {
             let len = into.len().min(CHUNK_BYTES);
             let read = ready!(buffer.unread.as_mut().poll_read(cx, &mut into[..len]));
-            buffer.is_useless = read.is_err();
+            buffer.cannot_resume = read.is_err();
             let len = read?;
             buffer.push(&into[..len]);
             self.offset = buffer.end;
@@ -316,7 +316,7 @@ mod tests {
             let mut reader = state.source().open(0).unwrap();
             let error = block_on(reader.read_exact(&mut vec![0; size])).unwrap_err();
             assert!(error.to_string().contains("than its `size`"), "{error}");
-            assert!(state.is_useless());
+            assert!(state.cannot_resume());
         }
     }
 }

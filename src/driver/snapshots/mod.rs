@@ -5,7 +5,7 @@
 //! behind, where `peers/receive_snapshot.rs` stores it. The task of the state machine restores a
 //! received snapshot. `restore.rs` does so when a node starts.
 //!
-//! For a state in a database, the snapshots of this server are only marks. `exports.rs` then
+//! For a state in a database, the snapshots of this server are only checkpoints. `exports.rs` then
 //! provides the state for transfers and backups.
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) mod send;
 use self::cost::Costs;
 use self::pending_exports::Exports;
 use self::schedule::{SnapshotNeed, SnapshotSchedule};
-use self::send::{SnapshotTransfers, Source, send_snapshot};
+use self::send::{SnapshotTransfers, TransferBody, send_snapshot};
 use super::jobs::spawn_job;
 use super::messages::{
     Cost, JobDone, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot,
@@ -52,8 +52,8 @@ pub(super) struct Snapshots {
     exports: Exports,
     /// The position and the kind of the last snapshot that this server has taken or restored.
     last: (LogId, SnapshotKind),
-    /// The number of marks that are due at once, so that a copy of the database is deleted.
-    marks_due: u8,
+    /// The number of checkpoints that are due at once, so that a copy of the database is deleted.
+    checkpoints_due: u8,
 }
 
 impl Snapshots {
@@ -64,8 +64,9 @@ impl Snapshots {
         Self {
             exports: Exports::default(),
             last: (turn.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id), kind),
-            // The file before a mark may be a copy.
-            marks_due: marks_after(kind).max(u8::from(kind == SnapshotKind::Mark)),
+            // The file before a checkpoint may be a copy.
+            checkpoints_due: checkpoints_after(kind)
+                .max(u8::from(kind == SnapshotKind::Checkpoint)),
             problem: None,
             callers: Vec::new(),
             schedule: SnapshotSchedule::new(turn.now, seed, first, Costs::new(cost_of(kind, cost))),
@@ -104,19 +105,20 @@ impl Snapshots {
         // Commands may be rejected until a failed snapshot succeeds, so the log may not grow enough
         // for the next one.
         let must_retry = self.problem.is_some() && turn.shared.takes_snapshots();
-        // A mark is cheap. During the minimum interval, large commands would fill the log.
+        // A checkpoint is cheap. During the minimum interval, large commands would fill the log.
         let max_bytes = turn.env.config.snapshot_after_bytes;
-        let is_log_long = self.is_mark(turn)
+        let is_log_long = self.is_checkpoint(turn)
             && (1..=turn.core.bytes_since_snapshot()).contains(&max_bytes)
-            && has_marks(turn);
+            && has_checkpoints(turn);
         let need = if !self.callers.is_empty() || must_retry || is_log_long {
             SnapshotNeed::Requested
-        } else if self.transfers.is_active(turn.now) && !self.is_mark(turn) {
+        } else if self.transfers.is_active(turn.now) && !self.is_checkpoint(turn) {
             let config = &turn.env.config;
             let is_copy = self.last.1 == SnapshotKind::Copy;
             let max_log_bytes = if is_copy { config.max_log_bytes } else { 0 };
             SnapshotNeed::Postponed(config.max_trailing_bytes.max(max_log_bytes))
-        } else if will_sleep && self.must_shorten_log(turn) || self.marks_due > 0 && has_marks(turn)
+        } else if will_sleep && self.must_shorten_log(turn)
+            || self.checkpoints_due > 0 && has_checkpoints(turn)
         {
             SnapshotNeed::Due
         } else {
@@ -161,8 +163,10 @@ impl Snapshots {
     }
 
     /// Returns whether the newest snapshot contains no state.
-    fn is_mark(&self, turn: &Turn) -> bool {
-        turn.core.snapshot().is_some_and(|newest| self.last == (newest.log_id, SnapshotKind::Mark))
+    fn is_checkpoint(&self, turn: &Turn) -> bool {
+        turn.core
+            .snapshot()
+            .is_some_and(|newest| self.last == (newest.log_id, SnapshotKind::Checkpoint))
     }
 
     /// Returns the time until a snapshot is due because the last one is old, if one will be.
@@ -193,16 +197,16 @@ impl Snapshots {
             let keep = turn.env.config.trailing_entries.max(since_oldest);
             turn.core.handle_snapshot_taken(meta, keep);
         } else {
-            turn.core.handle_mark_taken(meta, oldest.index, turn.env.config.max_log_bytes);
+            turn.core.handle_checkpoint_taken(meta, oldest.index, turn.env.config.max_log_bytes);
         }
         // The leader's snapshot may have been installed since this one was started.
         let newest = turn.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
             self.last = (log_id, kind);
             self.schedule.costs.taken(cost_of(kind, cost));
-            self.marks_due = match kind {
-                SnapshotKind::Mark => self.marks_due.saturating_sub(1),
-                _ => marks_after(kind),
+            self.checkpoints_due = match kind {
+                SnapshotKind::Checkpoint => self.checkpoints_due.saturating_sub(1),
+                _ => checkpoints_after(kind),
             };
         }
         self.release_states(turn);
@@ -225,7 +229,7 @@ impl Snapshots {
         self.snapshots_fail(turn, error);
     }
 
-    /// Handles a mark that must wait until the database has synced the position `needs`.
+    /// Handles a checkpoint that must wait until the database has synced the position `needs`.
     pub(super) fn not_synced(&mut self, turn: &mut Turn, synced: LogId, needs: LogId) {
         if !self.schedule.wait_for_sync(turn.now) {
             let reason = format!("the database has synced only {synced}, and not {needs}");
@@ -284,19 +288,25 @@ impl Snapshots {
     /// Starts to send the snapshots that the core has requested.
     pub(super) fn start_transfers(&mut self, turn: &mut Turn, sends: Vec<(u64, SnapshotMeta)>) {
         for (to, meta) in sends {
-            // A snapshot that another one has replaced in this turn may be a mark, too.
-            if self.is_mark(turn) || turn.core.snapshot() != Some(&meta) {
+            // A snapshot that another one has replaced in this turn may be a checkpoint, too.
+            if self.is_checkpoint(turn) || turn.core.snapshot() != Some(&meta) {
                 self.send_database(turn, to);
                 self.export_file(turn);
             } else {
-                let source = Source::Stored(Arc::clone(&turn.env.snapshots));
+                let source = TransferBody::Stored(Arc::clone(&turn.env.snapshots));
                 self.start_transfer(turn, to, meta, source);
             }
         }
     }
 
-    fn start_transfer(&mut self, turn: &mut Turn, to: u64, meta: SnapshotMeta, source: Source) {
-        if matches!(source, Source::Stored(_)) {
+    fn start_transfer(
+        &mut self,
+        turn: &mut Turn,
+        to: u64,
+        meta: SnapshotMeta,
+        source: TransferBody,
+    ) {
+        if matches!(source, TransferBody::Stored(_)) {
             self.exports.release(to);
         }
         let Some(peer) = turn.network.peers.find(turn.core.membership(), to) else {
@@ -365,7 +375,7 @@ impl Snapshots {
     /// Handles a snapshot of the leader that the state machine has restored.
     pub(super) fn restored(&mut self, turn: &Turn, at: LogId, is_database: bool, cost: Cost) {
         let kind = if is_database { SnapshotKind::Copy } else { SnapshotKind::State };
-        (self.last, self.marks_due) = ((at, kind), marks_after(kind));
+        (self.last, self.checkpoints_due) = ((at, kind), checkpoints_after(kind));
         self.schedule.costs = Costs::new(cost_of(kind, cost));
         self.schedule.store_succeeded();
         self.complete_requests(turn);
@@ -414,15 +424,15 @@ impl Snapshots {
     }
 }
 
-/// Returns the number of marks after which a file of this kind is deleted, if it is a copy.
-fn marks_after(kind: SnapshotKind) -> u8 {
+/// Returns the number of checkpoints after which a file of this kind is deleted, if it is a copy.
+fn checkpoints_after(kind: SnapshotKind) -> u8 {
     if kind == SnapshotKind::Copy { 2 } else { 0 }
 }
 
-/// Returns whether this server takes snapshots by itself, and these may be marks.
-fn has_marks(Turn { core, env, .. }: &Turn) -> bool {
+/// Returns whether this server takes snapshots by itself, and these may be checkpoints.
+fn has_checkpoints(Turn { core, env, .. }: &Turn) -> bool {
     env.config.snapshot_after_entries > 0
-        && core.membership_at(core.applied().index).version().kontiki >= Version::MARKS
+        && core.membership_at(core.applied().index).version().kontiki >= Version::CHECKPOINTS
 }
 
 /// Returns the expected cost of the snapshot after one of this kind. A database continues with

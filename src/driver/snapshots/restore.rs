@@ -81,8 +81,8 @@ pub(crate) async fn usable_snapshots(
 }
 
 /// Restores the state machine, unless it stores its state itself and is newer. Uses the first
-/// snapshot that can be read, or the first mark that the database has reached, and returns it.
-/// Removes the damaged ones.
+/// snapshot that can be read, or the first checkpoint that the database has reached, and returns
+/// it. Removes the damaged ones.
 pub(crate) async fn restore(
     parts: &mut Parts,
     usable: Vec<SnapshotMeta>,
@@ -104,8 +104,10 @@ pub(crate) async fn restore(
                 }
                 return Ok((Some(meta), restored));
             }
-            Err(StartError::Database(DatabaseMismatch::TooOld { needed: by_mark, .. })) => {
-                needed = Some(by_mark);
+            Err(StartError::Database(DatabaseMismatch::TooOld {
+                needed: by_checkpoint, ..
+            })) => {
+                needed = Some(by_checkpoint);
             }
             Err(error) if failure.get().is_some() && rest.peek().is_some() => {
                 let (at, error) = (meta.log_id, Chain(&error));
@@ -146,7 +148,7 @@ struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Returns the state with which the node continues at a snapshot or a mark.
+    /// Returns the state with which the node continues at a snapshot or a checkpoint.
     async fn continue_at(
         &mut self,
         meta: &SnapshotMeta,
@@ -172,7 +174,7 @@ impl Start<'_> {
             _ => {}
         }
         self.claim().await?;
-        // The log may begin after the last command of a mark.
+        // The log may begin after the last command of a checkpoint.
         let is_known = self.applied == needs.unwrap_or(meta.log_id)
             || self.recovered.contains(self.positions.entry_id(self.applied));
         if !is_known && (self.is_database || needs.is_some()) {
@@ -180,7 +182,7 @@ impl Start<'_> {
             return Err(DatabaseMismatch::NotInLog { applied, last }.into());
         }
         let kind = match needs {
-            Some(_) => SnapshotKind::Mark,
+            Some(_) => SnapshotKind::Checkpoint,
             None if self.is_database => SnapshotKind::Copy,
             None => SnapshotKind::State,
         };

@@ -1,7 +1,7 @@
 //! Writes captured states to the snapshot store. Distinguishes failures of the store from states
 //! that cannot be written or read back. The node takes another snapshot later in both cases.
 //!
-//! For a state in a database, the file is only a [`Mark`].
+//! For a state in a database, the file is only a [`Checkpoint`].
 
 use std::cmp::Reverse;
 use std::io;
@@ -28,9 +28,9 @@ use crate::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
 
 /// What a node needs besides its database to continue at a position.
 #[derive(Debug)]
-pub(crate) struct Mark {
+pub(crate) struct Checkpoint {
     /// The last position at which the database has changed. It has synced this one. Entries without
-    /// a command may follow before the position of the mark.
+    /// a command may follow before the position of the checkpoint.
     pub(crate) needs: LogId,
     /// The encoded sessions.
     pub(crate) sessions: Bytes,
@@ -50,17 +50,21 @@ pub(crate) async fn write_snapshot(
     write_file(store, shared, meta, head, Some(state), kind).await
 }
 
-/// Like [`write_snapshot`], for a mark.
-pub(crate) async fn write_mark(
+/// Like [`write_snapshot`], for a checkpoint.
+pub(crate) async fn write_checkpoint(
     store: &dyn SnapshotStore,
     shared: &SharedNode,
     meta: SnapshotMeta,
-    mark: &Mark,
+    checkpoint: &Checkpoint,
 ) -> Result<TakenSnapshot, SaveError> {
     let mut fields = Encoder::default();
-    fields.put(&IS_MARK).put(&MARK_VERSION).put(&mark.needs).put(&mark.sessions.len());
-    let head = [fields.into_bytes(), mark.sessions.clone()];
-    write_file(store, shared, meta, head, None, SnapshotKind::Mark).await
+    fields
+        .put(&IS_CHECKPOINT)
+        .put(&CHECKPOINT_VERSION)
+        .put(&checkpoint.needs)
+        .put(&checkpoint.sessions.len());
+    let head = [fields.into_bytes(), checkpoint.sessions.clone()];
+    write_file(store, shared, meta, head, None, SnapshotKind::Checkpoint).await
 }
 
 /// Makes captured states of a database readable like snapshots. Writes a file instead if they do
@@ -136,18 +140,18 @@ pub(crate) async fn read_sessions(snapshot: &mut ByteReader) -> io::Result<Sessi
     }
 }
 
-/// Like [`read_sessions`]. For a mark, also returns the position that the database needs.
+/// Like [`read_sessions`]. For a checkpoint, also returns the position that the database needs.
 pub(super) async fn read_head(
     snapshot: &mut ByteReader,
 ) -> io::Result<(SessionTable, Option<LogId>)> {
     let mut len = [0; 8];
     snapshot.read_exact(&mut len).await?;
     let (mut len, mut needs) = (u64::from_le_bytes(len), None);
-    if len == IS_MARK {
-        let mut fields = vec![0; MARK_FIELDS_BYTES];
+    if len == IS_CHECKPOINT {
+        let mut fields = vec![0; CHECKPOINT_FIELDS_BYTES];
         snapshot.read_exact(&mut fields).await?;
         let mut fields = Bytes::from(fields);
-        read_version(&mut fields, MARK_VERSION).map_err(invalid)?;
+        read_version(&mut fields, CHECKPOINT_VERSION).map_err(invalid)?;
         needs = Some(read(&mut fields).map_err(invalid)?);
         len = read(&mut fields).map_err(invalid)?;
     }
@@ -282,8 +286,8 @@ impl AsyncWrite for WatchedSink<'_> {
     }
 }
 
-/// A mark begins with this number, where a snapshot has the length of its sessions.
-const IS_MARK: u64 = u64::MAX;
-const MARK_VERSION: u8 = 1;
+/// A checkpoint begins with this number, where a snapshot has the length of its sessions.
+const IS_CHECKPOINT: u64 = u64::MAX;
+const CHECKPOINT_VERSION: u8 = 1;
 /// The version, the position, and the length of the sessions.
-const MARK_FIELDS_BYTES: usize = 1 + 16 + 8;
+const CHECKPOINT_FIELDS_BYTES: usize = 1 + 16 + 8;

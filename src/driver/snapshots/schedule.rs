@@ -52,7 +52,7 @@ pub(crate) struct SnapshotSchedule {
     unreadable: u32,
     /// The state is being captured for the request that is still the first one in `exports.rs`.
     exporting: bool,
-    /// The time since which the database has not synced what the next mark needs.
+    /// The time since which the database has not synced what the next checkpoint needs.
     unsynced_since: Option<Instant>,
     pub(super) costs: Costs,
 }
@@ -133,8 +133,8 @@ impl SnapshotSchedule {
         is_first_request
     }
 
-    /// Schedules another attempt to write a mark. Returns `false` instead if the database has not
-    /// synced for too long.
+    /// Schedules another attempt to write a checkpoint. Returns `false` instead if the database has
+    /// not synced for too long.
     pub(super) fn wait_for_sync(&mut self, now: Instant) -> bool {
         let since = *self.unsynced_since.get_or_insert(now);
         self.end_capture();

@@ -220,14 +220,14 @@ impl AsyncRead for SentSnapshot {
 }
 
 /// Where a transfer reads the state.
-pub(super) enum Source {
+pub(super) enum TransferBody {
     Live(LiveSource),
     Stored(Arc<dyn SnapshotStore>),
 }
 
 /// Streams a snapshot to `peer`. Returns whether the peer has it or does not need it.
 pub(super) async fn send_snapshot(
-    source: Source,
+    source: TransferBody,
     transport: Arc<dyn Transport>,
     transfer: SnapshotTransfer,
     meta: SnapshotMeta,
@@ -237,12 +237,12 @@ pub(super) async fn send_snapshot(
     let send_from = async |from: Option<u64>| {
         let at = from.unwrap_or_default();
         let (body, is_missing) = match &source {
-            Source::Live(state) => match state.open(at) {
+            TransferBody::Live(state) => match state.open(at) {
                 Some(body) => (body, false),
                 // The receiver offers its part before it reads anything, or rejects this body.
                 None => (Box::pin(futures::io::empty()) as ByteReader, true),
             },
-            Source::Stored(snapshots) => {
+            TransferBody::Stored(snapshots) => {
                 let body = snapshots.open(&meta, at).await.inspect_err(|error| {
                     if !error.is_out_of_files() {
                         transfer.read_failed(error, false);
@@ -258,19 +258,21 @@ pub(super) async fn send_snapshot(
             message.snapshot_from = from;
         }
         let sent = transport.send_stream(&peer, head, Box::pin(body)).await;
-        if let (Source::Live(state), Err(TransportError::Rejected(StreamRejected::Failed(_)))) =
+        if let (TransferBody::Live(state), Err(TransportError::Rejected(StreamRejected::Failed(_)))) =
             (&source, &sent)
             && is_missing
         {
-            state.give_up();
+            state.abandon();
         }
         Ok::<_, StorageError>(sent)
     };
     let mut result = send_from(None).await;
     if let Ok(Err(TransportError::Rejected(StreamRejected::Partial(part)))) = result {
         let is_same = match &source {
-            Source::Live(state) => state.begins_with(part),
-            Source::Stored(snapshots) => begins_with(&**snapshots, &meta, part, &transfer).await,
+            TransferBody::Live(state) => state.begins_with(part),
+            TransferBody::Stored(snapshots) => {
+                begins_with(&**snapshots, &meta, part, &transfer).await
+            }
         };
         result = send_from(Some(if is_same { part.bytes } else { 0 })).await;
     }
