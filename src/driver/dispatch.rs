@@ -118,11 +118,11 @@ impl Driver {
                     turn.shared.record(event);
                 }
             }
-            JobDone::Restored { log_id, is_database, cost } => {
+            JobDone::Restored { log_id, kind, cost } => {
                 machine.restored(turn, log_id);
                 // Responses to commands in the snapshot are not available.
                 commands.own.skip_to(log_id.index, log_id.index);
-                snapshots.restored(turn, log_id, is_database, cost);
+                snapshots.restored(turn, log_id, kind, cost);
                 self.send_confirmed();
             }
             JobDone::SnapshotSent { peer, number, arrived } => {

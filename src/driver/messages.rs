@@ -537,7 +537,7 @@ pub(super) enum JobDone {
     OldDataDeleted(Result<bool, StorageError>),
     Restored {
         log_id: LogId,
-        is_database: bool,
+        kind: SnapshotKind,
         cost: Cost,
     },
     SnapshotSent {

@@ -45,7 +45,7 @@ impl Driver {
             }
         }
         members.expire(turn);
-        snapshots.release_states(turn);
+        snapshots.expire_transfers(turn);
         turn.shared.interrupted_snapshot.discard_up_to(turn.core.commit());
 
         log.tick(turn);
@@ -155,7 +155,7 @@ impl Driver {
 
     /// Returns whether the node needs no entries before its newest snapshot for a start.
     pub(crate) fn keeps_one_snapshot(&self) -> bool {
-        self.turn.env.config.snapshots_to_keep == 1 && !self.snapshots.is_database()
+        !self.snapshots.needs_older_entries(&self.turn)
     }
 
     /// Drops everything that only pending work needs. A process may have thousands of nodes.

@@ -657,10 +657,10 @@ impl Applier {
         })?;
         let time = self.runtime.now().saturating_duration_since(began);
         let cost = restore_cost(&meta, &self.sessions, time);
-        let is_database = self.adopt_restored().await?;
+        let kind = self.adopt_restored().await?;
         // The log begins here now, so older snapshots are useless.
         prune(&*self.snapshots, &self.shared, meta.log_id, 1).await;
-        Ok(JobDone::Restored { log_id: meta.log_id, is_database, cost })
+        Ok(JobDone::Restored { log_id: meta.log_id, kind, cost })
     }
 }
 

@@ -158,11 +158,13 @@ impl Applier {
         Ok(())
     }
 
-    /// Claims a state that has replaced the one before. Returns whether it is in a database.
-    pub(super) async fn adopt_restored(&mut self) -> Result<bool, StopReason> {
+    /// Makes a newly restored state durable, with this server as its owner. Returns the kind of the
+    /// file that it came from.
+    pub(super) async fn adopt_restored(&mut self) -> Result<SnapshotKind, StopReason> {
         self.database = Database::default();
         self.claim().await?;
-        Ok(self.sync().await? != LogId::default())
+        let is_database = self.sync().await? != LogId::default();
+        Ok(if is_database { SnapshotKind::Copy } else { SnapshotKind::State })
     }
 
     /// A failure stops the node. A second sync might succeed without having written anything.

@@ -8,12 +8,9 @@
 use crate::config::Config;
 use crate::driver::messages::Cost;
 
-/// The costs of the newest snapshot, and of the commands after it.
+/// The cost of the commands after the newest snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Costs {
-    /// The size of the state without the sessions, and the time to write or to restore it. Zero for
-    /// a database, whose checkpoints are cheap.
-    state: Cost,
     /// The size of the commands, and the time to apply them.
     log: Cost,
     /// The part of `log` that the pending snapshot contains.
@@ -21,10 +18,6 @@ pub(super) struct Costs {
 }
 
 impl Costs {
-    pub(super) fn new(state: Cost) -> Self {
-        Self { state, ..Self::default() }
-    }
-
     pub(super) fn applied(&mut self, commands: Cost) {
         self.log.add(commands);
     }
@@ -33,26 +26,26 @@ impl Costs {
         self.captured = self.log;
     }
 
-    pub(super) fn taken(&mut self, state: Cost) {
+    pub(super) fn taken(&mut self) {
         self.log.subtract(std::mem::take(&mut self.captured));
-        self.state = state;
     }
 
-    /// Returns whether the log is still so cheap that a snapshot should wait. `snapshot_bytes` is
-    /// the size of the newest snapshot with its sessions, and `log_bytes` that of the later entries
-    /// as `max_log_bytes` counts them.
+    /// Returns whether the log is still so cheap that a snapshot should wait. `state` is the
+    /// expected cost of that snapshot, `snapshot_bytes` is the size of the newest snapshot with its
+    /// sessions, and `log_bytes` that of the later entries as `max_log_bytes` counts them.
     pub(super) fn is_log_cheap(
         &self,
+        state: Cost,
         snapshot_bytes: u64,
         log_bytes: u64,
         config: &Config,
     ) -> bool {
         // The stored responses of sessions take megabytes even beside an empty state. They have a
         // limit, and need no encoding, so they do not make a state large.
-        config.limits.max_small_state_bytes.is_exceeded(self.state.bytes)
+        config.limits.max_small_state_bytes.is_exceeded(state.bytes)
             // If all commands add data, the next snapshot has twice their size.
             && self.log.bytes < snapshot_bytes
-            && self.log.time <= self.state.time.saturating_mul(REPLAY_FACTOR)
+            && self.log.time <= state.time.saturating_mul(REPLAY_FACTOR)
             // The other half is for the commands that arrive until the snapshot is complete.
             && log_bytes < config.max_log_bytes / 2
     }

@@ -1,19 +1,22 @@
-//! Gives the state to other servers and to backups while the newest snapshot is only a checkpoint.
+//! Gives the state of this server to followers and to backups.
 //!
-//! The task of the state machine captures the state for one request at a time. If the state tells
-//! its size, the request reads it from the database (`live.rs`). Otherwise, a file is written, and
-//! serves all requests.
+//! If the newest snapshot file contains the state, it serves all requests. Otherwise, the task of
+//! the state machine captures the database for one request at a time. A captured state that knows
+//! its size is streamed (`live.rs`). Any other one is first written to a file.
+
+use std::sync::Arc;
 
 use super::Snapshots;
-use super::live::LiveState;
-use super::pending_exports::{Exports, Request, SentState};
-use super::send::TransferBody;
+use super::pending_exports::Request;
+use super::send::{TransferBody, send_snapshot};
 use crate::common::id::LogId;
-use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, Responder};
+use crate::driver::jobs::spawn_job;
+use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, JobDone, Responder};
 use crate::driver::turn::Turn;
 use crate::membership::Membership;
 use crate::results::event::EventKind;
 use crate::storage::SnapshotMeta;
+use crate::transport::{MessageBody, RaftKind, RaftMessage};
 
 impl Snapshots {
     /// Provides the state for a backup, which reads it `copies` times.
@@ -23,64 +26,44 @@ impl Snapshots {
         copies: usize,
         responder: Responder<ExportResult>,
     ) {
-        self.exports.requests.push_back(Request::Backup { copies, responder });
+        self.exports.add(Request::Backup { copies, responder });
         self.export_file(turn);
     }
 
     /// Lets the task of the state machine write the state that it has kept from before an upload.
     pub(in crate::driver) fn request_file(&mut self) {
-        if !self.exports.requests.iter().any(|one| matches!(one, Request::File)) {
-            self.exports.requests.push_back(Request::File);
-        }
-    }
-
-    /// Continues the transfer to `to`, or requests a state for a new one.
-    pub(super) fn send_database(&mut self, turn: &mut Turn, to: u64) {
-        let Exports { requests, sent } = &mut self.exports;
-        if let Some(earlier) = sent.get_mut(&to).filter(|earlier| earlier.is_interrupted) {
-            earlier.is_interrupted = false;
-            let (meta, source) = (earlier.meta.clone(), TransferBody::Live(earlier.state.source()));
-            turn.core.keep_log_for(to, meta.log_id.index);
-            return self.start_transfer(turn, to, meta, source);
-        }
-        sent.remove(&to);
-        if !requests.iter().any(|one| matches!(one, Request::Transfer { to: peer } if *peer == to))
-        {
-            requests.push_back(Request::Transfer { to });
-        }
+        self.exports.add(Request::File);
     }
 
     /// Returns the task that captures the state for the next request, if one can begin.
-    /// `position` returns where.
+    /// `position` returns the log position of that state.
     pub(in crate::driver) fn start_export(
         &mut self,
         turn: &mut Turn,
         position: impl FnOnce(&Turn) -> Option<LogId>,
     ) -> Option<ApplyTask> {
         self.export_file(turn);
-        let copies = match self.exports.requests.front()? {
-            Request::Backup { copies, .. } => *copies,
-            Request::File | Request::Transfer { .. } => 1,
-        };
-        Some(ApplyTask::Export(self.schedule.start_export(turn, position(turn)?)?, copies))
+        let copies = self.exports.next_copies()?;
+        let meta = self.schedule.start_export(turn, position(turn)?)?;
+        self.exports.capture_started();
+        Some(ApplyTask::Export(meta, copies))
     }
 
-    /// Passes a captured state to the first request.
+    /// Passes a captured state to the request for which it was captured.
     pub(in crate::driver) fn exported(&mut self, turn: &mut Turn, captures: Captures) {
-        let is_first_request = self.schedule.end_export();
+        self.schedule.end_capture();
         self.snapshots_succeed(turn);
-        match is_first_request.then(|| self.exports.requests.pop_front()).flatten() {
+        match self.exports.take_captured() {
             Some(Request::Backup { responder, .. }) => {
                 responder.respond_locally(Ok(Export::Live(captures)));
             }
             Some(Request::Transfer { to }) => {
                 let Captures { meta, mut readers } = captures;
-                let Some(reader) = readers.pop().filter(|_| has_member(&meta, to)) else {
+                let reader = readers.pop().filter(|_| has_member(&meta, to));
+                let Some((reader, database)) = reader.zip(self.source.database()) else {
                     return turn.core.handle_snapshot_sent(to, false);
                 };
-                let state = LiveState::new(reader, turn.shared.limits.clone());
-                let sent = SentState { meta, state, is_interrupted: true, progress: (0, turn.now) };
-                self.exports.sent.insert(to, sent);
+                database.add_transfer(turn, to, meta, reader);
                 self.send_database(turn, to);
             }
             // The upload has ended before the file was written.
@@ -90,61 +73,120 @@ impl Snapshots {
 
     /// Serves all requests with the newest snapshot, unless it is a checkpoint.
     pub(super) fn export_file(&mut self, turn: &mut Turn) {
-        if self.exports.requests.is_empty() || self.is_checkpoint(turn) {
+        if self.exports.is_empty() || !self.source.has_state_in_file(turn) {
             return;
         }
         let Some(meta) = turn.core.snapshot().cloned() else { return };
-        self.schedule.requests_changed();
-        for request in std::mem::take(&mut self.exports.requests) {
+        for request in self.exports.take_all() {
             match request {
                 Request::Backup { responder, .. } => {
                     responder.respond_locally(Ok(Export::Stored(meta.clone())));
                 }
                 Request::File => {}
                 Request::Transfer { to } if has_member(&meta, to) => {
-                    let source = TransferBody::Stored(turn.env.snapshots.clone());
-                    self.start_transfer(turn, to, meta.clone(), source);
+                    let body = TransferBody::Stored(turn.env.snapshots.clone());
+                    self.start_transfer(turn, to, meta.clone(), body);
                 }
                 Request::Transfer { to } => turn.core.handle_snapshot_sent(to, false),
             }
         }
     }
 
-    /// Keeps the state of an interrupted transfer, and the log after it. Returns `false` if the
-    /// transfer has read a file.
-    pub(super) fn database_sent(&mut self, turn: &mut Turn, to: u64, arrived: bool) -> bool {
-        let Some(mut sent) = self.exports.sent.remove(&to) else { return false };
-        if sent.state.written() > sent.progress.0 {
-            sent.progress = (sent.state.written(), turn.now);
+    /// Drops the captured states that can no longer help their followers.
+    pub(in crate::driver) fn expire_transfers(&mut self, turn: &mut Turn) {
+        if let Some(database) = self.source.database() {
+            database.expire_transfers(turn);
         }
-        if !arrived && !sent.state.cannot_resume() && !sent.has_expired(turn.now) {
-            sent.is_interrupted = true;
-            turn.core.keep_log_for(to, sent.meta.log_id.index);
-            self.exports.sent.insert(to, sent);
-        }
-        true
     }
 
-    /// Releases the states with which no transfer can be completed any more. Each one keeps the
-    /// database from reusing space.
-    pub(in crate::driver) fn release_states(&mut self, turn: &mut Turn) {
-        self.exports.sent.retain(|&to, sent| {
-            let at = sent.meta.log_id;
-            let is_overtaken = at.index < turn.core.base().index;
-            if is_overtaken {
-                let reason = format!(
-                    "the transfer of the state at {at} is too slow: the commands since then \
-                     exceed Config::max_log_bytes, or a million entries"
-                );
-                turn.shared.record(EventKind::SnapshotFailed { reason });
+    /// Starts to send the snapshots that the core has requested.
+    pub(in crate::driver) fn start_transfers(
+        &mut self,
+        turn: &mut Turn,
+        sends: Vec<(u64, SnapshotMeta)>,
+    ) {
+        for (to, meta) in sends {
+            // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
+            if !self.source.has_state_in_file(turn) || turn.core.snapshot() != Some(&meta) {
+                self.send_database(turn, to);
+                self.export_file(turn);
+            } else {
+                let body = TransferBody::Stored(Arc::clone(&turn.env.snapshots));
+                self.start_transfer(turn, to, meta, body);
             }
-            let is_needed = turn.core.progress(to).is_some_and(|(matched, ..)| matched < at.index);
-            let is_unused = sent.is_interrupted && (sent.has_expired(turn.now) || !is_needed);
-            if is_unused {
-                turn.core.release_log(to);
-            }
-            !is_overtaken && !is_unused
+        }
+    }
+
+    /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
+    fn send_database(&mut self, turn: &mut Turn, to: u64) {
+        match self.source.database().and_then(|database| database.resume(turn, to)) {
+            Some((meta, body)) => self.start_transfer(turn, to, meta, body),
+            None => self.exports.add(Request::Transfer { to }),
+        }
+    }
+
+    fn start_transfer(&mut self, turn: &mut Turn, to: u64, meta: SnapshotMeta, body: TransferBody) {
+        let peer = turn.network.peers.find(turn.core.membership(), to);
+        if let Some(database) = self.source.database()
+            && (peer.is_none() || matches!(body, TransferBody::Stored(_)))
+        {
+            database.cancel_transfer(to);
+        }
+        let Some(peer) = peer else { return turn.core.handle_snapshot_sent(to, false) };
+        let raft = RaftMessage {
+            kind: RaftKind::Snapshot,
+            term: turn.core.term(),
+            snapshot: Some(meta.clone()),
+            ..RaftMessage::default()
+        };
+        let head = turn.network.envelope(peer.id, MessageBody::Raft(raft));
+        let transport = Arc::clone(turn.network.transport());
+        let runtime = Arc::clone(&turn.env.runtime);
+        let transfer = self.transfers.start(to, &meta, runtime, turn.now);
+        let number = transfer.number;
+        let sending = send_snapshot(body, transport, transfer, meta, peer, head);
+        spawn_job(&*turn.env.runtime, &turn.shared, async move {
+            JobDone::SnapshotSent { peer: to, number, arrived: sending.await }
         });
+    }
+
+    pub(in crate::driver) fn sent(
+        &mut self,
+        turn: &mut Turn,
+        peer: u64,
+        number: u64,
+        arrived: bool,
+    ) {
+        let read_failure = self.transfers.read_failure(peer);
+        if self.transfers.end(peer, number, arrived, turn.now) {
+            turn.core.handle_snapshot_sent(peer, arrived);
+            let database = self.source.database().filter(|it| it.receivers().any(|to| to == peer));
+            let is_live = database.is_some();
+            if let Some(database) = database {
+                database.attempt_ended(turn, peer, arrived);
+            }
+            match read_failure {
+                Some((at, reason)) if is_live => {
+                    let reason = format!("the state at {at} cannot be read: {reason}");
+                    self.schedule.store_failed(turn.now);
+                    turn.shared.count_snapshot_failure();
+                    turn.shared.record(EventKind::SnapshotFailed { reason });
+                }
+                Some((at, reason)) => self.snapshot_unreadable(turn, at, &reason),
+                None if arrived => self.schedule.was_readable(),
+                None => {}
+            }
+        }
+    }
+
+    /// Replaces the newest snapshot if it cannot be read. Each transfer would fail in the same way.
+    fn snapshot_unreadable(&mut self, turn: &Turn, at: LogId, reason: &str) {
+        let is_newest = turn.core.snapshot().is_some_and(|newest| newest.log_id == at);
+        if is_newest && self.schedule.replace_unreadable(turn.now) {
+            let reason = format!("the snapshot {at} cannot be read, and is replaced: {reason}");
+            turn.shared.count_snapshot_failure();
+            turn.shared.record(EventKind::SnapshotFailed { reason });
+        }
     }
 }
 

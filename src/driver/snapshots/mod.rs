@@ -5,41 +5,42 @@
 //! behind, where `peers/receive_snapshot.rs` stores it. The task of the state machine restores a
 //! received snapshot. `restore.rs` does so when a node starts.
 //!
-//! For a state in a database, the snapshots of this server are only checkpoints. `exports.rs` then
-//! provides the state for transfers and backups.
+//! `source.rs` hides where the state is: in each snapshot (`files.rs`), or in a database, whose
+//! snapshots are only checkpoints (`database.rs`). `exports.rs` gives it to followers and backups.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) mod checked_write;
 mod cost;
+mod database;
 mod exports;
+mod files;
 mod live;
+mod need;
 mod pending_exports;
 mod read_back;
 pub(super) mod restore;
 pub(super) mod save;
 mod schedule;
 pub(super) mod send;
+mod source;
 
 use self::cost::Costs;
-use self::pending_exports::Exports;
-use self::schedule::{SnapshotNeed, SnapshotSchedule};
-use self::send::{SnapshotTransfers, TransferBody, send_snapshot};
-use super::jobs::spawn_job;
-use super::messages::{
-    Cost, JobDone, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot,
-};
+use self::database::Database;
+use self::need::SnapshotNeed;
+use self::pending_exports::PendingExports;
+use self::schedule::SnapshotSchedule;
+use self::send::SnapshotTransfers;
+use self::source::Source;
+use super::messages::{Cost, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot};
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
-use crate::common::version::Version;
 use crate::config::DEFAULT_SNAPSHOT_ENTRIES;
 use crate::results::event::EventKind;
 use crate::results::operations::SnapshotError;
 use crate::results::status::Progress;
 use crate::storage::{SnapshotMeta, StorageError};
-use crate::transport::{MessageBody, RaftKind, RaftMessage};
 
 pub(super) struct Snapshots {
     /// The reason why the last snapshot failed, until one succeeds. The node continues to serve,
@@ -49,11 +50,8 @@ pub(super) struct Snapshots {
     callers: Vec<(u64, Responder<SnapshotResult>)>,
     schedule: SnapshotSchedule,
     transfers: SnapshotTransfers,
-    exports: Exports,
-    /// The position and the kind of the last snapshot that this server has taken or restored.
-    last: (LogId, SnapshotKind),
-    /// The number of checkpoints that are due at once, so that a copy of the database is deleted.
-    checkpoints_due: u8,
+    exports: PendingExports,
+    source: Source,
 }
 
 impl Snapshots {
@@ -61,15 +59,13 @@ impl Snapshots {
     /// snapshot, whose restore had this `cost`.
     pub(super) fn new(turn: &Turn, first: u64, kind: SnapshotKind, cost: Cost) -> Self {
         let seed = turn.env.seed ^ turn.core.raft_id();
+        let at = turn.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id);
         Self {
-            exports: Exports::default(),
-            last: (turn.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id), kind),
-            // The file before a checkpoint may be a copy.
-            checkpoints_due: checkpoints_after(kind)
-                .max(u8::from(kind == SnapshotKind::Checkpoint)),
+            exports: PendingExports::default(),
+            source: Source::at_start(at, kind, cost),
             problem: None,
             callers: Vec::new(),
-            schedule: SnapshotSchedule::new(turn.now, seed, first, Costs::new(cost_of(kind, cost))),
+            schedule: SnapshotSchedule::new(turn.now, seed, first),
             transfers: SnapshotTransfers::new(turn.env.config.max_snapshot_rate, turn.now),
         }
     }
@@ -85,7 +81,7 @@ impl Snapshots {
 
     /// Records the cost of the snapshot with which a new cluster begins.
     pub(super) fn first_taken(&mut self, taken: &TakenSnapshot) {
-        self.schedule.costs = Costs::new(taken.cost);
+        self.source = Source::at_start(taken.meta.log_id, taken.kind, taken.cost);
     }
 
     pub(super) fn fail_all(&mut self, error: &SnapshotError) {
@@ -97,7 +93,7 @@ impl Snapshots {
     pub(super) fn cancel_transfers(&mut self) {
         self.transfers.cancel();
         self.exports.cancel_transfers();
-        self.schedule.requests_changed();
+        self.source.database().into_iter().for_each(Database::cancel_transfers);
     }
 
     /// Returns the position of the snapshot to take now, if one is due.
@@ -105,26 +101,19 @@ impl Snapshots {
         // Commands may be rejected until a failed snapshot succeeds, so the log may not grow enough
         // for the next one.
         let must_retry = self.problem.is_some() && turn.shared.takes_snapshots();
-        // A checkpoint is cheap. During the minimum interval, large commands would fill the log.
-        let max_bytes = turn.env.config.snapshot_after_bytes;
-        let is_log_long = self.is_checkpoint(turn)
-            && (1..=turn.core.bytes_since_snapshot()).contains(&max_bytes)
-            && has_checkpoints(turn);
-        let need = if !self.callers.is_empty() || must_retry || is_log_long {
+        let need = self.source.need(turn);
+        let need = if !self.callers.is_empty() || must_retry || need == SnapshotNeed::Requested {
             SnapshotNeed::Requested
-        } else if self.transfers.is_active(turn.now) && !self.is_checkpoint(turn) {
-            let config = &turn.env.config;
-            let is_copy = self.last.1 == SnapshotKind::Copy;
-            let max_log_bytes = if is_copy { config.max_log_bytes } else { 0 };
-            SnapshotNeed::Postponed(config.max_trailing_bytes.max(max_log_bytes))
-        } else if will_sleep && self.must_shorten_log(turn)
-            || self.checkpoints_due > 0 && has_checkpoints(turn)
+        } else if self.transfers.is_active(turn.now)
+            && let Some(max_bytes) = self.source.max_log_during_transfer(turn)
         {
+            SnapshotNeed::Postponed(max_bytes)
+        } else if will_sleep && self.must_shorten_log(turn) {
             SnapshotNeed::Due
         } else {
-            SnapshotNeed::Scheduled
+            need
         };
-        let due = self.schedule.start_due(turn, need)?;
+        let due = self.schedule.start_due(turn, &self.source, need)?;
         match &turn.env.host {
             Some(host) => {
                 let permit = host.begin_snapshot_of(&turn.shared);
@@ -141,14 +130,14 @@ impl Snapshots {
             || self.schedule.must_replace()
             || !self.transfers.is_empty()
             || !self.exports.is_empty()
+            || self.source.is_busy()
             || will_sleep && self.must_shorten_log(turn)
             || self.time_to_snapshot(turn) == Some(Duration::ZERO)
     }
 
-    /// Returns whether the state is in a database that syncs. Its log stays long, because a server
-    /// that needs a snapshot receives the whole database.
-    pub(super) fn is_database(&self) -> bool {
-        self.last.1 != SnapshotKind::State
+    /// Returns whether a sleeping node must keep entries before its newest snapshot.
+    pub(super) fn needs_older_entries(&self, turn: &Turn) -> bool {
+        self.source.needs_older_entries(turn)
     }
 
     /// Returns whether the entries since the last snapshot are worth another one before a sleep.
@@ -159,14 +148,8 @@ impl Snapshots {
             && core.commands_since_snapshot() > 0
             && core.bytes_since_snapshot() > MAX_LOG_BYTES.max(snapshot_bytes / MAX_LOG_PART)
             // A large group would otherwise write its whole state after each burst of commands.
-            && !(entries == DEFAULT_SNAPSHOT_ENTRIES && self.schedule.is_log_cheap(core, config))
-    }
-
-    /// Returns whether the newest snapshot contains no state.
-    fn is_checkpoint(&self, turn: &Turn) -> bool {
-        turn.core
-            .snapshot()
-            .is_some_and(|newest| self.last == (newest.log_id, SnapshotKind::Checkpoint))
+            && !(entries == DEFAULT_SNAPSHOT_ENTRIES
+                && self.schedule.is_log_cheap(&self.source, core, config))
     }
 
     /// Returns the time until a snapshot is due because the last one is old, if one will be.
@@ -186,30 +169,19 @@ impl Snapshots {
     }
 
     pub(super) fn taken(&mut self, turn: &mut Turn, taken: TakenSnapshot) {
-        let TakenSnapshot { meta, oldest, kind, cost } = taken;
+        let TakenSnapshot { ref meta, kind, cost, .. } = taken;
         self.schedule.taken(turn.now, &turn.core, &turn.env.config);
         self.snapshots_succeed(turn);
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
         turn.shared.record(EventKind::SnapshotTaken { log_id, bytes });
-        // The node could start from the oldest snapshot, and then needs the entries after it.
-        if kind == SnapshotKind::State {
-            let since_oldest = turn.core.commands_between(oldest.index, meta.log_id.index);
-            let keep = turn.env.config.trailing_entries.max(since_oldest);
-            turn.core.handle_snapshot_taken(meta, keep);
-        } else {
-            turn.core.handle_checkpoint_taken(meta, oldest.index, turn.env.config.max_log_bytes);
-        }
+        Source::compact_log(turn, taken);
         // The leader's snapshot may have been installed since this one was started.
         let newest = turn.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
-            self.last = (log_id, kind);
-            self.schedule.costs.taken(cost_of(kind, cost));
-            self.checkpoints_due = match kind {
-                SnapshotKind::Checkpoint => self.checkpoints_due.saturating_sub(1),
-                _ => checkpoints_after(kind),
-            };
+            self.source.file_stored(turn, log_id, kind, cost);
+            self.schedule.costs.taken();
         }
-        self.release_states(turn);
+        self.expire_transfers(turn);
         self.export_file(turn);
         self.complete_requests(turn);
         turn.shared.status.publish(|node, status| {
@@ -285,80 +257,6 @@ impl Snapshots {
         }
     }
 
-    /// Starts to send the snapshots that the core has requested.
-    pub(super) fn start_transfers(&mut self, turn: &mut Turn, sends: Vec<(u64, SnapshotMeta)>) {
-        for (to, meta) in sends {
-            // A snapshot that another one has replaced in this turn may be a checkpoint, too.
-            if self.is_checkpoint(turn) || turn.core.snapshot() != Some(&meta) {
-                self.send_database(turn, to);
-                self.export_file(turn);
-            } else {
-                let source = TransferBody::Stored(Arc::clone(&turn.env.snapshots));
-                self.start_transfer(turn, to, meta, source);
-            }
-        }
-    }
-
-    fn start_transfer(
-        &mut self,
-        turn: &mut Turn,
-        to: u64,
-        meta: SnapshotMeta,
-        source: TransferBody,
-    ) {
-        if matches!(source, TransferBody::Stored(_)) {
-            self.exports.release(to);
-        }
-        let Some(peer) = turn.network.peers.find(turn.core.membership(), to) else {
-            self.exports.release(to);
-            return turn.core.handle_snapshot_sent(to, false);
-        };
-        let raft = RaftMessage {
-            kind: RaftKind::Snapshot,
-            term: turn.core.term(),
-            snapshot: Some(meta.clone()),
-            ..RaftMessage::default()
-        };
-        let head = turn.network.envelope(peer.id, MessageBody::Raft(raft));
-        let transport = Arc::clone(turn.network.transport());
-        let runtime = Arc::clone(&turn.env.runtime);
-        let transfer = self.transfers.start(to, &meta, runtime, turn.now);
-        let number = transfer.number;
-        let sending = send_snapshot(source, transport, transfer, meta, peer, head);
-        spawn_job(&*turn.env.runtime, &turn.shared, async move {
-            JobDone::SnapshotSent { peer: to, number, arrived: sending.await }
-        });
-    }
-
-    pub(super) fn sent(&mut self, turn: &mut Turn, peer: u64, number: u64, arrived: bool) {
-        let read_failure = self.transfers.read_failure(peer);
-        if self.transfers.end(peer, number, arrived, turn.now) {
-            turn.core.handle_snapshot_sent(peer, arrived);
-            let is_live = self.database_sent(turn, peer, arrived);
-            match read_failure {
-                Some((at, reason)) if is_live => {
-                    let reason = format!("the state at {at} cannot be read: {reason}");
-                    self.schedule.store_failed(turn.now);
-                    turn.shared.count_snapshot_failure();
-                    turn.shared.record(EventKind::SnapshotFailed { reason });
-                }
-                Some((at, reason)) => self.snapshot_unreadable(turn, at, &reason),
-                None if arrived => self.schedule.was_readable(),
-                None => {}
-            }
-        }
-    }
-
-    /// Replaces the newest snapshot if it cannot be read. Each transfer would fail in the same way.
-    fn snapshot_unreadable(&mut self, turn: &Turn, at: LogId, reason: &str) {
-        let is_newest = turn.core.snapshot().is_some_and(|newest| newest.log_id == at);
-        if is_newest && self.schedule.replace_unreadable(turn.now) {
-            let reason = format!("the snapshot {at} cannot be read, and is replaced: {reason}");
-            turn.shared.count_snapshot_failure();
-            turn.shared.record(EventKind::SnapshotFailed { reason });
-        }
-    }
-
     /// Handles an installed snapshot of the leader. The state machine restores it next.
     pub(super) fn installed(&mut self, turn: &Turn, meta: &SnapshotMeta) {
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
@@ -373,10 +271,9 @@ impl Snapshots {
     }
 
     /// Handles a snapshot of the leader that the state machine has restored.
-    pub(super) fn restored(&mut self, turn: &Turn, at: LogId, is_database: bool, cost: Cost) {
-        let kind = if is_database { SnapshotKind::Copy } else { SnapshotKind::State };
-        (self.last, self.checkpoints_due) = ((at, kind), checkpoints_after(kind));
-        self.schedule.costs = Costs::new(cost_of(kind, cost));
+    pub(super) fn restored(&mut self, turn: &mut Turn, at: LogId, kind: SnapshotKind, cost: Cost) {
+        self.source.file_stored(turn, at, kind, cost);
+        self.schedule.costs = Costs::default();
         self.schedule.store_succeeded();
         self.complete_requests(turn);
     }
@@ -422,23 +319,6 @@ impl Snapshots {
         }
         members
     }
-}
-
-/// Returns the number of checkpoints after which a file of this kind is deleted, if it is a copy.
-fn checkpoints_after(kind: SnapshotKind) -> u8 {
-    if kind == SnapshotKind::Copy { 2 } else { 0 }
-}
-
-/// Returns whether this server takes snapshots by itself, and these may be checkpoints.
-fn has_checkpoints(Turn { core, env, .. }: &Turn) -> bool {
-    env.config.snapshot_after_entries > 0
-        && core.membership_at(core.applied().index).version().kontiki >= Version::CHECKPOINTS
-}
-
-/// Returns the expected cost of the snapshot after one of this kind. A database continues with
-/// checkpoints, which are cheap.
-fn cost_of(kind: SnapshotKind, cost: Cost) -> Cost {
-    if kind == SnapshotKind::State { cost } else { Cost::default() }
 }
 
 /// The size of the log up to which a node sleeps without a new snapshot.

@@ -1,68 +1,64 @@
-//! The servers and backups that wait for the state of a database, or are reading it.
+//! The followers and backups that wait for the state of this server.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
 
-use super::live::LiveState;
 use crate::driver::messages::{ExportResult, Responder};
 use crate::results::operations::SnapshotError;
-use crate::storage::SnapshotMeta;
 
+/// Contains at most one request for each follower, one for a file, and those of pending backups.
 #[derive(Default)]
-pub(super) struct Exports {
-    /// At most one request for each member, one for a file, and the backups of pending calls.
-    pub(super) requests: VecDeque<Request>,
-    /// The states that are being sent, by their receivers.
-    pub(super) sent: BTreeMap<u64, SentState>,
+pub(super) struct PendingExports {
+    requests: VecDeque<Request>,
+    /// Whether the state that is being captured is meant for the first request. That request may
+    /// end in the meantime, and the next one may need a newer state or more copies.
+    is_capturing_first: bool,
 }
 
 #[derive(Debug)]
 pub(super) enum Request {
-    Backup {
-        copies: usize,
-        responder: Responder<ExportResult>,
-    },
-    /// The state from before an upload must be written, because the database has changed since.
+    /// A backup, which reads the state `copies` times.
+    Backup { copies: usize, responder: Responder<ExportResult> },
+    /// A file with the state from before the upload of a backup, which the database no longer has.
     File,
-    Transfer {
-        to: u64,
-    },
+    /// A transfer to the follower with this Raft id.
+    Transfer { to: u64 },
 }
 
-pub(super) struct SentState {
-    pub(super) meta: SnapshotMeta,
-    pub(super) state: LiveState,
-    pub(super) is_interrupted: bool,
-    /// The written bytes at the end of the last attempt that made progress, and its time.
-    pub(super) progress: (u64, Instant),
-}
-
-impl SentState {
-    pub(super) fn has_expired(&self, now: Instant) -> bool {
-        now >= self.progress.1 + KEEP_TIME
-    }
-}
-
-impl Exports {
-    pub(super) fn is_empty(&self) -> bool {
-        self.requests.is_empty() && self.sent.is_empty()
+impl PendingExports {
+    /// Adds a request, unless the same one is pending.
+    pub(super) fn add(&mut self, new: Request) {
+        let is_pending = self.requests.iter().any(|old| match (old, &new) {
+            (Request::File, Request::File) => true,
+            (Request::Transfer { to: old }, Request::Transfer { to: new }) => old == new,
+            _ => false,
+        });
+        if !is_pending {
+            self.requests.push_back(new);
+        }
     }
 
-    /// Drops all that is meant for other servers.
+    pub(super) fn capture_started(&mut self) {
+        self.is_capturing_first = true;
+    }
+
+    /// Removes the request for which the state was captured, if it is still pending.
+    pub(super) fn take_captured(&mut self) -> Option<Request> {
+        std::mem::take(&mut self.is_capturing_first).then(|| self.requests.pop_front())?
+    }
+
+    pub(super) fn take_all(&mut self) -> VecDeque<Request> {
+        std::mem::take(self).requests
+    }
+
     pub(super) fn cancel_transfers(&mut self) {
         self.requests.retain(|request| !matches!(request, Request::Transfer { .. }));
-        self.sent.clear();
+        self.is_capturing_first = false;
     }
 
-    /// Drops the state that was captured for a server.
-    pub(super) fn release(&mut self, to: u64) {
-        self.sent.remove(&to);
-    }
-
-    /// Fails all backups, and returns the servers that wait for the state.
+    /// Fails all backups, and returns the followers that wait for the state.
     pub(super) fn fail_all(&mut self, error: &SnapshotError) -> Vec<u64> {
         let mut receivers = Vec::new();
-        for request in self.requests.drain(..) {
+        for request in self.take_all() {
             match request {
                 Request::Backup { responder, .. } => responder.fail(error.clone()),
                 Request::File => {}
@@ -71,7 +67,16 @@ impl Exports {
         }
         receivers
     }
-}
 
-/// The time for which an interrupted transfer can continue.
-const KEEP_TIME: Duration = Duration::from_secs(300);
+    /// Returns how often the state must be captured for the first request, if there is one.
+    pub(super) fn next_copies(&self) -> Option<usize> {
+        self.requests.front().map(|request| match request {
+            Request::Backup { copies, .. } => *copies,
+            Request::File | Request::Transfer { .. } => 1,
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+}

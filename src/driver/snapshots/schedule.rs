@@ -3,25 +3,14 @@
 use std::time::{Duration, Instant};
 
 use super::cost::Costs;
+use super::need::SnapshotNeed;
+use super::source::Source;
 use crate::common::id::LogId;
 use crate::config::{Config, DEFAULT_SNAPSHOT_BYTES, DEFAULT_SNAPSHOT_ENTRIES};
 use crate::core::Core;
 use crate::driver::host_share::SnapshotPermit;
 use crate::driver::turn::Turn;
 use crate::storage::SnapshotMeta;
-
-/// Whether a snapshot is needed now, apart from the schedule.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum SnapshotNeed {
-    /// The log should become short.
-    Due,
-    /// Another server is receiving the newest snapshot. A newer one would replace it, and waits
-    /// until the log since then has this size.
-    Postponed(u64),
-    /// A caller waits for a snapshot, or the last attempt has failed.
-    Requested,
-    Scheduled,
-}
 
 /// Decides when the next snapshot is taken, and when the snapshot store is used again after a
 /// failure.
@@ -50,15 +39,13 @@ pub(crate) struct SnapshotSchedule {
     replace_at: Option<Instant>,
     /// The number of unreadable snapshots since the last successful transfer.
     unreadable: u32,
-    /// The state is being captured for the request that is still the first one in `exports.rs`.
-    exporting: bool,
     /// The time since which the database has not synced what the next checkpoint needs.
     unsynced_since: Option<Instant>,
     pub(super) costs: Costs,
 }
 
 impl SnapshotSchedule {
-    pub(super) fn new(now: Instant, seed: u64, first: u64, costs: Costs) -> Self {
+    pub(super) fn new(now: Instant, seed: u64, first: u64) -> Self {
         Self {
             capturing: false,
             permit: None,
@@ -71,14 +58,18 @@ impl SnapshotSchedule {
             first,
             replace_at: None,
             unreadable: 0,
-            exporting: false,
             unsynced_since: None,
-            costs,
+            costs: Costs::default(),
         }
     }
 
     /// Returns the position of the snapshot to take now, if one is due.
-    pub(super) fn start_due(&mut self, turn: &Turn, need: SnapshotNeed) -> Option<SnapshotMeta> {
+    pub(super) fn start_due(
+        &mut self,
+        turn: &Turn,
+        source: &Source,
+        need: SnapshotNeed,
+    ) -> Option<SnapshotMeta> {
         let (now, core, config) = (turn.now, &turn.core, &turn.env.config);
         let applied = core.applied();
         let last = core.snapshot().map_or(0, |meta| meta.log_id.index);
@@ -93,7 +84,7 @@ impl SnapshotSchedule {
         let is_old = !config.snapshot_after_time.is_zero()
             && now.saturating_duration_since(self.taken_at) >= config.snapshot_after_time;
         let due = behind > 0 && (is_old || need == SnapshotNeed::Due)
-            || self.is_threshold_reached(behind, core, config);
+            || self.is_threshold_reached(behind, source, core, config);
         if !due {
             // All servers reach the threshold together, so the jitter starts at that time.
             let jitter = self.jitter(core, config);
@@ -116,21 +107,13 @@ impl SnapshotSchedule {
         if self.capturing || self.must_wait(turn.now) || !is_complete {
             return None;
         }
-        (self.capturing, self.exporting) = (true, true);
+        self.capturing = true;
         let system = turn.core.membership_at(log_id.index).encode();
         Some(SnapshotMeta { log_id, system, size_bytes: 0 })
     }
 
-    /// Records that the request for which the state is being captured may have ended.
-    pub(super) fn requests_changed(&mut self) {
-        self.exporting = false;
-    }
-
-    /// Returns whether the state was captured for the first request.
-    pub(super) fn end_export(&mut self) -> bool {
-        let is_first_request = self.exporting;
-        self.end_capture();
-        is_first_request
+    pub(super) fn end_capture(&mut self) {
+        (self.capturing, self.permit) = (false, None);
     }
 
     /// Schedules another attempt to write a checkpoint. Returns `false` instead if the database has
@@ -217,19 +200,30 @@ impl SnapshotSchedule {
     }
 
     /// Returns whether the state is large, and the log since its snapshot cheap in comparison.
-    pub(super) fn is_log_cheap(&self, core: &Core, config: &Config) -> bool {
+    pub(super) fn is_log_cheap(&self, source: &Source, core: &Core, config: &Config) -> bool {
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
-        self.costs.is_log_cheap(snapshot_bytes, core.bytes_since_snapshot(), config)
+        self.costs.is_log_cheap(
+            source.snapshot_cost(),
+            snapshot_bytes,
+            core.bytes_since_snapshot(),
+            config,
+        )
     }
 
     /// Returns whether `behind` commands since the newest snapshot are enough for another one. The
     /// default of each threshold is only a minimum, while any other value is obeyed.
-    fn is_threshold_reached(&self, behind: u64, core: &Core, config: &Config) -> bool {
+    fn is_threshold_reached(
+        &self,
+        behind: u64,
+        source: &Source,
+        core: &Core,
+        config: &Config,
+    ) -> bool {
         let has_enough_entries = match config.snapshot_after_entries {
             0 => return false,
             DEFAULT_SNAPSHOT_ENTRIES => {
                 config.limits.max_commands_after_snapshot.is_exceeded(behind + 1)
-                    && !self.is_log_cheap(core, config)
+                    && !self.is_log_cheap(source, core, config)
             }
             entries => behind >= entries,
         };
@@ -240,14 +234,10 @@ impl SnapshotSchedule {
                     // Each turn passes here, and the size of the whole log needs no search.
                     core.log_bytes() >= DEFAULT_SNAPSHOT_BYTES
                         && core.bytes_since_snapshot() >= DEFAULT_SNAPSHOT_BYTES
-                        && !self.is_log_cheap(core, config)
+                        && !self.is_log_cheap(source, core, config)
                 }
                 bytes => core.bytes_since_snapshot() >= bytes,
             }
-    }
-
-    fn end_capture(&mut self) {
-        (self.capturing, self.exporting, self.permit) = (false, false, None);
     }
 
     fn jitter(&mut self, core: &Core, config: &Config) -> Duration {

@@ -1,0 +1,119 @@
+//! Selects where the durable state of this server is: in snapshot files, or in a database.
+
+use super::database::Database;
+use super::files::Files;
+use super::need::SnapshotNeed;
+use crate::common::id::LogId;
+use crate::driver::messages::{Cost, SnapshotKind, TakenSnapshot};
+use crate::driver::turn::Turn;
+
+/// Where restarts, transfers and backups find the state.
+///
+/// It follows the kind of the newest snapshot file, so it can change while the node runs. A state
+/// machine with a database writes ordinary snapshots until the active version permits checkpoints.
+pub(super) enum Source {
+    Database(Database),
+    Files(Files),
+}
+
+impl Source {
+    /// Returns the source for a node that has started from a file of this kind.
+    pub(super) fn at_start(at: LogId, kind: SnapshotKind, cost: Cost) -> Self {
+        match kind {
+            SnapshotKind::Checkpoint => Self::Database(Database::at_checkpoint(at)),
+            SnapshotKind::Copy => {
+                let mut database = Database::default();
+                database.copy_stored();
+                Self::Database(database)
+            }
+            SnapshotKind::State => Self::Files(Files { cost }),
+        }
+    }
+
+    /// Reports a new file to the core, which compacts the log.
+    pub(super) fn compact_log(turn: &mut Turn, taken: TakenSnapshot) {
+        match taken.kind {
+            SnapshotKind::Checkpoint | SnapshotKind::Copy => Database::compact_log(turn, taken),
+            SnapshotKind::State => Files::compact_log(turn, taken),
+        }
+    }
+
+    /// Records the newest file, which this server has written or has restored.
+    pub(super) fn file_stored(
+        &mut self,
+        turn: &mut Turn,
+        at: LogId,
+        kind: SnapshotKind,
+        cost: Cost,
+    ) {
+        let mut database = self.database().map(std::mem::take).unwrap_or_default();
+        match kind {
+            SnapshotKind::Checkpoint => database.checkpoint_stored(at),
+            SnapshotKind::Copy => database.copy_stored(),
+            SnapshotKind::State => {
+                // These followers receive the new file instead.
+                database.receivers().for_each(|to| turn.core.release_log(to));
+                *self = Self::Files(Files { cost });
+                return;
+            }
+        }
+        *self = Self::Database(database);
+    }
+
+    pub(super) fn database(&mut self) -> Option<&mut Database> {
+        match self {
+            Self::Database(database) => Some(database),
+            Self::Files(_) => None,
+        }
+    }
+
+    /// Returns whether the newest snapshot file contains the state. A follower or a backup that
+    /// received a checkpoint instead would have no data.
+    pub(super) fn has_state_in_file(&self, turn: &Turn) -> bool {
+        match self {
+            Self::Database(database) => !database.is_at_checkpoint(turn),
+            Self::Files(_) => true,
+        }
+    }
+
+    /// Returns whether a snapshot should be taken earlier than the schedule says.
+    pub(super) fn need(&self, turn: &Turn) -> SnapshotNeed {
+        match self {
+            Self::Database(database) => database.need(turn),
+            Self::Files(_) => SnapshotNeed::Scheduled,
+        }
+    }
+
+    /// Returns the size of the log up to which the next snapshot waits for a transfer, or `None` if
+    /// a snapshot does not disturb the transfer.
+    pub(super) fn max_log_during_transfer(&self, turn: &Turn) -> Option<u64> {
+        match self {
+            Self::Database(database) => database.max_log_during_transfer(turn),
+            Self::Files(_) => Some(turn.env.config.max_trailing_bytes),
+        }
+    }
+
+    /// Returns the expected cost of the next snapshot. That of a checkpoint is negligible.
+    pub(super) fn snapshot_cost(&self) -> Cost {
+        match self {
+            Self::Database(_) => Cost::default(),
+            Self::Files(files) => files.cost,
+        }
+    }
+
+    /// Returns whether a restart or a lagging follower may need entries before the newest snapshot.
+    pub(super) fn needs_older_entries(&self, turn: &Turn) -> bool {
+        match self {
+            Self::Database(_) => true,
+            Self::Files(_) => turn.env.config.snapshots_to_keep != 1,
+        }
+    }
+
+    /// Returns whether a captured state must be released at a later tick.
+    pub(super) fn is_busy(&self) -> bool {
+        match self {
+            Self::Database(database) => database.receivers().next().is_some(),
+            Self::Files(_) => false,
+        }
+    }
+}
