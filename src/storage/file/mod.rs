@@ -32,12 +32,13 @@ pub(super) mod writer;
 pub(crate) use self::directory::{lock_directory, open_for_tool};
 use self::reader::LogFileReader;
 use self::reserve::Reserve;
+use self::segment::CurrentSegment;
 pub use self::snapshot::FileSnapshotStore;
 #[cfg(all(feature = "backup", feature = "typed"))]
 pub(crate) use self::snapshot::OpenFile;
 #[cfg(feature = "typed")]
 pub(super) use self::unfinished::UnfinishedSnapshots;
-use self::writer::{CurrentSegment, SegmentWriter, UnusedSegment, Written};
+use self::writer::{SegmentWriter, UnusedSegment, Written};
 use super::{Base, HardState, Identity, LogReader, LogStore, Recovered, StorageError, WriteBatch};
 use crate::common::lock::lock;
 use crate::runtime::Files;

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex};
 
 use super::directory::remove_file;
-use super::writer::SpareSegment;
+use super::segment::SpareSegment;
 use crate::common::lock::lock;
 use crate::runtime::{FileOp, Files, OpenMode};
 

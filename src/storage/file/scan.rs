@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::directory::remove_file;
 use super::record;
-use super::segment::{self, Format, Header, SegmentStart};
-use super::writer::{CurrentSegment, WATERMARK_NAME};
+use super::segment::{self, CurrentSegment, Format, Header, SegmentStart};
+use super::writer::WATERMARK_NAME;
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
 use crate::storage::StorageError;
 

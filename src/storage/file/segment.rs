@@ -3,9 +3,8 @@
 use bytes::{Buf as _, Bytes};
 
 use super::record::{self, Payload};
-use super::writer::{CurrentSegment, SpareSegment};
 use crate::common::codec::Encoder;
-use crate::runtime::{FileOp, Files, OpenMode};
+use crate::runtime::{FileId, FileOp, Files, OpenMode};
 use crate::storage::{MAX_INDEX, StorageError};
 
 pub(crate) fn name(number: u64) -> String {
@@ -133,6 +132,22 @@ fn header(number: u64, start: SegmentStart) -> Bytes {
     out.put(&start.sequence).put(&start.last_index);
     out.put(&crc32c::crc32c(&out.open));
     out.into_bytes()
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CurrentSegment {
+    pub(crate) number: u64,
+    pub(super) file: FileId,
+    pub(crate) offset: u64,
+    pub(crate) len: u64,
+}
+
+/// The next segment. It is ready when it has its full length.
+#[derive(Clone, Debug)]
+pub(crate) struct SpareSegment {
+    pub(super) name: String,
+    pub(super) file: FileId,
+    pub(super) filled: u64,
 }
 
 /// The content of the records. The number is the format version of the segment.

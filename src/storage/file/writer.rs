@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::directory::remove_file;
 use super::record::{self, Payload};
 use super::reserve::Reserve;
-use super::segment::{self, Format, SegmentStart};
+use super::segment::{self, CurrentSegment, Format, SegmentStart, SpareSegment};
 use super::unfinished::UnfinishedSnapshots;
 use crate::common::error_chain::Chain;
 use crate::runtime::{FileId, FileOp, Files, OpenMode, is_disk_full};
@@ -43,22 +43,6 @@ pub(crate) struct SegmentWriter {
     rename_failed: bool,
     /// Unfinished snapshots on the same disk.
     snapshots: UnfinishedSnapshots,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CurrentSegment {
-    pub(crate) number: u64,
-    pub(super) file: FileId,
-    pub(crate) offset: u64,
-    pub(crate) len: u64,
-}
-
-/// The next segment. It is ready when it has its full length.
-#[derive(Clone, Debug)]
-pub(crate) struct SpareSegment {
-    pub(super) name: String,
-    pub(super) file: FileId,
-    pub(super) filled: u64,
 }
 
 /// The location of a payload that was written.

@@ -13,8 +13,8 @@ use crate::storage::file::index::EntryLocation;
 use crate::storage::file::reader::OpenSegments;
 use crate::storage::file::record;
 use crate::storage::file::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
-use crate::storage::file::segment::{self, Format};
-use crate::storage::file::writer::{CurrentSegment, SegmentWriter};
+use crate::storage::file::segment::{self, CurrentSegment, Format};
+use crate::storage::file::writer::SegmentWriter;
 use crate::storage::{FileStoreConfig, WriteBatch};
 
 /// What the segments contain. Nothing is changed on the disk until all were checked.
