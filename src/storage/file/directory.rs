@@ -1,12 +1,10 @@
-//! The data directory of a server, which contains one directory for each store.
+//! Operations on the directory of a store, for both the log and the snapshots.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
-use super::{FileLogStore, FileSnapshotStore, FileStoreConfig};
-use crate::runtime::{FileOp, Files, OsFiles};
-use crate::storage::{LOG, SNAPSHOTS, StorageError};
+use crate::runtime::{FileId, FileOp, Files};
+use crate::storage::StorageError;
 
 /// Locks the directory of a store for this process, and creates it if it does not exist.
 pub(crate) async fn lock_directory(
@@ -27,16 +25,14 @@ pub(crate) async fn remove_file(files: &dyn Files, name: String) -> io::Result<(
     }
 }
 
-/// Opens both stores for a tool that changes the data of a stopped server, and creates the
-/// directories if they do not exist. New files belong to the user of that server.
-pub(crate) async fn open_for_tool(
-    directory: &Path,
-) -> Result<(FileLogStore, FileSnapshotStore), StorageError> {
-    let files = |name: &str| -> Result<Arc<dyn Files>, StorageError> {
-        let files = OsFiles::new(directory.join(name)).and_then(OsFiles::keep_owner);
-        Ok(Arc::new(files.map_err(StorageError::io("opening the data directory"))?))
-    };
-    let log = FileLogStore::open(files(LOG)?, FileStoreConfig::default()).await?;
-    let snapshots = FileSnapshotStore::open(files(SNAPSHOTS)?).await?;
-    Ok((log.with_snapshots(&snapshots), snapshots))
+/// A file that is closed when its last user drops it.
+pub(crate) struct OpenFile {
+    pub(crate) files: Arc<dyn Files>,
+    pub(crate) id: FileId,
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        self.files.close(self.id);
+    }
 }

@@ -26,16 +26,18 @@ pub(super) mod segment;
 mod snapshot;
 #[cfg(test)]
 pub(super) mod tests;
+mod tool;
 mod unfinished;
 pub(super) mod writer;
 
-pub(crate) use self::directory::{lock_directory, open_for_tool};
+#[cfg(all(feature = "backup", feature = "typed"))]
+pub(crate) use self::directory::OpenFile;
+pub(crate) use self::directory::lock_directory;
 use self::reader::LogFileReader;
 use self::reserve::Reserve;
 use self::segment::CurrentSegment;
 pub use self::snapshot::FileSnapshotStore;
-#[cfg(all(feature = "backup", feature = "typed"))]
-pub(crate) use self::snapshot::OpenFile;
+pub(crate) use self::tool::open_for_tool;
 #[cfg(feature = "typed")]
 pub(super) use self::unfinished::UnfinishedSnapshots;
 use self::writer::{SegmentWriter, UnusedSegment, Written};

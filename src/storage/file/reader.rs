@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use super::directory::OpenFile;
 use super::index::{EntryLocation, Index};
-use super::snapshot::OpenFile;
 use super::{record, segment};
 use crate::common::id::LogId;
 use crate::common::lock::lock;

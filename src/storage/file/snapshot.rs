@@ -15,14 +15,14 @@ use futures::TryStreamExt as _;
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Cursor};
 use futures::stream::{self, Stream};
 
-use super::lock_directory;
+use super::directory::{OpenFile, lock_directory};
 use super::reserve::Reserve;
 use super::unfinished::{Unfinished, UnfinishedFile};
 use crate::common::codec::{self, Encoder};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
-use crate::runtime::{BoxFuture, ByteReader, FileId, FileOp, Files, OpenMode};
+use crate::runtime::{BoxFuture, ByteReader, FileOp, Files, OpenMode};
 use crate::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
 
 /// A snapshot store that uses a separate directory.
@@ -269,18 +269,6 @@ impl SnapshotStore for FileSnapshotStore {
             result = result.and(self.remove_file(name).await);
         }
         result
-    }
-}
-
-/// A file that is closed when its last user drops it.
-pub(crate) struct OpenFile {
-    pub(crate) files: Arc<dyn Files>,
-    pub(crate) id: FileId,
-}
-
-impl Drop for OpenFile {
-    fn drop(&mut self) {
-        self.files.close(self.id);
     }
 }
 

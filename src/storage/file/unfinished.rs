@@ -6,8 +6,7 @@ use std::io;
 use std::sync::{Arc, Mutex, Weak};
 
 use super::FileSnapshotStore;
-use super::directory::remove_file;
-use super::snapshot::OpenFile;
+use super::directory::{OpenFile, remove_file};
 use crate::common::lock::lock;
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 
+use super::super::directory::OpenFile;
 use super::super::segment;
-use super::super::snapshot::OpenFile;
 use super::crash::script;
 use super::{base, entries, entry, in_sim, open};
 use crate::common::id::LogId;
