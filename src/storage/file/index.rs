@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use super::{Metadata, record};
+use super::metadata::Metadata;
+use super::record;
 use crate::common::id::LogId;
 use crate::storage::{Entry, Recovered, StorageError, WriteBatch, take_bytes};
 

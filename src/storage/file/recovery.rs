@@ -3,12 +3,16 @@
 
 use std::sync::Arc;
 
+use super::config::FileStoreConfig;
 use super::index::{EntryLocation, Index};
+use super::metadata::Metadata;
 use super::reader::{LogFileReader, OpenSegments, read_each};
 use super::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
 use super::segment::{CurrentSegment, Format};
+use super::store::FileLogStore;
+use super::usage::SegmentUse;
 use super::writer::SegmentWriter;
-use super::{FileLogStore, FileStoreConfig, Metadata, SegmentUse, record, replacement, segment};
+use super::{record, replacement, segment};
 use crate::runtime::Files;
 use crate::storage::{StorageError, WriteBatch};
 

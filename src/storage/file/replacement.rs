@@ -9,8 +9,9 @@
 use std::ops::Range;
 
 use super::directory::remove_file;
+use super::record;
 use super::segment::{self, Format, SegmentStart};
-use super::{FileLogStore, record};
+use super::store::FileLogStore;
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
 use crate::storage::{StorageError, WriteBatch};
 

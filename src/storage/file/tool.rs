@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::config::FileStoreConfig;
 use super::snapshot::FileSnapshotStore;
-use super::{FileLogStore, FileStoreConfig};
+use super::store::FileLogStore;
 use crate::runtime::{Files, OsFiles};
 use crate::storage::{LOG, SNAPSHOTS, StorageError};
 

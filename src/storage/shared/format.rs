@@ -8,8 +8,8 @@ use super::LogKey;
 use super::logs::{GroupLog, LogChange, LogState};
 use crate::common::codec::{Encoder, read};
 use crate::storage::MAX_INDEX;
-use crate::storage::file::Metadata;
 use crate::storage::file::index::{EntryLocation, Index};
+use crate::storage::file::metadata::Metadata;
 use crate::storage::file::record::{self, Payload};
 
 /// The content of the first record of a segment.

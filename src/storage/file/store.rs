@@ -1,0 +1,151 @@
+//! The log store of a single group.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::config::FileStoreConfig;
+use super::directory::lock_directory;
+use super::metadata::Metadata;
+use super::reader::LogFileReader;
+use super::reserve::Reserve;
+use super::snapshot::FileSnapshotStore;
+use super::usage::SegmentUse;
+use super::writer::{SegmentWriter, Written};
+use super::{record, recovery};
+use crate::common::lock::lock;
+use crate::runtime::Files;
+use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
+
+/// A durable log in files.
+///
+/// It keeps at most ten files open, regardless of the length of the log: the current and the next
+/// segment, a few recently read segments, the watermark, the directory and its lock. If no new
+/// segment can be created, for example because the process has no file descriptors left, the log
+/// continues in the current one. If an old segment cannot be removed, for example because a virus
+/// scanner has opened it, it stays with all later ones until the next compaction.
+///
+/// The space of a segment is reserved before its first use. If the disk is full, the log first
+/// frees the space of [unfinished snapshots](Self::with_snapshots). If that is not enough, it
+/// reports this ([`is_full`](LogStore::is_full)) as soon as half of the current segment is used.
+///
+/// Every write is synced, even if `WriteBatch::sync` is not set. A disk may persist a later write
+/// and lose an earlier one, and this would be indistinguishable from damage. Almost every write
+/// needs a sync anyway, because a new commit index alone causes no write.
+pub struct FileLogStore {
+    pub(super) reader: Arc<LogFileReader>,
+    pub(super) metadata: Metadata,
+    pub(super) recovered: Option<Recovered>,
+    pub(super) writer: SegmentWriter,
+    pub(super) segments: SegmentUse,
+    pub(super) failed: bool,
+}
+
+impl FileLogStore {
+    /// Opens the log in a directory and locks the directory for this process. Repairs an incomplete
+    /// last write.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StorageError::Busy`] if another process uses the directory, and
+    /// [`StorageError::Corrupt`] if the log is damaged before its end or synced records are
+    /// missing.
+    pub async fn open(
+        files: Arc<dyn Files>,
+        config: FileStoreConfig,
+    ) -> Result<Self, StorageError> {
+        config.check()?;
+        lock_directory(&*files, "opening the log's directory").await?;
+        recovery::open(files, config).await
+    }
+
+    /// Lets the log use the space of unfinished snapshots if the disk is full. These snapshots then
+    /// fail, and the node takes others later. Call this if the snapshots are on the same disk.
+    ///
+    /// The log then also keeps up to 16 compacted segments, because reusing a file is faster than
+    /// replacing it. It removes those that are still unused when the next snapshot begins.
+    #[must_use]
+    pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
+        self.writer.snapshots().add(snapshots);
+        let files = Arc::clone(&self.writer.files);
+        snapshots.set_log_directory(Arc::downgrade(&files));
+        let reserve = self.writer.reserved.get_or_insert_with(|| Reserve::new(files));
+        *lock(&snapshots.log_reserve) = Arc::downgrade(reserve);
+        self
+    }
+
+    /// Writes one record and returns its length.
+    async fn append(&mut self, batch: &WriteBatch) -> Result<u64, StorageError> {
+        let payload = record::encode(batch);
+        if !self.writer.fits(payload.len()) {
+            self.rotate(payload.len()).await?;
+        }
+        let Written { segment, payload_at, len } = self.writer.append(&payload).await?;
+        self.metadata.apply(batch);
+        self.reader.lock().apply(batch, payload_at, segment);
+        self.segments.apply(batch);
+        Ok(len)
+    }
+
+    /// Begins the next segment, or extends the current one if no other one can be created.
+    async fn rotate(&mut self, payload: usize) -> Result<(), StorageError> {
+        let Some(spare) = self.writer.make_room(payload).await? else { return Ok(()) };
+        let previous = self.writer.current;
+        let last_index = self.reader.lock().last();
+        let first = record::encode(&self.metadata.batch());
+        self.writer.begin(spare, last_index, &first, payload).await?;
+        self.segments.close_current(previous);
+        Ok(())
+    }
+
+    async fn write_batch(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
+        self.reader.lock().check(&batch)?;
+        // Every write is synced, so there is nothing to write for an empty batch.
+        let len = if batch.is_empty() { 0 } else { self.append(&batch).await? };
+        // On a full disk, no further compaction may follow.
+        if batch.compact_to.is_some() || batch.reset_to.is_some() || self.writer.is_full() {
+            let unused = self.segments.take_unused(self.metadata.base.log_id.index);
+            unused.iter().for_each(|segment| self.reader.segments().release(segment.number));
+            self.writer.release(unused).await?;
+        }
+        self.writer.prepare_next(len).await
+    }
+}
+
+#[async_trait]
+impl LogStore for FileLogStore {
+    async fn recover(&mut self) -> Result<Recovered, StorageError> {
+        self.recovered.take().ok_or(StorageError::Poisoned)
+    }
+
+    async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
+        if self.failed {
+            return Err(StorageError::Poisoned);
+        }
+        // Stays set if this future is dropped before the write ends, because the content of the
+        // disk is unknown then.
+        self.failed = true;
+        self.write_batch(batch).await?;
+        self.failed = false;
+        Ok(())
+    }
+
+    fn reader(&self) -> Arc<dyn LogReader> {
+        Arc::clone(&self.reader) as _
+    }
+
+    fn is_full(&self) -> bool {
+        self.writer.is_full()
+    }
+
+    fn directory(&self) -> Option<Arc<dyn Files>> {
+        Some(Arc::clone(&self.writer.files))
+    }
+}
+
+impl fmt::Debug for FileLogStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileLogStore").field("files", &self.writer.files).finish_non_exhaustive()
+    }
+}
