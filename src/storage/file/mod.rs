@@ -14,6 +14,7 @@ pub(super) mod metadata;
 pub(super) mod reader;
 pub(super) mod record;
 mod recovery;
+mod renaming;
 mod replacement;
 mod reserve;
 pub(super) mod scan;

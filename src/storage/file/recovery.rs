@@ -12,7 +12,7 @@ use super::segment::{CurrentSegment, Format};
 use super::store::FileLogStore;
 use super::usage::SegmentUse;
 use super::writer::SegmentWriter;
-use super::{record, replacement, segment};
+use super::{record, renaming, segment};
 use crate::runtime::Files;
 use crate::storage::{StorageError, WriteBatch};
 
@@ -34,7 +34,7 @@ pub(super) async fn open(
     config: FileStoreConfig,
 ) -> Result<FileLogStore, StorageError> {
     let mut listed = files.list().await.map_err(StorageError::io("listing the log"))?;
-    if replacement::complete(&*files, &listed).await? {
+    if renaming::complete(&*files, &listed).await? {
         listed = files.list().await.map_err(StorageError::io("listing the log"))?;
     }
     let mut numbers: Vec<u64> =
