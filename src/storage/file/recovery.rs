@@ -9,12 +9,20 @@ use super::metadata::Metadata;
 use super::reader::{LogFileReader, OpenSegments, read_each};
 use super::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
 use super::segment::{CurrentSegment, Format};
-use super::store::FileLogStore;
 use super::usage::SegmentUse;
 use super::writer::SegmentWriter;
 use super::{record, renaming, segment};
 use crate::runtime::Files;
-use crate::storage::{StorageError, WriteBatch};
+use crate::storage::{Recovered, StorageError, WriteBatch};
+
+/// The parts of a log that was recovered and is ready for writes.
+pub(super) struct OpenedLog {
+    pub(super) reader: LogFileReader,
+    pub(super) metadata: Metadata,
+    pub(super) recovered: Recovered,
+    pub(super) writer: SegmentWriter,
+    pub(super) segments: SegmentUse,
+}
 
 /// The result of reading the segments, oldest first. Nothing is changed on the disk until all
 /// segments were checked.
@@ -32,7 +40,7 @@ struct LogScan {
 pub(super) async fn open(
     files: Arc<dyn Files>,
     config: FileStoreConfig,
-) -> Result<FileLogStore, StorageError> {
+) -> Result<OpenedLog, StorageError> {
     let mut listed = files.list().await.map_err(StorageError::io("listing the log"))?;
     if renaming::complete(&*files, &listed).await? {
         listed = files.list().await.map_err(StorageError::io("listing the log"))?;
@@ -61,14 +69,7 @@ pub(super) async fn open(
     let (mut recovered, changes) = reader.lock().recovered(&metadata);
     recovered.changes = read_each(&reader, changes).await?;
     recovered.dropped_bytes = dropped_bytes;
-    Ok(FileLogStore {
-        reader: Arc::new(reader),
-        metadata,
-        recovered: Some(recovered),
-        writer,
-        segments,
-        failed: false,
-    })
+    Ok(OpenedLog { reader, metadata, recovered, writer, segments })
 }
 
 impl LogScan {

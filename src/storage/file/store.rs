@@ -9,11 +9,12 @@ use super::config::FileStoreConfig;
 use super::directory::lock_directory;
 use super::metadata::Metadata;
 use super::reader::LogFileReader;
+use super::record;
+use super::recovery::{self, OpenedLog};
 use super::reserve::Reserve;
 use super::snapshot::FileSnapshotStore;
 use super::usage::SegmentUse;
 use super::writer::{SegmentWriter, Written};
-use super::{record, recovery};
 use crate::common::lock::lock;
 use crate::runtime::Files;
 use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
@@ -36,10 +37,10 @@ use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
 pub struct FileLogStore {
     pub(super) reader: Arc<LogFileReader>,
     pub(super) metadata: Metadata,
-    pub(super) recovered: Option<Recovered>,
+    recovered: Option<Recovered>,
     pub(super) writer: SegmentWriter,
     pub(super) segments: SegmentUse,
-    pub(super) failed: bool,
+    failed: bool,
 }
 
 impl FileLogStore {
@@ -57,7 +58,16 @@ impl FileLogStore {
     ) -> Result<Self, StorageError> {
         config.check()?;
         lock_directory(&*files, "opening the log's directory").await?;
-        recovery::open(files, config).await
+        let OpenedLog { reader, metadata, recovered, writer, segments } =
+            recovery::open(files, config).await?;
+        Ok(Self {
+            reader: Arc::new(reader),
+            metadata,
+            recovered: Some(recovered),
+            writer,
+            segments,
+            failed: false,
+        })
     }
 
     /// Lets the log use the space of unfinished snapshots if the disk is full. These snapshots then
