@@ -17,7 +17,7 @@ use futures::stream::{self, Stream};
 
 use super::directory::{OpenFile, lock_directory};
 use super::reserve::Reserve;
-use super::unfinished::{Unfinished, UnfinishedFile};
+use super::unfinished::{Unfinished, UnfinishedFile, UnfinishedSnapshots};
 use crate::common::codec::{self, Encoder};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
@@ -31,7 +31,7 @@ pub struct FileSnapshotStore {
     /// The number of the next temporary file. Two snapshots of the same log entry may be written at
     /// the same time.
     next_number: AtomicU64,
-    pub(super) unfinished: Arc<Unfinished>,
+    unfinished: Arc<Unfinished>,
     /// The unused segments of a log on the same disk.
     pub(super) log_reserve: Mutex<Weak<Reserve>>,
     /// The directory of that log.
@@ -69,6 +69,11 @@ impl FileSnapshotStore {
             log_reserve: Mutex::default(),
             log_directory: Mutex::default(),
         })
+    }
+
+    /// Lets the log that owns `list` discard the unfinished snapshots of this store.
+    pub(in crate::storage) fn add_unfinished_to(&self, list: &UnfinishedSnapshots) {
+        list.add(&self.unfinished);
     }
 
     pub(in crate::storage) fn set_log_directory(&self, files: Weak<dyn Files>) {

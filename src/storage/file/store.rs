@@ -77,7 +77,7 @@ impl FileLogStore {
     /// replacing it. It removes those that are still unused when the next snapshot begins.
     #[must_use]
     pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
-        self.writer.snapshots().add(snapshots);
+        snapshots.add_unfinished_to(self.writer.snapshots());
         let files = Arc::clone(&self.writer.files);
         snapshots.set_log_directory(Arc::downgrade(&files));
         let reserve = self.writer.reserved.get_or_insert_with(|| Reserve::new(files));

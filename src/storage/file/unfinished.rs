@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
 
-use super::FileSnapshotStore;
 use super::directory::{OpenFile, remove_file};
 use crate::common::lock::lock;
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
@@ -15,10 +14,10 @@ use crate::runtime::{FileId, FileOp, Files, OpenMode};
 pub(crate) struct UnfinishedSnapshots(Arc<Mutex<Vec<Weak<Unfinished>>>>);
 
 impl UnfinishedSnapshots {
-    pub(crate) fn add(&self, store: &FileSnapshotStore) {
+    pub(super) fn add(&self, unfinished: &Arc<Unfinished>) {
         let mut stores = lock(&self.0);
         stores.retain(|store| store.strong_count() > 0);
-        stores.push(Arc::downgrade(&store.unfinished));
+        stores.push(Arc::downgrade(unfinished));
     }
 
     /// Frees their space. Returns `false` if there are none.

@@ -146,7 +146,7 @@ impl SharedLog {
     /// Lets the log use the space of unfinished snapshots if the disk is full. Keeps only a weak
     /// reference.
     pub(crate) fn add_snapshots(&self, snapshots: &FileSnapshotStore) {
-        self.snapshots.add(snapshots);
+        snapshots.add_unfinished_to(&self.snapshots);
         snapshots.set_log_directory(Weak::clone(&self.files));
     }
 
