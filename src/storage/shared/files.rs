@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::lock::Mutex as AsyncMutex;
 
-use super::LogKey;
+use super::key::LogKey;
 use crate::common::lock::lock;
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
 use crate::storage::{StorageError, lock_directory};

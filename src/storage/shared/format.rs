@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::LogKey;
+use super::key::LogKey;
 use super::logs::{GroupLog, LogChange, LogState};
 use crate::common::codec::{Encoder, read};
 use crate::storage::MAX_INDEX;

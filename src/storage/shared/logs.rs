@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use async_trait::async_trait;
 
-use super::LogKey;
+use super::key::LogKey;
 use super::usage::Usage;
 use crate::common::lock::lock;
 use crate::storage::file::index::{EntryLocation, Index};

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::format::{self, Item};
+use super::key::LogKey;
 use super::logs::{LogChange, LogState, Logs};
 use super::usage::Usage;
-use super::{LogKey, StorageError};
 use crate::runtime::Files;
 use crate::storage::file::index::EntryLocation;
 use crate::storage::file::reader::OpenSegments;
@@ -15,7 +15,7 @@ use crate::storage::file::record;
 use crate::storage::file::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
 use crate::storage::file::segment::{self, CurrentSegment, Format};
 use crate::storage::file::writer::SegmentWriter;
-use crate::storage::{FileStoreConfig, WriteBatch};
+use crate::storage::{FileStoreConfig, StorageError, WriteBatch};
 
 /// What the segments contain. Nothing is changed on the disk until all were checked.
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::LogKey;
+use super::key::LogKey;
 use crate::storage::file::index::EntryLocation;
 use crate::storage::file::writer::UnusedSegment;
 

@@ -8,9 +8,10 @@ use std::task::Poll;
 use futures::channel::mpsc::UnboundedReceiver;
 use futures::{FutureExt as _, StreamExt as _};
 
+use super::format;
+use super::key::LogKey;
 use super::logs::{GroupLog, LogChange, Logs};
 use super::usage::Usage;
-use super::{LogKey, format};
 use crate::common::codec::Encoder;
 use crate::common::error_chain::Chain;
 use crate::common::oneshot;
