@@ -291,8 +291,9 @@ fn circle(files: &[(PathBuf, String)]) -> Vec<String> {
 }
 
 #[test]
-fn imports_in_the_driver_have_no_circle() {
-    let files = sources(&["src/driver"], ".rs").into_iter();
+fn imports_in_the_driver_and_the_stores_have_no_circle() {
+    let files = sources(&["src/driver", "src/storage/file", "src/storage/shared"], ".rs");
+    let files = files.into_iter();
     fail_with(circle(&files.filter(|(path, _)| !is_test(path)).collect::<Vec<_>>()));
     let file = |path: &str, text: &str| (PathBuf::from(path), text.to_owned());
     let a = file("src/a.rs", "pub(crate) use super::b::{\n    C, D,\n};");
