@@ -115,6 +115,7 @@ pub use self::state::machine::{
 };
 pub use self::state::sessions::{CommandId, SessionLimits};
 pub use self::state::time::LogTime;
+pub use self::state::wrapper;
 #[cfg(feature = "typed")]
 pub use self::typed::{
     Format, Node, Publish, Published, Replicate, Replicated, State, Subscription,

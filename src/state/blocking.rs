@@ -30,6 +30,9 @@ use crate::storage::SnapshotMeta;
 ///
 /// [`StateMachine`] describes the requirements, including those for a state on disk.
 /// The crate `kontiki-sqlite` implements this trait with SQLite.
+///
+/// To add metrics or logging, [wrap](crate::wrapper) the result of [`machine`]. An implementation
+/// that wraps another one directly must forward all methods, also those with a default.
 #[doc(alias("IOnDiskStateMachine"))]
 pub trait BlockingStateMachine: Send + 'static {
     /// Returns the position of the last command in the stored state.

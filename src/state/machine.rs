@@ -45,7 +45,8 @@ pub type BoxResult<T> = Result<T, BoxError>;
 /// `membership_changed` changes the state, it stores its position like a command. With
 /// [`sync`](Self::sync), the node writes no copies of such a state.
 ///
-/// A state machine that wraps another one must pass on all methods, also those with a default.
+/// A state machine that wraps another one must forward all methods, also those with a default.
+/// Implement [`Wrapper`](crate::wrapper::Wrapper) instead, which does that for you.
 #[async_trait]
 #[doc(alias("BatchingFSM", "IConcurrentStateMachine", "RaftStateMachine"))]
 pub trait StateMachine: Send + 'static {

@@ -9,3 +9,4 @@ pub(crate) mod offload;
 pub(crate) mod sessions;
 pub(crate) mod threads;
 pub(crate) mod time;
+pub mod wrapper;
