@@ -12,3 +12,4 @@ mod tls;
 mod transports;
 mod typed_states;
 mod witnesses;
+mod wrappers;

@@ -9,6 +9,7 @@ mod runtimes;
 mod snapshots;
 mod sockets;
 mod transports;
+mod wrappers;
 
 use std::sync::Arc;
 

@@ -40,6 +40,7 @@
 //! | [`SnapshotStore`][snapshots] | [`SnapshotStoreFixture`] | [`snapshot_store_tests!`] |
 //! | [`State`](kontiki::State) | [`typed_state()`] | [`state_machine_tests!`] |
 //! | [`StateMachine`](kontiki::StateMachine) | [`StateMachineFixture`] | [`state_machine_tests!`] |
+//! | a `StateMachine` that wraps another one | [`WrapperFixture`] | [`wrapper_tests!`] |
 //! | [`Witness`](kontiki::witness::Witness) | [`WitnessFixture`] | [`witness_tests!`] |
 //!
 //! The tests have the same names for each fixture, so give each fixture its own module.
@@ -130,6 +131,7 @@ mod test_runtime;
 pub mod transport;
 mod typed_state;
 pub mod witness;
+pub mod wrapper;
 
 /// The argument of the functions that return random commands.
 pub use fastrand::Rng;
@@ -148,6 +150,7 @@ pub use self::test_runtime::TestRuntime;
 pub use self::transport::{Server, TransportFixture};
 pub use self::typed_state::{TypedState, typed_state};
 pub use self::witness::WitnessFixture;
+pub use self::wrapper::WrapperFixture;
 
 /// Runs the cases of a suite. Every fixture implements it.
 pub trait Fixture: Send + Sync + 'static {
