@@ -283,6 +283,10 @@ impl StateMachine for WatchedMachine {
         Ok(self.database().map_or(owner, |mut database| database.claim(owner)))
     }
 
+    fn has_comparable_snapshots(&self) -> bool {
+        self.inner.has_comparable_snapshots()
+    }
+
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
         match self.watch.application {
             Some(_) => Some(Arc::new(StateDecoder)),
