@@ -90,7 +90,7 @@ impl Peers {
         let stopping = pin!(async {
             let mut watch = self.raft.watch();
             while !self.is_stopping() {
-                watch.changed().await;
+                watch.next_state().await;
             }
         });
         self.raft.until(deadline, select(&mut pending.completion, stopping)).await;

@@ -69,7 +69,7 @@ impl Raft {
                 if let Err(removed) = shared.check_member() {
                     return End::Removed(removed);
                 }
-                watch.changed().await;
+                watch.next_state().await;
             }
         }
     }

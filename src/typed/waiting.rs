@@ -73,12 +73,12 @@ impl<S: State> Node<S> {
     /// Calls `condition` after each change, until it returns a value.
     async fn find<T>(&self, mut condition: impl FnMut(&S) -> Option<T>) -> Result<T, ReadError> {
         // Created before the first look at the state, so that no change is missed.
-        let mut watch = self.state.progress().changes.watch(&self.raft);
+        let mut changes = self.state.progress().changes.watch(&self.raft);
         loop {
             if let Some(Some(found)) = self.state.try_read(&mut condition) {
                 return Ok(found);
             }
-            watch.changed().await.map_err(End::into_error::<ReadError>)?;
+            changes.changed().await.map_err(End::into_error::<ReadError>)?;
         }
     }
 }

@@ -258,8 +258,8 @@ pub(super) async fn send_snapshot(
             message.snapshot_from = from;
         }
         let sent = transport.send_stream(&peer, head, Box::pin(body)).await;
-        if let (TransferBody::Live(state), Err(TransportError::Rejected(StreamRejected::Failed(_)))) =
-            (&source, &sent)
+        if let TransferBody::Live(state) = &source
+            && matches!(sent, Err(TransportError::Rejected(StreamRejected::Failed(_))))
             && is_missing
         {
             state.abandon();
