@@ -37,7 +37,7 @@ impl Version {
     /// The first version in which a server with a database stores checkpoints instead of snapshots.
     pub(crate) const CHECKPOINTS: u32 = 4;
     /// The first version in which a server without data can take the place of a voter.
-    pub(crate) const PLACES: u32 = 5;
+    pub(crate) const VOTER_SLOTS: u32 = 5;
     /// The first version in which a membership can have a witness. It has nothing else, so it
     /// becomes active only before one is added.
     pub(crate) const WITNESS: u32 = 6;
@@ -47,7 +47,11 @@ impl Version {
 
     /// Returns the version that a cluster needs for the same data, but without a witness.
     pub(crate) fn without_witness(self) -> Self {
-        if self.kontiki == Self::WITNESS { Self { kontiki: Self::PLACES, ..self } } else { self }
+        if self.kontiki == Self::WITNESS {
+            Self { kontiki: Self::VOTER_SLOTS, ..self }
+        } else {
+            self
+        }
     }
 
     /// Returns whether both versions are at least those of `other`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::host_share::HostShare;
-use super::site::Site;
+use super::server_env::ServerEnv;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::config::{Config, Ticks};
 use crate::membership::Member;
@@ -24,7 +24,7 @@ pub(super) struct Env {
     pub(super) snapshots: Arc<dyn SnapshotStore>,
     /// `None` if this node does not run in a [`Host`](crate::Host).
     pub(super) host: Option<Arc<HostShare>>,
-    pub(super) site: Site,
+    pub(super) server: ServerEnv,
 }
 
 impl Env {

@@ -77,10 +77,10 @@ pub(super) fn spawn_removed(
 ) {
     // No read may find the database fresh enough.
     shared.update(|node| (node.applied, node.removed) = (0, Some(removed)));
-    tracing::warn!(parent: &shared.span, "{NOT_USED}");
+    tracing::warn!(parent: &shared.span, "{DATABASE_NOT_USED}");
     shared.record(EventKind::Removed(removed));
     let task = Box::pin(reject_calls(Arc::clone(shared), Arc::clone(runtime), log, removed));
-    let guard = (CloseCalls(Arc::clone(shared)), StoreUser::new(shared));
+    let guard = (FailCallsOnDrop(Arc::clone(shared)), StoreUser::new(shared));
     let task = Guarded { task, guard };
     runtime.spawn(Box::pin(async move { drop(task.run().await) }));
 }
@@ -101,11 +101,12 @@ async fn ask_cluster(
     }
     // Like an uninitialized server, this one receives only responses.
     let local = Local { cluster: ClusterId::NIL, group: own.group, node: own.node };
-    let inbox = Arc::new(Responses { local, received: Mailbox::new(config.max_inbound_messages) });
+    let inbox =
+        Arc::new(ResponseInbox { local, received: Mailbox::new(config.max_inbound_messages) });
     transport.attach(Arc::clone(&inbox) as _);
     let mut pending = BTreeSet::from_iter(0..addresses.len() as u64);
     let (incarnation, mut removal) = (runtime.random(), None);
-    'rounds: for _ in 0..MAX_ROUNDS {
+    'rounds: for _ in 0..MAX_DISCOVERY_ROUNDS {
         for (number, address) in (0..).zip(&addresses).filter(|(at, _)| pending.contains(at)) {
             let id = RequestId { origin: own.node, incarnation, number };
             let peer = Peer { id: None, address: (*address).clone() };
@@ -162,16 +163,17 @@ async fn reject_calls(
 ) {
     let (directory, mut is_shut_down) = (log.directory(), false);
     let reason = loop {
-        let calls = next_items(&shared.calls, &*runtime, runtime.now() + DIRECTORY_INTERVAL).await;
-        let must_compare = calls.is_none();
+        let calls =
+            next_items(&shared.calls, &*runtime, runtime.now() + MOUNT_CHECK_INTERVAL).await;
+        let is_check_due = calls.is_none();
         for call in calls.into_iter().flatten() {
             is_shut_down |= matches!(call, Call::Shutdown);
             reject(call, removed);
         }
         // If a disk was mounted since the start, the application must not let the server on that
         // disk join again.
-        if let Some(files) = directory.as_ref().filter(|_| must_compare || is_shut_down) {
-            let timeout = runtime.timer(runtime.now() + DIRECTORY_INTERVAL);
+        if let Some(files) = directory.as_ref().filter(|_| is_check_due || is_shut_down) {
+            let timeout = runtime.timer(runtime.now() + MOUNT_CHECK_INTERVAL);
             if matches!(select(files.is_replaced(), timeout).await, Either::Left((true, _))) {
                 break StorageError::replaced(&**files).into();
             }
@@ -195,10 +197,10 @@ fn reject(call: Call, removed: Removed) {
         }
         Call::Read(responder) => responder.fail(removed),
         Call::Snapshot(responder) => {
-            responder.fail(SnapshotError::State { reason: NOT_USED.to_owned() });
+            responder.fail(SnapshotError::State { reason: DATABASE_NOT_USED.to_owned() });
         }
         Call::Transfer { responder, .. } => responder.fail(removed),
-        other => other.fail(&StopReason::StateMachine(NOT_USED.into())),
+        other => other.fail(&StopReason::StateMachine(DATABASE_NOT_USED.into())),
     }
 }
 
@@ -216,9 +218,9 @@ async fn next_items<T>(
 }
 
 /// Fails the remaining calls when the task ends, also if the runtime drops it.
-struct CloseCalls(Arc<SharedNode>);
+struct FailCallsOnDrop(Arc<SharedNode>);
 
-impl Drop for CloseCalls {
+impl Drop for FailCallsOnDrop {
     fn drop(&mut self) {
         self.0.set_stop_reason(StopReason::Shutdown);
         let reason = self.0.stop_reason().unwrap_or(StopReason::Shutdown);
@@ -227,13 +229,13 @@ impl Drop for CloseCalls {
 }
 
 /// An inbox that keeps responses, and drops all other messages.
-struct Responses {
+struct ResponseInbox {
     local: Local,
     received: Mailbox<Response>,
 }
 
 #[async_trait]
-impl Inbox for Responses {
+impl Inbox for ResponseInbox {
     fn local(&self) -> Local {
         self.local.clone()
     }
@@ -258,9 +260,9 @@ impl Inbox for Responses {
     fn removed(&self, _: NodeId, _: Removed) {}
 }
 
-const NOT_USED: &str = "the cluster has removed this server, and its database belongs to another \
+const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database belongs to another \
                         one; the database is not used";
 /// The number of election timeouts for which the start waits for responses. The guide contains it.
-const MAX_ROUNDS: u32 = 5;
+const MAX_DISCOVERY_ROUNDS: u32 = 5;
 /// The time between two comparisons of the data directory, and the limit for each one.
-const DIRECTORY_INTERVAL: Duration = Duration::from_secs(1);
+const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

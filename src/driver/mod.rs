@@ -45,10 +45,10 @@ pub(crate) mod queries;
 mod reads;
 mod recent_responses;
 mod report;
+mod server_env;
 mod sessions;
 mod shared;
 mod shutdown;
-mod site;
 mod sleep;
 mod snapshots;
 pub(crate) mod start;
@@ -84,12 +84,12 @@ use self::peers::duplicates::RequestDeduplicator;
 use self::reads::Reads;
 pub use self::report::status_cell::{Events, StatusWatch};
 use self::report::timings::Timings;
+#[cfg(all(feature = "storage-file", feature = "typed"))]
+pub(crate) use self::server_env::Groups;
+pub(crate) use self::server_env::ServerEnv;
 #[cfg(feature = "fuzzing")]
 pub(crate) use self::sessions::table::SessionTable;
 pub(crate) use self::shared::SharedNode;
-#[cfg(all(feature = "storage-file", feature = "typed"))]
-pub(crate) use self::site::Groups;
-pub(crate) use self::site::Site;
 use self::sleep::state::Sleep;
 use self::snapshots::Snapshots;
 #[cfg(feature = "operator")]

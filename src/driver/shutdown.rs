@@ -53,7 +53,7 @@ impl Driver {
                 shared.applying_callers.expire(runtime.now(), false);
             }
         };
-        let keep = Directory::keep_after(&self.turn, &reason);
+        let keep = Directory::protect_after_data_loss(&self.turn, &reason);
         select(pin!(self.finish(start, has_failed, keep)), pin!(expire)).await;
     }
 

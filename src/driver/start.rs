@@ -29,8 +29,8 @@ use super::turn::Shutdown;
 use super::witness::numbers::RecordNumbers;
 use super::{
     Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership,
-    LogClock, LogWriter, Machine, Members, Reads, RequestDeduplicator, SharedNode, Site, Sleep,
-    Snapshots, Timings, Turn, Witnessing,
+    LogClock, LogWriter, Machine, Members, Reads, RequestDeduplicator, ServerEnv, SharedNode,
+    Sleep, Snapshots, Timings, Turn, Witnessing,
 };
 use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
@@ -55,7 +55,7 @@ use crate::transport::Local;
 pub(crate) async fn start(
     mut parts: Parts,
     host: Option<Arc<HostShare>>,
-    site: Site,
+    server: ServerEnv,
 ) -> Result<Arc<SharedNode>, StartError> {
     let (ticks, companion) = (parts.config.ticks()?, parts.state_machine.companion());
     companion.iter().for_each(|_| parts.config.support_envelopes());
@@ -70,7 +70,7 @@ pub(crate) async fn start(
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
     supported_membership(&parts.config, &recovered, None)?;
     let identity = identify(&mut parts, &recovered).await?;
-    site.check_old_data(identity.cluster)?;
+    server.check_old_data(identity.cluster)?;
     check_imported_state(&parts.config, identity, companion.as_deref())?;
     recovered.identity = Some(identity);
     log_dropped_write(identity.node, recovered.dropped_bytes);
@@ -105,7 +105,7 @@ pub(crate) async fn start(
     let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
     let shared = Arc::new(shared.with_companion(companion));
     if host.is_none() {
-        log_start(&shared, &parts.config, site.path.as_deref(), &core, restored.replayed.last);
+        log_start(&shared, &parts.config, server.path.as_deref(), &core, restored.replayed.last);
     }
     shared.warn_of_ignored(&ignored_settings(&parts, &shared, max_inflight_appends));
     if !identity.cluster.is_nil() && host.is_none() {
@@ -117,7 +117,7 @@ pub(crate) async fn start(
         let keep = restored.kind.files_to_keep(parts.config.snapshots_to_keep);
         prune(&*parts.snapshots, &shared, newest, keep).instrument(shared.span.clone()).await;
     }
-    spawn(parts, Extras { host, site, log_directory, ticks, seed }, core, restored, &shared)
+    spawn(parts, Extras { host, server, log_directory, ticks, seed }, core, restored, &shared)
         .await?;
     Ok(shared)
 }
@@ -173,7 +173,7 @@ fn log_dropped_write(node: NodeId, bytes: u64) {
 /// What a node needs in addition to its [`Parts`].
 struct Extras {
     host: Option<Arc<HostShare>>,
-    site: Site,
+    server: ServerEnv,
     log_directory: Option<Arc<dyn Files>>,
     ticks: Ticks,
     seed: u64,
@@ -295,7 +295,7 @@ fn first_status(state: NodeState, core: &Core, now: Instant) -> Arc<StatusCell> 
 /// Restores the sessions, and starts the tasks of the node.
 async fn spawn(
     parts: Parts,
-    Extras { host, site, log_directory, ticks, seed }: Extras,
+    Extras { host, server, log_directory, ticks, seed }: Extras,
     mut core: Core,
     restored: Restored,
     shared: &Arc<SharedNode>,
@@ -312,7 +312,7 @@ async fn spawn(
         runtime: Arc::clone(&runtime),
         snapshots: parts.snapshots,
         host,
-        site,
+        server,
     };
     let (reader, tasks, machine) = (log.reader(), apply_queue.mailbox(), parts.state_machine);
     let witness = Witnessing::new(record_numbers(&env, log_directory.clone()).await?);
@@ -351,7 +351,7 @@ async fn record_numbers(
     env: &Env,
     log_directory: Option<Arc<dyn Files>>,
 ) -> Result<RecordNumbers, StorageError> {
-    let files = match (log_directory, &env.site.data_dir) {
+    let files = match (log_directory, &env.server.data_dir) {
         _ if env.config.witness.is_none() => None,
         (None, Some(data_dir)) => Some(data_dir.files("")?),
         (log_directory, _) => log_directory,

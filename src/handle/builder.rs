@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::stores::{Place, StoreOptions};
+use super::stores::{Location, StoreOptions};
 use crate::common::id::GroupId;
 use crate::common::version::Version;
 use crate::config::{Config, ConfigError};
@@ -87,7 +87,7 @@ impl<H> Builder<H> {
     /// In a simulation, each process has its own disk.
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.stores.place = Some(Place::Directory(path.into()));
+        self.stores.location = Some(Location::Directory(path.into()));
         self
     }
 
@@ -110,7 +110,7 @@ impl<H> Builder<H> {
     /// this method and [`data_dir`](Self::data_dir) counts.
     #[must_use]
     pub fn in_memory(mut self) -> Self {
-        self.stores.place = Some(Place::Memory);
+        self.stores.location = Some(Location::Memory);
         self
     }
 
@@ -245,8 +245,8 @@ impl<H> Builder<H> {
 
     /// Describes the host that has opened the stores.
     #[cfg(feature = "typed")]
-    pub(crate) fn site(mut self, site: crate::driver::Site) -> Self {
-        self.stores.site = Some(site);
+    pub(crate) fn server_env(mut self, server: crate::driver::ServerEnv) -> Self {
+        self.stores.server = Some(server);
         self
     }
 
@@ -355,9 +355,10 @@ impl Builder<Raft> {
         if self.is_single {
             check_single(&self.config)?;
         }
-        let (mut ignored, site) = (self.stores.ignored(), self.stores.site(&self.runtime).await?);
+        let (mut ignored, server) =
+            (self.stores.ignored(), self.stores.server_env(&self.runtime).await?);
         // A server with old data looks for its cluster instead.
-        let forms_cluster = self.is_single && site.former.is_none();
+        let forms_cluster = self.is_single && server.old_cluster.is_none();
         // Opens the directory first. If another process uses the same directory and address, the
         // error names the directory.
         let (log, snapshots) = self.stores.open(&*self.runtime).await?;
@@ -385,7 +386,7 @@ impl Builder<Raft> {
             snapshots,
             state_machine: self.state_machine,
         };
-        let raft = Raft::start_with((self.wrap)(parts), None, site).await?;
+        let raft = Raft::start_with((self.wrap)(parts), None, server).await?;
         raft.handle.net.get_or_init(|| self.net);
         raft.shared().warn_of_ignored(&ignored);
         if forms_cluster {

@@ -11,7 +11,7 @@ use super::{Handle, Peers, Raft};
 use crate::common::id::{ClusterId, GroupId};
 use crate::config::settings::Settings;
 use crate::config::{Config, ConfigError};
-use crate::driver::{self, Call, HostShare, Site};
+use crate::driver::{self, Call, HostShare, ServerEnv};
 use crate::error::StopReason;
 use crate::format_0;
 use crate::membership::{Member, Membership};
@@ -64,7 +64,7 @@ impl Raft {
     ///
     /// See [`StartError`].
     pub async fn start(parts: Parts) -> Result<Self, StartError> {
-        Self::start_with(parts, None, Site::default()).await
+        Self::start_with(parts, None, ServerEnv::default()).await
     }
 
     /// Starts a node that shares limits with the others of a [`Host`](crate::Host).
@@ -73,8 +73,8 @@ impl Raft {
         parts: Parts,
         host: Arc<HostShare>,
     ) -> Result<Self, StartError> {
-        let site = Site { data_dir: host.data_dir.get().cloned(), ..Site::default() };
-        Self::start_with(parts, Some(host), site).await
+        let server = ServerEnv { data_dir: host.data_dir.get().cloned(), ..ServerEnv::default() };
+        Self::start_with(parts, Some(host), server).await
     }
 
     /// Boxes the start. Each crate that awaits an `async fn` compiles its whole body again, which
@@ -82,20 +82,20 @@ impl Raft {
     pub(super) fn start_with(
         parts: Parts,
         host: Option<Arc<HostShare>>,
-        site: Site,
+        server: ServerEnv,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_driver(parts, host, site))
+        Box::pin(Self::start_driver(parts, host, server))
     }
 
     async fn start_driver(
         parts: Parts,
         host: Option<Arc<HostShare>>,
-        site: Site,
+        server: ServerEnv,
     ) -> Result<Self, StartError> {
         let (config, runtime) = (parts.config.clone(), Arc::clone(&parts.runtime));
         let (transport, is_replica) = (Arc::downgrade(&parts.transport), host.is_some());
         let shared =
-            driver::start::start(parts, host, site).await.map_err(StartError::with_advice)?;
+            driver::start::start(parts, host, server).await.map_err(StartError::with_advice)?;
         let envelopes = Envelopes::new(is_replica.then(|| runtime.now()));
         let handle = Handle {
             shared,

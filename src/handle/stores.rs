@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::ConfigError;
-use crate::driver::Site;
+use crate::driver::ServerEnv;
 use crate::recovery::former_cluster;
 use crate::results::operations::StartError;
 use crate::runtime::Runtime;
@@ -22,14 +22,14 @@ pub(super) struct StoreOptions {
     /// The application's own snapshots.
     pub(super) snapshots: Option<Arc<dyn SnapshotStore>>,
     /// Where the other stores are.
-    pub(super) place: Option<Place>,
+    pub(super) location: Option<Location>,
     pub(super) file_config: Option<FileStoreConfig>,
     pub(super) requires_mount: bool,
     /// Set by a host, which has opened both stores.
-    pub(super) site: Option<Site>,
+    pub(super) server: Option<ServerEnv>,
 }
 
-pub(super) enum Place {
+pub(super) enum Location {
     Directory(PathBuf),
     Memory,
 }
@@ -38,17 +38,17 @@ impl StoreOptions {
     /// Returns a warning for each setting without an effect.
     pub(super) fn ignored(&self) -> Vec<String> {
         let mut ignored = Vec::new();
-        if let (Some(_), Some(_), Some(place)) = (&self.log, &self.snapshots, &self.place) {
-            let place = match place {
-                Place::Directory(_) => "data_dir",
-                Place::Memory => "in_memory",
+        if let (Some(_), Some(_), Some(location)) = (&self.log, &self.snapshots, &self.location) {
+            let location = match location {
+                Location::Directory(_) => "data_dir",
+                Location::Memory => "in_memory",
             };
             let used = "log_store and snapshot_store contain all data";
-            ignored.push(format!("Builder::{place} is ignored: {used}"));
+            ignored.push(format!("Builder::{location} is ignored: {used}"));
         }
-        let log = match (&self.log, &self.place) {
+        let log = match (&self.log, &self.location) {
             (Some(_), _) => Some("log_store"),
-            (None, Some(Place::Memory)) => Some("memory"),
+            (None, Some(Location::Memory)) => Some("memory"),
             _ => None,
         };
         if let (Some(log), Some(_)) = (log, self.file_config) {
@@ -58,17 +58,20 @@ impl StoreOptions {
     }
 
     /// Examines the data directory, before the stores are opened.
-    pub(super) async fn site(&mut self, runtime: &Arc<dyn Runtime>) -> Result<Site, StartError> {
-        let Some(Place::Directory(path)) = &self.place else {
+    pub(super) async fn server_env(
+        &mut self,
+        runtime: &Arc<dyn Runtime>,
+    ) -> Result<ServerEnv, StartError> {
+        let Some(Location::Directory(path)) = &self.location else {
             return match self.requires_mount {
                 true => Err(MOUNT_WITHOUT_DIRECTORY.into()),
-                false => Ok(self.site.take().unwrap_or_default()),
+                false => Ok(self.server.take().unwrap_or_default()),
             };
         };
         let has_store = self.log.is_none() || self.snapshots.is_none();
         // The application's own stores may be in this directory, too.
-        let site = examine(runtime, path, self.requires_mount).await?;
-        Ok(Site { path: has_store.then(|| path.clone()), ..site })
+        let server = inspect_data_dir(runtime, path, self.requires_mount).await?;
+        Ok(ServerEnv { path: has_store.then(|| path.clone()), ..server })
     }
 
     /// Opens the stores that the application does not provide, and returns both. If they are in
@@ -77,8 +80,8 @@ impl StoreOptions {
         mut self,
         runtime: &dyn Runtime,
     ) -> Result<(Box<dyn LogStore>, Arc<dyn SnapshotStore>), StartError> {
-        match self.place.take() {
-            Some(Place::Directory(path)) => {
+        match self.location.take() {
+            Some(Location::Directory(path)) => {
                 let end = runtime.now() + STOP_TIMEOUT;
                 while let Err(source) = self.open_files(runtime, &path).await {
                     if !matches!(source, StorageError::Busy { .. }) || runtime.now() >= end {
@@ -87,7 +90,7 @@ impl StoreOptions {
                     runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
                 }
             }
-            Some(Place::Memory) => {
+            Some(Location::Memory) => {
                 self.log.get_or_insert_with(|| Box::new(MemoryLogStore::new()));
                 self.snapshots.get_or_insert_with(|| Arc::new(MemorySnapshotStore::new()));
             }
@@ -128,11 +131,11 @@ impl StoreOptions {
 }
 
 /// Checks the mount, completes an interrupted move, and reads the cluster of the old data.
-pub(crate) async fn examine(
+pub(crate) async fn inspect_data_dir(
     runtime: &Arc<dyn Runtime>,
     path: &Path,
     requires_mount: bool,
-) -> Result<Site, StartError> {
+) -> Result<ServerEnv, StartError> {
     let runtime = Arc::clone(runtime);
     let examined = async {
         let directory = DataDir::new(path, move |path| runtime.directory(path))?;
@@ -140,12 +143,18 @@ pub(crate) async fn examine(
             directory.check_mount().await?;
         }
         directory.finish_moves().await?;
-        let (former, old_data_error) = match former_cluster(&directory).await {
-            Ok(former) => (former.map(Box::new), None),
+        let (old_cluster, old_data_error) = match former_cluster(&directory).await {
+            Ok(old_cluster) => (old_cluster.map(Box::new), None),
             Err(error) => (None, Some(error)),
         };
         let path = Some(directory.path().to_owned());
-        Ok(Site { path, data_dir: Some(Arc::new(directory)), former, old_data_error, groups: None })
+        Ok(ServerEnv {
+            path,
+            data_dir: Some(Arc::new(directory)),
+            old_cluster,
+            old_data_error,
+            groups: None,
+        })
     };
     examined.await.map_err(|source| StartError::DataDir { path: path.to_owned(), source })
 }
@@ -164,7 +173,7 @@ mod tests {
     #[test]
     fn warnings_name_the_stores_that_are_used() {
         let mut options = StoreOptions {
-            place: Some(Place::Directory("data".into())),
+            location: Some(Location::Directory("data".into())),
             file_config: Some(FileStoreConfig::default()),
             ..StoreOptions::default()
         };

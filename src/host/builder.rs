@@ -14,9 +14,9 @@ use super::stores::Stores;
 use super::{Host, HostHandle, Kind, reconcile};
 use crate::common::id::NodeId;
 use crate::config::{Config, ConfigError};
-use crate::driver::{Groups, HostShare, Site};
+use crate::driver::{Groups, HostShare, ServerEnv};
 use crate::handle::builder::Builder;
-use crate::handle::stores::{MOUNT_WITHOUT_DIRECTORY, examine};
+use crate::handle::stores::{MOUNT_WITHOUT_DIRECTORY, inspect_data_dir};
 use crate::results::operations::StartError;
 use crate::runtime::{BoxFuture, Net, Runtime};
 use crate::storage::FileStoreConfig;
@@ -32,7 +32,7 @@ use crate::typed::Node;
 pub struct HostBuilder {
     runtime: Arc<dyn Runtime>,
     catalog: Builder<Node<Catalog>>,
-    place: Option<DataPlace>,
+    location: Option<DataLocation>,
     requires_mount: bool,
     store_config: FileStoreConfig,
     transport: Option<Box<dyn Bind>>,
@@ -49,7 +49,7 @@ impl std::fmt::Debug for HostBuilder {
     }
 }
 
-enum DataPlace {
+enum DataLocation {
     Directory(PathBuf),
     Memory,
 }
@@ -60,7 +60,7 @@ impl HostBuilder {
         Self {
             catalog: Node::builder(Arc::clone(&runtime), Catalog::default()),
             runtime,
-            place: None,
+            location: None,
             requires_mount: false,
             store_config: FileStoreConfig::default(),
             transport: None,
@@ -73,7 +73,7 @@ impl HostBuilder {
     /// directory of a single group.
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.place = Some(DataPlace::Directory(path.into()));
+        self.location = Some(DataLocation::Directory(path.into()));
         self
     }
 
@@ -88,7 +88,7 @@ impl HostBuilder {
     /// Stores the data in memory, for tests; see [`Builder::in_memory`].
     #[must_use]
     pub fn in_memory(mut self) -> Self {
-        self.place = Some(DataPlace::Memory);
+        self.location = Some(DataLocation::Memory);
         self
     }
 
@@ -194,18 +194,20 @@ impl HostBuilder {
         self.catalog.config().check_for_host()?;
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
-        let (stores, site) = match self.place.ok_or_else(|| missing("data_dir"))? {
-            DataPlace::Directory(path) => {
-                let site = examine(&self.runtime, &path, self.requires_mount).await?;
-                (Stores::in_directory(&self.runtime, &path, self.store_config).await?, site)
+        let (stores, server) = match self.location.ok_or_else(|| missing("data_dir"))? {
+            DataLocation::Directory(path) => {
+                let server = inspect_data_dir(&self.runtime, &path, self.requires_mount).await?;
+                (Stores::in_directory(&self.runtime, &path, self.store_config).await?, server)
             }
-            DataPlace::Memory if self.requires_mount => return Err(MOUNT_WITHOUT_DIRECTORY.into()),
-            DataPlace::Memory => (Stores::Memory(Mutex::default()), Site::default()),
+            DataLocation::Memory if self.requires_mount => {
+                return Err(MOUNT_WITHOUT_DIRECTORY.into());
+            }
+            DataLocation::Memory => (Stores::Memory(Mutex::default()), ServerEnv::default()),
         };
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
         let limits = HostShare::new(config.max_pending_bytes, MAX_SNAPSHOTS);
-        if let Some(directory) = &site.data_dir {
+        if let Some(directory) = &server.data_dir {
             limits.data_dir.get_or_init(|| Arc::clone(directory));
         }
         let (log, snapshots) = stores.open(LogKey::CATALOG).await?;
@@ -218,8 +220,8 @@ impl HostBuilder {
         };
         let catalog = self.catalog.log_store(log).snapshot_store(snapshots).transport(linked);
         let groups = Arc::new(OnceLock::new());
-        let site = Site { groups: Some(Arc::clone(&groups)), ..site };
-        let catalog = catalog.site(site).configure(slow_down).start().await?;
+        let server = ServerEnv { groups: Some(Arc::clone(&groups)), ..server };
+        let catalog = catalog.server_env(server).configure(slow_down).start().await?;
         #[cfg(feature = "metrics")]
         limits.set_name(catalog.raft().name());
         let link = Arc::clone(link.get().expect("the node has opened its transport"));

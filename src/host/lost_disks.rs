@@ -39,7 +39,7 @@ impl Groups for SharedHost {
         })
     }
 
-    fn are_complete(&self) -> bool {
+    fn are_fully_replicated(&self) -> bool {
         let servers = self.member_ids().len();
         self.are_settled()
             && self.all_groups(|group| group.replicas.len() >= group.size.min(servers))

@@ -92,8 +92,9 @@ impl Membership {
         if membership.version.kontiki >= Version::BATCHES && membership.index > 0 {
             membership.read_batches_after(bytes)?;
         }
-        let has_places = (Version::PLACES..=Version::KONTIKI).contains(&membership.version.kontiki);
-        if has_places && !bytes.is_empty() {
+        let has_voter_slots =
+            (Version::VOTER_SLOTS..=Version::KONTIKI).contains(&membership.version.kontiki);
+        if has_voter_slots && !bytes.is_empty() {
             membership.read_vacancy_and_witness_slot(bytes)?;
         }
         Ok(membership)

@@ -84,7 +84,7 @@ pub(crate) enum Decision {
     /// Send requests to join to these addresses.
     Join(Vec<String>),
     /// Take the place of a founding member in a cluster that others have formed.
-    TakePlace(Cluster),
+    JoinAsFounder(Cluster),
     /// Start another round after a pause.
     Wait(FormationProblem),
 }
@@ -283,7 +283,7 @@ impl Formation {
         }
         // The cluster would reject a request to join from a server that is already a voter.
         if newest.membership.member(self.id).is_some() {
-            return Some(Decision::TakePlace(newest.clone()));
+            return Some(Decision::JoinAsFounder(newest.clone()));
         }
         Some(Decision::Join(reports.into_iter().map(|(address, _)| address.clone()).collect()))
     }
@@ -403,7 +403,7 @@ mod tests {
         let membership = founders([1, 2, 3]);
         let decision = round(&mut formation(), &[("b", member(2, 9, membership.clone()))]);
         let cluster = Cluster { id: ClusterId::from_random(9, 0), membership };
-        assert_eq!(decision, Decision::TakePlace(cluster));
+        assert_eq!(decision, Decision::JoinAsFounder(cluster));
     }
 
     #[test]
@@ -420,7 +420,7 @@ mod tests {
         let latest = member(3, 9, changed.clone());
         let responses = [("b", member(2, 9, founders([1, 2, 3]))), ("c", latest)];
         let cluster = Cluster { id: ClusterId::from_random(9, 0), membership: changed };
-        assert_eq!(round(&mut formation(), &responses), Decision::TakePlace(cluster));
+        assert_eq!(round(&mut formation(), &responses), Decision::JoinAsFounder(cluster));
     }
 
     #[test]

@@ -16,7 +16,7 @@ mod change;
 mod encoding;
 mod error;
 mod formation;
-mod place;
+mod lost_disk;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -33,7 +33,7 @@ pub use self::formation::FormationProblem;
 pub(crate) use self::formation::{
     Cluster, Decision, Formation, Introduction, lost_data, state_without_log,
 };
-pub use self::place::{LostDisk, LostDiskStep};
+pub use self::lost_disk::{LostDisk, LostDiskStep};
 pub use self::witness::WitnessStatus;
 pub(crate) use self::witness::WitnessStep;
 use self::witness::{SlotState, WitnessSlot};

@@ -21,7 +21,7 @@ fn encoding_of_memberships_does_not_change() {
 /// The field follows the beginning of batches in a membership, and the flags in a record.
 #[test]
 fn vacant_place_is_the_last_field() {
-    let version = Version { kontiki: Version::PLACES, application: 1 };
+    let version = Version { kontiki: Version::VOTER_SLOTS, application: 1 };
     let stored = Membership { version, batches_after: Some(7), ..complete() };
     for before in [Membership { index: 0, batches_after: None, ..stored.clone() }, stored] {
         let vacant = Membership { vacant: Some("n3".into()), ..before.clone() };
@@ -110,7 +110,7 @@ fn witness_is_at_the_end_and_survives_all_changes() {
         members.clone()
     };
     let raised = apply(&|now| now.plan(&Change::RaiseVersion).unwrap());
-    assert_eq!(raised.version.kontiki, Version::PLACES);
+    assert_eq!(raised.version.kontiki, Version::VOTER_SLOTS);
     apply(&|now| now.plan_witness(now.next_witness_step(9)).unwrap());
     let added = apply(&|now| now.plan_witness(now.next_witness_step(9)).unwrap());
     assert!(added.encode().ends_with(&[0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0]));

@@ -177,7 +177,7 @@ impl Membership {
 
     /// Returns whether the members permit a new witness now.
     pub(crate) fn permits_witness(&self) -> bool {
-        let may_raise = self.version.kontiki >= Version::PLACES
+        let may_raise = self.version.kontiki >= Version::VOTER_SLOTS
             && !self.is_version_held
             && self.all_members().all(|member| member.version.kontiki >= Version::WITNESS);
         let is_settled = !self.is_joint() && self.leaving.is_empty() && self.vacant.is_none();

@@ -98,7 +98,7 @@ pub(super) async fn lock_stores(directory: &DataDir) -> Result<Vec<Arc<dyn Files
 async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
     // A server that has detected data loss may have the only copy of a committed command, and
     // rejoining would eventually delete that copy.
-    if directory.is_kept().await? {
+    if directory.is_protected().await? {
         return Err(RecoveryError::Kept);
     }
     directory.finish_moves().await?;

@@ -63,13 +63,13 @@ impl DataDir {
     }
 
     /// Returns whether the marker file [`KEEP_FILE`] exists, which forbids deleting any data.
-    pub(crate) async fn is_kept(&self) -> Result<bool, StorageError> {
+    pub(crate) async fn is_protected(&self) -> Result<bool, StorageError> {
         self.has(KEEP_FILE).await
     }
 
     /// Creates the marker file [`KEEP_FILE`]. A node that has detected data loss may have the only
     /// copy of a committed command, so its data must not be deleted automatically.
-    pub(crate) async fn keep(&self, reason: &str) -> Result<(), StorageError> {
+    pub(crate) async fn protect(&self, reason: &str) -> Result<(), StorageError> {
         let created = async {
             let files = (self.open)(&self.path)?;
             let file = files.open(KEEP_FILE, OpenMode::Create).await?;

@@ -90,7 +90,7 @@ probes! {
 
     /// Confirms that the voter `old` is gone before a server without data replaces it. `asked_at`
     /// is the leader's tick at the request.
-    Place(PlaceMessage) {
+    Replacement(ReplacementMessage) {
         /// From the leader. The receiver shows the `step` in its status.
         [7, since 5, Extensible] Request { old: NodeId, asked_at: u64, step: LostDiskStep },
         /// For how long the sender has received no message from `old`.

@@ -9,7 +9,7 @@ use futures::future::{Either, select};
 
 use super::jobs::spawn_job;
 use super::messages::JobDone;
-use super::site::Groups;
+use super::server_env::Groups;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::error::StopReason;
@@ -20,10 +20,10 @@ use crate::storage::{DataDir, StorageError};
 
 pub(super) struct Directory {
     /// The directory of the log, if it has one.
-    log: Option<Arc<dyn Files>>,
+    log_directory: Option<Arc<dyn Files>>,
     /// Ticks poll it. A job would delay the shutdown while a network disk hangs.
-    comparison: Option<BoxFuture<'static, bool>>,
-    next_comparison: Instant,
+    mount_check: Option<BoxFuture<'static, bool>>,
+    next_mount_check: Instant,
     old_data: OldData,
 }
 
@@ -36,21 +36,28 @@ enum OldData {
 }
 
 impl Directory {
-    pub(super) fn new(turn: &Turn, log: Option<Arc<dyn Files>>) -> Self {
+    pub(super) fn new(turn: &Turn, log_directory: Option<Arc<dyn Files>>) -> Self {
         let old_data =
-            turn.env.site.former.as_ref().map_or(OldData::None, |_| OldData::Kept(turn.now));
-        Self { log, comparison: None, next_comparison: turn.now + INTERVAL, old_data }
+            turn.env.server.old_cluster.as_ref().map_or(OldData::None, |_| OldData::Kept(turn.now));
+        Self {
+            log_directory,
+            mount_check: None,
+            next_mount_check: turn.now + CHECK_INTERVAL,
+            old_data,
+        }
     }
 
     /// Returns an error if the node must stop.
     pub(super) fn tick(&mut self, turn: &Turn) -> Result<(), StorageError> {
-        let checked = self.compare(turn);
+        let checked = self.check_mount(turn);
         if matches!(self.old_data, OldData::Kept(at) if at <= turn.now) {
-            self.old_data = OldData::Kept(turn.now + INTERVAL);
-            if let Some(directory) = turn.env.site.data_dir.clone().filter(|_| is_back(turn)) {
+            self.old_data = OldData::Kept(turn.now + CHECK_INTERVAL);
+            if let Some(directory) =
+                turn.env.server.data_dir.clone().filter(|_| has_caught_up(turn))
+            {
                 self.old_data = OldData::Deleting;
-                let groups = turn.env.site.groups.as_ref().and_then(|it| it.get().cloned());
-                let deletion = delete_old_data(directory, self.log.clone(), groups);
+                let groups = turn.env.server.groups.as_ref().and_then(|it| it.get().cloned());
+                let deletion = delete_old_data(directory, self.log_directory.clone(), groups);
                 spawn_job(&*turn.env.runtime, &turn.shared, deletion.map(JobDone::OldDataDeleted));
             }
         }
@@ -63,7 +70,7 @@ impl Directory {
         turn: &Turn,
         result: Result<bool, StorageError>,
     ) -> Option<EventKind> {
-        self.old_data = OldData::Kept(turn.now + RETRY_AFTER);
+        self.old_data = OldData::Kept(turn.now + DELETION_RETRY_DELAY);
         match result {
             Ok(true) => {
                 self.old_data = OldData::None;
@@ -92,74 +99,74 @@ impl Directory {
         reason: StopReason,
     ) -> BoxFuture<'static, StopReason> {
         let is_removed = reason == StopReason::Shutdown && turn.shared.check_member().is_err();
-        let Some(log) = self.log.clone().filter(|_| is_removed) else {
+        let Some(log_directory) = self.log_directory.clone().filter(|_| is_removed) else {
             return Box::pin(async { reason });
         };
         let timeout = turn.env.runtime.timer(turn.now + turn.env.config.election_timeout);
         Box::pin(async move {
-            match select(log.is_replaced(), timeout).await {
-                Either::Left((true, _)) => StorageError::replaced(&*log).into(),
+            match select(log_directory.is_replaced(), timeout).await {
+                Either::Left((true, _)) => StorageError::replaced(&*log_directory).into(),
                 _ => reason,
             }
         })
     }
 
     /// Forbids that data of this server is deleted, if it may be the only copy.
-    pub(super) fn keep_after(turn: &Turn, reason: &StopReason) -> BoxFuture<'static> {
-        let directory = turn.env.site.data_dir.clone();
+    pub(super) fn protect_after_data_loss(turn: &Turn, reason: &StopReason) -> BoxFuture<'static> {
+        let directory = turn.env.server.data_dir.clone();
         let text = matches!(reason, StopReason::DataLoss(_)).then(|| reason.to_string());
         Box::pin(async move {
             if let (Some(directory), Some(text)) = (directory, text)
-                && let Err(error) = directory.keep(&text).await
+                && let Err(error) = directory.protect(&text).await
             {
                 tracing::error!(error = %Chain(&error), "cannot protect the data against deletion");
             }
         })
     }
 
-    fn compare(&mut self, turn: &Turn) -> Result<(), StorageError> {
-        let Some(log) = &self.log else { return Ok(()) };
-        if self.comparison.is_none() && turn.now >= self.next_comparison {
-            self.next_comparison = turn.now + INTERVAL;
-            let log = Arc::clone(log);
-            self.comparison = Some(Box::pin(async move { log.is_replaced().await }));
+    fn check_mount(&mut self, turn: &Turn) -> Result<(), StorageError> {
+        let Some(log_directory) = &self.log_directory else { return Ok(()) };
+        if self.mount_check.is_none() && turn.now >= self.next_mount_check {
+            self.next_mount_check = turn.now + CHECK_INTERVAL;
+            let log_directory = Arc::clone(log_directory);
+            self.mount_check = Some(Box::pin(async move { log_directory.is_replaced().await }));
         }
-        let Some(is_replaced) = self.comparison.as_mut().and_then(|one| one.now_or_never()) else {
+        let Some(is_replaced) = self.mount_check.as_mut().and_then(|one| one.now_or_never()) else {
             return Ok(());
         };
-        self.comparison = None;
+        self.mount_check = None;
         if is_replaced {
-            return Err(StorageError::replaced(&**log));
+            return Err(StorageError::replaced(&**log_directory));
         }
         Ok(())
     }
 }
 
 /// Returns whether this server has caught up in the cluster of its old data, so it has all of it.
-fn is_back(turn: &Turn) -> bool {
-    let site = &turn.env.site;
-    let votes = turn.shared.with_state(|node| {
-        site.former.as_ref().is_some_and(|former| former.id == node.cluster)
+fn has_caught_up(turn: &Turn) -> bool {
+    let server = &turn.env.server;
+    let is_current = turn.shared.with_state(|node| {
+        server.old_cluster.as_ref().is_some_and(|former| former.id == node.cluster)
             && node.removed.is_none()
             && node.membership.has_final_role(node.id)
             && node.applied >= node.membership.index()
     });
-    votes && site.groups_permit(|groups| groups.are_complete())
+    is_current && server.check_groups(|groups| groups.are_fully_replicated())
 }
 
 /// Returns `false` if the data must stay.
 async fn delete_old_data(
     directory: Arc<DataDir>,
-    log: Option<Arc<dyn Files>>,
+    log_directory: Option<Arc<dyn Files>>,
     groups: Option<Weak<dyn Groups>>,
 ) -> Result<bool, StorageError> {
     // The path may lead to the old data of another disk now.
-    if let Some(log) = log
-        && log.is_replaced().await
+    if let Some(log_directory) = log_directory
+        && log_directory.is_replaced().await
     {
         return Ok(false);
     }
-    if directory.is_kept().await? {
+    if directory.is_protected().await? {
         return Ok(false);
     }
     // Only the old log knows the ids of the old replicas, so it is deleted after their databases.
@@ -171,6 +178,6 @@ async fn delete_old_data(
 }
 
 /// The time between two comparisons. The guide contains it.
-const INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which old data that could not be deleted is tried again.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+const DELETION_RETRY_DELAY: Duration = Duration::from_secs(60);

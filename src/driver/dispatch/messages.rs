@@ -55,8 +55,8 @@ impl Driver {
             Probe::Applied(AppliedMessage::Response { applied }) => {
                 leadership.handle_applied(turn, from, applied);
             }
-            Probe::Place(message) => {
-                if let Some(response) = members.places.handle_message(turn, from, message) {
+            Probe::Replacement(message) => {
+                if let Some(response) = members.voter_slots.handle_message(turn, from, message) {
                     turn.send_probe(from, response);
                 }
             }

@@ -114,7 +114,7 @@ impl Driver {
         let leader =
             self.turn.network.leader(&self.turn.core).filter(|leader| leader.id != Some(id.origin));
         if let (None, RequestBody::Join { member, .. }) = (&leader, &request.body) {
-            self.members.places.note_without_leader(&self.turn, member);
+            self.members.voter_slots.note_without_leader(&self.turn, member);
         }
         if request.hops > 0
             && let Some(leader) = leader

@@ -64,8 +64,8 @@ impl Forming {
     /// Takes the next step into a cluster. `is_applying` states whether the state machine works.
     pub(super) fn tick(&mut self, turn: &mut Turn, is_applying: bool) -> Option<FirstWrite> {
         let max_age = turn.env.config.request_timeout + turn.env.config.election_timeout;
-        if self.claimed_at.is_some_and(|at| turn.now > at + max_age) {
-            self.report_claim(turn, None);
+        if self.replacement_pending_at.is_some_and(|at| turn.now > at + max_age) {
+            self.report_replacement(turn, None);
         }
         self.only_voter.take_if(|check| !check.tick(turn));
         match self.state {
@@ -110,13 +110,13 @@ impl Forming {
             }
             // With the first state, this server can vote immediately, even if all others have
             // crashed.
-            Decision::TakePlace(cluster)
+            Decision::JoinAsFounder(cluster)
                 if cluster.membership.is_first() && self.orphan.is_none() =>
             {
                 return Some(self.found(cluster, Responder::None));
             }
             // The leader sends all entries.
-            Decision::TakePlace(cluster) => {
+            Decision::JoinAsFounder(cluster) => {
                 return Some(self.adopt(turn, cluster.id, Responder::None, turn.now));
             }
             Decision::Wait(problem) => {
@@ -182,7 +182,9 @@ impl Forming {
         token: &str,
         responder: Responder<BootstrapResult>,
     ) -> Option<FirstWrite> {
-        let error = if !matches!(self.state, Phase::Searching) || turn.env.site.former.is_some() {
+        let error = if !matches!(self.state, Phase::Searching)
+            || turn.env.server.old_cluster.is_some()
+        {
             BootstrapError::AlreadyInitialized
         } else if let Some(applied) = self.orphan {
             BootstrapError::StateWithoutLog { applied }
@@ -321,7 +323,7 @@ impl Forming {
         let error = match result {
             Ok(Reply::Joined { cluster }) => {
                 let (responder, deadline) = (joining.responder.take(), joining.deadline);
-                self.report_claim(turn, None);
+                self.report_replacement(turn, None);
                 return Some(self.adopt(turn, cluster, responder, deadline));
             }
             Ok(_) | Err(Rejection::Unknown) => return None,
@@ -342,14 +344,14 @@ impl Forming {
             }
         };
         // The caller finds the step in the status.
-        self.report_claim(turn, pending);
+        self.report_replacement(turn, pending);
         self.fail_joining(turn, error);
         None
     }
 
     /// Publishes what this server waits for before it gets the place of a voter.
-    fn report_claim(&mut self, turn: &mut Turn, pending: Option<ReplacementPending>) {
-        self.claimed_at = pending.as_ref().map(|_| turn.now);
+    fn report_replacement(&mut self, turn: &mut Turn, pending: Option<ReplacementPending>) {
+        self.replacement_pending_at = pending.as_ref().map(|_| turn.now);
         let server = turn.env.member().label().to_owned();
         let lost = pending.map(|it| LostDisk { server, step: it.step, old_id: Some(it.old) });
         turn.report_lost_disks(Source::Forming, lost.into_iter().collect());
@@ -532,7 +534,7 @@ impl Forming {
     fn known_cluster(&self, turn: &Turn) -> Option<Cluster> {
         let id = match &self.state {
             Phase::Searching | Phase::Checking(_) | Phase::Joining(_) => {
-                turn.env.site.former.as_ref()?.id
+                turn.env.server.old_cluster.as_ref()?.id
             }
             Phase::Founding(founding) => return Some(founding.cluster.clone()),
             Phase::CatchingUp(catching_up) => catching_up.cluster,

@@ -27,7 +27,7 @@ pub(crate) struct Forming {
     /// cluster: the old cluster may still exist, and the other founders have another state.
     pub(super) orphan: Option<LogId>,
     /// When the leader last said that this server waits for the place of a voter.
-    pub(super) claimed_at: Option<Instant>,
+    pub(super) replacement_pending_at: Option<Instant>,
     pub(super) only_voter: Option<OnlyVoter>,
 }
 
@@ -131,7 +131,7 @@ impl Forming {
         };
         let (address, listed) = (&env.config.address, &env.config.cluster);
         let mut formation = Formation::new(env.id, address, listed);
-        if let Some(former) = &env.site.former {
+        if let Some(former) = &env.server.old_cluster {
             formation = formation.with_former(former);
         }
         let is_searching = !formation.addresses().is_empty() && !matches!(state, Phase::Member);
@@ -144,7 +144,7 @@ impl Forming {
             reported_error: None,
         });
         let only_voter = OnlyVoter::new(core, env, now);
-        Self { state, search, checks: 0, orphan, claimed_at: None, only_voter }
+        Self { state, search, checks: 0, orphan, replacement_pending_at: None, only_voter }
     }
 
     /// Returns whether this server is part of a cluster and has its state.

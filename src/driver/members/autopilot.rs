@@ -34,7 +34,12 @@ impl Autopilot {
         let tick = env.config.tick;
         let max_silence = 2 * env.config.heartbeat_interval + tick;
         let observe = |id| observe(core, id, tick);
-        self.observations.update(time(tick, core.ticks()), max_silence, core.membership(), observe);
+        self.observations.update(
+            duration_of_ticks(tick, core.ticks()),
+            max_silence,
+            core.membership(),
+            observe,
+        );
     }
 
     /// Returns the next change, if the leader should make one. Call this once per tick.
@@ -89,7 +94,7 @@ impl Autopilot {
 
     /// Records that a member shuts down.
     pub(crate) fn shutdown_announced(&mut self, Turn { core, env, .. }: &Turn, id: NodeId) {
-        let now = time(env.config.tick, core.ticks());
+        let now = duration_of_ticks(env.config.tick, core.ticks());
         self.observations.shutdown_announced(id, now, core.membership());
     }
 
@@ -100,7 +105,7 @@ impl Autopilot {
 }
 
 /// Returns the duration of a number of ticks.
-pub(crate) fn time(tick: Duration, count: u64) -> Duration {
+pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
     let nanos = tick.as_nanos().saturating_mul(count.into());
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
@@ -111,7 +116,7 @@ fn observe(core: &Core, id: NodeId, tick: Duration) -> Option<Observation> {
     let raft_id = id.raft_id();
     let (matched, is_reachable, receives_snapshot) = core.progress(raft_id)?;
     Some(Observation {
-        silent_for: time(tick, core.silent_ticks(raft_id)),
+        silent_for: duration_of_ticks(tick, core.silent_ticks(raft_id)),
         trailing: if receives_snapshot {
             u64::MAX
         } else {

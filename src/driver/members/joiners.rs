@@ -68,14 +68,14 @@ impl Members {
     pub(crate) fn admit(&mut self, turn: &mut Turn, joiner: Joiner) -> Next {
         let Joiner { id, member, deadline } = joiner;
         let responder = Responder::joiner(id, member.address.clone());
-        match self.free_entry(turn, &member) {
-            Entry::Unchanged => {}
-            Entry::Claimed(old, step) => {
+        match self.resolve_conflict(turn, &member) {
+            Conflict::NoAction => {}
+            Conflict::AwaitsReplacement(old, step) => {
                 let pending = ReplacementPending { address: member.address.clone(), old, step };
                 turn.network.respond_to_joiner(id, member.address, Err(pending.into_rejection()));
                 return Next::Nothing;
             }
-            Entry::FreeSoon(next) => {
+            Conflict::Clearing(next) => {
                 // The joining server repeats its request.
                 turn.respond(responder, Err(MembershipError::InProgress));
                 return next;
@@ -97,26 +97,26 @@ impl Members {
 
     /// Frees the address and the name of a joining server, if another member still has them. That
     /// member has moved, or has lost its data.
-    fn free_entry(&mut self, turn: &mut Turn, joiner: &Member) -> Entry {
-        let Some((id, role)) = entry_holder(turn, joiner) else { return Entry::Unchanged };
+    fn resolve_conflict(&mut self, turn: &mut Turn, joiner: &Member) -> Conflict {
+        let Some((id, role)) = conflicting_member(turn, joiner) else { return Conflict::NoAction };
         match (locate(turn, id), role) {
-            (Location::Moved | Location::Unknown, _) => Entry::FreeSoon(Next::Nothing),
-            (Location::Known, _) if !turn.core.can_serve() => Entry::Unchanged,
+            (Location::Moved | Location::Unknown, _) => Conflict::Clearing(Next::Nothing),
+            (Location::Known, _) if !turn.core.can_serve() => Conflict::NoAction,
             (Location::Known, Role::Learner) => self.remove_learner(turn, id, joiner.id),
-            (Location::Known, Role::Voter) => self.claim_place(turn, joiner),
+            (Location::Known, Role::Voter) => self.replace_voter(turn, joiner),
         }
     }
 
     /// Removes a learner at once, because no quorum of this cluster depends on it.
-    fn remove_learner(&mut self, turn: &mut Turn, id: NodeId, joiner: NodeId) -> Entry {
-        if !turn.env.site.groups_permit(|groups| groups.can_lose(id)) {
-            self.places.wait_for_groups(turn, id, joiner);
-            return Entry::Claimed(id, LostDiskStep::GroupsNeedIt);
+    fn remove_learner(&mut self, turn: &mut Turn, id: NodeId, joiner: NodeId) -> Conflict {
+        if !turn.env.server.check_groups(|groups| groups.can_lose(id)) {
+            self.voter_slots.wait_for_groups(turn, id, joiner);
+            return Conflict::AwaitsReplacement(id, LostDiskStep::GroupsNeedIt);
         }
         // An entry of the catalog that is not applied yet may place a replica on the learner.
         let is_applied = turn.core.applied().index == turn.core.last().index;
-        if !turn.env.site.groups_permit(|_| is_applied) {
-            return Entry::FreeSoon(Next::Nothing);
+        if !turn.env.server.check_groups(|_| is_applied) {
+            return Conflict::Clearing(Next::Nothing);
         }
         let membership = turn.core.membership();
         let cancels = membership.is_staging(id) && !membership.leaving.is_empty();
@@ -125,31 +125,31 @@ impl Members {
         if cancels && !was_changing && self.is_changing() {
             turn.shared.record(EventKind::TargetCancelled { id });
         }
-        Entry::FreeSoon(next)
+        Conflict::Clearing(next)
     }
 
-    /// Removes the voter at the address of a joining server, when `places.rs` permits it.
-    fn claim_place(&mut self, turn: &mut Turn, joiner: &Member) -> Entry {
+    /// Removes the voter at the address of a joining server, when `voter_slots.rs` permits it.
+    fn replace_voter(&mut self, turn: &mut Turn, joiner: &Member) -> Conflict {
         let membership = turn.core.membership();
         // In the groups of a host, the catalog places the replicas.
         let old = membership.member_at(&joiner.address).filter(|_| turn.env.host.is_none());
         let Some(old) = old.map(|old| old.id).filter(|old| *old != joiner.id) else {
-            return Entry::Unchanged;
+            return Conflict::NoAction;
         };
-        if let Some(step) = self.places.claim(turn, old, joiner) {
-            return Entry::Claimed(old, step);
+        if let Some(step) = self.voter_slots.handle_join(turn, old, joiner) {
+            return Conflict::AwaitsReplacement(old, step);
         }
-        Entry::FreeSoon(self.change_without_caller(turn, Intent::Vacate(old)))
+        Conflict::Clearing(self.change_without_caller(turn, Intent::Vacate(old)))
     }
 }
 
 /// What happens to the entry that has the address or the name of a joining server.
-enum Entry {
+enum Conflict {
     /// There is none, or it stays and the request is rejected.
-    Unchanged,
+    NoAction,
     /// It belongs to this member, and the joining server waits for its place.
-    Claimed(NodeId, LostDiskStep),
-    FreeSoon(Next),
+    AwaitsReplacement(NodeId, LostDiskStep),
+    Clearing(Next),
 }
 
 /// Returns an error if the state of the cluster does not permit this server to join.
@@ -163,7 +163,7 @@ fn check_joiner(turn: &Turn, id: NodeId, unreadable: Option<&str>) -> Result<(),
 
 /// Returns the other member with the address of a joining server, or a silent one with its
 /// name.
-fn entry_holder(turn: &Turn, joiner: &Member) -> Option<(NodeId, Role)> {
+fn conflicting_member(turn: &Turn, joiner: &Member) -> Option<(NodeId, Role)> {
     let membership = turn.core.membership();
     let is_silent = |one: &&Member| !turn.core.is_reachable(one.id.raft_id());
     let at_address = membership.member_at(&joiner.address).filter(|one| one.id != joiner.id);

@@ -3,7 +3,7 @@
 //! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
 //! receives the result after the commit is durable, when the status contains the new membership.
 //! After a change of the voters, a majority of the new ones must also confirm it. `moved.rs` finds
-//! members with another address, and `places.rs` replaces voters that have lost their data.
+//! members with another address, and `voter_slots.rs` replaces voters that have lost their data.
 
 mod admission;
 mod autopilot;
@@ -11,14 +11,14 @@ mod changes;
 mod joiners;
 mod moved;
 mod own_entry;
-mod places;
+mod voter_slots;
 
 use self::admission::JoinAdmission;
-use self::autopilot::{Autopilot, time};
+use self::autopilot::{Autopilot, duration_of_ticks};
 use self::changes::MembershipChanges;
 use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
-use self::places::Places;
+use self::voter_slots::VoterSlots;
 use super::messages::{ChangeRequest, Completion, Next, Responder};
 use super::peers::replies::change_result;
 use super::report::reporter::Source;
@@ -34,7 +34,7 @@ use crate::transport::RequestBody;
 pub(super) struct Members {
     pub(super) admission: JoinAdmission,
     pub(super) autopilot: Autopilot,
-    pub(super) places: Places,
+    pub(super) voter_slots: VoterSlots,
     changes: MembershipChanges,
     own_entry: OwnEntry,
 }
@@ -44,7 +44,7 @@ impl Members {
         Self {
             admission: JoinAdmission::new(turn.now),
             autopilot: Autopilot::default(),
-            places: Places::default(),
+            voter_slots: VoterSlots::default(),
             changes: MembershipChanges::default(),
             own_entry: OwnEntry::new(turn.now),
         }
@@ -168,10 +168,10 @@ impl Members {
 
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         self.admission.expire(turn);
-        for (old, probe) in self.places.tick(turn) {
+        for (old, probe) in self.voter_slots.tick(turn) {
             turn.send_probes(probe, |member| member.id != old);
         }
-        turn.report_lost_disks(Source::Members, self.places.lost_disks(turn));
+        turn.report_lost_disks(Source::Members, self.voter_slots.lost_disks(turn));
         turn.complete_all(self.changes.expire(turn.now));
     }
 
@@ -234,7 +234,10 @@ impl Members {
                 matched,
                 matched_term: turn.core.term_of(matched),
                 recently_active,
-                silent_for: time(turn.env.config.tick, turn.core.silent_ticks(raft_id)),
+                silent_for: duration_of_ticks(
+                    turn.env.config.tick,
+                    turn.core.silent_ticks(raft_id),
+                ),
                 health,
                 unchanged_for,
                 snapshot,

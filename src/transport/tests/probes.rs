@@ -8,8 +8,8 @@ use crate::common::fixture;
 use crate::common::id::{LogId, NodeId};
 use crate::membership::LostDiskStep;
 use crate::transport::probe::{
-    AppliedMessage, PlaceMessage, Probe, QueryMessage, ShutdownMessage, SleepMessage, TestMessage,
-    WitnessMessage,
+    AppliedMessage, Probe, QueryMessage, ReplacementMessage, ShutdownMessage, SleepMessage,
+    TestMessage, WitnessMessage,
 };
 
 fn all_probes() -> Vec<Probe> {
@@ -23,8 +23,8 @@ fn all_probes() -> Vec<Probe> {
         Probe::Shutdown(ShutdownMessage::Member { id: old }),
         Probe::Sleep(SleepMessage::Request { number: 7, last, failed: vec![1.into(), 2.into()] }),
         Probe::Sleep(SleepMessage::Response { number: 7, agrees: true }),
-        Probe::Place(PlaceMessage::Request { old, asked_at: 4, step }),
-        Probe::Place(PlaceMessage::Response { old, asked_at: 4, silent_for: time }),
+        Probe::Replacement(ReplacementMessage::Request { old, asked_at: 4, step }),
+        Probe::Replacement(ReplacementMessage::Response { old, asked_at: 4, silent_for: time }),
         Probe::Witness(WitnessMessage::Report { witness: 1, nonce: Some(2), is_ready: true }),
         Probe::Witness(WitnessMessage::Report { witness: 1, nonce: None, is_ready: false }),
         Probe::Witness(WitnessMessage::Found { witness: 1, is_found: true }),

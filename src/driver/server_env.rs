@@ -11,12 +11,12 @@ use crate::storage::{DataDir, StorageError};
 
 /// The surroundings of a node. One that is started from its [`Parts`](crate::Parts) has none.
 #[derive(Debug, Default)]
-pub(crate) struct Site {
+pub(crate) struct ServerEnv {
     /// The directory that contains a store, for log lines.
     pub(crate) path: Option<PathBuf>,
     pub(crate) data_dir: Option<Arc<DataDir>>,
     /// The cluster of the old data in this directory.
-    pub(crate) former: Option<Box<Cluster>>,
+    pub(crate) old_cluster: Option<Box<Cluster>>,
     /// The reason why the old data cannot be read.
     pub(crate) old_data_error: Option<StorageError>,
     /// Exists if the node is the catalog of a host, which sets it after the start.
@@ -33,7 +33,7 @@ pub(crate) trait Groups: Send + Sync {
     fn can_lose(&self, server: NodeId) -> bool;
 
     /// Returns whether all groups are settled with as many replicas as they can have.
-    fn are_complete(&self) -> bool;
+    fn are_fully_replicated(&self) -> bool;
 
     /// Lets the application delete its own data of the replicas in the folder `replaced`.
     fn delete_old_replicas(
@@ -42,7 +42,7 @@ pub(crate) trait Groups: Send + Sync {
     ) -> BoxFuture<'static, Result<(), StorageError>>;
 }
 
-impl Site {
+impl ServerEnv {
     /// Returns an error if the server would need unreadable old data to find its `cluster`.
     pub(super) fn check_old_data(&self, cluster: ClusterId) -> Result<(), StorageError> {
         let Some(error) = &self.old_data_error else { return Ok(()) };
@@ -51,7 +51,7 @@ impl Site {
     }
 
     /// Returns whether the groups of this server fulfil a condition, or whether it is no host.
-    pub(super) fn groups_permit(&self, condition: impl FnOnce(&dyn Groups) -> bool) -> bool {
+    pub(super) fn check_groups(&self, condition: impl FnOnce(&dyn Groups) -> bool) -> bool {
         let Some(groups) = &self.groups else { return true };
         groups.get().and_then(Weak::upgrade).is_some_and(|groups| condition(&*groups))
     }

@@ -2,71 +2,72 @@
 //!
 //! Each request of this server to join renews its claim, and lets the leader decide again. The
 //! leader also asks the other members when they last heard of the old server, and tells them the
-//! step, so that each of them can show it. `src/membership/place.rs` has the rules that depend only
-//! on the membership.
+//! step, so that each of them can show it. `src/membership/lost_disk.rs` has the rules that depend
+//! only on the membership.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::autopilot::time;
+use super::autopilot::duration_of_ticks;
 use crate::common::id::NodeId;
 use crate::core::witness::WitnessVote;
-use crate::driver::site::Groups;
+use crate::driver::server_env::Groups;
 use crate::driver::turn::Turn;
 use crate::membership::{LostDisk, LostDiskStep, Member};
-use crate::transport::probe::PlaceMessage;
+use crate::transport::probe::ReplacementMessage;
 
 /// All times are ticks, which stop while this machine is suspended. All keys are members, which
 /// limits their number.
 #[derive(Debug, Default)]
-pub(crate) struct Places {
+pub(crate) struct VoterSlots {
     /// On the leader: the claims of this term, by the id of the old member.
-    claims: BTreeMap<NodeId, Claim>,
+    requests: BTreeMap<NodeId, ReplacementRequest>,
     /// On other servers: the steps that they have learned, and when.
-    reported: BTreeMap<NodeId, (LostDiskStep, u64)>,
+    reported_steps: BTreeMap<NodeId, (LostDiskStep, u64)>,
 }
 
 #[derive(Debug)]
-struct Claim {
+struct ReplacementRequest {
     joiner: NodeId,
     term: u64,
-    first_request: u64,
+    first_join_at: u64,
     /// Since this time, the joining server has repeated its request and the voter has been silent.
-    since: u64,
-    last_request: u64,
-    last_probe: Option<u64>,
+    waiting_since: u64,
+    last_join_at: u64,
+    last_probe_at: Option<u64>,
     step: LostDiskStep,
     /// For each other voter: when this leader asked it, and for how long it had not heard of the
     /// old one.
-    silences: BTreeMap<NodeId, (u64, Duration)>,
+    silence_reports: BTreeMap<NodeId, (u64, Duration)>,
 }
 
-impl Places {
+impl VoterSlots {
     /// Handles the request of a server that this leader has reached at the address of the voter
     /// `old`. Returns what the server waits for, or `None` if it may take the place now.
-    pub(super) fn claim(
+    pub(super) fn handle_join(
         &mut self,
         turn: &Turn,
         old: NodeId,
         joiner: &Member,
     ) -> Option<LostDiskStep> {
-        let is_suitable = turn.core.membership().can_fill(old, joiner);
+        let is_suitable = turn.core.membership().can_replace(old, joiner);
         let obstacle = match turn.core.membership().has_witness() {
             true => LostDiskStep::HasWitness,
             false => LostDiskStep::Unsuitable,
         };
         let joiner = joiner.id;
         let (now, term) = (turn.core.ticks(), turn.core.term());
-        self.claims.retain(|old, claim| claim.is_current(turn, *old));
-        let claim = self.claims.entry(old).or_insert_with(|| Claim::new(joiner, term, now));
+        self.requests.retain(|old, request| request.is_valid(turn, *old));
+        let request =
+            self.requests.entry(old).or_insert_with(|| ReplacementRequest::new(joiner, term, now));
         let was_unsuitable =
-            matches!(claim.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
-        if claim.joiner != joiner || was_unsuitable {
-            *claim = Claim::new(joiner, term, now);
+            matches!(request.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
+        if request.joiner != joiner || was_unsuitable {
+            *request = ReplacementRequest::new(joiner, term, now);
         }
-        claim.last_request = now;
-        let step = if is_suitable { claim.next_step(turn, old) } else { Some(obstacle) };
-        claim.step = step.unwrap_or(LostDiskStep::Waiting { remaining: Duration::ZERO });
+        request.last_join_at = now;
+        let step = if is_suitable { request.next_step(turn, old) } else { Some(obstacle) };
+        request.step = step.unwrap_or(LostDiskStep::Waiting { remaining: Duration::ZERO });
         step
     }
 
@@ -74,16 +75,19 @@ impl Places {
     /// The leaders of the groups must learn this. Otherwise, a group that moves to this server
     /// would wait for it forever, and the server for the group.
     pub(super) fn wait_for_groups(&mut self, turn: &Turn, old: NodeId, joiner: NodeId) {
-        let claim = Claim::new(joiner, turn.core.term(), turn.core.ticks());
+        let request = ReplacementRequest::new(joiner, turn.core.term(), turn.core.ticks());
         // Without the time of the last probe, each request would cause another one.
-        let last_probe = self.claims.get(&old).and_then(|earlier| earlier.last_probe);
-        self.claims.insert(old, Claim { step: LostDiskStep::GroupsNeedIt, last_probe, ..claim });
+        let last_probe_at = self.requests.get(&old).and_then(|earlier| earlier.last_probe_at);
+        self.requests.insert(
+            old,
+            ReplacementRequest { step: LostDiskStep::GroupsNeedIt, last_probe_at, ..request },
+        );
     }
 
     /// Handles a request to join while there is no leader, which may be the result of the loss.
     pub(crate) fn note_without_leader(&mut self, turn: &Turn, joiner: &Member) {
         let membership = turn.core.membership();
-        let Some(old) = membership.place_for(joiner) else { return };
+        let Some(old) = membership.voter_replaced_by(joiner) else { return };
         let silent = turn.network.silence.silent();
         // A witness whose record is solo for the lost server does not help.
         let responds = |raft_id| {
@@ -91,7 +95,7 @@ impl Places {
                 && !silent.iter().any(|id| id.raft_id() == raft_id)
         };
         if silent.contains(&old.id) && !membership.has_majority(responds) {
-            self.reported.insert(old.id, (LostDiskStep::NoMajority, turn.core.ticks()));
+            self.reported_steps.insert(old.id, (LostDiskStep::NoMajority, turn.core.ticks()));
         }
     }
 
@@ -100,41 +104,49 @@ impl Places {
         &mut self,
         turn: &Turn,
         from: NodeId,
-        message: PlaceMessage,
-    ) -> Option<PlaceMessage> {
+        message: ReplacementMessage,
+    ) -> Option<ReplacementMessage> {
         let membership = turn.core.membership();
         match message {
-            PlaceMessage::Request { old, asked_at, step } if membership.member(old).is_some() => {
-                self.reported.insert(old, (step, turn.core.ticks()));
-                let silent_for = time(turn.env.config.tick, silent_ticks(turn, old));
-                Some(PlaceMessage::Response { old, asked_at, silent_for })
+            ReplacementMessage::Request { old, asked_at, step }
+                if membership.member(old).is_some() =>
+            {
+                self.reported_steps.insert(old, (step, turn.core.ticks()));
+                let silent_for = duration_of_ticks(turn.env.config.tick, silent_ticks(turn, old));
+                Some(ReplacementMessage::Response { old, asked_at, silent_for })
             }
-            PlaceMessage::Response { old, asked_at, silent_for } if membership.is_voter(from) => {
-                let claim = self.claims.get_mut(&old)?;
-                let is_newer = claim.silences.get(&from).is_none_or(|(at, _)| *at <= asked_at);
+            ReplacementMessage::Response { old, asked_at, silent_for }
+                if membership.is_voter(from) =>
+            {
+                let request = self.requests.get_mut(&old)?;
+                let is_newer =
+                    request.silence_reports.get(&from).is_none_or(|(at, _)| *at <= asked_at);
                 if is_newer && asked_at <= turn.core.ticks() {
-                    claim.silences.insert(from, (asked_at, silent_for));
+                    request.silence_reports.insert(from, (asked_at, silent_for));
                 }
                 None
             }
-            PlaceMessage::Request { .. } | PlaceMessage::Response { .. } => None,
+            ReplacementMessage::Request { .. } | ReplacementMessage::Response { .. } => None,
         }
     }
 
     /// Drops what is outdated, and returns the probes that are due, each with the voter that it
     /// concerns. All other members must receive it.
-    pub(super) fn tick(&mut self, turn: &Turn) -> Vec<(NodeId, PlaceMessage)> {
+    pub(super) fn tick(&mut self, turn: &Turn) -> Vec<(NodeId, ReplacementMessage)> {
         let (now, interval) = (turn.core.ticks(), turn.env.ticks.election as u64);
-        self.claims.retain(|old, claim| claim.is_current(turn, *old));
-        self.reported.retain(|old, (_, at)| {
-            let is_recent = now - *at <= RECENT_TIMEOUTS * interval;
+        self.requests.retain(|old, request| request.is_valid(turn, *old));
+        self.reported_steps.retain(|old, (_, at)| {
+            let is_recent = now - *at <= MAX_REPORT_AGE_TIMEOUTS * interval;
             is_recent && !turn.core.is_leader() && turn.core.membership().member(*old).is_some()
         });
         let mut probes = Vec::new();
-        for (&old, claim) in &mut self.claims {
-            if claim.last_probe.is_none_or(|at| now - at >= interval) {
-                claim.last_probe = Some(now);
-                probes.push((old, PlaceMessage::Request { old, asked_at: now, step: claim.step }));
+        for (&old, request) in &mut self.requests {
+            if request.last_probe_at.is_none_or(|at| now - at >= interval) {
+                request.last_probe_at = Some(now);
+                probes.push((
+                    old,
+                    ReplacementMessage::Request { old, asked_at: now, step: request.step },
+                ));
             }
         }
         probes
@@ -143,8 +155,9 @@ impl Places {
     /// Returns what each server without data waits for.
     pub(super) fn lost_disks(&self, turn: &Turn) -> Vec<LostDisk> {
         let membership = turn.core.membership();
-        let claimed = self.claims.iter().map(|(old, claim)| (old, claim.step));
-        let steps = claimed.chain(self.reported.iter().map(|(old, (step, _))| (old, *step)));
+        let requested = self.requests.iter().map(|(old, request)| (old, request.step));
+        let steps =
+            requested.chain(self.reported_steps.iter().map(|(old, (step, _))| (old, *step)));
         let lost = |name: &str, step, old_id| LostDisk { server: name.to_owned(), step, old_id };
         let named = steps.filter_map(|(old, step)| {
             Some(lost(membership.member(*old)?.label(), step, Some(*old)))
@@ -154,40 +167,54 @@ impl Places {
     }
 }
 
-impl Claim {
+impl ReplacementRequest {
     fn new(joiner: NodeId, term: u64, now: u64) -> Self {
-        let (step, silences) = (LostDiskStep::OldServerResponds, BTreeMap::new());
-        let (first_request, since, last_request) = (now, now, now);
-        Self { joiner, term, first_request, since, last_request, last_probe: None, step, silences }
+        let (step, silence_reports) = (LostDiskStep::OldServerResponds, BTreeMap::new());
+        let (first_join_at, waiting_since, last_join_at) = (now, now, now);
+        Self {
+            joiner,
+            term,
+            first_join_at,
+            waiting_since,
+            last_join_at,
+            last_probe_at: None,
+            step,
+            silence_reports,
+        }
     }
 
     /// Returns `false` if the waiting time must begin again with the next request.
-    fn is_current(&self, turn: &Turn, old: NodeId) -> bool {
+    fn is_valid(&self, turn: &Turn, old: NodeId) -> bool {
         let (core, config) = (&turn.core, &turn.env.config);
-        let paused = core.ticks() - self.last_request;
-        let max_pause = MAX_PAUSE.max(config.election_timeout.saturating_mul(10));
+        let paused = core.ticks() - self.last_join_at;
+        let max_pause = MAX_JOIN_PAUSE.max(config.election_timeout.saturating_mul(10));
         // Followers do not talk to each other, so only the silence in this term says something.
         let is_same_leader = core.is_leader() && core.term() == self.term;
         // The disk was mounted, and the requests have ended.
         let has_returned = core.is_reachable(old.raft_id())
-            && paused > RECENT_TIMEOUTS * turn.env.ticks.election as u64;
+            && paused > MAX_REPORT_AGE_TIMEOUTS * turn.env.ticks.election as u64;
         is_same_leader
             && core.membership().member(old).is_some()
             && !has_returned
-            && time(config.tick, paused) <= max_pause
+            && duration_of_ticks(config.tick, paused) <= max_pause
     }
 
     fn next_step(&mut self, turn: &Turn, old: NodeId) -> Option<LostDiskStep> {
         let (core, wait) = (&turn.core, turn.env.config.replace_lost_after);
-        let obstacle =
-            core.membership().obstacle(|id| id != old.raft_id() && core.is_reachable(id));
-        self.since = self.since.max(core.ticks().saturating_sub(silent_ticks(turn, old)));
-        let remaining = wait.saturating_sub(time(turn.env.config.tick, core.ticks() - self.since));
+        let obstacle = core
+            .membership()
+            .replacement_obstacle(|id| id != old.raft_id() && core.is_reachable(id));
+        self.waiting_since =
+            self.waiting_since.max(core.ticks().saturating_sub(silent_ticks(turn, old)));
+        let remaining = wait.saturating_sub(duration_of_ticks(
+            turn.env.config.tick,
+            core.ticks() - self.waiting_since,
+        ));
         if wait.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
             return Some(LostDiskStep::SwitchedOff);
         }
         // Its last message before the loss may be recent.
-        if core.is_reachable(old.raft_id()) && self.since > self.first_request {
+        if core.is_reachable(old.raft_id()) && self.waiting_since > self.first_join_at {
             return Some(LostDiskStep::OldServerResponds);
         }
         if !remaining.is_zero() {
@@ -197,26 +224,27 @@ impl Claim {
         if obstacle.is_some() {
             return obstacle;
         }
-        if core.is_reachable(old.raft_id()) || !self.is_confirmed(turn, old) {
+        if core.is_reachable(old.raft_id()) || !self.is_silence_confirmed(turn, old) {
             return Some(LostDiskStep::OldServerResponds);
         }
         // An entry that is not applied yet may place a replica on the old server.
         let is_applied = core.applied().index == core.last().index;
         let can_lose = |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old);
-        (!turn.env.site.groups_permit(can_lose)).then_some(LostDiskStep::GroupsNeedIt)
+        (!turn.env.server.check_groups(can_lose)).then_some(LostDiskStep::GroupsNeedIt)
     }
 
     /// Returns whether each voter that responds has not heard of the old one either. Otherwise,
     /// only its link to this leader may be broken.
-    fn is_confirmed(&self, turn: &Turn, old: NodeId) -> bool {
-        let (core, max_age) = (&turn.core, RECENT_TIMEOUTS * turn.env.ticks.election as u64);
+    fn is_silence_confirmed(&self, turn: &Turn, old: NodeId) -> bool {
+        let (core, max_age) =
+            (&turn.core, MAX_REPORT_AGE_TIMEOUTS * turn.env.ticks.election as u64);
         let confirms = |(asked_at, silent_for): &(u64, Duration)| {
             core.ticks() - asked_at <= max_age && *silent_for >= turn.env.config.replace_lost_after
         };
         let others = core.membership().voters().map(|voter| voter.id);
         let others = others.filter(|id| *id != old && *id != turn.env.id);
         let mut responding = others.filter(|id| core.is_reachable(id.raft_id()));
-        responding.all(|id| self.silences.get(&id).is_some_and(confirms))
+        responding.all(|id| self.silence_reports.get(&id).is_some_and(confirms))
     }
 }
 
@@ -226,6 +254,6 @@ fn silent_ticks(turn: &Turn, id: NodeId) -> u64 {
 }
 
 /// The longest time between two requests of a server that has waited without interruption.
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+const MAX_JOIN_PAUSE: Duration = Duration::from_secs(30);
 /// The number of election timeouts for which a probe says something about the present.
-const RECENT_TIMEOUTS: u64 = 3;
+const MAX_REPORT_AGE_TIMEOUTS: u64 = 3;

@@ -121,7 +121,7 @@ impl fmt::Display for LostDisk {
 
 impl Membership {
     /// Returns the voter whose place a joining server could take.
-    pub(crate) fn place_for(&self, joiner: &Member) -> Option<&Member> {
+    pub(crate) fn voter_replaced_by(&self, joiner: &Member) -> Option<&Member> {
         let old = self.member_at(&joiner.address).filter(|old| old.id != joiner.id)?;
         let are_voters = old.role == Role::Voter && joiner.role == Role::Voter;
         (are_voters && old.may_have_name(&joiner.name)).then_some(old)
@@ -129,8 +129,8 @@ impl Membership {
 
     /// Returns whether a joining server has the name of `old`, and would become a voter after its
     /// removal. Otherwise, the place would stay vacant, for example because of an old release.
-    pub(crate) fn can_fill(&self, old: NodeId, joiner: &Member) -> bool {
-        if self.place_for(joiner).is_none_or(|voter| voter.id != old) {
+    pub(crate) fn can_replace(&self, old: NodeId, joiner: &Member) -> bool {
+        if self.voter_replaced_by(joiner).is_none_or(|voter| voter.id != old) {
             return false;
         }
         let now = Self { outgoing: BTreeMap::new(), ..self.clone() };
@@ -146,8 +146,11 @@ impl Membership {
 
     /// Returns what in this membership forbids that a place becomes vacant. `responds` returns
     /// whether a voter has responded to the leader recently, by its [`raft_id`](NodeId::raft_id).
-    pub(crate) fn obstacle(&self, responds: impl Fn(u64) -> bool) -> Option<LostDiskStep> {
-        if self.version.kontiki < Version::PLACES {
+    pub(crate) fn replacement_obstacle(
+        &self,
+        responds: impl Fn(u64) -> bool,
+    ) -> Option<LostDiskStep> {
+        if self.version.kontiki < Version::VOTER_SLOTS {
             return Some(LostDiskStep::SwitchedOff);
         }
         if self.is_joint() || !self.leaving.is_empty() {
