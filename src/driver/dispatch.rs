@@ -111,7 +111,9 @@ impl Driver {
                 machine.restore_failed(meta);
                 snapshots.restore_failed(turn, &error);
             }
-            JobDone::NotSynced { synced, needs } => snapshots.not_synced(turn, synced, needs),
+            JobDone::NotSynced { synced, last_change } => {
+                snapshots.not_synced(turn, synced, last_change)
+            }
             JobDone::OldDataDeleted(result) => {
                 if let Some(event) = self.directory.old_data_deleted(turn, result) {
                     turn.report_lost_disks(Source::Directory, self.directory.lost_disks(turn));

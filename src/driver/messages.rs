@@ -531,7 +531,7 @@ pub(super) enum JobDone {
     /// No checkpoint was written, because the database has not synced its last changes yet.
     NotSynced {
         synced: LogId,
-        needs: LogId,
+        last_change: LogId,
     },
     /// `false` if the data must stay.
     OldDataDeleted(Result<bool, StorageError>),

@@ -10,7 +10,7 @@ use tracing::Instrument as _;
 
 use super::env::Env;
 use super::foreign_database::{find_removal, spawn_removed};
-use super::machine::applier::{Applier, Database, Notices};
+use super::machine::applier::{Applier, Callbacks, Database};
 use super::machine::call_times::CallTimes;
 use super::machine::queue::ApplyQueue;
 use super::machine::state_test::StateTests;
@@ -433,7 +433,7 @@ fn new_applier(
         count: 0,
         cost: Cost::default(),
         sessions,
-        notices: Notices::default(),
+        callbacks: Callbacks::default(),
         database: Database::default(),
         is_digesting: Arc::default(),
         call_times: CallTimes::new(env),

@@ -73,7 +73,7 @@ pub(crate) struct Applier {
     /// What they have cost, and would cost again after a restart.
     pub(in crate::driver) cost: Cost,
     pub(crate) sessions: SessionTable,
-    pub(crate) notices: Notices,
+    pub(crate) callbacks: Callbacks,
     pub(crate) database: Database,
     /// Whether equal states have equal snapshots.
     pub(crate) is_comparable: bool,
@@ -113,7 +113,7 @@ impl Upload {
 
 /// What the task remembers while a check of a backup uses the state machine.
 #[derive(Debug, Default)]
-pub(crate) struct Notices {
+pub(crate) struct Callbacks {
     /// The changes of which the state machine is not informed yet.
     pub(super) changes: Vec<(LogId, Membership)>,
     /// Whether the event loop knows of such changes.
@@ -128,10 +128,10 @@ pub(crate) struct Notices {
 pub(crate) struct Database {
     /// The last command that the state machine has received since the start.
     pub(super) last_command: LogId,
-    pub(super) is_claimed: bool,
+    pub(super) has_owner: bool,
     /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
     /// because the sync might never catch up with the commands.
-    pub(super) unsynced: Option<(SnapshotMeta, Checkpoint)>,
+    pub(super) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
 }
 
 /// Commands that are passed to the state machine together.
@@ -209,8 +209,8 @@ impl Applier {
         job: ApplyJob,
         keep_responses: bool,
     ) -> Result<AppliedEntries, StopReason> {
-        if !self.database.is_claimed {
-            self.claim().await?;
+        if !self.database.has_owner {
+            self.bind_owner().await?;
         }
         let mut kept = keep_responses.then(RecentResponses::default);
         let mut next = job.missing.start;
@@ -237,7 +237,7 @@ impl Applier {
         for (_, caller) in self.shared.applying_callers.take_up_to(job.last.index) {
             caller.respond(Err(ProposeError::Superseded));
         }
-        if self.upload.is_none() && !self.notices.changes.is_empty() {
+        if self.upload.is_none() && !self.callbacks.changes.is_empty() {
             self.report_changes().await?;
         }
         self.applied = job.positions.entry(job.last.index);
@@ -398,7 +398,7 @@ impl Applier {
         }
         // This also ends a check of the uploaded state, which uses the state machine.
         self.upload = None;
-        if !self.notices.changes.is_empty() {
+        if !self.callbacks.changes.is_empty() {
             self.report_changes().await?;
         }
         self.state_tests.applied(commands.len());
@@ -446,7 +446,7 @@ impl Applier {
                 if let Some(upload) = self.upload.take_if(|current| current.id == upload) {
                     self.report_changes().await?;
                     self.replace_state(upload, index, at).await?;
-                    self.claim().await?;
+                    self.bind_owner().await?;
                     return Ok(EFFECTIVE);
                 }
             }
@@ -644,7 +644,7 @@ impl Applier {
         };
         let sessions = read_sessions(&mut reader).await;
         self.sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
-        (self.upload, self.notices) = Default::default();
+        (self.upload, self.callbacks) = Default::default();
         self.publish_time();
         self.state_tests.restored(meta.size_bytes);
         let restored = call_application(self.machine.lock().await.restore(&meta, reader)).await;
@@ -657,7 +657,7 @@ impl Applier {
         })?;
         let time = self.runtime.now().saturating_duration_since(began);
         let cost = restore_cost(&meta, &self.sessions, time);
-        let kind = self.adopt_restored().await?;
+        let kind = self.finish_restore().await?;
         // The log begins here now, so older snapshots are useless.
         prune(&*self.snapshots, &self.shared, meta.log_id, 1).await;
         Ok(JobDone::Restored { log_id: meta.log_id, kind, cost })

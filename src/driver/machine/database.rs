@@ -33,17 +33,18 @@ impl Applier {
         }
         // Only the state machine knows whether a deadline or a new membership has changed it.
         let applied = call_application(self.machine.lock().await.applied()).await;
-        let applied = applied.map_err(|error| failed("applied", &error))?;
-        let needs = applied.max(self.database.last_command);
+        let applied = applied.map_err(|error| stop_reason("applied", &error))?;
+        let last_change = applied.max(self.database.last_command);
         let newest =
-            (meta, Checkpoint { needs, sessions: self.sessions.encode_without_responses() });
-        let (meta, checkpoint) = match self.database.unsynced.take() {
-            Some(earlier) if synced < needs => earlier,
+            (meta, Checkpoint { last_change, sessions: self.sessions.encode_without_responses() });
+        let (meta, checkpoint) = match self.database.pending_checkpoint.take() {
+            Some(earlier) if synced < last_change => earlier,
             _ => newest,
         };
-        if synced < checkpoint.needs {
-            self.shared.job_done(JobDone::NotSynced { synced, needs: checkpoint.needs });
-            self.database.unsynced = Some((meta, checkpoint));
+        if synced < checkpoint.last_change {
+            self.shared
+                .job_done(JobDone::NotSynced { synced, last_change: checkpoint.last_change });
+            self.database.pending_checkpoint = Some((meta, checkpoint));
             return Ok(JobDone::Spawned);
         }
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
@@ -71,7 +72,7 @@ impl Applier {
             }
         };
         // A file at this position may follow, and no older checkpoint must be written after it.
-        self.database.unsynced = None;
+        self.database.pending_checkpoint = None;
         let before_upload = self.upload.as_ref().map(|upload| upload.sessions.clone());
         let sessions = before_upload.unwrap_or_else(|| self.sessions.encode());
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
@@ -101,7 +102,7 @@ impl Applier {
 
     /// Keeps the result of [`capture_before_upload`](Self::capture_before_upload) for a file,
     /// unless the call has left the database unchanged.
-    pub(super) async fn keep_if_changed(&mut self, before: Option<Box<dyn Snapshot>>) {
+    pub(super) async fn keep_old_state_if_changed(&mut self, before: Option<Box<dyn Snapshot>>) {
         let (Some(state), Some(upload)) = (before, &mut self.upload) else { return };
         let applied = call_application(self.machine.lock().await.applied()).await;
         if !applied.is_ok_and(|applied| applied < upload.begun_at) {
@@ -118,7 +119,7 @@ impl Applier {
         let state = state.into_inner().unwrap_or_else(PoisonError::into_inner);
         let (meta, sessions, kind) = (meta.clone(), upload.sessions.clone(), SnapshotKind::Copy);
         // No older checkpoint must be written after this file.
-        self.database.unsynced = None;
+        self.database.pending_checkpoint = None;
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
         spawn_job(&*self.runtime, &self.shared, async move {
             let written = write_snapshot(&*snapshots, &shared, meta, sessions, state, kind).await;
@@ -146,23 +147,23 @@ impl Applier {
     }
 
     /// Makes this server the owner of the state. Stops the node if it has another one.
-    pub(super) async fn claim(&mut self) -> Result<(), StopReason> {
+    pub(super) async fn bind_owner(&mut self) -> Result<(), StopReason> {
         let id = self.shared.id();
         let owner = call_application(self.machine.lock().await.claim(id)).await;
-        let owner = owner.map_err(|error| failed("claim", &error))?;
+        let owner = owner.map_err(|error| stop_reason("claim", &error))?;
         if owner != id {
             let mismatch = DatabaseMismatch::OtherOwner { owner, id };
             return Err(StopReason::StateMachine(mismatch.to_string().into()));
         }
-        self.database.is_claimed = true;
+        self.database.has_owner = true;
         Ok(())
     }
 
     /// Makes a newly restored state durable, with this server as its owner. Returns the kind of the
     /// file that it came from.
-    pub(super) async fn adopt_restored(&mut self) -> Result<SnapshotKind, StopReason> {
+    pub(super) async fn finish_restore(&mut self) -> Result<SnapshotKind, StopReason> {
         self.database = Database::default();
-        self.claim().await?;
+        self.bind_owner().await?;
         let is_database = self.sync().await? != LogId::default();
         Ok(if is_database { SnapshotKind::Copy } else { SnapshotKind::State })
     }
@@ -170,11 +171,11 @@ impl Applier {
     /// A failure stops the node. A second sync might succeed without having written anything.
     async fn sync(&mut self) -> Result<LogId, StopReason> {
         let synced = call_application(self.machine.lock().await.sync()).await;
-        synced.map_err(|error| failed("sync", &error))
+        synced.map_err(|error| stop_reason("sync", &error))
     }
 }
 
-fn failed(method: &str, error: &BoxError) -> StopReason {
+fn stop_reason(method: &str, error: &BoxError) -> StopReason {
     let problem = format!("`{method}` failed: {}", Chain(&**error));
     match is_disk_failure(&**error) {
         true => disk_failed(&problem),

@@ -4,8 +4,8 @@
 //! `state_replacement.rs` restore a backup, and `state_comparison.rs` compare the states of the
 //! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start.
 //! `disk_failure.rs` classifies the errors of the state machine, and `advice.rs` says what helps.
-//! `notices.rs` informs it of deadlines and membership changes. `database.rs` handles a state in a
-//! database. `call_times.rs` reports slow calls.
+//! `callbacks.rs` informs it of deadlines and membership changes. `database.rs` handles a state in
+//! a database. `call_times.rs` reports slow calls.
 
 use std::sync::atomic::Ordering;
 
@@ -14,9 +14,9 @@ use bytes::Bytes;
 mod advice;
 pub(super) mod applier;
 pub(super) mod call_times;
+mod callbacks;
 mod database;
 mod disk_failure;
-mod notices;
 pub(super) mod queue;
 mod replay;
 mod state_comparison;

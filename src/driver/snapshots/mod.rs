@@ -201,10 +201,11 @@ impl Snapshots {
         self.snapshots_fail(turn, error);
     }
 
-    /// Handles a checkpoint that must wait until the database has synced the position `needs`.
-    pub(super) fn not_synced(&mut self, turn: &mut Turn, synced: LogId, needs: LogId) {
+    /// Handles a checkpoint that must wait until the database has synced the position
+    /// `last_change`.
+    pub(super) fn not_synced(&mut self, turn: &mut Turn, synced: LogId, last_change: LogId) {
         if !self.schedule.wait_for_sync(turn.now) {
-            let reason = format!("the database has synced only {synced}, and not {needs}");
+            let reason = format!("the database has synced only {synced}, and not {last_change}");
             self.not_taken(turn, SaveError::State(reason));
         }
     }

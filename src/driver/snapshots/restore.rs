@@ -90,16 +90,16 @@ pub(crate) async fn restore(
     positions: Positions,
 ) -> Result<(Option<SnapshotMeta>, Restored), StartError> {
     let id = recovered.identity.expect("a node has an identity when it starts").node;
-    let applied = machine(parts.state_machine.applied()).await?;
+    let applied = call_machine(parts.state_machine.applied()).await?;
     let is_database = applied != LogId::default() && is_database(parts).await?;
-    let mut start = Start { parts, recovered, positions, id, applied, is_database };
-    let (mut damaged, mut needed) = (Vec::new(), None);
+    let mut start = StartAttempt { parts, recovered, positions, id, applied, is_database };
+    let (mut corrupt, mut needed) = (Vec::new(), None);
     let mut rest = usable.into_iter().peekable();
     while let Some(meta) = rest.next() {
         let failure = ReadFailure::default();
-        match start.continue_at(&meta, &failure).await {
+        match start.start_from(&meta, &failure).await {
             Ok(restored) => {
-                for old in damaged {
+                for old in corrupt {
                     start.parts.snapshots.remove(&old).await?;
                 }
                 return Ok((Some(meta), restored));
@@ -113,7 +113,7 @@ pub(crate) async fn restore(
                 let (at, error) = (meta.log_id, Chain(&error));
                 tracing::warn!(%at, %error, "a snapshot cannot be read; trying the one before");
                 if failure.get().is_some_and(Option::is_some) {
-                    damaged.push(meta);
+                    corrupt.push(meta);
                 }
             }
             // The state machine is not at fault if it cannot decode a corrupt file.
@@ -124,7 +124,7 @@ pub(crate) async fn restore(
     if let Some(needed) = needed {
         // An empty database gets no owner, because the next start may have another id.
         if applied != LogId::default() {
-            start.claim().await?;
+            start.bind_owner().await?;
         }
         return Err(DatabaseMismatch::TooOld { applied, needed }.into());
     }
@@ -137,7 +137,7 @@ pub(crate) async fn restore(
     ))
 }
 
-struct Start<'a> {
+struct StartAttempt<'a> {
     parts: &'a mut Parts,
     recovered: &'a Recovered,
     positions: Positions,
@@ -147,9 +147,9 @@ struct Start<'a> {
     is_database: bool,
 }
 
-impl Start<'_> {
+impl StartAttempt<'_> {
     /// Returns the state with which the node continues at a snapshot or a checkpoint.
-    async fn continue_at(
+    async fn start_from(
         &mut self,
         meta: &SnapshotMeta,
         failure: &ReadFailure,
@@ -163,25 +163,25 @@ impl Start<'_> {
         let (failure, at) = (Arc::clone(failure), meta.log_id);
         let mut reader: ByteReader = Box::pin(WatchedReader { reader, failure, at });
         let head = read_head(&mut reader).await;
-        let (sessions, needs) = head.map_err(StorageError::io("reading a snapshot"))?;
+        let (sessions, last_change) = head.map_err(StorageError::io("reading a snapshot"))?;
         let applied = self.applied;
-        match needs {
+        match last_change {
             Some(needed) if applied.index < needed.index => {
                 return Err(DatabaseMismatch::TooOld { applied, needed }.into());
             }
             None if meta.log_id.index > applied.index => self.load(meta, reader).await?,
-            None if self.is_left_over(meta).await? => self.load(meta, reader).await?,
+            None if self.is_of_previous_server(meta).await? => self.load(meta, reader).await?,
             _ => {}
         }
-        self.claim().await?;
+        self.bind_owner().await?;
         // The log may begin after the last command of a checkpoint.
-        let is_known = self.applied == needs.unwrap_or(meta.log_id)
+        let is_in_log = self.applied == last_change.unwrap_or(meta.log_id)
             || self.recovered.contains(self.positions.entry_id(self.applied));
-        if !is_known && (self.is_database || needs.is_some()) {
+        if !is_in_log && (self.is_database || last_change.is_some()) {
             let last = self.positions.of_id(self.recovered.last);
             return Err(DatabaseMismatch::NotInLog { applied, last }.into());
         }
-        let kind = match needs {
+        let kind = match last_change {
             Some(_) => SnapshotKind::Checkpoint,
             None if self.is_database => SnapshotKind::Copy,
             None => SnapshotKind::State,
@@ -193,17 +193,17 @@ impl Start<'_> {
 
     /// Returns whether the database is still that of an earlier server, although this one has got
     /// its first state from the leader or from a backup. The first state of a cluster is at 1.
-    async fn is_left_over(&mut self, meta: &SnapshotMeta) -> Result<bool, StartError> {
+    async fn is_of_previous_server(&mut self, meta: &SnapshotMeta) -> Result<bool, StartError> {
         let base = self.positions.of_id(self.recovered.base.log_id);
         let is_received = meta.log_id == base && base.index > 1;
-        Ok(is_received && machine(self.parts.state_machine.claim(self.id)).await? != self.id)
+        Ok(is_received && call_machine(self.parts.state_machine.claim(self.id)).await? != self.id)
     }
 
     async fn load(&mut self, meta: &SnapshotMeta, state: ByteReader) -> Result<(), StartError> {
-        if let Err(error) = machine(self.parts.state_machine.restore(meta, state)).await {
+        if let Err(error) = call_machine(self.parts.state_machine.restore(meta, state)).await {
             // Only a database is known to replace its state in one step.
             self.applied = match self.is_database {
-                true => machine(self.parts.state_machine.applied()).await?,
+                true => call_machine(self.parts.state_machine.applied()).await?,
                 false => LogId::default(),
             };
             return Err(error);
@@ -212,18 +212,18 @@ impl Start<'_> {
         Ok(())
     }
 
-    async fn claim(&mut self) -> Result<(), StartError> {
-        let (owner, id) = (machine(self.parts.state_machine.claim(self.id)).await?, self.id);
+    async fn bind_owner(&mut self) -> Result<(), StartError> {
+        let (owner, id) = (call_machine(self.parts.state_machine.claim(self.id)).await?, self.id);
         if owner == id { Ok(()) } else { Err(DatabaseMismatch::OtherOwner { owner, id }.into()) }
     }
 }
 
 async fn is_database(parts: &mut Parts) -> Result<bool, StartError> {
-    Ok(machine(parts.state_machine.sync()).await? != LogId::default())
+    Ok(call_machine(parts.state_machine.sync()).await? != LogId::default())
 }
 
 /// Awaits a call of the state machine.
-async fn machine<T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T, StartError> {
+async fn call_machine<T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T, StartError> {
     call_application(call).await.map_err(StartError::state_machine)
 }
 

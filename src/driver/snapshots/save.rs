@@ -31,7 +31,7 @@ use crate::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
 pub(crate) struct Checkpoint {
     /// The last position at which the database has changed. It has synced this one. Entries without
     /// a command may follow before the position of the checkpoint.
-    pub(crate) needs: LogId,
+    pub(crate) last_change: LogId,
     /// The encoded sessions.
     pub(crate) sessions: Bytes,
 }
@@ -61,7 +61,7 @@ pub(crate) async fn write_checkpoint(
     fields
         .put(&IS_CHECKPOINT)
         .put(&CHECKPOINT_VERSION)
-        .put(&checkpoint.needs)
+        .put(&checkpoint.last_change)
         .put(&checkpoint.sessions.len());
     let head = [fields.into_bytes(), checkpoint.sessions.clone()];
     write_file(store, shared, meta, head, None, SnapshotKind::Checkpoint).await
@@ -146,13 +146,13 @@ pub(super) async fn read_head(
 ) -> io::Result<(SessionTable, Option<LogId>)> {
     let mut len = [0; 8];
     snapshot.read_exact(&mut len).await?;
-    let (mut len, mut needs) = (u64::from_le_bytes(len), None);
+    let (mut len, mut last_change) = (u64::from_le_bytes(len), None);
     if len == IS_CHECKPOINT {
         let mut fields = vec![0; CHECKPOINT_FIELDS_BYTES];
         snapshot.read_exact(&mut fields).await?;
         let mut fields = Bytes::from(fields);
         read_version(&mut fields, CHECKPOINT_VERSION).map_err(invalid)?;
-        needs = Some(read(&mut fields).map_err(invalid)?);
+        last_change = Some(read(&mut fields).map_err(invalid)?);
         len = read(&mut fields).map_err(invalid)?;
     }
     let mut sessions = Vec::new();
@@ -160,7 +160,7 @@ pub(super) async fn read_head(
     if (sessions.len() as u64) < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok((SessionTable::decode(sessions.into()).map_err(invalid)?, needs))
+    Ok((SessionTable::decode(sessions.into()).map_err(invalid)?, last_change))
 }
 
 /// Returns the cost of a snapshot that contained these sessions, and was restored in `time`.

@@ -29,16 +29,16 @@ impl Applier {
         self.call_at(at, "expire", call).await?;
         drop(machine);
         self.count_expiration(at, passed);
-        self.keep_if_changed(before).await;
+        self.keep_old_state_if_changed(before).await;
         Ok(())
     }
 
     /// Warns if `expire` is called again and again for one deadline. The only other symptom is a
     /// log that grows without commands.
     fn count_expiration(&mut self, at: LogId, passed: Option<LogTime>) {
-        let (last, calls) = self.notices.expired;
+        let (last, calls) = self.callbacks.expired;
         let calls = if passed.is_some() && passed == last { calls.saturating_add(1) } else { 1 };
-        self.notices.expired = (passed, calls);
+        self.callbacks.expired = (passed, calls);
         if calls == MAX_CALLS_FOR_A_DEADLINE {
             tracing::warn!(
                 parent: &self.shared.span,
@@ -57,7 +57,7 @@ impl Applier {
         at: LogId,
         membership: &Membership,
     ) -> Result<(), StopReason> {
-        self.notices.changes.push((at, membership.clone()));
+        self.callbacks.changes.push((at, membership.clone()));
         self.report_or_defer_changes().await
     }
 
@@ -67,8 +67,8 @@ impl Applier {
         if self.upload.is_none() || self.machine.try_lock().is_some() {
             return self.report_changes().await;
         }
-        if let Some((first, _)) = self.notices.changes.first()
-            && !std::mem::replace(&mut self.notices.are_deferred, true)
+        if let Some((first, _)) = self.callbacks.changes.first()
+            && !std::mem::replace(&mut self.callbacks.are_deferred, true)
         {
             self.shared.job_done(JobDone::Upload(UploadEvent::ChangeDeferred(first.index)));
         }
@@ -77,7 +77,7 @@ impl Applier {
 
     /// Passes the pending changes to the state machine. Call this before each other use of it.
     pub(super) async fn report_changes(&mut self) -> Result<(), StopReason> {
-        for (at, membership) in std::mem::take(&mut self.notices.changes) {
+        for (at, membership) in std::mem::take(&mut self.callbacks.changes) {
             let before = self.capture_before_upload(at).await;
             let mut machine = self.machine.lock().await;
             // No entry with the time precedes a change, so a lease from here could end early.
@@ -85,9 +85,9 @@ impl Applier {
             let call = machine.membership_changed(at, &membership);
             self.call_at(at, "membership_changed", call).await?;
             drop(machine);
-            self.keep_if_changed(before).await;
+            self.keep_old_state_if_changed(before).await;
         }
-        if std::mem::take(&mut self.notices.are_deferred) {
+        if std::mem::take(&mut self.callbacks.are_deferred) {
             self.shared.job_done(JobDone::Upload(UploadEvent::ChangesReported));
         }
         Ok(())
@@ -98,18 +98,18 @@ impl Applier {
     pub(super) fn time_to_deadline(&mut self) -> Result<Option<Duration>, StopReason> {
         if let Some(machine) = self.machine.try_lock() {
             let deadline = catch_unwind(AssertUnwindSafe(|| machine.next_deadline()));
-            self.notices.deadline = deadline.map_err(|panic| {
+            self.callbacks.deadline = deadline.map_err(|panic| {
                 failed(&format!("`next_deadline` panicked: {}", panic_text(&*panic)))
             })?;
         }
         self.publish_time();
         let now = self.sessions.state_time;
-        Ok(self.notices.deadline.map(|deadline| deadline.saturating_duration_since(now)))
+        Ok(self.callbacks.deadline.map(|deadline| deadline.saturating_duration_since(now)))
     }
 
     /// Lets reads see the time of the state.
     pub(super) fn publish_time(&self) {
-        let is_running = self.notices.deadline.is_some();
+        let is_running = self.callbacks.deadline.is_some();
         self.shared.log_time.set(self.sessions.state_time, is_running, || self.runtime.now());
     }
 
