@@ -79,7 +79,7 @@ mod tests {
                 permit: budget.take(10).unwrap(),
                 kind: EntryKind::Application,
                 may_take_long: false,
-                continues_unit: false,
+                continues_atomic_batch: false,
                 has_entry_index: false,
             };
             (LogId { term: 1, index }, caller)

@@ -59,8 +59,8 @@ impl Driver {
                 caller.deadline.get_or_insert(deadline);
                 commands.own.enqueue(command, caller);
             }
-            Call::ProposeMany(unit) => {
-                for (command, mut caller) in unit {
+            Call::ProposeMany(batch) => {
+                for (command, mut caller) in batch {
                     caller.deadline.get_or_insert(deadline);
                     commands.own.enqueue(command, caller);
                 }

@@ -192,8 +192,8 @@ fn reject(call: Call, removed: Removed) {
         Call::Change(request) => request.responder.fail(removed),
         Call::Join { responder, .. } => responder.fail(JoinError::AlreadyInitialized),
         Call::Propose(_, caller) => caller.respond(Err(removed.into())),
-        Call::ProposeMany(unit) => {
-            unit.into_iter().for_each(|(_, caller)| caller.respond(Err(removed.into())));
+        Call::ProposeMany(batch) => {
+            batch.into_iter().for_each(|(_, caller)| caller.respond(Err(removed.into())));
         }
         Call::Read(responder) => responder.fail(removed),
         Call::Snapshot(responder) => {

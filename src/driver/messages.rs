@@ -58,7 +58,7 @@ pub(crate) enum Call {
     },
     Progress(Responder<ProgressResult>),
     Propose(Bytes, ProposeCaller),
-    /// A unit: commands that must be proposed together.
+    /// An atomic batch: commands that must be proposed together.
     ProposeMany(Vec<(Bytes, ProposeCaller)>),
     /// Sends a query to all other members.
     Query(QueryMessage),
@@ -140,8 +140,10 @@ impl Call {
             Self::Join { responder, .. } => responder.fail(reason),
             Self::Progress(responder) => responder.fail(NoLeader::default()),
             Self::Propose(_, caller) => caller.respond(Err(reason.into())),
-            Self::ProposeMany(unit) => {
-                unit.into_iter().for_each(|(_, caller)| caller.respond(Err(reason.clone().into())));
+            Self::ProposeMany(batch) => {
+                batch
+                    .into_iter()
+                    .for_each(|(_, caller)| caller.respond(Err(reason.clone().into())));
             }
             // Its caller watches the status.
             Self::Query(_) => {}
@@ -167,9 +169,9 @@ pub(crate) struct ProposeCaller {
     /// The state machine may need long for this entry. The deadline then applies only until the
     /// entry is committed.
     pub(crate) may_take_long: bool,
-    /// The command belongs to the same unit as the one before it. Both must be in the same
+    /// The command belongs to the same atomic batch as the one before it. Both must be in the same
     /// proposal. Otherwise, this one could be applied without the other.
-    pub(crate) continues_unit: bool,
+    pub(crate) continues_atomic_batch: bool,
     /// The leader has returned the index of the entry, which may differ from the position.
     pub(crate) has_entry_index: bool,
 }

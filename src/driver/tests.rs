@@ -2,6 +2,7 @@
 //! Comments name pitfalls with their numbers in `docs/pitfalls.md`, such as P12.
 
 mod admission;
+mod atomic_batches;
 mod autopilot;
 mod changes;
 mod commit_index;
@@ -36,5 +37,4 @@ mod snapshot_checks;
 mod snapshot_schedule;
 mod snapshots;
 mod stalls;
-mod units;
 mod waits;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::Raft;
-use super::units::only;
+use super::atomic_batch::only;
 use crate::common::oneshot::Receiver;
 use crate::common::version::Version;
 use crate::config::COMMAND_OVERHEAD_BYTES;
@@ -107,7 +107,7 @@ impl Raft {
             permit,
             kind,
             may_take_long,
-            continues_unit: false,
+            continues_atomic_batch: false,
             has_entry_index: false,
         };
         self.send(Call::Propose(command, caller), |limit| ProposeError::Overloaded { limit })?;

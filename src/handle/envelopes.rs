@@ -7,9 +7,9 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::Raft;
+use super::atomic_batch::Results;
 use super::commands::may_support;
 use super::sessions::Detached;
-use super::units::Results;
 use crate::common::error_chain::Chain;
 use crate::common::version::Version;
 use crate::driver::NodeState;

@@ -10,8 +10,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 
 use super::Raft;
+use super::atomic_batch::only;
 use super::sessions::{Detached, Numbered, OwnSession};
-use super::units::only;
 use crate::common::oneshot::Receiver;
 use crate::results::operations::{Applied, ProposeError};
 use crate::state::sessions::{Outcome, encode_command};

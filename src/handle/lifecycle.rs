@@ -3,10 +3,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use super::atomic_batch::AtomicBatchLimits;
 use super::envelopes::Envelopes;
 use super::reads::LastRead;
 use super::sessions::OwnSession;
-use super::units::UnitLimits;
 use super::{Handle, Peers, Raft};
 use crate::common::id::{ClusterId, GroupId};
 use crate::config::settings::Settings;
@@ -102,7 +102,7 @@ impl Raft {
             request_timeout: config.request_timeout,
             tick: config.tick,
             session_limits: config.sessions,
-            unit_limits: UnitLimits::new(&config),
+            atomic_batch_limits: AtomicBatchLimits::new(&config),
             last_read: LastRead::new(runtime.now()),
             envelopes: Arc::new(envelopes),
             own_session: config.exactly_once.then(Arc::<OwnSession>::default),

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 pub(crate) mod any_error;
+mod atomic_batch;
 #[cfg(feature = "backup")]
 mod backup;
 #[cfg(feature = "storage-file")]
@@ -23,9 +24,9 @@ pub(crate) mod stores;
 mod tasks;
 #[cfg(feature = "typed")]
 pub(crate) mod typed;
-mod units;
 mod waiting;
 
+use self::atomic_batch::AtomicBatchLimits;
 pub use self::client_session::Session;
 use self::envelopes::Envelopes;
 pub use self::leadership::Leadership;
@@ -33,7 +34,6 @@ pub use self::lifecycle::Parts;
 pub use self::peers::Peers;
 use self::reads::LastRead;
 use self::sessions::OwnSession;
-use self::units::UnitLimits;
 use crate::common::id::NodeId;
 use crate::driver::{Call, Events, NodeState, Rejected, Responder, SharedNode, StatusWatch};
 use crate::error::StopReason;
@@ -76,7 +76,7 @@ struct Handle {
     request_timeout: std::time::Duration,
     tick: std::time::Duration,
     session_limits: SessionLimits,
-    unit_limits: UnitLimits,
+    atomic_batch_limits: AtomicBatchLimits,
     last_read: LastRead,
     envelopes: Arc<Envelopes>,
     /// The session of this node, if [`propose`](Raft::propose) applies every command once.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::lock::Mutex;
 
 use super::Raft;
-use super::units::{Results, count_applied, only};
+use super::atomic_batch::{Results, count_applied, only};
 use crate::common::id::SessionId;
 use crate::common::lock::lock;
 use crate::driver::InternalEntry;
@@ -84,7 +84,7 @@ impl Raft {
         only(self.retry(kind, &[entry], deadline, None).await.outcomes())
     }
 
-    /// Applies the commands of a unit once, in the session of this node.
+    /// Applies the commands of an atomic batch once, in the session of this node.
     ///
     /// A single command may have had its `first` attempt already. Otherwise, the call ends at
     /// `deadline`, or by default after the request timeout.
@@ -144,16 +144,16 @@ impl Raft {
         }
     }
 
-    /// Proposes entries as one unit until their outcome is known or `deadline` has passed. They
-    /// must have no further effect if they are repeated. `first` has the results of an attempt that
-    /// the caller has made.
+    /// Proposes entries as one atomic batch until their outcome is known or `deadline` has passed.
+    /// They must have no further effect if they are repeated. `first` has the results of an attempt
+    /// that the caller has made.
     async fn retry(
         &self,
         kind: EntryKind,
         entries: &[Bytes],
         deadline: Instant,
         mut first: Option<Results>,
-    ) -> UnitAttempts {
+    ) -> AtomicBatchAttempts {
         let (mut results, mut may_be_applied) = (Results::new(), false);
         let mut pause = self.handle.tick;
         loop {
@@ -162,18 +162,18 @@ impl Raft {
             let rest = &entries[results.len()..];
             let attempt = match first.take() {
                 Some(attempt) => attempt,
-                None => self.propose_unit(kind, rest.to_vec(), Some(deadline)).await,
+                None => self.propose_atomic_batch(kind, rest.to_vec(), Some(deadline)).await,
             };
             results.extend(attempt.into_iter().map(|result| outcome_of(kind, result)));
             let applied = count_applied(&results);
             let Some(Err(error)) = results.get(applied) else {
-                return UnitAttempts { results, may_be_applied };
+                return AtomicBatchAttempts { results, may_be_applied };
             };
             may_be_applied |= results.contains(&Err(ProposeError::Unknown));
             let may_retry = error.is_retriable() || *error == ProposeError::Unknown;
             let next = self.runtime().now() + pause;
             if !may_retry || next >= deadline || self.node_state().stop_reason.is_some() {
-                return UnitAttempts { results, may_be_applied };
+                return AtomicBatchAttempts { results, may_be_applied };
             }
             // Each attempt contains all entries after those that were applied. Otherwise, a late
             // attempt could apply a later entry before an earlier one.
@@ -188,15 +188,15 @@ impl Raft {
 /// The maximum pause between two attempts.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// The results of the attempts to propose a unit.
-struct UnitAttempts {
+/// The results of the attempts to propose an atomic batch.
+struct AtomicBatchAttempts {
     /// The last result of each entry.
     results: Results,
     /// The outcome of an attempt is unknown.
     may_be_applied: bool,
 }
 
-impl UnitAttempts {
+impl AtomicBatchAttempts {
     /// Returns how many of the first entries are or may be in the log. The others never will be.
     fn count_proposed(&self) -> usize {
         let applied = count_applied(&self.results);

@@ -55,14 +55,15 @@ impl OwnCommands {
         self.queued.push_back((command, caller));
     }
 
-    /// Takes as many commands from the queue as fit into one proposal. Units stay complete.
+    /// Takes as many commands from the queue as fit into one proposal. Atomic batches stay
+    /// complete.
     pub(crate) fn next_bundle(&mut self, config: &Config) -> Option<Bundle> {
         let max_commands = config.limits.max_bundle_commands.cap(self.queued.len());
         let max_bytes = config.max_proposal_bytes();
         let kind = self.queued.front()?.1.kind;
         let (mut bytes, mut complete) = (0, 0);
         let end = self.queued.iter().enumerate().find_map(|(at, (command, caller))| {
-            if !caller.continues_unit {
+            if !caller.continues_atomic_batch {
                 complete = at;
             }
             bytes += command.len() as u64;
@@ -80,24 +81,24 @@ impl OwnCommands {
         }
     }
 
-    /// Like [`put_back`](Self::put_back), but rejects the units with a command for which
+    /// Like [`put_back`](Self::put_back), but rejects the atomic batches with a command for which
     /// `rejection` returns an error.
     pub(crate) fn put_back_unless(
         &mut self,
         bundle: Bundle,
         rejection: impl Fn(&Bytes, &ProposeCaller) -> Option<ProposeError>,
     ) {
-        let units = bundle.callers.chunk_by(|_, next| next.continues_unit);
-        let lengths: Vec<usize> = units.map(<[ProposeCaller]>::len).collect();
+        let batches = bundle.callers.chunk_by(|_, next| next.continues_atomic_batch);
+        let lengths: Vec<usize> = batches.map(<[ProposeCaller]>::len).collect();
         let mut commands = bundle.commands.into_iter().zip(bundle.callers);
         let mut others = Vec::new();
         for length in lengths {
-            let unit: Vec<_> = commands.by_ref().take(length).collect();
-            match unit.iter().find_map(|(command, caller)| rejection(command, caller)) {
+            let batch: Vec<_> = commands.by_ref().take(length).collect();
+            match batch.iter().find_map(|(command, caller)| rejection(command, caller)) {
                 Some(error) => {
-                    unit.into_iter().for_each(|(_, caller)| caller.respond(Err(error.clone())));
+                    batch.into_iter().for_each(|(_, caller)| caller.respond(Err(error.clone())));
                 }
-                None => others.extend(unit),
+                None => others.extend(batch),
             }
         }
         others.into_iter().rev().for_each(|command| self.queued.push_front(command));
@@ -137,7 +138,7 @@ impl OwnCommands {
         for (_, caller) in callers.extract_if(.., is_misplaced) {
             caller.respond(Err(ProposeError::Unknown));
         }
-        let count = callers.iter().filter(|(_, caller)| !caller.continues_unit).count();
+        let count = callers.iter().filter(|(_, caller)| !caller.continues_atomic_batch).count();
         self.applying.extend(callers);
         count
     }

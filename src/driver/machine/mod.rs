@@ -151,7 +151,7 @@ impl Machine {
             permit,
             kind: EntryKind::System,
             may_take_long: false,
-            continues_unit: false,
+            continues_atomic_batch: false,
             has_entry_index: false,
         };
         Some((entry.encode(), caller))

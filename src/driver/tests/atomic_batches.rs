@@ -1,4 +1,4 @@
-//! Several commands of one call, which are proposed as one unit.
+//! Several commands of one call, which are proposed as one atomic batch.
 
 use std::sync::Arc;
 
@@ -67,24 +67,24 @@ fn append(server: &TestServer, request: &Request, replicated: usize) -> LogId {
 }
 
 #[test]
-fn unit_is_forwarded_in_one_request() {
+fn atomic_batch_is_forwarded_in_one_request() {
     let server = follower(4);
-    let units: [&[&str]; 4] = [&["x"], &["y"], &["a", "b", "c"], &["z"]];
-    let _calls = units.map(|unit| propose(&server, unit));
+    let batches: [&[&str]; 4] = [&["x"], &["y"], &["a", "b", "c"], &["z"]];
+    let _calls = batches.map(|batch| propose(&server, batch));
     server.turn();
     assert_eq!(texts(&server.requests()), ["xy", "abcz"]);
 }
 
 /// The limit of the leader may be lower than that of this server.
 #[test]
-fn unit_is_rejected_as_a_whole() {
+fn atomic_batch_is_rejected_as_a_whole() {
     let server = follower(10);
-    let mut unit = propose(&server, &["a", "too long", "b"]);
+    let mut batch = propose(&server, &["a", "too long", "b"]);
     server.turn();
     let request = server.requests().remove(0);
     respond(&server, &request, Err(Rejection::TooLarge { max_bytes: 7 }));
     let too_large = Err(ProposeError::TooLarge { bytes: 8, max_bytes: 7 });
-    assert_eq!(unit.poll(), Some(vec![too_large; 3]));
+    assert_eq!(batch.poll(), Some(vec![too_large; 3]));
     assert_eq!(server.requests(), []);
 }
 
@@ -119,8 +119,8 @@ fn rest_of_a_unit_is_repeated_with_its_numbers() {
     server.become_follower(&[]);
     let mut call = propose(&server, &["a", "b", "c"]);
     server.turn();
-    let unit = server.requests().remove(0);
-    let first = append(&server, &unit, 2);
+    let batch = server.requests().remove(0);
+    let first = append(&server, &batch, 2);
     server.become_follower(&[b"other"]);
     server.ticks(1);
     assert!(call.poll().is_none());
@@ -129,7 +129,7 @@ fn rest_of_a_unit_is_repeated_with_its_numbers() {
     assert!(call.poll().is_none());
     server.turn();
     let rest = server.requests().remove(0);
-    assert_eq!(commands_of(&rest), &commands_of(&unit)[2..]);
+    assert_eq!(commands_of(&rest), &commands_of(&batch)[2..]);
     append(&server, &rest, 1);
     let results = call.poll().unwrap().into_iter();
     let positions: Vec<u64> = results.map(|result| result.unwrap().log_id.index).collect();

@@ -1,8 +1,8 @@
 //! Several commands with one call.
 //!
-//! They form a unit: the leader appends all of them together and in order, or none. If a later one
-//! is committed, so are the earlier ones (thesis 3.5). A unit is never divided on its way to the
-//! leader (`continues_unit` in `src/driver/messages.rs`).
+//! They form an atomic batch: the leader appends all of them together and in order, or none. If a
+//! later one is committed, so are the earlier ones (thesis 3.5). An atomic batch is never divided
+//! on its way to the leader (`continues_atomic_batch` in `src/driver/messages.rs`).
 
 use std::time::Instant;
 
@@ -90,10 +90,10 @@ impl Raft {
         let mut results = Results::new();
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];
-            let part = rest[..self.handle.unit_limits.first_part(rest)].to_vec();
+            let part = rest[..self.handle.atomic_batch_limits.first_part(rest)].to_vec();
             let proposed = match &self.handle.own_session {
                 Some(session) => self.propose_in(session, kind, &part, None, deadline.take()).await,
-                None => self.propose_unit(kind, part, deadline.take()).await,
+                None => self.propose_atomic_batch(kind, part, deadline.take()).await,
             };
             results.extend(proposed);
             let applied = count_applied(&results);
@@ -105,16 +105,16 @@ impl Raft {
         results
     }
 
-    /// Replicates commands or internal entries as one unit. Ends at `deadline`, or by default after
-    /// the request timeout.
-    pub(super) async fn propose_unit(
+    /// Replicates commands or internal entries as one atomic batch. Ends at `deadline`, or by
+    /// default after the request timeout.
+    pub(super) async fn propose_atomic_batch(
         &self,
         kind: EntryKind,
         commands: Vec<Bytes>,
         deadline: Option<Instant>,
     ) -> Results {
         let count = commands.len();
-        let responses = match self.send_unit(kind, commands, deadline) {
+        let responses = match self.send_atomic_batch(kind, commands, deadline) {
             Ok(responses) => responses,
             Err(error) => return vec![Err(error); count],
         };
@@ -128,8 +128,8 @@ impl Raft {
         results
     }
 
-    /// Passes a unit to the node. Returns the receivers of the results.
-    fn send_unit(
+    /// Passes an atomic batch to the node. Returns the receivers of the results.
+    fn send_atomic_batch(
         &self,
         kind: EntryKind,
         commands: Vec<Bytes>,
@@ -147,13 +147,13 @@ impl Raft {
                 permit: permit.split_off(bytes_of(&command)),
                 kind,
                 may_take_long: false,
-                continues_unit: index > 0,
+                continues_atomic_batch: index > 0,
                 has_entry_index: false,
             };
             ((command, caller), response)
         });
-        let (unit, responses) = callers.unzip();
-        self.send(Call::ProposeMany(unit), overloaded)?;
+        let (batch, responses) = callers.unzip();
+        self.send(Call::ProposeMany(batch), overloaded)?;
         Ok(responses)
     }
 }
@@ -166,19 +166,19 @@ pub(super) fn count_applied(results: &[Result<Applied, ProposeError>]) -> usize 
     results.iter().take_while(is_applied).count()
 }
 
-/// Returns the result of a unit with one command.
+/// Returns the result of an atomic batch with one command.
 pub(super) fn only(results: Results) -> Result<Applied, ProposeError> {
     results.into_iter().next().expect("each command has a result")
 }
 
-/// The limits of a unit. It must fit in one proposal, and in the limit on pending bytes.
+/// The limits of an atomic batch. It must fit in one proposal, and in the limit on pending bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct UnitLimits {
+pub(super) struct AtomicBatchLimits {
     max_commands: usize,
     max_bytes: usize,
 }
 
-impl UnitLimits {
+impl AtomicBatchLimits {
     pub(super) fn new(config: &Config) -> Self {
         let max_bytes = usize::try_from(config.max_proposal_bytes()).unwrap_or(usize::MAX);
         Self {
@@ -187,7 +187,8 @@ impl UnitLimits {
         }
     }
 
-    /// Returns how many of the first commands fit into one unit. A single longer command does.
+    /// Returns how many of the first commands fit into one atomic batch. A single longer command
+    /// does.
     fn first_part(&self, commands: &[Bytes]) -> usize {
         let mut bytes = 0;
         let fits = |command: &&Bytes| {
@@ -203,9 +204,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unit_fits_in_one_proposal() {
+    fn atomic_batch_fits_in_one_proposal() {
         let config = Config { max_append_bytes: 1_000, ..Config::default() };
-        let mut limits = UnitLimits::new(&config);
+        let mut limits = AtomicBatchLimits::new(&config);
         let commands = [0, 200, 500, 5_000, 1].map(|length| Bytes::from(vec![0; length]));
         assert_eq!(limits.first_part(&commands), 2);
         assert_eq!(limits.first_part(&commands[2..]), 1);
@@ -213,6 +214,6 @@ mod tests {
         limits.max_commands = 1;
         assert_eq!(limits.first_part(&commands), 1);
         let config = Config { max_pending_bytes: 300, ..Config::default() };
-        assert_eq!(UnitLimits::new(&config).first_part(&commands), 1);
+        assert_eq!(AtomicBatchLimits::new(&config).first_part(&commands), 1);
     }
 }
