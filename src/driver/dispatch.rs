@@ -136,7 +136,7 @@ impl Driver {
             }
             JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(turn, error),
             JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(turn, taken),
-            JobDone::Spawned => machine.queue.finished(),
+            JobDone::ApplierIdle => machine.queue.finished(),
             JobDone::StateReported { server, at, digest } => {
                 machine.state_reported(turn, server, at, digest)
             }

@@ -535,8 +535,7 @@ pub(super) enum JobDone {
         synced: LogId,
         last_change: LogId,
     },
-    /// `false` if the data must stay.
-    OldDataDeleted(Result<bool, StorageError>),
+    OldDataDeleted(Result<Deletion, StorageError>),
     Restored {
         log_id: LogId,
         kind: SnapshotKind,
@@ -548,8 +547,8 @@ pub(super) enum JobDone {
         arrived: bool,
     },
     SnapshotTaken(Result<TakenSnapshot, SaveError>),
-    /// The state machine's task is free again, because a job continues its work.
-    Spawned,
+    /// The state machine's task is free again. Another result reports how its work has ended.
+    ApplierIdle,
     /// The log contains the digest of the state of a server.
     StateReported {
         server: u64,
@@ -559,6 +558,14 @@ pub(super) enum JobDone {
     /// Whether the state can be saved. `None` if the test was cancelled.
     StateTested(Option<Result<(), String>>),
     Upload(UploadEvent),
+}
+
+/// The result of an attempt to delete the data that a server had before it joined again.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Deletion {
+    Done,
+    /// The data may still be needed.
+    Postponed,
 }
 
 /// Entries that the state machine has applied, and their effects.

@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use futures::future::{Either, select};
 
 use super::jobs::spawn_job;
-use super::messages::JobDone;
+use super::messages::{Deletion, JobDone};
 use super::server_env::Groups;
 use super::turn::Turn;
 use crate::common::error_chain::Chain;
@@ -68,15 +68,15 @@ impl Directory {
     pub(super) fn old_data_deleted(
         &mut self,
         turn: &Turn,
-        result: Result<bool, StorageError>,
+        result: Result<Deletion, StorageError>,
     ) -> Option<EventKind> {
         self.old_data = OldData::Kept(turn.now + DELETION_RETRY_DELAY);
         match result {
-            Ok(true) => {
+            Ok(Deletion::Done) => {
                 self.old_data = OldData::None;
                 return Some(EventKind::OldDataDeleted);
             }
-            Ok(false) => {}
+            Ok(Deletion::Postponed) => {}
             Err(error) => tracing::warn!(error = %Chain(&error), "cannot delete the old data"),
         }
         None
@@ -159,22 +159,22 @@ async fn delete_old_data(
     directory: Arc<DataDir>,
     log_directory: Option<Arc<dyn Files>>,
     groups: Option<Weak<dyn Groups>>,
-) -> Result<bool, StorageError> {
+) -> Result<Deletion, StorageError> {
     // The path may lead to the old data of another disk now.
     if let Some(log_directory) = log_directory
         && log_directory.is_replaced().await
     {
-        return Ok(false);
+        return Ok(Deletion::Postponed);
     }
     if directory.is_protected().await? {
-        return Ok(false);
+        return Ok(Deletion::Postponed);
     }
     // Only the old log knows the ids of the old replicas, so it is deleted after their databases.
     if let Some(groups) = groups {
-        let Some(groups) = groups.upgrade() else { return Ok(false) };
+        let Some(groups) = groups.upgrade() else { return Ok(Deletion::Postponed) };
         groups.delete_old_replicas(Arc::clone(&directory)).await?;
     }
-    directory.delete_old_data().await.map(|()| true)
+    directory.delete_old_data().await.map(|()| Deletion::Done)
 }
 
 /// The time between two comparisons. The guide contains it.

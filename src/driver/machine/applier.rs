@@ -189,11 +189,11 @@ impl Applier {
                     ApplyTask::Capture(meta) => self.save(meta).await,
                     ApplyTask::CheckUpload(responder) => {
                         self.start_check(self.applied.next(), responder).await;
-                        Ok(JobDone::Spawned)
+                        Ok(JobDone::ApplierIdle)
                     }
                     ApplyTask::Export(meta, copies) => self.export(meta, copies).await,
                     ApplyTask::ReportChanges => {
-                        self.report_or_defer_changes().await.map(|()| JobDone::Spawned)
+                        self.report_or_defer_changes().await.map(|()| JobDone::ApplierIdle)
                     }
                     ApplyTask::Restore(meta) => self.restore(meta).await,
                     ApplyTask::Stop => return JobDone::Ended,
@@ -596,7 +596,7 @@ impl Applier {
             Ok(state) => state,
             Err(reason) => {
                 self.shared.job_done(JobDone::SnapshotTaken(Err(SaveError::State(reason))));
-                return JobDone::Spawned;
+                return JobDone::ApplierIdle;
             }
         };
         let sessions = self.sessions.encode();
@@ -610,7 +610,7 @@ impl Applier {
                 |it: TakenSnapshot| TakenSnapshot { cost: Cost { time, ..it.cost }, ..it };
             JobDone::SnapshotTaken(written.map(with_time))
         });
-        JobDone::Spawned
+        JobDone::ApplierIdle
     }
 
     /// Starts a test of the state if one is due.

@@ -17,41 +17,82 @@ use crate::results::database::DatabaseMismatch;
 use crate::state::machine::{BoxError, Snapshot};
 use crate::storage::SnapshotMeta;
 
+/// What the node does when a snapshot is due.
+enum SavePlan {
+    /// It retries later, because the database has not fsynced its last change yet.
+    AwaitSync {
+        synced: LogId,
+        last_change: LogId,
+    },
+    Checkpoint(SnapshotMeta, Checkpoint),
+    /// It writes the whole state to a file.
+    Snapshot(SnapshotMeta),
+}
+
+/// What protects the state against a power failure.
+enum Durability {
+    /// The state machine has fsynced its database up to this position.
+    Database {
+        synced: LogId,
+    },
+    SnapshotFiles,
+}
+
 impl Applier {
     /// Starts to write a checkpoint if the state is in a database, and otherwise a snapshot.
     pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         self.report_changes().await?;
-        // Older releases cannot read checkpoints. The first snapshot of a cluster has version 1, so
-        // it contains all that the database had before.
-        let version = Membership::decode(meta.system.clone()).unwrap_or_default().version();
-        let synced = match version.kontiki >= Version::CHECKPOINTS {
-            true => self.sync().await?,
-            false => LogId::default(),
-        };
-        if synced == LogId::default() {
-            return Ok(self.capture(meta).await);
+        match self.plan_save(meta).await? {
+            SavePlan::AwaitSync { synced, last_change } => {
+                self.shared.job_done(JobDone::NotSynced { synced, last_change });
+            }
+            SavePlan::Checkpoint(meta, checkpoint) => {
+                let (store, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
+                spawn_job(&*self.runtime, &self.shared, async move {
+                    let written = write_checkpoint(&*store, &shared, meta, &checkpoint).await;
+                    JobDone::SnapshotTaken(written)
+                });
+            }
+            SavePlan::Snapshot(meta) => return Ok(self.capture(meta).await),
         }
-        // Only the state machine knows whether a deadline or a new membership has changed it.
+        Ok(JobDone::ApplierIdle)
+    }
+
+    async fn plan_save(&mut self, meta: SnapshotMeta) -> Result<SavePlan, StopReason> {
+        // After a rollback, an older release could not read a checkpoint, and would not start. The
+        // first snapshot of a cluster always has version 1. So it is complete, and includes what
+        // the database contained before the cluster existed, which no log entry could restore.
+        let version = Membership::decode(meta.system.clone()).unwrap_or_default().version();
+        if version.kontiki < Version::CHECKPOINTS {
+            return Ok(SavePlan::Snapshot(meta));
+        }
+        let Durability::Database { synced } = self.sync().await? else {
+            return Ok(SavePlan::Snapshot(meta));
+        };
+        // A deadline or a membership change may have changed the database after the last command.
+        // Only the state machine knows that.
         let applied = call_application(self.machine.lock().await.applied()).await;
         let applied = applied.map_err(|error| stop_reason("applied", &error))?;
+        // The position in `meta` would be wrong here. The database never sees most internal
+        // entries, so in an idle cluster, it would never reach that position.
         let last_change = applied.max(self.database.last_command);
-        let newest =
-            (meta, Checkpoint { last_change, sessions: self.sessions.encode_without_responses() });
+        // The sessions must be those at the position of the checkpoint. With newer ones, a command
+        // that is replayed after a restart would count as a duplicate, and be skipped.
+        let sessions = self.sessions.encode_without_responses();
         let (meta, checkpoint) = match self.database.pending_checkpoint.take() {
+            // An fsync in the background always lags under load. It reaches the earlier position
+            // in the end, but never a position that moves with each attempt.
             Some(earlier) if synced < last_change => earlier,
-            _ => newest,
+            _ => (meta, Checkpoint { last_change, sessions }),
         };
-        if synced < checkpoint.last_change {
-            self.shared
-                .job_done(JobDone::NotSynced { synced, last_change: checkpoint.last_change });
+        // A checkpoint permits log compaction. If the power failed before the fsync, the last
+        // commands would be neither in the database nor in the log.
+        let last_change = checkpoint.last_change;
+        if synced < last_change {
             self.database.pending_checkpoint = Some((meta, checkpoint));
-            return Ok(JobDone::Spawned);
+            return Ok(SavePlan::AwaitSync { synced, last_change });
         }
-        let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
-        spawn_job(&*self.runtime, &self.shared, async move {
-            JobDone::SnapshotTaken(write_checkpoint(&*snapshots, &shared, meta, &checkpoint).await)
-        });
-        Ok(JobDone::Spawned)
+        Ok(SavePlan::Checkpoint(meta, checkpoint))
     }
 
     /// Captures the state `copies` times, for another server or a backup.
@@ -62,13 +103,13 @@ impl Applier {
     ) -> Result<JobDone, StopReason> {
         self.report_changes().await?;
         if self.write_old_state(&meta) {
-            return Ok(JobDone::Spawned);
+            return Ok(JobDone::ApplierIdle);
         }
         let states = match self.capture_copies(meta.log_id, copies).await {
             Ok(states) => states,
             Err(reason) => {
                 self.shared.job_done(JobDone::SnapshotTaken(Err(SaveError::State(reason))));
-                return Ok(JobDone::Spawned);
+                return Ok(JobDone::ApplierIdle);
             }
         };
         // A file at this position may follow, and no older checkpoint must be written after it.
@@ -79,7 +120,7 @@ impl Applier {
         spawn_job(&*self.runtime, &self.shared, async move {
             export(&*snapshots, &shared, meta, sessions, states).await
         });
-        Ok(JobDone::Spawned)
+        Ok(JobDone::ApplierIdle)
     }
 
     /// Captures a database before the call at the position `at`, if that call may be the first one
@@ -164,14 +205,19 @@ impl Applier {
     pub(super) async fn finish_restore(&mut self) -> Result<SnapshotKind, StopReason> {
         self.database = Database::default();
         self.bind_owner().await?;
-        let is_database = self.sync().await? != LogId::default();
-        Ok(if is_database { SnapshotKind::Copy } else { SnapshotKind::State })
+        Ok(match self.sync().await? {
+            Durability::Database { .. } => SnapshotKind::Copy,
+            Durability::SnapshotFiles => SnapshotKind::State,
+        })
     }
 
     /// A failure stops the node. A second sync might succeed without having written anything.
-    async fn sync(&mut self) -> Result<LogId, StopReason> {
+    async fn sync(&mut self) -> Result<Durability, StopReason> {
         let synced = call_application(self.machine.lock().await.sync()).await;
-        synced.map_err(|error| stop_reason("sync", &error))
+        Ok(match synced.map_err(|error| stop_reason("sync", &error))? {
+            synced if synced == LogId::default() => Durability::SnapshotFiles,
+            synced => Durability::Database { synced },
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 use super::Members;
 use super::admission::Joiner;
 use super::moved::{Location, locate};
+use super::voter_slots::Verdict;
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
@@ -136,7 +137,7 @@ impl Members {
         let Some(old) = old.map(|old| old.id).filter(|old| *old != joiner.id) else {
             return Conflict::NoAction;
         };
-        if let Some(step) = self.voter_slots.handle_join(turn, old, joiner) {
+        if let Verdict::Wait(step) = self.voter_slots.handle_join(turn, old, joiner) {
             return Conflict::AwaitsReplacement(old, step);
         }
         Conflict::Clearing(self.change_without_caller(turn, Intent::Vacate(old)))

@@ -23,7 +23,7 @@ pub(crate) struct VoterSlots {
     /// On the leader: the claims of this term, by the id of the old member.
     requests: BTreeMap<NodeId, ReplacementRequest>,
     /// On other servers: the steps that they have learned, and when.
-    reported_steps: BTreeMap<NodeId, (LostDiskStep, u64)>,
+    reported_steps: BTreeMap<NodeId, ReportedStep>,
 }
 
 #[derive(Debug)]
@@ -38,18 +38,35 @@ struct ReplacementRequest {
     step: LostDiskStep,
     /// For each other voter: when this leader asked it, and for how long it had not heard of the
     /// old one.
-    silence_reports: BTreeMap<NodeId, (u64, Duration)>,
+    silence_reports: BTreeMap<NodeId, SilenceReport>,
+}
+
+/// The leader's response to a server without data.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Verdict {
+    /// The old voter may be removed now.
+    Replace,
+    Wait(LostDiskStep),
+}
+
+#[derive(Debug)]
+struct ReportedStep {
+    step: LostDiskStep,
+    received_at: u64,
+}
+
+/// For how long another voter has received no message from the old voter.
+#[derive(Debug)]
+struct SilenceReport {
+    /// The tick at which this leader sent the probe. The report is at least as recent.
+    asked_at: u64,
+    silent_for: Duration,
 }
 
 impl VoterSlots {
     /// Handles the request of a server that this leader has reached at the address of the voter
     /// `old`. Returns what the server waits for, or `None` if it may take the place now.
-    pub(super) fn handle_join(
-        &mut self,
-        turn: &Turn,
-        old: NodeId,
-        joiner: &Member,
-    ) -> Option<LostDiskStep> {
+    pub(super) fn handle_join(&mut self, turn: &Turn, old: NodeId, joiner: &Member) -> Verdict {
         let is_suitable = turn.core.membership().can_replace(old, joiner);
         let obstacle = match turn.core.membership().has_witness() {
             true => LostDiskStep::HasWitness,
@@ -66,9 +83,12 @@ impl VoterSlots {
             *request = ReplacementRequest::new(joiner, term, now);
         }
         request.last_join_at = now;
-        let step = if is_suitable { request.next_step(turn, old) } else { Some(obstacle) };
-        request.step = step.unwrap_or(LostDiskStep::Waiting { remaining: Duration::ZERO });
-        step
+        let verdict = if is_suitable { request.decide(turn, old) } else { Verdict::Wait(obstacle) };
+        request.step = match verdict {
+            Verdict::Replace => LostDiskStep::Waiting { remaining: Duration::ZERO },
+            Verdict::Wait(step) => step,
+        };
+        verdict
     }
 
     /// Records that the server at the address of the learner `old` waits for the groups of a host.
@@ -78,10 +98,8 @@ impl VoterSlots {
         let request = ReplacementRequest::new(joiner, turn.core.term(), turn.core.ticks());
         // Without the time of the last probe, each request would cause another one.
         let last_probe_at = self.requests.get(&old).and_then(|earlier| earlier.last_probe_at);
-        self.requests.insert(
-            old,
-            ReplacementRequest { step: LostDiskStep::GroupsNeedIt, last_probe_at, ..request },
-        );
+        let step = LostDiskStep::GroupsNeedIt;
+        self.requests.insert(old, ReplacementRequest { step, last_probe_at, ..request });
     }
 
     /// Handles a request to join while there is no leader, which may be the result of the loss.
@@ -95,7 +113,8 @@ impl VoterSlots {
                 && !silent.iter().any(|id| id.raft_id() == raft_id)
         };
         if silent.contains(&old.id) && !membership.has_majority(responds) {
-            self.reported_steps.insert(old.id, (LostDiskStep::NoMajority, turn.core.ticks()));
+            let (step, received_at) = (LostDiskStep::NoMajority, turn.core.ticks());
+            self.reported_steps.insert(old.id, ReportedStep { step, received_at });
         }
     }
 
@@ -111,7 +130,8 @@ impl VoterSlots {
             ReplacementMessage::Request { old, asked_at, step }
                 if membership.member(old).is_some() =>
             {
-                self.reported_steps.insert(old, (step, turn.core.ticks()));
+                let received_at = turn.core.ticks();
+                self.reported_steps.insert(old, ReportedStep { step, received_at });
                 let silent_for = duration_of_ticks(turn.env.config.tick, silent_ticks(turn, old));
                 Some(ReplacementMessage::Response { old, asked_at, silent_for })
             }
@@ -120,9 +140,9 @@ impl VoterSlots {
             {
                 let request = self.requests.get_mut(&old)?;
                 let is_newer =
-                    request.silence_reports.get(&from).is_none_or(|(at, _)| *at <= asked_at);
+                    request.silence_reports.get(&from).is_none_or(|last| last.asked_at <= asked_at);
                 if is_newer && asked_at <= turn.core.ticks() {
-                    request.silence_reports.insert(from, (asked_at, silent_for));
+                    request.silence_reports.insert(from, SilenceReport { asked_at, silent_for });
                 }
                 None
             }
@@ -135,18 +155,16 @@ impl VoterSlots {
     pub(super) fn tick(&mut self, turn: &Turn) -> Vec<(NodeId, ReplacementMessage)> {
         let (now, interval) = (turn.core.ticks(), turn.env.ticks.election as u64);
         self.requests.retain(|old, request| request.is_valid(turn, *old));
-        self.reported_steps.retain(|old, (_, at)| {
-            let is_recent = now - *at <= MAX_REPORT_AGE_TIMEOUTS * interval;
+        self.reported_steps.retain(|old, report| {
+            let is_recent = now - report.received_at <= MAX_REPORT_AGE_TIMEOUTS * interval;
             is_recent && !turn.core.is_leader() && turn.core.membership().member(*old).is_some()
         });
         let mut probes = Vec::new();
         for (&old, request) in &mut self.requests {
             if request.last_probe_at.is_none_or(|at| now - at >= interval) {
                 request.last_probe_at = Some(now);
-                probes.push((
-                    old,
-                    ReplacementMessage::Request { old, asked_at: now, step: request.step },
-                ));
+                let probe = ReplacementMessage::Request { old, asked_at: now, step: request.step };
+                probes.push((old, probe));
             }
         }
         probes
@@ -157,7 +175,7 @@ impl VoterSlots {
         let membership = turn.core.membership();
         let requested = self.requests.iter().map(|(old, request)| (old, request.step));
         let steps =
-            requested.chain(self.reported_steps.iter().map(|(old, (step, _))| (old, *step)));
+            requested.chain(self.reported_steps.iter().map(|(old, report)| (old, report.step)));
         let lost = |name: &str, step, old_id| LostDisk { server: name.to_owned(), step, old_id };
         let named = steps.filter_map(|(old, step)| {
             Some(lost(membership.member(*old)?.label(), step, Some(*old)))
@@ -169,17 +187,15 @@ impl VoterSlots {
 
 impl ReplacementRequest {
     fn new(joiner: NodeId, term: u64, now: u64) -> Self {
-        let (step, silence_reports) = (LostDiskStep::OldServerResponds, BTreeMap::new());
-        let (first_join_at, waiting_since, last_join_at) = (now, now, now);
         Self {
             joiner,
             term,
-            first_join_at,
-            waiting_since,
-            last_join_at,
+            first_join_at: now,
+            waiting_since: now,
+            last_join_at: now,
             last_probe_at: None,
-            step,
-            silence_reports,
+            step: LostDiskStep::OldServerResponds,
+            silence_reports: BTreeMap::new(),
         }
     }
 
@@ -199,38 +215,40 @@ impl ReplacementRequest {
             && duration_of_ticks(config.tick, paused) <= max_pause
     }
 
-    fn next_step(&mut self, turn: &Turn, old: NodeId) -> Option<LostDiskStep> {
+    fn decide(&mut self, turn: &Turn, old: NodeId) -> Verdict {
         let (core, wait) = (&turn.core, turn.env.config.replace_lost_after);
-        let obstacle = core
-            .membership()
-            .replacement_obstacle(|id| id != old.raft_id() && core.is_reachable(id));
+        let responds = |id| id != old.raft_id() && core.is_reachable(id);
+        let obstacle = core.membership().replacement_obstacle(responds);
         self.waiting_since =
             self.waiting_since.max(core.ticks().saturating_sub(silent_ticks(turn, old)));
-        let remaining = wait.saturating_sub(duration_of_ticks(
-            turn.env.config.tick,
-            core.ticks() - self.waiting_since,
-        ));
+        let waited = duration_of_ticks(turn.env.config.tick, core.ticks() - self.waiting_since);
+        let remaining = wait.saturating_sub(waited);
         if wait.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
-            return Some(LostDiskStep::SwitchedOff);
+            return Verdict::Wait(LostDiskStep::SwitchedOff);
         }
         // Its last message before the loss may be recent.
         if core.is_reachable(old.raft_id()) && self.waiting_since > self.first_join_at {
-            return Some(LostDiskStep::OldServerResponds);
+            return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
         if !remaining.is_zero() {
             let seconds = remaining.as_secs().saturating_add((remaining.subsec_nanos() > 0).into());
-            return Some(LostDiskStep::Waiting { remaining: Duration::from_secs(seconds) });
+            return Verdict::Wait(LostDiskStep::Waiting {
+                remaining: Duration::from_secs(seconds),
+            });
         }
-        if obstacle.is_some() {
-            return obstacle;
+        if let Some(obstacle) = obstacle {
+            return Verdict::Wait(obstacle);
         }
         if core.is_reachable(old.raft_id()) || !self.is_silence_confirmed(turn, old) {
-            return Some(LostDiskStep::OldServerResponds);
+            return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
         // An entry that is not applied yet may place a replica on the old server.
         let is_applied = core.applied().index == core.last().index;
         let can_lose = |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old);
-        (!turn.env.server.check_groups(can_lose)).then_some(LostDiskStep::GroupsNeedIt)
+        if !turn.env.server.check_groups(can_lose) {
+            return Verdict::Wait(LostDiskStep::GroupsNeedIt);
+        }
+        Verdict::Replace
     }
 
     /// Returns whether each voter that responds has not heard of the old one either. Otherwise,
@@ -238,7 +256,7 @@ impl ReplacementRequest {
     fn is_silence_confirmed(&self, turn: &Turn, old: NodeId) -> bool {
         let (core, max_age) =
             (&turn.core, MAX_REPORT_AGE_TIMEOUTS * turn.env.ticks.election as u64);
-        let confirms = |(asked_at, silent_for): &(u64, Duration)| {
+        let confirms = |SilenceReport { asked_at, silent_for }: &SilenceReport| {
             core.ticks() - asked_at <= max_age && *silent_for >= turn.env.config.replace_lost_after
         };
         let others = core.membership().voters().map(|voter| voter.id);

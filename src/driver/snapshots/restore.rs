@@ -96,7 +96,7 @@ pub(crate) async fn restore(
     let (mut corrupt, mut needed) = (Vec::new(), None);
     let mut rest = usable.into_iter().peekable();
     while let Some(meta) = rest.next() {
-        let failure = ReadFailure::default();
+        let failure = FailureSlot::default();
         match start.start_from(&meta, &failure).await {
             Ok(restored) => {
                 for old in corrupt {
@@ -112,12 +112,15 @@ pub(crate) async fn restore(
             Err(error) if failure.get().is_some() && rest.peek().is_some() => {
                 let (at, error) = (meta.log_id, Chain(&error));
                 tracing::warn!(%at, %error, "a snapshot cannot be read; trying the one before");
-                if failure.get().is_some_and(Option::is_some) {
+                if matches!(failure.get(), Some(ReadFailure::Corrupt(_))) {
                     corrupt.push(meta);
                 }
             }
             // The state machine is not at fault if it cannot decode a corrupt file.
-            Err(error) => return Err(failure.get().cloned().flatten().map_or(error, Into::into)),
+            Err(error) => match failure.get() {
+                Some(ReadFailure::Corrupt(corruption)) => return Err(corruption.clone().into()),
+                _ => return Err(error),
+            },
         }
     }
     let applied = start.applied;
@@ -152,13 +155,15 @@ impl StartAttempt<'_> {
     async fn start_from(
         &mut self,
         meta: &SnapshotMeta,
-        failure: &ReadFailure,
+        failure: &FailureSlot,
     ) -> Result<Restored, StartError> {
         let began = self.parts.runtime.now();
         let opened = self.parts.snapshots.open(meta, 0).await;
         let reader = opened.inspect_err(|error| {
-            let _ =
-                failure.set(matches!(error, StorageError::Corrupt { .. }).then(|| error.clone()));
+            let _ = failure.set(match error {
+                StorageError::Corrupt { .. } => ReadFailure::Corrupt(error.clone()),
+                _ => ReadFailure::MayBeTemporary,
+            });
         })?;
         let (failure, at) = (Arc::clone(failure), meta.log_id);
         let mut reader: ByteReader = Box::pin(WatchedReader { reader, failure, at });
@@ -240,14 +245,20 @@ fn restored(
     Restored { sessions, replayed, kind: SnapshotKind::State, cost: Cost::default(), orphan: None }
 }
 
-/// Set if a snapshot could not be read, which the error of the state machine does not show. It
-/// contains the error if the data is corrupt. Other failures may be temporary.
-type ReadFailure = Arc<OnceLock<Option<StorageError>>>;
+/// Why a snapshot file could not be read.
+enum ReadFailure {
+    Corrupt(StorageError),
+    MayBeTemporary,
+}
+
+/// Receives the first failure of a file. The state machine reads the file, and its own error does
+/// not show whether the file or the state machine is at fault.
+type FailureSlot = Arc<OnceLock<ReadFailure>>;
 
 /// Records a failure to read a snapshot.
 struct WatchedReader {
     reader: ByteReader,
-    failure: ReadFailure,
+    failure: FailureSlot,
     /// The position of the snapshot.
     at: LogId,
 }
@@ -260,16 +271,19 @@ impl AsyncRead for WatchedReader {
     ) -> Poll<io::Result<usize>> {
         let read = self.reader.as_mut().poll_read(cx, into);
         if let Poll::Ready(Err(error)) = &read {
-            let _ = self.failure.set(corruption(error, self.at));
+            let _ = self.failure.set(classify(error, self.at));
         }
         read
     }
 }
 
-/// Returns the error for the start if the snapshot at `at` is corrupt.
-fn corruption(error: &io::Error, at: LogId) -> Option<StorageError> {
+/// Classifies an error that occurred while the snapshot at `at` was read.
+fn classify(error: &io::Error, at: LogId) -> ReadFailure {
+    if error.kind() != io::ErrorKind::InvalidData {
+        return ReadFailure::MayBeTemporary;
+    }
     let of_store = error.get_ref().and_then(|inner| inner.downcast_ref::<StorageError>()).cloned();
     let (location, reason) = (format!("the snapshot of {at}"), Chain(error).to_string());
     let corrupt = of_store.unwrap_or(StorageError::Corrupt { location, offset: 0, reason });
-    (error.kind() == io::ErrorKind::InvalidData).then_some(corrupt)
+    ReadFailure::Corrupt(corrupt)
 }
