@@ -20,7 +20,7 @@ impl Core {
     /// Like [`handle_snapshot_taken`](Self::handle_snapshot_taken), for a state in a database.
     ///
     /// The log always reaches back to the position `older`, from which the node starts if this
-    /// checkpoint is damaged. It is as long as `max_trailing_bytes` permits, because a follower
+    /// checkpoint is corrupt. It is as long as `max_trailing_bytes` permits, because a follower
     /// that needs more receives the whole database. During such a transfer, the limit is
     /// `max_log_bytes`.
     pub(crate) fn handle_checkpoint_taken(

@@ -1,9 +1,9 @@
 //! Lets a server learn of its removal although its database belongs to another server.
 //!
 //! The disk with the log is mounted late, and the database is on another disk. In the meantime,
-//! the server has started with an empty directory and a new id, has taken its own place, and has
-//! replaced the database. The old log and this database do not fit, so each later start would
-//! fail, and the application would never learn that it must call `join_again`.
+//! the server has started with an empty directory and a new id, has replaced its old id in the
+//! cluster, and has overwritten the database. The old log and this database do not fit, so each
+//! later start would fail, and the application would never learn that it must call `join_again`.
 //!
 //! The start therefore first asks the other servers. If they have removed this id, the node only
 //! reports that. It has no event loop, no state machine and no transport, so it cannot vote, serve
@@ -44,9 +44,10 @@ pub(super) async fn find_removal(
     recovered: &Recovered,
     membership: &Membership,
 ) -> Result<Option<Removed>, StartError> {
-    // A server without a state of the cluster neither uses nor claims its database.
+    // A server that has not joined a cluster yet does not use its database.
     let has_state = recovered.base.log_id.index > 0;
-    // With a fixed id, as in the groups of a host, no second id has used the database.
+    // A configured id, like that of a replica of a group, stays the same with an empty directory.
+    // So no other id can have used the database.
     let may_be_replaced = has_state && parts.config.id.is_none();
     let Some(identity) = recovered.identity.filter(|_| may_be_replaced) else { return Ok(None) };
     let machine = &mut parts.state_machine;
@@ -54,7 +55,8 @@ pub(super) async fn find_removal(
     if applied == LogId::default() {
         return Ok(None);
     }
-    // A state machine need not store an owner. The state of the new id is then ahead of this log.
+    // A position that this log does not contain shows that another id has used the database, even
+    // if the state machine stores no owner. Otherwise, the stored owner decides.
     let entry = membership.positions().entry_id(applied);
     if entry.index <= recovered.base.log_id.index || recovered.contains(entry) {
         let owner = call_application(machine.claim(identity.node)).await;
@@ -75,7 +77,8 @@ pub(super) fn spawn_removed(
     log: Box<dyn LogStore>,
     removed: Removed,
 ) {
-    // No read may find the database fresh enough.
+    // The database has the state of another id. With 0 as the applied position, no read that waits
+    // for a position uses it.
     shared.update(|node| (node.applied, node.removed) = (0, Some(removed)));
     tracing::warn!(parent: &shared.span, "{DATABASE_NOT_USED}");
     shared.record(EventKind::Removed(removed));
@@ -99,7 +102,8 @@ async fn ask_cluster(
     if addresses.is_empty() {
         return None;
     }
-    // Like an uninitialized server, this one receives only responses.
+    // With the nil cluster id, the other servers treat this server as new, and respond to its
+    // discovery requests even if they have removed it.
     let local = Local { cluster: ClusterId::NIL, group: own.group, node: own.node };
     let inbox =
         Arc::new(ResponseInbox { local, received: Mailbox::new(config.max_inbound_messages) });
@@ -129,7 +133,8 @@ async fn ask_cluster(
     removal
 }
 
-/// Returns the request that every release answers with the entry or the removal of its sender.
+/// Returns a discovery request. In every release, the response shows whether the sender is a member
+/// or was removed.
 fn discovery_request(config: &Config, group: GroupId, id: RequestId) -> Message {
     let sender = config.member(id.origin);
     let proof = config.join_policy.prove(group, id, &sender);
@@ -170,8 +175,8 @@ async fn reject_calls(
             is_shut_down |= matches!(call, Call::Shutdown);
             reject(call, removed);
         }
-        // If a disk was mounted since the start, the application must not let the server on that
-        // disk join again.
+        // After a regular shutdown, the application calls `join_again`. If a disk was mounted since
+        // the start, that would move aside the data of another id, so this is an error.
         if let Some(files) = directory.as_ref().filter(|_| is_check_due || is_shut_down) {
             let timeout = runtime.timer(runtime.now() + MOUNT_CHECK_INTERVAL);
             if matches!(select(files.is_replaced(), timeout).await, Either::Left((true, _))) {
@@ -262,7 +267,8 @@ impl Inbox for ResponseInbox {
 
 const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database belongs to another \
                         one; the database is not used";
-/// The number of election timeouts for which the start waits for responses. The guide contains it.
+/// The number of election timeouts for which the start waits for responses.
+/// `docs/guide/lost_disks.md` states this number.
 const MAX_DISCOVERY_ROUNDS: u32 = 5;
-/// The time between two comparisons of the data directory, and the limit for each one.
+/// The time between two checks whether the data directory was replaced, and the timeout of each.
 const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

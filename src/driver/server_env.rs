@@ -9,33 +9,37 @@ use crate::membership::Cluster;
 use crate::runtime::BoxFuture;
 use crate::storage::{DataDir, StorageError};
 
-/// The surroundings of a node. One that is started from its [`Parts`](crate::Parts) has none.
+/// The data directory of a node, and its host. It is empty for a node that is started from its
+/// [`Parts`](crate::Parts).
 #[derive(Debug, Default)]
 pub(crate) struct ServerEnv {
     /// The directory that contains a store, for log lines.
     pub(crate) path: Option<PathBuf>,
     pub(crate) data_dir: Option<Arc<DataDir>>,
-    /// The cluster of the old data in this directory.
+    /// The cluster of the data that `join_again` has moved aside in this directory. The server must
+    /// rejoin that cluster, and must never form a new, empty one.
     pub(crate) old_cluster: Option<Box<Cluster>>,
     /// The reason why the old data cannot be read.
     pub(crate) old_data_error: Option<StorageError>,
-    /// Exists if the node is the catalog of a host, which sets it after the start.
+    /// Exists if this node replicates the catalog of a host, which is the list of its groups. The
+    /// host fills the cell after the node has started.
     pub(crate) groups: Option<Arc<OnceLock<Weak<dyn Groups>>>>,
 }
 
-/// The groups of a [`Host`](crate::Host), as its catalog sees them.
+/// Asks a [`Host`](crate::Host) whether its Raft groups permit a step after a lost disk. A group is
+/// *settled* if its members are those that the catalog plans for it.
 pub(crate) trait Groups: Send + Sync {
-    /// Returns whether all groups are settled on members of the cluster.
+    /// Returns whether all groups are settled, and have no replica on a removed server.
     fn are_settled(&self) -> bool;
 
-    /// Returns whether each group with a replica on this server is settled, and has a quorum
-    /// without it.
+    /// Returns whether each group with a replica on `server` is settled, and has a quorum without
+    /// that replica.
     fn can_lose(&self, server: NodeId) -> bool;
 
     /// Returns whether all groups are settled with as many replicas as they can have.
     fn are_fully_replicated(&self) -> bool;
 
-    /// Lets the application delete its own data of the replicas in the folder `replaced`.
+    /// Lets the application delete its own data of the replicas that `join_again` has moved aside.
     fn delete_old_replicas(
         self: Arc<Self>,
         directory: Arc<DataDir>,
@@ -43,14 +47,16 @@ pub(crate) trait Groups: Send + Sync {
 }
 
 impl ServerEnv {
-    /// Returns an error if the server would need unreadable old data to find its `cluster`.
+    /// Returns an error if the old data is unreadable, and the server has not joined a `cluster`
+    /// since. It would not know which cluster to rejoin, and could form an empty one.
     pub(super) fn check_old_data(&self, cluster: ClusterId) -> Result<(), StorageError> {
         let Some(error) = &self.old_data_error else { return Ok(()) };
         tracing::warn!(error = %Chain(error), "the folder `replaced` cannot be read, and stays");
         if cluster.is_nil() { Err(error.clone()) } else { Ok(()) }
     }
 
-    /// Returns whether the groups of this server fulfil a condition, or whether it is no host.
+    /// Returns whether the groups fulfil a condition. Without a host, this is `true`. While a host
+    /// starts or stops, it is `false`.
     pub(super) fn check_groups(&self, condition: impl FnOnce(&dyn Groups) -> bool) -> bool {
         let Some(groups) = &self.groups else { return true };
         groups.get().and_then(Weak::upgrade).is_some_and(|groups| condition(&*groups))

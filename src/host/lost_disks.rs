@@ -1,4 +1,5 @@
-//! Tells the node of the catalog whether the groups permit the next step after a lost disk.
+//! Checks whether the groups of a host permit the next step after a lost disk. The Raft node that
+//! replicates the catalog, which is the list of all groups, asks through [`Groups`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,13 +21,13 @@ impl Groups for SharedHost {
         self.all_groups(|group| group.is_settled && group.replicas.iter().all(is_member))
     }
 
-    /// The id of a removed server never returns, even if its disk does. A group that needs its
-    /// replica there would have no majority again.
+    /// A removed id never returns, even if its disk does. A group that needs its replica on that
+    /// server would lose its quorum forever.
     ///
-    /// The catalog knows the voters only of a settled group. One that grows from two replicas to
-    /// three still needs both old ones, and a leaving replica votes until the move has ended. Any
-    /// replica of an unsettled group therefore keeps its server. This only prevents removals, so it
-    /// loses nothing. A group with a quorum of its planned replicas elsewhere still settles.
+    /// The catalog has only the planned replicas, and these are the voters only in a settled group.
+    /// A group that grows from two replicas to three still needs both old ones, and a leaving
+    /// replica votes until the move has ended. So a server with any replica of an unsettled group
+    /// is not removed.
     fn can_lose(&self, server: NodeId) -> bool {
         let members = self.member_ids();
         let failed = self.failed_servers(&members);
@@ -45,8 +46,8 @@ impl Groups for SharedHost {
             && self.all_groups(|group| group.replicas.len() >= group.size.min(servers))
     }
 
-    /// The catalog never discards these replicas for the present id of this server. Their ids are
-    /// not used again, and the groups are complete, so nothing needs their data.
+    /// The normal cleanup never finds these replicas, because they belonged to the old id of this
+    /// server. All groups are fully replicated by now, so nothing needs their data.
     fn delete_old_replicas(
         self: Arc<Self>,
         directory: Arc<DataDir>,
@@ -57,7 +58,8 @@ impl Groups for SharedHost {
             }
             let files = directory.files(Path::new(REPLACED).join(LOG))?;
             let (old, current) = (SharedLog::read_keys(files).await?, self.stores.keys());
-            // An operator may have put a copy of the current log there.
+            // If an operator has copied the current log into that directory, the databases of
+            // running replicas would otherwise be deleted.
             let unused = old.into_iter().filter(|key| !current.contains(key));
             for replica in unused.filter_map(|key| key.replica()) {
                 let deleted = self.delete_state(replica).await;
@@ -69,7 +71,8 @@ impl Groups for SharedHost {
 }
 
 impl SharedHost {
-    /// Returns the servers that have lost their data, and wait only for the groups.
+    /// Returns the servers that have lost their data, and whose replacement only the groups
+    /// prevent.
     pub(super) fn lost_servers(&self) -> Vec<NodeId> {
         self.catalog.raft().with_state(|node| {
             let lost = node.waiting_for_groups.iter().copied();
@@ -77,7 +80,8 @@ impl SharedHost {
         })
     }
 
-    /// Returns whether each group fulfils a condition, and `false` while the catalog may be old.
+    /// Returns whether each group fulfils a condition. Returns `false` until the catalog has caught
+    /// up after a start, because an old catalog may lack the group that forbids the step.
     fn all_groups(&self, condition: impl Fn(&GroupPlan) -> bool) -> bool {
         self.is_current.load(Ordering::Acquire)
             && self.catalog.read_stale(|all| all.groups.values().all(|group| condition(group)))

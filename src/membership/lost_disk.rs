@@ -1,7 +1,10 @@
-//! Decides whether a server without data takes the place of the voter that had its address.
+//! The rules of the membership for the replacement of a voter that has lost its disk.
 //!
-//! The old id is removed first, by an ordinary change. Its commit proves that a majority without
-//! the lost voter has all earlier commands. The new server then joins like any other one.
+//! The server must not return under its old id. It has forgotten the entries that it acknowledged,
+//! so it could help to elect a leader that lacks a committed command. The leader first removes the
+//! old id by an ordinary change. Its commit proves that a quorum without the lost voter has all
+//! earlier commands. The server then joins with a new id. In between, the voter's slot (its *place*
+//! in public names) is vacant.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,33 +23,35 @@ pub struct LostDisk {
     pub server: String,
     /// What the server waits for.
     pub step: LostDiskStep,
-    /// The id of the member at its address, for the command in a message.
+    /// The id of the old member at its address, if that member has not been removed yet.
     pub(crate) old_id: Option<NodeId>,
 }
 
 /// What a server that has lost its disk waits for. Except in [`Vacant`](Self::Vacant) and
-/// [`KeepsOldData`](Self::KeepsOldData), it responds at the address of a member.
+/// [`KeepsOldData`](Self::KeepsOldData), the server runs without data at the address of its old id.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum LostDiskStep {
     /// Its disk may still be mounted; see
     /// [`Config::replace_lost_after`](crate::Config::replace_lost_after).
     Waiting {
-        /// The time until it takes the place, in whole seconds.
+        /// The time until it replaces the old voter, in whole seconds.
         remaining: Duration,
     },
-    /// A voter has heard of the old server within the waiting time, or has not run for that long.
+    /// Another voter has received a message from the old voter within the waiting time, or has been
+    /// running too briefly to rule that out.
     OldServerResponds,
-    /// The voters that respond are no majority.
+    /// The voters that respond are no quorum.
     NoMajority,
     /// An operator's change of several members is in progress.
     ChangeInProgress,
-    /// The place of another voter is still [vacant](Membership::vacant_place).
+    /// Another voter is being replaced, and its slot is still [vacant](Membership::vacant_place).
     OtherPlaceVacant,
-    /// A group of the [`Host`](crate::Host) has no majority without this server, or is not settled.
+    /// A group of the [`Host`](crate::Host) has no quorum without this server, or is still changing
+    /// its members.
     GroupsNeedIt,
-    /// The leader replaces no voters, or the [active version](Membership::version) is too old for
-    /// it.
+    /// Automatic replacement is disabled on the leader, or the [active
+    /// version](Membership::version) is too old for it.
     SwitchedOff,
     /// The old id was removed, and no new voter has caught up yet.
     Vacant,
@@ -61,7 +66,7 @@ pub enum LostDiskStep {
     HasWitness,
 }
 
-/// A sentence without a period.
+/// Describes the step and what an operator can do, without a final period.
 impl fmt::Display for LostDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let server = &self.server;
@@ -120,19 +125,23 @@ impl fmt::Display for LostDisk {
 }
 
 impl Membership {
-    /// Returns the voter whose place a joining server could take.
+    /// Returns the voter that a joining server could replace.
     pub(crate) fn voter_replaced_by(&self, joiner: &Member) -> Option<&Member> {
         let old = self.member_at(&joiner.address).filter(|old| old.id != joiner.id)?;
         let are_voters = old.role == Role::Voter && joiner.role == Role::Voter;
+        // The name must match. Otherwise, an unrelated server that gets the address through DHCP
+        // would replace a voter that is only switched off.
         (are_voters && old.may_have_name(&joiner.name)).then_some(old)
     }
 
-    /// Returns whether a joining server has the name of `old`, and would become a voter after its
-    /// removal. Otherwise, the place would stay vacant, for example because of an old release.
+    /// Returns whether a joining server has the name of `old`, and would become a voter after the
+    /// removal of `old`. If it would not, for example because its release is too old, the cluster
+    /// would lose a voter and gain none.
     pub(crate) fn can_replace(&self, old: NodeId, joiner: &Member) -> bool {
         if self.voter_replaced_by(joiner).is_none_or(|voter| voter.id != old) {
             return false;
         }
+        // A joint configuration only delays the replacement, so this trial ignores it.
         let now = Self { outgoing: BTreeMap::new(), ..self.clone() };
         let Ok(Some(removal)) = now.plan(&Change::Remove(old)) else { return false };
         let added = removal.after.plan(&Change::Add(joiner.clone()));
@@ -144,21 +153,26 @@ impl Membership {
         self.member(id).is_some() && (!self.is_staging(id) || self.is_standby(id))
     }
 
-    /// Returns what in this membership forbids that a place becomes vacant. `responds` returns
+    /// Returns the reason why no voter may be replaced now, if there is one. `responds` returns
     /// whether a voter has responded to the leader recently, by its [`raft_id`](NodeId::raft_id).
     pub(crate) fn replacement_obstacle(
         &self,
         responds: impl Fn(u64) -> bool,
     ) -> Option<LostDiskStep> {
+        // An older release cannot store that a slot is vacant, and would forget it as the leader.
         if self.version.kontiki < Version::VOTER_SLOTS {
             return Some(LostDiskStep::SwitchedOff);
         }
+        // The removal could cancel a change that an operator has ordered.
         if self.is_joint() || !self.leaving.is_empty() {
             return Some(LostDiskStep::ChangeInProgress);
         }
+        // One voter at a time. If a wrong mount hit all servers in turn, the cluster would
+        // otherwise shrink until few disks had the new commands.
         if self.vacant.is_some() {
             return Some(LostDiskStep::OtherPlaceVacant);
         }
+        // Without a quorum, the removal could not be committed, and would block other changes.
         (!self.has_majority(responds)).then_some(LostDiskStep::NoMajority)
     }
 }

@@ -1,5 +1,10 @@
-//! Watches the data directory. The node stops if another directory has taken the place of its log,
-//! and deletes the old data of a server that has joined again.
+//! Watches the data directory.
+//!
+//! If a disk is mounted over it, or it is deleted, the open files still work. The node would
+//! acknowledge entries that its next start cannot find, so it stops.
+//!
+//! A removed server that joins again under a new id first moves its data aside. This *old data* is
+//! deleted here, once the server has caught up.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -21,7 +26,8 @@ use crate::storage::{DataDir, StorageError};
 pub(super) struct Directory {
     /// The directory of the log, if it has one.
     log_directory: Option<Arc<dyn Files>>,
-    /// Ticks poll it. A job would delay the shutdown while a network disk hangs.
+    /// The pending check whether the path of the log leads to another directory now. Ticks poll it,
+    /// because the shutdown waits for jobs, and a network disk may hang.
     mount_check: Option<BoxFuture<'static, bool>>,
     next_mount_check: Instant,
     old_data: OldData,
@@ -30,7 +36,7 @@ pub(super) struct Directory {
 #[derive(Clone, Copy)]
 enum OldData {
     None,
-    /// The node checks at this time whether it is still needed.
+    /// The old data exists. The node checks at this time whether it may be deleted.
     Kept(Instant),
     Deleting,
 }
@@ -52,6 +58,7 @@ impl Directory {
         let checked = self.check_mount(turn);
         if matches!(self.old_data, OldData::Kept(at) if at <= turn.now) {
             self.old_data = OldData::Kept(turn.now + CHECK_INTERVAL);
+            // If the other disks fail while this server catches up, its old data is the last copy.
             if let Some(directory) =
                 turn.env.server.data_dir.clone().filter(|_| has_caught_up(turn))
             {
@@ -91,8 +98,10 @@ impl Directory {
         vec![LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None }]
     }
 
-    /// Returns another reason if a removed server is shut down in a hidden directory. The program
-    /// would let the server in the visible one join again.
+    /// Turns the regular shutdown of a removed server into an error if its directory was replaced.
+    ///
+    /// After a regular shutdown, the application calls `join_again`. That would move aside the data
+    /// on the newly mounted disk, which belongs to another id that may still be a voter.
     pub(super) fn check_shutdown(
         &self,
         turn: &Turn,
@@ -111,7 +120,8 @@ impl Directory {
         })
     }
 
-    /// Forbids that data of this server is deleted, if it may be the only copy.
+    /// Forbids the deletion of this server's data if it stops because the cluster has lost a
+    /// committed command. This server may have the only copy of that command.
     pub(super) fn protect_after_data_loss(turn: &Turn, reason: &StopReason) -> BoxFuture<'static> {
         let directory = turn.env.server.data_dir.clone();
         let text = matches!(reason, StopReason::DataLoss(_)).then(|| reason.to_string());
@@ -142,7 +152,8 @@ impl Directory {
     }
 }
 
-/// Returns whether this server has caught up in the cluster of its old data, so it has all of it.
+/// Returns whether this server has rejoined the cluster of its old data and has caught up, so that
+/// the old data contains nothing that the new data lacks.
 fn has_caught_up(turn: &Turn) -> bool {
     let server = &turn.env.server;
     let is_current = turn.shared.with_state(|node| {
@@ -154,13 +165,13 @@ fn has_caught_up(turn: &Turn) -> bool {
     is_current && server.check_groups(|groups| groups.are_fully_replicated())
 }
 
-/// Returns `false` if the data must stay.
+/// Deletes the old data, unless it is protected or the directory was replaced.
 async fn delete_old_data(
     directory: Arc<DataDir>,
     log_directory: Option<Arc<dyn Files>>,
     groups: Option<Weak<dyn Groups>>,
 ) -> Result<Deletion, StorageError> {
-    // The path may lead to the old data of another disk now.
+    // After a mount, the path leads to another disk, whose old data this node has never checked.
     if let Some(log_directory) = log_directory
         && log_directory.is_replaced().await
     {
@@ -169,7 +180,8 @@ async fn delete_old_data(
     if directory.is_protected().await? {
         return Ok(Deletion::Postponed);
     }
-    // Only the old log knows the ids of the old replicas, so it is deleted after their databases.
+    // The databases of the old replicas are deleted first. Only the old log has their ids, so a
+    // crash in the opposite order would leave them on the disk forever.
     if let Some(groups) = groups {
         let Some(groups) = groups.upgrade() else { return Ok(Deletion::Postponed) };
         groups.delete_old_replicas(Arc::clone(&directory)).await?;
@@ -177,7 +189,7 @@ async fn delete_old_data(
     directory.delete_old_data().await.map(|()| Deletion::Done)
 }
 
-/// The time between two comparisons. The guide contains it.
+/// The time between two checks. `docs/guide/lost_disks.md` states this number.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time after which old data that could not be deleted is tried again.
+/// The delay before a failed or postponed deletion is retried.
 const DELETION_RETRY_DELAY: Duration = Duration::from_secs(60);

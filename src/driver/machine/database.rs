@@ -1,5 +1,10 @@
-//! What the task of the state machine does for a state in a database: it lets the database sync
-//! before a checkpoint is written, claims it for this server, and captures it for others.
+//! What the task of the state machine does for a state in a database.
+//!
+//! It lets the database fsync before a [`Checkpoint`] is written, records this server as the owner
+//! of the database, and captures the database for followers and backups.
+//!
+//! An *upload* restores a backup into a running cluster. The backup travels through the log in many
+//! entries, and replaces the state at the last one. No command is applied in between.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -112,7 +117,8 @@ impl Applier {
                 return Ok(JobDone::ApplierIdle);
             }
         };
-        // A file at this position may follow, and no older checkpoint must be written after it.
+        // The export may write a file at this position. A checkpoint at an earlier position must
+        // not be written after it, because the newest snapshot would then go back.
         self.database.pending_checkpoint = None;
         let before_upload = self.upload.as_ref().map(|upload| upload.sessions.clone());
         let sessions = before_upload.unwrap_or_else(|| self.sessions.encode());
@@ -123,17 +129,18 @@ impl Applier {
         Ok(JobDone::ApplierIdle)
     }
 
-    /// Captures a database before the call at the position `at`, if that call may be the first one
-    /// that changes it during an upload.
+    /// Captures a database before a deadline or a membership change at the position `at`, if that
+    /// may be the first change of the database during an upload.
     ///
-    /// A follower that is behind the log can only start from the state before the upload. If the
-    /// quorum needs this follower, the upload cannot end without it. So if a deadline or a
-    /// membership change destroyed that state, the cluster would wait for a lost server. The state
-    /// is written to an ordinary snapshot instead, which has all commands up to its position.
+    /// A follower that needs a snapshot must start before the upload, or it would miss parts of the
+    /// backup. If the quorum needs this follower, the upload cannot end without it. So if the
+    /// earlier state were gone, the cluster would be stuck. That state is therefore written to an
+    /// ordinary snapshot.
     pub(super) async fn capture_before_upload(&mut self, at: LogId) -> Option<Box<dyn Snapshot>> {
         let begun_at = self.upload.as_ref().map(|it| it.begun_at).filter(|begun| *begun < at)?;
         let applied = call_application(self.machine.lock().await.applied()).await.ok()?;
-        // A state in memory has a snapshot from before the upload.
+        // A state in memory already has a snapshot from before the upload. If the database has
+        // changed since then, the first change has captured it.
         if applied == LogId::default() || applied > begun_at {
             return None;
         }
@@ -141,8 +148,8 @@ impl Applier {
         captured.inspect_err(|reason| tracing::warn!(reason, "cannot capture the state")).ok()
     }
 
-    /// Keeps the result of [`capture_before_upload`](Self::capture_before_upload) for a file,
-    /// unless the call has left the database unchanged.
+    /// Keeps the result of [`capture_before_upload`](Self::capture_before_upload) until it is
+    /// written to a file. Drops it if the database has not changed after all.
     pub(super) async fn keep_old_state_if_changed(&mut self, before: Option<Box<dyn Snapshot>>) {
         let (Some(state), Some(upload)) = (before, &mut self.upload) else { return };
         let applied = call_application(self.machine.lock().await.applied()).await;
@@ -152,14 +159,14 @@ impl Applier {
         }
     }
 
-    /// Starts to write the state from before the upload, if it was kept. Unlike the captured
-    /// state, the file serves several transfers, and survives a restart.
+    /// Starts to write the state from before the upload, and returns `false` if none was kept.
+    /// Unlike the captured state, the file serves several transfers, and survives a restart.
     fn write_old_state(&mut self, meta: &SnapshotMeta) -> bool {
         let Some(upload) = &mut self.upload else { return false };
         let Some(state) = upload.old_state.take() else { return false };
         let state = state.into_inner().unwrap_or_else(PoisonError::into_inner);
         let (meta, sessions, kind) = (meta.clone(), upload.sessions.clone(), SnapshotKind::Copy);
-        // No older checkpoint must be written after this file.
+        // As in `export`, the newest snapshot must not go back.
         self.database.pending_checkpoint = None;
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
         spawn_job(&*self.runtime, &self.shared, async move {
@@ -174,6 +181,8 @@ impl Applier {
         at: LogId,
         copies: usize,
     ) -> Result<Vec<Box<dyn Snapshot>>, String> {
+        // During an upload, `at` is the position before it. If a newer state were sent under that
+        // position, the follower would apply the later changes a second time.
         if self.upload.is_some() {
             let applied = call_application(self.machine.lock().await.applied()).await;
             if applied.map_err(|error| Chain(&*error).to_string())? > at {
@@ -187,7 +196,8 @@ impl Applier {
         Ok(states)
     }
 
-    /// Makes this server the owner of the state. Stops the node if it has another one.
+    /// Records this server as the owner of the database. Stops the node if another server owns it:
+    /// two servers that share a database would apply each command twice.
     pub(super) async fn bind_owner(&mut self) -> Result<(), StopReason> {
         let id = self.shared.id();
         let owner = call_application(self.machine.lock().await.claim(id)).await;
@@ -211,7 +221,8 @@ impl Applier {
         })
     }
 
-    /// A failure stops the node. A second sync might succeed without having written anything.
+    /// Lets the database fsync. A failure stops the node, because the kernel may have dropped the
+    /// unwritten pages, so that a second fsync would succeed without them.
     async fn sync(&mut self) -> Result<Durability, StopReason> {
         let synced = call_application(self.machine.lock().await.sync()).await;
         Ok(match synced.map_err(|error| stop_reason("sync", &error))? {

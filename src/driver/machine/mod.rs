@@ -180,14 +180,14 @@ impl Machine {
         }
     }
 
-    /// Returns the position at which the state may be captured for another server or a backup.
+    /// Returns the position at which the state may be captured for a follower or a backup.
     ///
-    /// Between the parts of a restoration, the receiver would miss the first ones, and keep the old
-    /// state. But the restoration cannot end if the majority needs this receiver. It then gets the
-    /// position before the first part, because no command was applied since.
+    /// A follower that starts in the middle of the upload of a backup would miss the first parts,
+    /// and would silently keep the old state. But the upload cannot end if the quorum needs this
+    /// follower. It then gets the position before the first part, because no command was applied
+    /// since.
     pub(super) fn export_position(&self, turn: &Turn) -> Option<LogId> {
-        // The checkpoints of a removed server pass the upload, so an earlier state would serve no
-        // backup.
+        // A removed server compacts its log during an upload, so it has no earlier position.
         if self.allows_snapshot(turn) {
             return Some(turn.core.applied());
         }

@@ -88,7 +88,8 @@ impl Members {
             Some(known) => known.role,
             None => member.role,
         };
-        // A server that uses a witness announces this version itself.
+        // Before version 6 is active, only a server that is configured with a witness announces it,
+        // and does so after it has joined.
         let is_active = membership.version().kontiki >= Version::WITNESS;
         let version = if is_active { member.version } else { member.version.without_witness() };
         let intent = Intent::Plain(Change::Add(Member { role, version, ..member }));
@@ -97,10 +98,11 @@ impl Members {
     }
 
     /// Frees the address and the name of a joining server, if another member still has them. That
-    /// member has moved, or has lost its data.
+    /// member has either moved, or is the old id of the joining server, which has lost its data.
     fn resolve_conflict(&mut self, turn: &mut Turn, joiner: &Member) -> Conflict {
         let Some((id, role)) = conflicting_member(turn, joiner) else { return Conflict::NoAction };
         match (locate(turn, id), role) {
+            // The member may be healthy at another address, and then updates its entry itself.
             (Location::Moved | Location::Unknown, _) => Conflict::Clearing(Next::Nothing),
             (Location::Known, _) if !turn.core.can_serve() => Conflict::NoAction,
             (Location::Known, Role::Learner) => self.remove_learner(turn, id, joiner.id),
@@ -110,11 +112,13 @@ impl Members {
 
     /// Removes a learner at once, because no quorum of this cluster depends on it.
     fn remove_learner(&mut self, turn: &mut Turn, id: NodeId, joiner: NodeId) -> Conflict {
+        // On a host, a learner of this cluster can still run voters of groups.
         if !turn.env.server.check_groups(|groups| groups.can_lose(id)) {
             self.voter_slots.wait_for_groups(turn, id, joiner);
             return Conflict::AwaitsReplacement(id, LostDiskStep::GroupsNeedIt);
         }
-        // An entry of the catalog that is not applied yet may place a replica on the learner.
+        // On a host, an entry that is not applied yet may assign a replica of a group to the
+        // learner.
         let is_applied = turn.core.applied().index == turn.core.last().index;
         if !turn.env.server.check_groups(|_| is_applied) {
             return Conflict::Clearing(Next::Nothing);
@@ -132,7 +136,7 @@ impl Members {
     /// Removes the voter at the address of a joining server, when `voter_slots.rs` permits it.
     fn replace_voter(&mut self, turn: &mut Turn, joiner: &Member) -> Conflict {
         let membership = turn.core.membership();
-        // In the groups of a host, the catalog places the replicas.
+        // A replica of a group is never replaced here. Its host assigns a new replica instead.
         let old = membership.member_at(&joiner.address).filter(|_| turn.env.host.is_none());
         let Some(old) = old.map(|old| old.id).filter(|old| *old != joiner.id) else {
             return Conflict::NoAction;
@@ -144,19 +148,20 @@ impl Members {
     }
 }
 
-/// What happens to the entry that has the address or the name of a joining server.
+/// What happens if a member already has the address or the name of a joining server.
 enum Conflict {
-    /// There is none, or it stays and the request is rejected.
+    /// There is no such member, or it stays and the request to join is rejected.
     NoAction,
-    /// It belongs to this member, and the joining server waits for its place.
+    /// This member has lost its disk, but cannot be removed yet.
     AwaitsReplacement(NodeId, LostDiskStep),
+    /// The member is being removed or updated, and the joining server must retry.
     Clearing(Next),
 }
 
 /// Returns an error if the state of the cluster does not permit this server to join.
 fn check_joiner(turn: &Turn, id: NodeId, unreadable: Option<&str>) -> Result<(), MembershipError> {
     if let Some(reason) = unreadable {
-        // The server would wait for a snapshot that contains it.
+        // A new server needs a snapshot whose membership includes it, and would wait forever.
         return Err(MembershipError::StateNotSaved { reason: reason.to_owned() });
     }
     if has_acknowledged(turn, id) { Err(MembershipError::UsedId { id }) } else { Ok(()) }

@@ -1,9 +1,13 @@
-//! Gives the place of a voter that has lost its disk to the server without data at its address.
+//! Decides when a voter that has lost its disk is replaced.
 //!
-//! Each request of this server to join renews its claim, and lets the leader decide again. The
-//! leader also asks the other members when they last heard of the old server, and tells them the
-//! step, so that each of them can show it. `src/membership/lost_disk.rs` has the rules that depend
-//! only on the membership.
+//! Such a server restarts with an empty directory and a new id, and repeatedly requests to join.
+//! Its address still belongs to its old id. After a waiting time, the leader removes the old id,
+//! and the server joins like any new one. A removed id can never return, so each check here
+//! prevents the removal of a voter whose data may still exist, or is still needed.
+//!
+//! The leader probes the other members, which confirm that the old voter is silent. The probe also
+//! carries the [`LostDiskStep`] for their status. `src/membership/lost_disk.rs` has the rules that
+//! depend only on the membership.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,28 +20,31 @@ use crate::driver::turn::Turn;
 use crate::membership::{LostDisk, LostDiskStep, Member};
 use crate::transport::probe::ReplacementMessage;
 
-/// All times are ticks, which stop while this machine is suspended. All keys are members, which
-/// limits their number.
+/// Tracks the pending replacements, by the id of the old member, which limits their number.
+///
+/// All times are ticks. A clock would continue while this machine is suspended, and each waiting
+/// time would seem to have passed afterwards.
 #[derive(Debug, Default)]
 pub(crate) struct VoterSlots {
-    /// On the leader: the claims of this term, by the id of the old member.
+    /// On the leader: the replacements that servers have requested in this term.
     requests: BTreeMap<NodeId, ReplacementRequest>,
-    /// On other servers: the steps that they have learned, and when.
+    /// On the other servers: what each replacement waits for. Only the status uses it.
     reported_steps: BTreeMap<NodeId, ReportedStep>,
 }
 
+/// The repeated requests of one server without data to join at the address of an old member.
 #[derive(Debug)]
 struct ReplacementRequest {
     joiner: NodeId,
     term: u64,
     first_join_at: u64,
-    /// Since this time, the joining server has repeated its request and the voter has been silent.
+    /// The start of the waiting time. Since then, the old voter has been silent, and the joining
+    /// server has kept sending requests.
     waiting_since: u64,
     last_join_at: u64,
     last_probe_at: Option<u64>,
     step: LostDiskStep,
-    /// For each other voter: when this leader asked it, and for how long it had not heard of the
-    /// old one.
+    /// The newest report of each other voter.
     silence_reports: BTreeMap<NodeId, SilenceReport>,
 }
 
@@ -64,8 +71,8 @@ struct SilenceReport {
 }
 
 impl VoterSlots {
-    /// Handles the request of a server that this leader has reached at the address of the voter
-    /// `old`. Returns what the server waits for, or `None` if it may take the place now.
+    /// Handles a request to join from a server that this leader has reached at the address of the
+    /// voter `old`.
     pub(super) fn handle_join(&mut self, turn: &Turn, old: NodeId, joiner: &Member) -> Verdict {
         let is_suitable = turn.core.membership().can_replace(old, joiner);
         let obstacle = match turn.core.membership().has_witness() {
@@ -79,6 +86,8 @@ impl VoterSlots {
             self.requests.entry(old).or_insert_with(|| ReplacementRequest::new(joiner, term, now));
         let was_unsuitable =
             matches!(request.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
+        // Each server must wait for the whole time itself. Otherwise, a server that has just
+        // started, and whose disk is mounted seconds later, would replace its own old id.
         if request.joiner != joiner || was_unsuitable {
             *request = ReplacementRequest::new(joiner, term, now);
         }
@@ -91,23 +100,24 @@ impl VoterSlots {
         verdict
     }
 
-    /// Records that the server at the address of the learner `old` waits for the groups of a host.
-    /// The leaders of the groups must learn this. Otherwise, a group that moves to this server
-    /// would wait for it forever, and the server for the group.
+    /// Records that the learner `old` has lost its disk, but that groups of the host still count on
+    /// it. The probes inform all hosts. Otherwise, a group that is moving a replica to this server
+    /// would wait for the server forever, while the server waits for the group.
     pub(super) fn wait_for_groups(&mut self, turn: &Turn, old: NodeId, joiner: NodeId) {
         let request = ReplacementRequest::new(joiner, turn.core.term(), turn.core.ticks());
-        // Without the time of the last probe, each request would cause another one.
+        // Keeps the time of the last probe, so that not each request to join causes a new probe.
         let last_probe_at = self.requests.get(&old).and_then(|earlier| earlier.last_probe_at);
         let step = LostDiskStep::GroupsNeedIt;
         self.requests.insert(old, ReplacementRequest { step, last_probe_at, ..request });
     }
 
-    /// Handles a request to join while there is no leader, which may be the result of the loss.
+    /// Handles a request to join while there is no leader. If the lost disk has caused quorum loss,
+    /// the status says so, because only an operator can help.
     pub(crate) fn note_without_leader(&mut self, turn: &Turn, joiner: &Member) {
         let membership = turn.core.membership();
         let Some(old) = membership.voter_replaced_by(joiner) else { return };
         let silent = turn.network.silence.silent();
-        // A witness whose record is solo for the lost server does not help.
+        // The witness may refuse its vote, for example if the lost server has committed alone.
         let responds = |raft_id| {
             turn.witness_vote != WitnessVote::Unavailable(raft_id)
                 && !silent.iter().any(|id| id.raft_id() == raft_id)
@@ -141,6 +151,8 @@ impl VoterSlots {
                 let request = self.requests.get_mut(&old)?;
                 let is_newer =
                     request.silence_reports.get(&from).is_none_or(|last| last.asked_at <= asked_at);
+                // A delayed response must not replace a newer one. A tick in the future is from
+                // before a restart of this server, and would make an old report look recent.
                 if is_newer && asked_at <= turn.core.ticks() {
                     request.silence_reports.insert(from, SilenceReport { asked_at, silent_for });
                 }
@@ -150,8 +162,8 @@ impl VoterSlots {
         }
     }
 
-    /// Drops what is outdated, and returns the probes that are due, each with the voter that it
-    /// concerns. All other members must receive it.
+    /// Drops outdated requests and reports. Returns the probes that are due, each with the old
+    /// voter that it concerns. The caller sends each probe to all other members.
     pub(super) fn tick(&mut self, turn: &Turn) -> Vec<(NodeId, ReplacementMessage)> {
         let (now, interval) = (turn.core.ticks(), turn.env.ticks.election as u64);
         self.requests.retain(|old, request| request.is_valid(turn, *old));
@@ -204,9 +216,11 @@ impl ReplacementRequest {
         let (core, config) = (&turn.core, &turn.env.config);
         let paused = core.ticks() - self.last_join_at;
         let max_pause = MAX_JOIN_PAUSE.max(config.election_timeout.saturating_mul(10));
-        // Followers do not talk to each other, so only the silence in this term says something.
+        // Followers do not talk to each other. If time from before its election counted, a new
+        // leader would find every other follower silent, and could remove a healthy voter.
         let is_same_leader = core.is_leader() && core.term() == self.term;
-        // The disk was mounted, and the requests have ended.
+        // The disk was only mounted late: the old voter responds again, and the requests to join
+        // have ended.
         let has_returned = core.is_reachable(old.raft_id())
             && paused > MAX_REPORT_AGE_TIMEOUTS * turn.env.ticks.election as u64;
         is_same_leader
@@ -219,6 +233,7 @@ impl ReplacementRequest {
         let (core, wait) = (&turn.core, turn.env.config.replace_lost_after);
         let responds = |id| id != old.raft_id() && core.is_reachable(id);
         let obstacle = core.membership().replacement_obstacle(responds);
+        // Each message of the old voter proves that its data exists, and restarts the waiting time.
         self.waiting_since =
             self.waiting_since.max(core.ticks().saturating_sub(silent_ticks(turn, old)));
         let waited = duration_of_ticks(turn.env.config.tick, core.ticks() - self.waiting_since);
@@ -226,10 +241,13 @@ impl ReplacementRequest {
         if wait.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
             return Verdict::Wait(LostDiskStep::SwitchedOff);
         }
-        // Its last message before the loss may be recent.
+        // The old voter has sent a message after the first request to join, so two servers use its
+        // address. An earlier message is normal, because the restart may have been quick.
         if core.is_reachable(old.raft_id()) && self.waiting_since > self.first_join_at {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
+        // The disk may only be mounted late. Without this wait, the server would lose its id, and
+        // would have to receive the whole state.
         if !remaining.is_zero() {
             let seconds = remaining.as_secs().saturating_add((remaining.subsec_nanos() > 0).into());
             return Verdict::Wait(LostDiskStep::Waiting {
@@ -239,10 +257,14 @@ impl ReplacementRequest {
         if let Some(obstacle) = obstacle {
             return Verdict::Wait(obstacle);
         }
+        // If only the link between this leader and a healthy voter were broken, a misconfigured
+        // server at its address would replace it.
         if core.is_reachable(old.raft_id()) || !self.is_silence_confirmed(turn, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
-        // An entry that is not applied yet may place a replica on the old server.
+        // On a host, this node replicates the list of all groups. A group that needs the old server
+        // for its quorum would never recover, even if the disk returned. An entry that is not
+        // applied yet may create such a group.
         let is_applied = core.applied().index == core.last().index;
         let can_lose = |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old);
         if !turn.env.server.check_groups(can_lose) {
@@ -251,8 +273,8 @@ impl ReplacementRequest {
         Verdict::Replace
     }
 
-    /// Returns whether each voter that responds has not heard of the old one either. Otherwise,
-    /// only its link to this leader may be broken.
+    /// Returns whether all other reachable voters have recently reported that `old` was silent for
+    /// the whole waiting time.
     fn is_silence_confirmed(&self, turn: &Turn, old: NodeId) -> bool {
         let (core, max_age) =
             (&turn.core, MAX_REPORT_AGE_TIMEOUTS * turn.env.ticks.election as u64);
@@ -266,12 +288,12 @@ impl ReplacementRequest {
     }
 }
 
-/// Returns the time since any message of a member, or since the start of this node.
+/// Returns the ticks since the last message of a member, or since the start of this node.
 fn silent_ticks(turn: &Turn, id: NodeId) -> u64 {
     if id == turn.env.id { 0 } else { turn.network.silence.silent_ticks(id) }
 }
 
-/// The longest time between two requests of a server that has waited without interruption.
+/// A longer pause between two requests to join restarts the waiting time.
 const MAX_JOIN_PAUSE: Duration = Duration::from_secs(30);
-/// The number of election timeouts for which a probe says something about the present.
+/// The number of election timeouts after which the content of a probe is outdated.
 const MAX_REPORT_AGE_TIMEOUTS: u64 = 3;

@@ -8,8 +8,8 @@ use crate::membership::{LostDisk, LostDiskStep};
 use crate::results::event::EventKind;
 
 impl Turn {
-    /// Replaces what `source` has reported. Each new step is an event, but not each second of a
-    /// waiting time.
+    /// Replaces the entries of the status that the feature `source` has reported before. Records an
+    /// event if a server reaches another step, but not if only its remaining time has changed.
     pub(crate) fn report_lost_disks(&mut self, source: Source, lost: Vec<LostDisk>) {
         let all = &mut self.reporter.lost_disks;
         let before = all.iter().filter(|(from, _)| *from == source).map(|(_, one)| one);

@@ -30,7 +30,8 @@ impl Snapshots {
         self.export_file(turn);
     }
 
-    /// Lets the task of the state machine write the state that it has kept from before an upload.
+    /// Requests a snapshot file with the state from before the upload of a backup. The task of the
+    /// state machine has kept that state, because the database has changed since.
     pub(in crate::driver) fn request_file(&mut self) {
         self.exports.add(Request::File);
     }
@@ -190,8 +191,8 @@ impl Snapshots {
     }
 }
 
-/// Returns whether a server can start from this snapshot. It may have been removed since the engine
-/// has requested one for it.
+/// Returns whether the membership in a snapshot contains a server. The server may have been removed
+/// since Raft requested the snapshot for it, and would then reject the snapshot.
 fn has_member(meta: &SnapshotMeta, raft_id: u64) -> bool {
     let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
     membership.all_members().any(|member| member.id.raft_id() == raft_id)

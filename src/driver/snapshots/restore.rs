@@ -34,7 +34,7 @@ pub(crate) struct Restored {
     pub(in crate::driver) kind: SnapshotKind,
     /// The size of the state in that snapshot, and the time to restore it.
     pub(in crate::driver) cost: Cost,
-    /// The position of a database that is not used, because the log has no state of a cluster.
+    /// The position of a database whose log is lost. It stays unused until a leader replaces it.
     pub(crate) orphan: Option<LogId>,
 }
 
@@ -80,9 +80,11 @@ pub(crate) async fn usable_snapshots(
     Ok(all)
 }
 
-/// Restores the state machine, unless it stores its state itself and is newer. Uses the first
-/// snapshot that can be read, or the first checkpoint that the database has reached, and returns
-/// it. Removes the damaged ones.
+/// Brings the state machine to the state with which the node starts.
+///
+/// Tries the `usable` files from the newest on, and returns the first one that works: a readable
+/// snapshot, or a checkpoint that the database has reached. A stored state that is newer than this
+/// file stays as it is. Corrupt files that were skipped are removed.
 pub(crate) async fn restore(
     parts: &mut Parts,
     usable: Vec<SnapshotMeta>,
@@ -112,6 +114,7 @@ pub(crate) async fn restore(
             Err(error) if failure.get().is_some() && rest.peek().is_some() => {
                 let (at, error) = (meta.log_id, Chain(&error));
                 tracing::warn!(%at, %error, "a snapshot cannot be read; trying the one before");
+                // After a temporary failure, the file may be intact, so it is not deleted.
                 if matches!(failure.get(), Some(ReadFailure::Corrupt(_))) {
                     corrupt.push(meta);
                 }
@@ -125,13 +128,15 @@ pub(crate) async fn restore(
     }
     let applied = start.applied;
     if let Some(needed) = needed {
-        // An empty database gets no owner, because the next start may have another id.
+        // If the database belongs to another server, that is the more helpful error. An empty
+        // database gets no owner, because the next start may have another id.
         if applied != LogId::default() {
             start.bind_owner().await?;
         }
         return Err(DatabaseMismatch::TooOld { applied, needed }.into());
     }
-    // A server without a log receives a whole state before any command.
+    // Without a log, nothing shows that the database belongs to the cluster that this server joins.
+    // So its position is ignored, and the leader replaces it before any command.
     let (orphan, applied) =
         if is_database { (Some(applied), LogId::default()) } else { (None, applied) };
     Ok((
@@ -140,6 +145,7 @@ pub(crate) async fn restore(
     ))
 }
 
+/// Compares the stored state with the log, and with one snapshot file after another.
 struct StartAttempt<'a> {
     parts: &'a mut Parts,
     recovered: &'a Recovered,
@@ -171,6 +177,8 @@ impl StartAttempt<'_> {
         let (sessions, last_change) = head.map_err(StorageError::io("reading a snapshot"))?;
         let applied = self.applied;
         match last_change {
+            // The database was deleted or is an old copy. The commands up to the checkpoint may be
+            // compacted, so continuing would leave a silent gap in the state.
             Some(needed) if applied.index < needed.index => {
                 return Err(DatabaseMismatch::TooOld { applied, needed }.into());
             }
@@ -179,9 +187,11 @@ impl StartAttempt<'_> {
             _ => {}
         }
         self.bind_owner().await?;
-        // The log may begin after the last command of a checkpoint.
+        // The position of the file counts, too, because the log may be compacted past it.
         let is_in_log = self.applied == last_change.unwrap_or(meta.log_id)
             || self.recovered.contains(self.positions.entry_id(self.applied));
+        // The database has a command that the log lacks. So the log has lost entries that this
+        // server has acknowledged, and its vote could elect a leader without them.
         if !is_in_log && (self.is_database || last_change.is_some()) {
             let last = self.positions.of_id(self.recovered.last);
             return Err(DatabaseMismatch::NotInLog { applied, last }.into());
@@ -196,17 +206,20 @@ impl StartAttempt<'_> {
         Ok(Restored { kind, cost, ..restored(self.applied, meta.log_id, sessions, self.positions) })
     }
 
-    /// Returns whether the database is still that of an earlier server, although this one has got
-    /// its first state from the leader or from a backup. The first state of a cluster is at 1.
+    /// Returns whether this server has received `meta` from a leader or a backup, but its database
+    /// still belongs to a previous id. This happens after a crash before the file was loaded. The
+    /// position of such a database means nothing.
     async fn is_of_previous_server(&mut self, meta: &SnapshotMeta) -> Result<bool, StartError> {
         let base = self.positions.of_id(self.recovered.base.log_id);
+        // The snapshot at index 1 is not received: each founder of a cluster writes its own.
         let is_received = meta.log_id == base && base.index > 1;
         Ok(is_received && call_machine(self.parts.state_machine.claim(self.id)).await? != self.id)
     }
 
     async fn load(&mut self, meta: &SnapshotMeta, state: ByteReader) -> Result<(), StartError> {
         if let Err(error) = call_machine(self.parts.state_machine.restore(meta, state)).await {
-            // Only a database is known to replace its state in one step.
+            // A database replaces its state atomically, so its position is still right. Any other
+            // state may be half replaced, and the next file must be loaded in any case.
             self.applied = match self.is_database {
                 true => call_machine(self.parts.state_machine.applied()).await?,
                 false => LogId::default(),
@@ -217,6 +230,8 @@ impl StartAttempt<'_> {
         Ok(())
     }
 
+    /// Records this server as the owner of the database, or returns an error if another server owns
+    /// it. Two servers that share a database would apply each command twice.
     async fn bind_owner(&mut self) -> Result<(), StartError> {
         let (owner, id) = (call_machine(self.parts.state_machine.claim(self.id)).await?, self.id);
         if owner == id { Ok(()) } else { Err(DatabaseMismatch::OtherOwner { owner, id }.into()) }
@@ -227,7 +242,7 @@ async fn is_database(parts: &mut Parts) -> Result<bool, StartError> {
     Ok(call_machine(parts.state_machine.sync()).await? != LogId::default())
 }
 
-/// Awaits a call of the state machine.
+/// Awaits a call of the state machine, and turns its error or panic into a [`StartError`].
 async fn call_machine<T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T, StartError> {
     call_application(call).await.map_err(StartError::state_machine)
 }

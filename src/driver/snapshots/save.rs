@@ -26,11 +26,12 @@ use crate::runtime::ByteReader;
 use crate::state::machine::{BoxError, Snapshot};
 use crate::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
 
-/// What a node needs besides its database to continue at a position.
+/// The content of a snapshot file without the state. Together with the database, it lets a node
+/// restart without the earlier log.
 #[derive(Debug)]
 pub(crate) struct Checkpoint {
-    /// The last position at which the database has changed. It has synced this one. Entries without
-    /// a command may follow before the position of the checkpoint.
+    /// The last position at which the database has changed. The database has fsynced it. The
+    /// checkpoint itself may have a later position, if internal entries follow.
     pub(crate) last_change: LogId,
     /// The encoded sessions.
     pub(crate) sessions: Bytes,
@@ -136,11 +137,13 @@ async fn write_file(
 pub(crate) async fn read_sessions(snapshot: &mut ByteReader) -> io::Result<SessionTable> {
     match read_head(snapshot).await? {
         (sessions, None) => Ok(sessions),
+        // A reader that accepted a checkpoint would create a backup or a server without data.
         (_, Some(_)) => Err(invalid("the snapshot is only a mark, and contains no state")),
     }
 }
 
-/// Like [`read_sessions`]. For a checkpoint, also returns the position that the database needs.
+/// Like [`read_sessions`]. For a checkpoint, also returns the position that the database must have
+/// reached.
 pub(super) async fn read_head(
     snapshot: &mut ByteReader,
 ) -> io::Result<(SessionTable, Option<LogId>)> {
