@@ -5,6 +5,7 @@ mod messages;
 mod requests;
 
 use super::Driver;
+use super::context::NodeContext;
 use super::forming::FirstWrite;
 use super::leadership::Leadership;
 use super::log::writer::{LogWriter, Write};
@@ -15,7 +16,6 @@ use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next};
 use super::peers::replies::progress_result;
 use super::reads::Reads;
 use super::report::reporter::Source;
-use super::turn::Turn;
 use crate::error::Removed;
 use crate::results::operations::ProposeError;
 use crate::results::wire::log_full;
@@ -26,7 +26,7 @@ impl Driver {
     pub(super) fn handle_call(&mut self, call: Call) {
         self.note_use();
         let Self {
-            turn,
+            node,
             commands,
             forming,
             leadership,
@@ -37,23 +37,23 @@ impl Driver {
             snapshots,
             ..
         } = self;
-        let deadline = turn.now + turn.env.config.request_timeout;
+        let deadline = node.now + node.env.config.request_timeout;
         match call {
             Call::Bootstrap { members, token, responder } => {
-                write_first(forming.bootstrap(turn, members, &token, responder), log, machine);
+                write_first(forming.bootstrap(node, members, &token, responder), log, machine);
             }
             Call::Change(request) => self.pass(Next::Change(*request)),
             Call::CheckUpload(responder) => machine.request_upload_check(responder),
-            Call::Export(copies, responder) => snapshots.request_export(turn, copies, responder),
+            Call::Export(copies, responder) => snapshots.request_export(node, copies, responder),
             Call::Join { addresses, responder } => {
-                forming.join(turn, addresses, responder, deadline)
+                forming.join(node, addresses, responder, deadline)
             }
-            Call::Progress(responder) if turn.core.can_serve() => {
-                responder.respond_locally(Ok(snapshots.add_progress(members.progress(turn))));
+            Call::Progress(responder) if node.core.can_serve() => {
+                responder.respond_locally(Ok(snapshots.add_progress(members.progress(node))));
             }
             Call::Progress(responder) => {
-                let deadline = turn.now + turn.env.config.election_timeout;
-                turn.call_leader(RequestBody::Progress, progress_result, responder, deadline);
+                let deadline = node.now + node.env.config.election_timeout;
+                node.call_leader(RequestBody::Progress, progress_result, responder, deadline);
             }
             Call::Propose(command, mut caller) => {
                 caller.deadline.get_or_insert(deadline);
@@ -65,17 +65,17 @@ impl Driver {
                     commands.own.enqueue(command, caller);
                 }
             }
-            Call::Query(query) => turn.send_probes(query, |_| true),
+            Call::Query(query) => node.send_probes(query, |_| true),
             Call::Read(responder) => {
-                reads.complete_when_confirmed(turn, Completion::read(responder), deadline);
+                reads.complete_when_confirmed(node, Completion::read(responder), deadline);
             }
-            Call::Shutdown => leadership.request_shutdown(turn),
-            Call::Snapshot(responder) => snapshots.request(turn, responder),
+            Call::Shutdown => leadership.request_shutdown(node),
+            Call::Snapshot(responder) => snapshots.request(node, responder),
             Call::TestPeer(since, responder) => {
-                self.witness.peer_test.request(turn, since, responder);
+                self.witness.peer_test.request(node, since, responder);
             }
             Call::Transfer { to, responder, deadline } => {
-                let next = leadership.request_transfer(turn, to, responder, deadline);
+                let next = leadership.request_transfer(node, to, responder, deadline);
                 self.pass(next);
             }
             // It has woken the node like every call.
@@ -85,64 +85,64 @@ impl Driver {
 
     pub(super) fn handle_job(&mut self, job: JobDone) {
         self.wake_up();
-        let Self { turn, commands, forming, log, log_time, machine, snapshots, .. } = self;
+        let Self { node, commands, forming, log, log_time, machine, snapshots, .. } = self;
         match job {
             JobDone::Applied(entries) => {
-                machine.applied(turn, &entries);
-                log_time.applied(turn, &entries);
+                machine.applied(node, &entries);
+                log_time.applied(node, &entries);
                 snapshots.applied(entries.cost);
-                commands.own.applied(turn.core.applied().index, entries.responses, &turn.shared);
+                commands.own.applied(node.core.applied().index, entries.responses, &node.shared);
                 self.send_confirmed();
             }
             JobDone::Compacted(error) => {
-                machine.entries_compacted(turn, error);
+                machine.entries_compacted(node, error);
                 commands.own.entries_compacted();
             }
             JobDone::Digested { at, digest } => {
-                if let Some((entry, caller)) = Machine::report_state(turn, at, digest) {
+                if let Some((entry, caller)) = Machine::report_state(node, at, digest) {
                     commands.own.enqueue(entry, caller);
                 }
             }
             JobDone::Ended => {}
-            JobDone::Exported(captures) => snapshots.exported(turn, captures),
-            JobDone::Failed(reason) => turn.shutdown.fail(reason),
-            JobDone::Fetched(fetch, entries) => LogWriter::entries_fetched(turn, fetch, entries),
+            JobDone::Exported(captures) => snapshots.exported(node, captures),
+            JobDone::Failed(reason) => node.shutdown.fail(reason),
+            JobDone::Fetched(fetch, entries) => LogWriter::entries_fetched(node, fetch, entries),
             JobDone::NotRestored(meta, error) => {
                 machine.restore_failed(meta);
-                snapshots.restore_failed(turn, &error);
+                snapshots.restore_failed(node, &error);
             }
             JobDone::NotSynced { synced, last_change } => {
-                snapshots.not_synced(turn, synced, last_change)
+                snapshots.not_synced(node, synced, last_change)
             }
             JobDone::OldDataDeleted(result) => {
-                if let Some(event) = self.directory.old_data_deleted(turn, result) {
-                    turn.report_lost_disks(Source::Directory, self.directory.lost_disks(turn));
-                    turn.shared.record(event);
+                if let Some(event) = self.directory.old_data_deleted(node, result) {
+                    node.report_lost_disks(Source::Directory, self.directory.lost_disks(node));
+                    node.shared.record(event);
                 }
             }
             JobDone::Restored { log_id, kind, cost } => {
-                machine.restored(turn, log_id);
+                machine.restored(node, log_id);
                 // Responses to commands in the snapshot are not available.
                 commands.own.skip_to(log_id.index, log_id.index);
-                snapshots.restored(turn, log_id, kind, cost);
+                snapshots.restored(node, log_id, kind, cost);
                 self.send_confirmed();
             }
             JobDone::SnapshotSent { peer, number, arrived } => {
-                snapshots.sent(turn, peer, number, arrived)
+                snapshots.sent(node, peer, number, arrived)
             }
             JobDone::SnapshotTaken(result) if forming.is_founding() => {
                 result.iter().for_each(|taken| snapshots.first_taken(taken));
-                write_first(forming.first_snapshot_taken(turn, result), log, machine);
+                write_first(forming.first_snapshot_taken(node, result), log, machine);
             }
-            JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(turn, error),
-            JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(turn, taken),
+            JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(node, error),
+            JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(node, taken),
             JobDone::ApplierIdle => machine.queue.finished(),
             JobDone::StateReported { server, at, digest } => {
-                machine.state_reported(turn, server, at, digest)
+                machine.state_reported(node, server, at, digest)
             }
-            JobDone::StateTested(result) => snapshots.state_tested(turn, result),
+            JobDone::StateTested(result) => snapshots.state_tested(node, result),
             JobDone::Upload(event) => {
-                if machine.handle_upload(turn, &event) {
+                if machine.handle_upload(node, &event) {
                     snapshots.request_file();
                 }
                 self.send_confirmed();
@@ -157,35 +157,35 @@ impl Driver {
             // The end of the turn rejects the pending requests.
             Inbound::Removed => {}
             Inbound::Snapshot { from, message, permit } => {
-                self.turn.core.handle_snapshot(from.raft_id(), message);
-                if self.turn.core.is_installing() {
+                self.node.core.handle_snapshot(from.raft_id(), message);
+                if self.node.core.is_installing() {
                     self.machine.queue.keep_until_restored(permit);
                 }
             }
-            Inbound::Unreachable(peer) => self.turn.handle_unreachable(peer),
+            Inbound::Unreachable(peer) => self.node.handle_unreachable(peer),
         }
     }
 
     /// Handles a write to the log that is durable.
     pub(super) fn handle_written(&mut self, write: Write) {
-        let Self { turn, commands, forming, machine, snapshots, .. } = self;
+        let Self { node, commands, forming, machine, snapshots, .. } = self;
         match write {
             Write::Initialization => {
-                if let Some(first) = forming.initialized(turn) {
+                if let Some(first) = forming.initialized(node) {
                     commands.own.skip_to(first.index, first.index);
                 }
             }
             Write::Job(job) => {
                 match job.installs {
-                    Some(_) => turn.core.handle_installed(job.number),
-                    None => turn.core.handle_persisted(job.number),
+                    Some(_) => node.core.handle_installed(job.number),
+                    None => node.core.handle_persisted(job.number),
                 }
-                if let Some(meta) = turn.core.snapshot().filter(|_| job.installs.is_some()) {
-                    snapshots.installed(turn, meta);
-                    commands.own.skip_to(meta.log_id.index, turn.core.applied().index);
+                if let Some(meta) = node.core.snapshot().filter(|_| job.installs.is_some()) {
+                    snapshots.installed(node, meta);
+                    commands.own.skip_to(meta.log_id.index, node.core.applied().index);
                     machine.queue.request_restore(meta.clone());
                 }
-                job.then_send.into_iter().for_each(|outgoing| turn.send(outgoing));
+                job.then_send.into_iter().for_each(|outgoing| node.send(outgoing));
             }
             Write::SpaceCheck => {}
         }
@@ -193,65 +193,65 @@ impl Driver {
 
     /// Proposes the commands in the queues, or forwards them to the leader.
     pub(super) fn propose_queued(&mut self) {
-        let Self { turn, commands, leadership, log, log_time, machine, snapshots, .. } = self;
-        leadership.begin_transfer(turn, |turn| append_final_time(turn, log_time));
-        if !turn.core.can_propose() {
-            return commands.forward(turn);
+        let Self { node, commands, leadership, log, log_time, machine, snapshots, .. } = self;
+        leadership.begin_transfer(node, |node| append_final_time(node, log_time));
+        if !node.core.can_propose() {
+            return commands.forward(node);
         }
-        if turn.core.awaits_batches() {
+        if node.core.awaits_batches() {
             return;
         }
         let mut clock = Some(log_time);
-        while let Some(proposal) = commands.next_proposal(turn, log.is_full()) {
-            let (kind, config) = (proposal.kind, &turn.env.config);
-            if kind.is_command() && machine.replacement.rejects_commands(turn.now) {
-                proposal.reject(turn, &ProposeError::StateReplaced, Rejection::StateReplaced);
+        while let Some(proposal) = commands.next_proposal(node, log.is_full()) {
+            let (kind, config) = (proposal.kind, &node.env.config);
+            if kind.is_command() && machine.replacement.rejects_commands(node.now) {
+                proposal.reject(node, &ProposeError::StateReplaced, Rejection::StateReplaced);
             } else if kind.is_command()
-                && let Some(reason) = snapshots.full_log(turn)
+                && let Some(reason) = snapshots.full_log(node)
             {
                 let rejection = log_full(&reason);
-                proposal.reject(turn, &ProposeError::LogFull { reason: reason.into() }, rejection);
+                proposal.reject(node, &ProposeError::LogFull { reason: reason.into() }, rejection);
             } else {
                 for entry in proposal.commands.iter().take_while(|_| kind == EntryKind::System) {
-                    machine.replacement.proposed(entry, turn.now, config.request_timeout);
+                    machine.replacement.proposed(entry, node.now, config.request_timeout);
                 }
-                let time = clock.take().and_then(|clock| clock.before_commands(turn));
+                let time = clock.take().and_then(|clock| clock.before_commands(node));
                 let time = time.map(|entry| entry.encode());
-                commands.propose(turn, time, proposal);
+                commands.propose(node, time, proposal);
             }
         }
     }
 
     /// Passes the next work to the state machine's task, if it is free.
     pub(super) fn start_apply(&mut self) {
-        let Self { turn, commands, machine, sleep, snapshots, event_loop, .. } = self;
+        let Self { node, commands, machine, sleep, snapshots, event_loop, .. } = self;
         // Entries behind a snapshot cannot be applied before it is restored.
-        if machine.queue.is_busy() || machine.queue.has_restore() && snapshots.must_wait(turn) {
+        if machine.queue.is_busy() || machine.queue.has_restore() && snapshots.must_wait(node) {
             return;
         }
         if let Some(meta) = machine.queue.take_restore() {
             return machine.queue.start(ApplyTask::Restore(meta));
         }
-        if let Some(task) = snapshots.start_export(turn, |turn| machine.export_position(turn)) {
+        if let Some(task) = snapshots.start_export(node, |node| machine.export_position(node)) {
             return machine.queue.start(task);
         }
-        if machine.allows_snapshot(turn)
-            && let Some(meta) = snapshots.start_due(turn, sleep.is_near(turn.env.ticks.election))
+        if machine.allows_snapshot(node)
+            && let Some(meta) = snapshots.start_due(node, sleep.is_near(node.env.ticks.election))
         {
             return machine.queue.start(ApplyTask::Capture(meta));
         }
         if let Some(task) = machine.take_upload_task() {
             return machine.queue.start(task);
         }
-        let Some(job) = turn.core.take_apply() else { return };
-        let keep_responses = turn.requests.has_commands();
+        let Some(job) = node.core.take_apply() else { return };
+        let keep_responses = node.requests.has_commands();
         let callers = commands.own.start_applying(&job, keep_responses);
         event_loop.group_commit.responses_sent(callers);
-        machine.queue.start_entries(ApplyTask::Apply { job, keep_responses }, turn.now);
+        machine.queue.start_entries(ApplyTask::Apply { job, keep_responses }, node.now);
     }
 
     pub(super) fn send_confirmed(&mut self) {
-        let callers = self.reads.send_confirmed(&mut self.turn);
+        let callers = self.reads.send_confirmed(&mut self.node);
         self.event_loop.group_commit.responses_sent(callers);
     }
 
@@ -259,11 +259,11 @@ impl Driver {
     /// this server.
     pub(super) fn reject_pending(&mut self, removed: Removed) {
         self.commands.own.reject_queued(removed);
-        self.reads.reject_local(&mut self.turn, removed);
+        self.reads.reject_local(&mut self.node, removed);
     }
 
     pub(super) fn pass(&mut self, next: Next) {
-        pass(next, &mut self.turn, &mut self.leadership, &mut self.members, &mut self.reads);
+        pass(next, &mut self.node, &mut self.leadership, &mut self.members, &mut self.reads);
     }
 }
 
@@ -271,29 +271,29 @@ impl Driver {
 /// most four steps: `Change`, `Leave`, `Propose`, `Confirm`.
 fn pass(
     mut next: Next,
-    turn: &mut Turn,
+    node: &mut NodeContext,
     leadership: &mut Leadership,
     members: &mut Members,
     reads: &mut Reads,
 ) {
     loop {
         next = match next {
-            Next::Change(request) => members.request_change(turn, request),
-            Next::Complete(completion) => return turn.complete(completion),
+            Next::Change(request) => members.request_change(node, request),
+            Next::Complete(completion) => return node.complete(completion),
             Next::Confirm(completion, deadline) => {
-                return reads.complete_when_confirmed(turn, completion, deadline);
+                return reads.complete_when_confirmed(node, completion, deadline);
             }
-            Next::Leave(request, after) => leadership.leave(turn, request, &after),
+            Next::Leave(request, after) => leadership.leave(node, request, &after),
             Next::Nothing => return,
-            Next::Propose(request) => members.propose_leaving(turn, request),
+            Next::Propose(request) => members.propose_leaving(node, request),
         };
     }
 }
 
 /// Appends the time that a leader has counted, before it transfers its leadership or shuts down.
-pub(super) fn append_final_time(turn: &mut Turn, log_time: &mut LogClock) {
-    if let Some(entry) = log_time.final_entry(turn) {
-        turn.append_internal(&entry);
+pub(super) fn append_final_time(node: &mut NodeContext, log_time: &mut LogClock) {
+    if let Some(entry) = log_time.final_entry(node) {
+        node.append_internal(&entry);
     }
 }
 

@@ -265,8 +265,8 @@ impl Inbox for ResponseInbox {
     fn removed(&self, _: NodeId, _: Removed) {}
 }
 
-const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database belongs to another \
-                        one; the database is not used";
+const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database \
+                                 belongs to another one; the database is not used";
 /// The number of election timeouts for which the start waits for responses.
 /// `docs/guide/lost_disks.md` states this number.
 const MAX_DISCOVERY_ROUNDS: u32 = 5;

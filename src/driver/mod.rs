@@ -8,9 +8,9 @@
 //! I/O that the core has requested, once for the whole turn: commands share one proposal, entries
 //! share one write, and reads share one round.
 //!
-//! Each feature is a struct in its own folder. It owns its state, and receives only the [`Turn`],
-//! which includes the services of `peers` and `report`. It knows no other feature: `dispatch.rs`
-//! passes it events and facts as arguments, and passes on what it returns, such as a
+//! Each feature is a struct in its own folder. It owns its state, and receives only the
+//! [`NodeContext`], which includes the services of `peers` and `report`. It knows no other feature:
+//! `dispatch.rs` passes it events and facts as arguments, and passes on what it returns, such as a
 //! [`Next`](messages::Next). Operations that many features have share a name: `expire` fails
 //! operations whose deadline has passed, `is_busy` prevents sleep, and `fail_all` fails all
 //! operations because the node stops.
@@ -24,6 +24,7 @@ mod applying_callers;
 mod catch_up_rounds;
 mod clock;
 mod commands;
+mod context;
 mod directory;
 mod dispatch;
 mod env;
@@ -56,12 +57,12 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod time_estimate;
-mod turn;
 mod witness;
 
 use self::clock::Clock;
 use self::commands::Commands;
 use self::commands::group_commit::GroupCommit;
+use self::context::NodeContext;
 use self::directory::Directory;
 pub(crate) use self::forming::first_members::cluster_of;
 use self::forming::state::Forming;
@@ -96,7 +97,6 @@ use self::snapshots::Snapshots;
 pub(crate) use self::snapshots::checked_write::Inspect;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::snapshots::save::read_sessions;
-use self::turn::Turn;
 use self::witness::Witnessing;
 pub(crate) use self::witness::object::Store as WitnessStore;
 use crate::error::StopReason;
@@ -104,7 +104,7 @@ use crate::runtime::yield_now;
 
 /// Connects the core of a node with its features.
 struct Driver {
-    turn: Turn,
+    node: NodeContext,
     commands: Commands,
     directory: Directory,
     forming: Forming,
@@ -136,7 +136,7 @@ struct EventLoop {
 
 impl Driver {
     async fn run_loop(mut self: Box<Self>) {
-        while !self.turn.shutdown.has_begun() {
+        while !self.node.shutdown.has_begun() {
             poll_fn(|cx| self.take_turns(cx)).await;
             let have_responses = !self.machine.queue.is_busy();
             // Without this, many requests or messages would starve the other tasks of the executor.
@@ -145,8 +145,8 @@ impl Driver {
                 self.event_loop.group_commit.callers_have_run();
             }
         }
-        if self.turn.shutdown.reason == Some(StopReason::Shutdown) {
-            self.witness.release(&mut self.turn).await;
+        if self.node.shutdown.reason == Some(StopReason::Shutdown) {
+            self.witness.release(&mut self.node).await;
         }
         self.shut_down().await;
     }
@@ -161,7 +161,7 @@ impl Driver {
             }
             // Finished writes and jobs need no pause. There are few of them, and callers and other
             // servers wait for what follows.
-            if self.turn.shutdown.has_begun() || self.has_requests() {
+            if self.node.shutdown.has_begun() || self.has_requests() {
                 break;
             }
         }
@@ -172,8 +172,8 @@ impl Driver {
     /// should run before this node sends the commit index without their next commands.
     fn poll_idle(&mut self) -> Poll<()> {
         self.announce_commit();
-        let waits_for_callers = self.turn.core.has_new_commit() && !self.machine.queue.is_busy();
-        match waits_for_callers || self.turn.shutdown.has_begun() {
+        let waits_for_callers = self.node.core.has_new_commit() && !self.machine.queue.is_busy();
+        match waits_for_callers || self.node.shutdown.has_begun() {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }
@@ -182,21 +182,21 @@ impl Driver {
     /// Returns whether messages or calls wait for the next turn.
     fn has_requests(&self) -> bool {
         !self.event_loop.unprocessed.is_empty()
-            || self.turn.shared.inbound.len() > 0
-            || self.turn.shared.calls.len() > 0
+            || self.node.shared.inbound.len() > 0
+            || self.node.shared.calls.len() > 0
     }
 
     /// Processes the events that are available. Returns `Pending` if there are none.
     fn take_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.turn.now = self.turn.env.runtime.now();
+        self.node.now = self.node.env.runtime.now();
         let mut busy = self.poll_log(cx);
         busy |= self.poll_jobs(cx);
-        busy |= self.witness.poll(&mut self.turn, cx);
-        if self.turn.shutdown.has_begun() {
+        busy |= self.witness.poll(&mut self.node, cx);
+        if self.node.shutdown.has_begun() {
             return Poll::Ready(());
         }
         busy |= self.poll_inbound(cx);
-        if self.event_loop.clock.poll_tick(self.turn.now, cx) {
+        if self.event_loop.clock.poll_tick(self.node.now, cx) {
             self.handle_tick();
             busy = true;
         }
@@ -204,8 +204,8 @@ impl Driver {
         if !busy {
             return Poll::Pending;
         }
-        self.turn.stop_if_core_failed();
-        if !self.turn.shutdown.has_begun() {
+        self.node.stop_if_core_failed();
+        if !self.node.shutdown.has_begun() {
             self.execute(cx);
         }
         Poll::Ready(())
@@ -215,20 +215,20 @@ impl Driver {
         let began = self.log.write_began();
         let Poll::Ready(written) = self.log.poll(cx) else { return false };
         if let Some(began) = began {
-            let duration = self.turn.now.saturating_duration_since(began);
-            self.event_loop.timings.log_written(duration, &self.turn.metrics);
+            let duration = self.node.now.saturating_duration_since(began);
+            self.event_loop.timings.log_written(duration, &self.node.metrics);
         }
         match written {
             Ok(write) => self.handle_written(write),
             // W6: the content of the disk is unknown now. Nothing is reported, sent or retried.
-            Err(error) => self.turn.shutdown.fail(error.into()),
+            Err(error) => self.node.shutdown.fail(error.into()),
         }
         true
     }
 
     fn poll_jobs(&mut self, cx: &mut Context<'_>) -> bool {
         let mut jobs = mem::take(&mut self.event_loop.jobs);
-        let busy = self.turn.shared.jobs.poll_take(cx, &mut jobs).is_ready();
+        let busy = self.node.shared.jobs.poll_take(cx, &mut jobs).is_ready();
         jobs.drain(..).for_each(|job| self.handle_job(job));
         self.event_loop.jobs = jobs;
         busy
@@ -237,10 +237,10 @@ impl Driver {
     fn poll_inbound(&mut self, cx: &mut Context<'_>) -> bool {
         let EventLoop { inbound, unprocessed, .. } = &mut self.event_loop;
         if unprocessed.is_empty() {
-            let _ = self.turn.shared.inbound.poll_take(cx, inbound);
+            let _ = self.node.shared.inbound.poll_take(cx, inbound);
             unprocessed.extend(inbound.drain(..));
         }
-        let count = self.turn.env.config.limits.max_inbound_per_turn.cap(unprocessed.len());
+        let count = self.node.env.config.limits.max_inbound_per_turn.cap(unprocessed.len());
         for _ in 0..count {
             let Some(inbound) = self.event_loop.unprocessed.pop_front() else { break };
             self.handle_inbound(inbound);
@@ -249,13 +249,13 @@ impl Driver {
     }
 
     fn poll_calls(&mut self, cx: &mut Context<'_>) -> bool {
-        let pending = self.turn.shared.calls.len();
+        let pending = self.node.shared.calls.len();
         if pending > 0 && self.event_loop.group_commit.should_wait(pending) {
             // Counts as busy, so that the next turn follows as soon as the other tasks have run.
             return true;
         }
         let mut calls = mem::take(&mut self.event_loop.calls);
-        let busy = self.turn.shared.calls.poll_take(cx, &mut calls).is_ready();
+        let busy = self.node.shared.calls.poll_take(cx, &mut calls).is_ready();
         calls.drain(..).for_each(|call| self.handle_call(call));
         self.event_loop.calls = calls;
         busy
@@ -263,52 +263,52 @@ impl Driver {
 
     /// Executes the effects of this turn's events.
     fn execute(&mut self, cx: &mut Context<'_>) {
-        self.witness.start_operation(&mut self.turn, cx);
-        if self.turn.reporter.has_leader_changed(&self.turn.core) {
+        self.witness.start_operation(&mut self.node, cx);
+        if self.node.reporter.has_leader_changed(&self.node.core) {
             self.handle_leader_change();
         }
-        if let Err(removed) = self.turn.shared.check_member() {
+        if let Err(removed) = self.node.shared.check_member() {
             self.reject_pending(removed);
         }
         self.propose_queued();
-        self.reads.start_round(&mut self.turn);
-        self.turn.stop_if_core_failed();
-        if self.turn.shutdown.has_begun() {
+        self.reads.start_round(&mut self.node);
+        self.node.stop_if_core_failed();
+        if self.node.shutdown.has_begun() {
             return;
         }
-        let output = self.turn.core.output();
+        let output = self.node.core.output();
         let (rounds, lease) = (mem::take(&mut output.reads), output.lease.take());
-        self.reads.confirm(&self.turn, rounds, lease);
+        self.reads.confirm(&self.node, rounds, lease);
         self.send_confirmed();
         // The next round confirms the reads that have arrived during the last one.
-        self.reads.start_round(&mut self.turn);
-        let changes = mem::take(&mut self.turn.core.output().changes);
-        self.members.finish_changes(&mut self.turn, changes);
-        let next = self.leadership.finish_transfer(&mut self.turn);
+        self.reads.start_round(&mut self.node);
+        let changes = mem::take(&mut self.node.core.output().changes);
+        self.members.finish_changes(&mut self.node, changes);
+        let next = self.leadership.finish_transfer(&mut self.node);
         self.pass(next);
-        self.turn.send_messages();
-        let sends = mem::take(&mut self.turn.core.output().snapshots);
-        self.snapshots.start_transfers(&mut self.turn, sends);
-        let fetches = mem::take(&mut self.turn.core.output().fetches);
-        self.log.fetch_entries(&self.turn, fetches);
+        self.node.send_messages();
+        let sends = mem::take(&mut self.node.core.output().snapshots);
+        self.snapshots.start_transfers(&mut self.node, sends);
+        let fetches = mem::take(&mut self.node.core.output().fetches);
+        self.log.fetch_entries(&self.node, fetches);
         self.write_log();
         // The write begins now, and not after the other tasks have run. Only `poll_log` takes its
         // result, so W4 holds also if the write ends at once.
         self.log.advance(cx);
         self.start_apply();
         self.announce_commit();
-        self.turn.stop_if_core_failed();
-        self.turn.publish();
-        self.event_loop.timings.turn_ended(&self.turn.core, self.turn.now, &self.turn.metrics);
-        self.turn.metrics.turn_ended(&self.turn.core);
-        self.forming.finish_joining(&self.turn, self.machine.queue.has_restore());
+        self.node.stop_if_core_failed();
+        self.node.publish();
+        self.event_loop.timings.turn_ended(&self.node.core, self.node.now, &self.node.metrics);
+        self.node.metrics.turn_ended(&self.node.core);
+        self.forming.finish_joining(&self.node, self.machine.queue.has_restore());
     }
 
     fn write_log(&mut self) {
         if self.log.is_idle()
-            && let Some(job) = self.turn.core.take_write()
+            && let Some(job) = self.node.core.take_write()
         {
-            self.log.start_write(&self.turn, job);
+            self.log.start_write(&self.node, job);
         }
     }
 
@@ -318,16 +318,16 @@ impl Driver {
     /// one. A message that only contains the commit index would delay this command: every follower
     /// processes it and responds to it.
     fn announce_commit(&mut self) {
-        let may_wait = !self.turn.core.is_commit_awaited()
+        let may_wait = !self.node.core.is_commit_awaited()
             && self.machine.queue.is_free_soon()
             && self.event_loop.group_commit.expects_requests();
-        if may_wait || !self.turn.core.has_new_commit() {
+        if may_wait || !self.node.core.has_new_commit() {
             return;
         }
-        self.turn.core.announce_commit();
-        self.turn.stop_if_core_failed();
-        if !self.turn.shutdown.has_begun() {
-            self.turn.send_messages();
+        self.node.core.announce_commit();
+        self.node.stop_if_core_failed();
+        if !self.node.shutdown.has_begun() {
+            self.node.send_messages();
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Instant;
 use futures::lock::Mutex;
 use tracing::Instrument as _;
 
+use super::context::Shutdown;
 use super::env::Env;
 use super::foreign_database::{find_removal, spawn_removed};
 use super::machine::applier::{Applier, Callbacks, Database};
@@ -25,12 +26,11 @@ use super::report::status_cell::StatusCell;
 use super::sessions::table::SessionTable;
 use super::snapshots::restore::{Restored, restore, usable_snapshots};
 use super::snapshots::save::prune;
-use super::turn::Shutdown;
 use super::witness::numbers::RecordNumbers;
 use super::{
     Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership,
-    LogClock, LogWriter, Machine, Members, Reads, RequestDeduplicator, ServerEnv, SharedNode,
-    Sleep, Snapshots, Timings, Turn, Witnessing,
+    LogClock, LogWriter, Machine, Members, NodeContext, Reads, RequestDeduplicator, ServerEnv,
+    SharedNode, Sleep, Snapshots, Timings, Witnessing,
 };
 use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
@@ -326,7 +326,7 @@ async fn spawn(
         // The first turn would otherwise wait for a tick.
         let _ = shared.calls.push(Call::Wake);
     }
-    let turn = Turn {
+    let node = NodeContext {
         now,
         shared: Arc::clone(shared),
         network: Network::new(parts.transport, &env, Arc::clone(shared)),
@@ -338,7 +338,7 @@ async fn spawn(
         core,
         env,
     };
-    let mut driver = new_driver(turn, (log, log_directory), apply_queue, witness, first);
+    let mut driver = new_driver(node, (log, log_directory), apply_queue, witness, first);
     // A state on disk may be between the parts of a backup, if a membership has changed there.
     driver.machine.replacement.set_applied(applier.current_upload(), now);
     driver.spawn(applier);
@@ -369,27 +369,27 @@ struct First {
 
 /// Creates the features.
 fn new_driver(
-    mut turn: Turn,
+    mut node: NodeContext,
     (log, log_directory): (LogWriter, Option<Arc<dyn Files>>),
     apply_queue: ApplyQueue,
     witness: Witnessing,
     first: First,
 ) -> Box<Driver> {
-    let directory = Directory::new(&turn, log_directory);
-    turn.report_lost_disks(Source::Directory, directory.lost_disks(&turn));
-    let Turn { core, env, now, shared, .. } = &turn;
+    let directory = Directory::new(&node, log_directory);
+    node.report_lost_disks(Source::Directory, directory.lost_disks(&node));
+    let NodeContext { core, env, now, shared, .. } = &node;
     Box::new(Driver {
-        commands: Commands::new(&turn),
+        commands: Commands::new(&node),
         directory,
         forming: Forming::new(shared.local().cluster, first.orphan, core, env, *now),
         leadership: Leadership::default(),
         log,
         log_time: LogClock::default(),
         machine: Machine::new(apply_queue),
-        members: Members::new(&turn),
+        members: Members::new(&node),
         reads: Reads::new(),
         sleep: Sleep::new(env.incarnation),
-        snapshots: Snapshots::new(&turn, first.state, first.kind, first.cost),
+        snapshots: Snapshots::new(&node, first.state, first.kind, first.cost),
         witness,
         event_loop: EventLoop {
             clock: Clock::new(&*env.runtime, *now, env.config.tick),
@@ -401,7 +401,7 @@ fn new_driver(
             inbound: Vec::new(),
             unprocessed: VecDeque::new(),
         },
-        turn,
+        node,
     })
 }
 

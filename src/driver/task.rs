@@ -49,12 +49,12 @@ impl Driver {
     /// The driver is boxed. Otherwise, the future of each function that takes it by value would
     /// contain another copy, and an idle node would need 60 KB more.
     pub(super) fn spawn(self: Box<Self>, applier: Applier) {
-        let (runtime, span) = (Arc::clone(&self.turn.env.runtime), self.turn.shared.span.clone());
-        spawn_job(&*runtime, &self.turn.shared, applier.run());
+        let (runtime, span) = (Arc::clone(&self.node.env.runtime), self.node.shared.span.clone());
+        spawn_job(&*runtime, &self.node.shared, applier.run());
         let guard = TaskGuard {
-            shared: Arc::clone(&self.turn.shared),
+            shared: Arc::clone(&self.node.shared),
             tasks: self.machine.queue.mailbox(),
-            _user: StoreUser::new(&self.turn.shared),
+            _user: StoreUser::new(&self.node.shared),
         };
         // The future of an async function contains each value that is passed on several times.
         let event_loop = Guarded { task: Box::pin(self.run()), guard };
@@ -62,10 +62,10 @@ impl Driver {
     }
 
     async fn run(self: Box<Self>) {
-        let (shared, tasks) = (Arc::clone(&self.turn.shared), self.machine.queue.mailbox());
-        let (transport, group) = (Arc::clone(self.turn.network.transport()), self.turn.env.group);
+        let (shared, tasks) = (Arc::clone(&self.node.shared), self.machine.queue.mailbox());
+        let (transport, group) = (Arc::clone(self.node.network.transport()), self.node.env.group);
         let (runtime, timeout) =
-            (Arc::clone(&self.turn.env.runtime), self.turn.env.config.request_timeout);
+            (Arc::clone(&self.node.env.runtime), self.node.env.config.request_timeout);
         let Err(panic) = caught(self.run_loop()).await else {
             // Another node may start at this address as soon as the stop is known.
             drop(transport);

@@ -67,15 +67,15 @@ fn added_import_or_call_is_found() {
         ("log/writer.rs", "use crate::driver::Driver;", "log uses Driver"),
         ("log/mod.rs", "fn f() { super::dispatch::pass(); }", "log uses dispatch::pass"),
         ("log/mod.rs", "fn f() { crate::driver::reads::f(); }", "log uses reads::f"),
-        ("log/mod.rs", "impl Turn {}", "log extends Turn"),
+        ("log/mod.rs", "impl NodeContext {}", "log extends NodeContext"),
         ("sleep/mod.rs", "fn f(&self) { self.reads.abandon(1); }", "sleep uses reads"),
         ("sleep/mod.rs", "fn f(&self) { self.start_apply(); }", "sleep calls start_apply"),
-        ("turn.rs", "use super::reads::Reads;", "turn uses reads::Reads"),
+        ("context.rs", "use super::reads::Reads;", "context uses reads::Reads"),
         ("snapshots/mod.rs", "impl SharedNode {}", "snapshots extends SharedNode"),
         ("shared.rs", "use super::commands::own::OwnCommands;", "shared uses commands::own"),
         (
             "witness/mod.rs",
-            "turn.core.set_witness_shared(true);",
+            "node.core.set_witness_shared(true);",
             "witness stores a value in the core",
         ),
         ("dispatch.rs", "self.machine.queue.permit = Some(permit);", "dispatch assigns machine"),
@@ -97,7 +97,7 @@ fn no_decision_reads_the_status_or_a_display_name() {
     each(files, |path, text| if is_test(path) { Vec::new() } else { uses_of_output(path, text) });
     let reads = "reads the status instead of `NodeState`";
     for (file, line, expected) in [
-        ("driver/commands/mod.rs", "turn.shared.status().stalled_at.is_some()", reads),
+        ("driver/commands/mod.rs", "node.shared.status().stalled_at.is_some()", reads),
         ("driver/report/mod.rs", "shared.status.with_status(Status::useless_witness)", reads),
         ("host/settle.rs", "let status = watch.changed().await;", reads),
         (
@@ -114,7 +114,7 @@ fn no_decision_reads_the_status_or_a_display_name() {
 #[test]
 fn small_features_only_read_the_node() {
     each(sources(READ_ONLY, ".rs"), |_, text| {
-        text.lines().filter(|line| line.contains("mut Turn")).map(str::to_owned).collect()
+        text.lines().filter(|line| line.contains("mut NodeContext")).map(str::to_owned).collect()
     });
 }
 
@@ -178,7 +178,7 @@ fn crossings(files: &[(PathBuf, String)]) -> BTreeSet<String> {
                 found.insert(format!("{own} uses {name}{item}"));
             }
         }
-        for shared in ["SharedNode", "Turn"] {
+        for shared in ["SharedNode", "NodeContext"] {
             if product.contains(&format!("impl {shared} ")) && walled.contains(own) {
                 found.insert(format!("{own} extends {shared}"));
             }

@@ -16,8 +16,8 @@ mod own;
 
 use self::forwarded::{ForwardedCommands, ForwardedRequest, memory_of};
 use self::own::OwnCommands;
+use super::context::NodeContext;
 use super::messages::{Bundle, ProposeCaller, RequestKind};
-use super::turn::Turn;
 use crate::common::position::{EntryIndex, Run};
 use crate::error::{NoLeader, Removed};
 use crate::results::operations::ProposeError;
@@ -43,40 +43,44 @@ enum Proposer {
 
 impl Proposal {
     /// Responds to callers in this process with `error`, or to another server with `rejection`.
-    pub(super) fn reject(self, turn: &mut Turn, error: &ProposeError, rejection: Rejection) {
+    pub(super) fn reject(self, node: &mut NodeContext, error: &ProposeError, rejection: Rejection) {
         match self.from {
             Proposer::Callers(callers) => Bundle { commands: self.commands, callers }.fail(error),
-            Proposer::Server(id) => turn.respond_to(id, Err(rejection)),
+            Proposer::Server(id) => node.respond_to(id, Err(rejection)),
         }
     }
 }
 
 impl Commands {
-    pub(super) fn new(turn: &Turn) -> Self {
-        let applying = Arc::clone(&turn.shared.applying_callers);
-        let own = OwnCommands::new(turn.core.applied().index, applying);
+    pub(super) fn new(node: &NodeContext) -> Self {
+        let applying = Arc::clone(&node.shared.applying_callers);
+        let own = OwnCommands::new(node.core.applied().index, applying);
         Self { own, forwarded: ForwardedCommands::default() }
     }
 
     /// Returns the commands that this leader proposes next, unless it has reached a limit.
-    pub(super) fn next_proposal(&mut self, turn: &mut Turn, is_log_full: bool) -> Option<Proposal> {
+    pub(super) fn next_proposal(
+        &mut self,
+        node: &mut NodeContext,
+        is_log_full: bool,
+    ) -> Option<Proposal> {
         while self.own.has_queued() || !self.forwarded.is_empty() {
-            if lacks_space(turn, is_log_full) || reached_limit(turn).is_some() {
+            if lacks_space(node, is_log_full) || reached_limit(node).is_some() {
                 return None;
             }
-            let me = self.own.has_queued().then_some(turn.env.id);
+            let me = self.own.has_queued().then_some(node.env.id);
             let next = self.forwarded.next_server(me)?;
             let Some(ForwardedRequest { id, kind, commands, .. }) = self.forwarded.take(next)
             else {
-                let bundle = self.own.next_bundle(&turn.env.config)?;
-                let (kind, timeout) = (bundle.kind(), turn.env.config.request_timeout);
-                turn.metrics.queue_time.record(bundle.waited(turn.now, timeout));
+                let bundle = self.own.next_bundle(&node.env.config)?;
+                let (kind, timeout) = (bundle.kind(), node.env.config.request_timeout);
+                node.metrics.queue_time.record(bundle.waited(node.now, timeout));
                 let from = Proposer::Callers(bundle.callers);
                 return Some(Proposal { kind, commands: bundle.commands, from });
             };
-            match turn.shared.removal(id.origin) {
+            match node.shared.removal(id.origin) {
                 // The server would not receive the entries.
-                Some(removed) => turn.respond_to(id, Err(Rejection::Removed(removed))),
+                Some(removed) => node.respond_to(id, Err(Rejection::Removed(removed))),
                 None => return Some(Proposal { kind, commands, from: Proposer::Server(id) }),
             }
         }
@@ -84,57 +88,62 @@ impl Commands {
     }
 
     /// Appends commands to the log after the internal entry `first`, if this server leads.
-    pub(super) fn propose(&mut self, turn: &mut Turn, first: Option<Bytes>, proposal: Proposal) {
+    pub(super) fn propose(
+        &mut self,
+        node: &mut NodeContext,
+        first: Option<Bytes>,
+        proposal: Proposal,
+    ) {
         let Proposal { kind, commands, from } = proposal;
-        let server = if let Proposer::Server(id) = &from { id.origin } else { turn.env.id };
+        let server = if let Proposer::Server(id) = &from { id.origin } else { node.env.id };
         self.forwarded.proposed(server, &commands);
-        match (from, turn.core.handle_commands(first, kind, commands)) {
+        match (from, node.core.handle_commands(first, kind, commands)) {
             (Proposer::Callers(callers), Some(runs)) => {
-                self.own.appended(&runs, callers, turn.core.applied().index);
+                self.own.appended(&runs, callers, node.core.applied().index);
             }
             (Proposer::Callers(callers), None) => {
                 callers.into_iter().for_each(|one| one.respond(Err(NoLeader::default().into())));
             }
             (Proposer::Server(id), runs) => {
                 // The caller waits until its server can apply the commands.
-                turn.core.note_awaited_commit();
-                let reply = runs.map(|runs| Reply::appended(runs, turn.core.positions()));
-                turn.respond_to(id, reply.ok_or(Rejection::NotLeader));
+                node.core.note_awaited_commit();
+                let reply = runs.map(|runs| Reply::appended(runs, node.core.positions()));
+                node.respond_to(id, reply.ok_or(Rejection::NotLeader));
             }
         }
     }
 
     /// Forwards the commands of callers in this process to the leader, and rejects those of other
     /// servers.
-    pub(super) fn forward(&mut self, turn: &mut Turn) {
+    pub(super) fn forward(&mut self, node: &mut NodeContext) {
         for id in self.forwarded.clear() {
-            turn.respond_to(id, Err(Rejection::NotLeader));
+            node.respond_to(id, Err(Rejection::NotLeader));
         }
-        let is_needed = self.own.has_queued() && !turn.core.is_leader();
-        if !is_needed || turn.core.is_installing() || turn.requests.is_paused() {
+        let is_needed = self.own.has_queued() && !node.core.is_leader();
+        if !is_needed || node.core.is_installing() || node.requests.is_paused() {
             return;
         }
-        let Some(leader) = turn.network.leader(&turn.core) else { return };
-        while turn.requests.may_forward(turn.now)
-            && let Some(bundle) = self.own.next_bundle(&turn.env.config)
+        let Some(leader) = node.network.leader(&node.core) else { return };
+        while node.requests.may_forward(node.now)
+            && let Some(bundle) = self.own.next_bundle(&node.env.config)
         {
-            let waited = bundle.waited(turn.now, turn.env.config.request_timeout);
-            let Some(permit) = turn.requests.reserve(memory_of(&bundle.commands)) else {
-                turn.env.config.limits.max_forwarded_bytes.count_if(true);
+            let waited = bundle.waited(node.now, node.env.config.request_timeout);
+            let Some(permit) = node.requests.reserve(memory_of(&bundle.commands)) else {
+                node.env.config.limits.max_forwarded_bytes.count_if(true);
                 // The next response of the leader frees capacity.
                 return self.own.put_back(bundle);
             };
             let commands = bundle.commands.clone();
             let body = RequestBody::Propose { kind: bundle.kind(), commands };
-            let deadline = bundle.deadline().unwrap_or(turn.now);
+            let deadline = bundle.deadline().unwrap_or(node.now);
             let kind = RequestKind::Propose { bundle, _permit: permit };
             if let Err(RequestKind::Propose { bundle, .. }) =
-                turn.send_request(&leader, body, kind, deadline)
+                node.send_request(&leader, body, kind, deadline)
             {
                 // The request was not sent, so the commands can be forwarded later.
                 return self.own.put_back(bundle);
             }
-            turn.metrics.queue_time.record(waited);
+            node.metrics.queue_time.record(waited);
         }
     }
 
@@ -142,20 +151,20 @@ impl Commands {
     /// until their deadline. Returns an error if the cluster has removed this server.
     pub(super) fn handle_response(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         number: u64,
         mut bundle: Bundle,
         result: Result<Reply, Rejection>,
     ) -> Result<(), Removed> {
-        let positions = turn.core.positions();
+        let positions = node.core.positions();
         match result {
             Ok(Reply::Appended { first }) if !positions.may_be_batch(EntryIndex(first.index)) => {
                 // This server may not know yet that the index is no position.
                 bundle.callers.iter_mut().for_each(|caller| caller.has_entry_index = true);
                 let count = u32::try_from(bundle.callers.len()).unwrap_or(u32::MAX);
-                self.handle_appended(turn, number, &[Run { first, count }], bundle);
+                self.handle_appended(node, number, &[Run { first, count }], bundle);
             }
-            Ok(Reply::Scattered { runs }) => self.handle_appended(turn, number, &runs, bundle),
+            Ok(Reply::Scattered { runs }) => self.handle_appended(node, number, &runs, bundle),
             Ok(_) | Err(Rejection::Unknown) => bundle.fail(&ProposeError::Unknown),
             Err(Rejection::Removed(removed)) => {
                 self.own.put_back(bundle);
@@ -169,7 +178,7 @@ impl Commands {
             }
             // Callers that have little time left are rejected.
             Err(Rejection::Expired { limit }) => {
-                let min_deadline = turn.now + turn.env.config.request_timeout / 2;
+                let min_deadline = node.now + node.env.config.request_timeout / 2;
                 self.own.put_back_unless(bundle, |_, caller| {
                     let is_late = caller.deadline.is_some_and(|deadline| deadline <= min_deadline);
                     is_late.then_some(ProposeError::Overloaded { limit })
@@ -178,8 +187,8 @@ impl Commands {
             Err(rejection) => match ProposeError::from_rejection(&rejection) {
                 Some(error) => bundle.fail(&error),
                 None => {
-                    let tick = turn.env.config.tick;
-                    turn.requests.backoff.rejected(number, &rejection, turn.now, tick);
+                    let tick = node.env.config.tick;
+                    node.requests.backoff.rejected(number, &rejection, node.now, tick);
                     self.own.put_back(bundle);
                 }
             },
@@ -187,52 +196,58 @@ impl Commands {
         Ok(())
     }
 
-    fn handle_appended(&mut self, turn: &mut Turn, number: u64, runs: &[Run], bundle: Bundle) {
+    fn handle_appended(
+        &mut self,
+        node: &mut NodeContext,
+        number: u64,
+        runs: &[Run],
+        bundle: Bundle,
+    ) {
         if runs.iter().map(|run| u64::from(run.count)).sum::<u64>() != bundle.callers.len() as u64 {
             return bundle.fail(&ProposeError::Unknown);
         }
-        turn.requests.backoff.accepted(number);
-        self.own.appended(runs, bundle.callers, turn.core.applied().index);
+        node.requests.backoff.accepted(number);
+        self.own.appended(runs, bundle.callers, node.core.applied().index);
     }
 
     /// Queues the commands of another server until this leader can propose them.
     pub(super) fn queue_forwarded(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         id: RequestId,
         kind: EntryKind,
         commands: Vec<Bytes>,
         deadline: Instant,
     ) {
-        let max_bytes = turn.env.config.max_command_bytes;
+        let max_bytes = node.env.config.max_command_bytes;
         if commands.iter().any(|command| command.len() > max_bytes) {
-            return turn.respond_to(id, Err(Rejection::TooLarge { max_bytes }));
+            return node.respond_to(id, Err(Rejection::TooLarge { max_bytes }));
         }
         // The rest of the time is for the response, and for applying the commands.
-        let expires_at = deadline - deadline.saturating_duration_since(turn.now) / 4;
+        let expires_at = deadline - deadline.saturating_duration_since(node.now) / 4;
         let request = ForwardedRequest { id, kind, commands, expires_at };
-        let limit = turn.env.config.limits.max_forwarded_bytes.max();
+        let limit = node.env.config.limits.max_forwarded_bytes.max();
         if self.forwarded.push(request, limit).is_err() {
-            turn.respond_to(id, Err(Rejection::Overloaded { limit }));
+            node.respond_to(id, Err(Rejection::Overloaded { limit }));
         }
     }
 
     /// Fails the commands whose deadline has passed.
-    pub(super) fn expire(&mut self, turn: &mut Turn, is_log_full: bool) {
-        let limit = reached_limit(turn).filter(|_| turn.core.is_leader());
-        let limit = limit.or_else(|| turn.requests.leader_limit());
-        for id in self.forwarded.expire(turn.now) {
-            let limit = limit.unwrap_or_else(|| turn.env.config.limits.max_forwarded_bytes.max());
-            turn.respond_to(id, Err(Rejection::Expired { limit }));
+    pub(super) fn expire(&mut self, node: &mut NodeContext, is_log_full: bool) {
+        let limit = reached_limit(node).filter(|_| node.core.is_leader());
+        let limit = limit.or_else(|| node.requests.leader_limit());
+        for id in self.forwarded.expire(node.now) {
+            let limit = limit.unwrap_or_else(|| node.env.config.limits.max_forwarded_bytes.max());
+            node.respond_to(id, Err(Rejection::Expired { limit }));
         }
         let reason = match limit {
-            _ if lacks_space(turn, is_log_full) => ProposeError::StorageFull,
+            _ if lacks_space(node, is_log_full) => ProposeError::StorageFull,
             Some(limit) => ProposeError::Overloaded { limit },
             None => ProposeError::NoLeader(NoLeader::default()),
         };
-        let hangs = turn.shared.with_state(|node| node.stalled_at.is_some());
-        let commit = if hangs { 0 } else { turn.core.commit() };
-        self.own.expire(turn.now, commit, &reason);
+        let hangs = node.shared.with_state(|state| state.stalled_at.is_some());
+        let commit = if hangs { 0 } else { node.core.commit() };
+        self.own.expire(node.now, commit, &reason);
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -244,15 +259,15 @@ impl Commands {
 /// others could not continue without it. The rest of the space is for entries of the cluster
 /// itself. If the others can continue, this server accepts commands until a write fails, and
 /// stops then. In a host, this would stop all groups, so it lets another server lead instead.
-fn lacks_space(turn: &Turn, is_log_full: bool) -> bool {
-    let is_needed = || turn.env.host.is_some() || !turn.is_replaceable();
-    is_log_full && turn.core.is_leader() && is_needed()
+fn lacks_space(node: &NodeContext, is_log_full: bool) -> bool {
+    let is_needed = || node.env.host.is_some() || !node.is_replaceable();
+    is_log_full && node.core.is_leader() && is_needed()
 }
 
 /// Returns the limit that this leader has reached if it accepts no further commands, because
 /// too many entries are not durable or not applied.
-fn reached_limit(turn: &Turn) -> Option<usize> {
-    let (core, config) = (&turn.core, &turn.env.config);
+fn reached_limit(node: &NodeContext) -> Option<usize> {
+    let (core, config) = (&node.core, &node.env.config);
     let unapplied = core.commands_between(core.applied().index, core.last().index);
     let limit = &config.limits.max_unapplied_entries;
     if limit.is_exceeded(unapplied) {

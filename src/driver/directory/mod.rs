@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{Either, select};
 
+use super::context::NodeContext;
 use super::jobs::spawn_job;
 use super::messages::{Deletion, JobDone};
 use super::server_env::Groups;
-use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::error::StopReason;
 use crate::membership::{LostDisk, LostDiskStep};
@@ -42,30 +42,30 @@ enum OldData {
 }
 
 impl Directory {
-    pub(super) fn new(turn: &Turn, log_directory: Option<Arc<dyn Files>>) -> Self {
+    pub(super) fn new(node: &NodeContext, log_directory: Option<Arc<dyn Files>>) -> Self {
         let old_data =
-            turn.env.server.old_cluster.as_ref().map_or(OldData::None, |_| OldData::Kept(turn.now));
+            node.env.server.old_cluster.as_ref().map_or(OldData::None, |_| OldData::Kept(node.now));
         Self {
             log_directory,
             mount_check: None,
-            next_mount_check: turn.now + CHECK_INTERVAL,
+            next_mount_check: node.now + CHECK_INTERVAL,
             old_data,
         }
     }
 
     /// Returns an error if the node must stop.
-    pub(super) fn tick(&mut self, turn: &Turn) -> Result<(), StorageError> {
-        let checked = self.check_mount(turn);
-        if matches!(self.old_data, OldData::Kept(at) if at <= turn.now) {
-            self.old_data = OldData::Kept(turn.now + CHECK_INTERVAL);
+    pub(super) fn tick(&mut self, node: &NodeContext) -> Result<(), StorageError> {
+        let checked = self.check_mount(node);
+        if matches!(self.old_data, OldData::Kept(at) if at <= node.now) {
+            self.old_data = OldData::Kept(node.now + CHECK_INTERVAL);
             // If the other disks fail while this server catches up, its old data is the last copy.
             if let Some(directory) =
-                turn.env.server.data_dir.clone().filter(|_| has_caught_up(turn))
+                node.env.server.data_dir.clone().filter(|_| has_caught_up(node))
             {
                 self.old_data = OldData::Deleting;
-                let groups = turn.env.server.groups.as_ref().and_then(|it| it.get().cloned());
+                let groups = node.env.server.groups.as_ref().and_then(|it| it.get().cloned());
                 let deletion = delete_old_data(directory, self.log_directory.clone(), groups);
-                spawn_job(&*turn.env.runtime, &turn.shared, deletion.map(JobDone::OldDataDeleted));
+                spawn_job(&*node.env.runtime, &node.shared, deletion.map(JobDone::OldDataDeleted));
             }
         }
         checked
@@ -74,10 +74,10 @@ impl Directory {
     /// Handles the result of [`delete_old_data`]. Returns the event to report, if there is one.
     pub(super) fn old_data_deleted(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         result: Result<Deletion, StorageError>,
     ) -> Option<EventKind> {
-        self.old_data = OldData::Kept(turn.now + DELETION_RETRY_DELAY);
+        self.old_data = OldData::Kept(node.now + DELETION_RETRY_DELAY);
         match result {
             Ok(Deletion::Done) => {
                 self.old_data = OldData::None;
@@ -90,11 +90,11 @@ impl Directory {
     }
 
     /// Returns the entry of the status for this server, as long as it keeps old data.
-    pub(super) fn lost_disks(&self, turn: &Turn) -> Vec<LostDisk> {
+    pub(super) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
         if matches!(self.old_data, OldData::None) {
             return Vec::new();
         }
-        let server = turn.env.member().label().to_owned();
+        let server = node.env.member().label().to_owned();
         vec![LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None }]
     }
 
@@ -104,14 +104,14 @@ impl Directory {
     /// on the newly mounted disk, which belongs to another id that may still be a voter.
     pub(super) fn check_shutdown(
         &self,
-        turn: &Turn,
+        node: &NodeContext,
         reason: StopReason,
     ) -> BoxFuture<'static, StopReason> {
-        let is_removed = reason == StopReason::Shutdown && turn.shared.check_member().is_err();
+        let is_removed = reason == StopReason::Shutdown && node.shared.check_member().is_err();
         let Some(log_directory) = self.log_directory.clone().filter(|_| is_removed) else {
             return Box::pin(async { reason });
         };
-        let timeout = turn.env.runtime.timer(turn.now + turn.env.config.election_timeout);
+        let timeout = node.env.runtime.timer(node.now + node.env.config.election_timeout);
         Box::pin(async move {
             match select(log_directory.is_replaced(), timeout).await {
                 Either::Left((true, _)) => StorageError::replaced(&*log_directory).into(),
@@ -122,8 +122,11 @@ impl Directory {
 
     /// Forbids the deletion of this server's data if it stops because the cluster has lost a
     /// committed command. This server may have the only copy of that command.
-    pub(super) fn protect_after_data_loss(turn: &Turn, reason: &StopReason) -> BoxFuture<'static> {
-        let directory = turn.env.server.data_dir.clone();
+    pub(super) fn protect_after_data_loss(
+        node: &NodeContext,
+        reason: &StopReason,
+    ) -> BoxFuture<'static> {
+        let directory = node.env.server.data_dir.clone();
         let text = matches!(reason, StopReason::DataLoss(_)).then(|| reason.to_string());
         Box::pin(async move {
             if let (Some(directory), Some(text)) = (directory, text)
@@ -134,10 +137,10 @@ impl Directory {
         })
     }
 
-    fn check_mount(&mut self, turn: &Turn) -> Result<(), StorageError> {
+    fn check_mount(&mut self, node: &NodeContext) -> Result<(), StorageError> {
         let Some(log_directory) = &self.log_directory else { return Ok(()) };
-        if self.mount_check.is_none() && turn.now >= self.next_mount_check {
-            self.next_mount_check = turn.now + CHECK_INTERVAL;
+        if self.mount_check.is_none() && node.now >= self.next_mount_check {
+            self.next_mount_check = node.now + CHECK_INTERVAL;
             let log_directory = Arc::clone(log_directory);
             self.mount_check = Some(Box::pin(async move { log_directory.is_replaced().await }));
         }
@@ -154,13 +157,13 @@ impl Directory {
 
 /// Returns whether this server has rejoined the cluster of its old data and has caught up, so that
 /// the old data contains nothing that the new data lacks.
-fn has_caught_up(turn: &Turn) -> bool {
-    let server = &turn.env.server;
-    let is_current = turn.shared.with_state(|node| {
-        server.old_cluster.as_ref().is_some_and(|former| former.id == node.cluster)
-            && node.removed.is_none()
-            && node.membership.has_final_role(node.id)
-            && node.applied >= node.membership.index()
+fn has_caught_up(node: &NodeContext) -> bool {
+    let server = &node.env.server;
+    let is_current = node.shared.with_state(|state| {
+        server.old_cluster.as_ref().is_some_and(|former| former.id == state.cluster)
+            && state.removed.is_none()
+            && state.membership.has_final_role(state.id)
+            && state.applied >= state.membership.index()
     });
     is_current && server.check_groups(|groups| groups.are_fully_replicated())
 }

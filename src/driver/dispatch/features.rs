@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use super::{pass, write_first};
 use crate::driver::Driver;
+use crate::driver::context::NodeContext;
 use crate::driver::forming::state::Forming;
 use crate::driver::leadership::Leadership;
 use crate::driver::log_time::LogClock;
 use crate::driver::members::Members;
 use crate::driver::messages::RequestKind;
-use crate::driver::turn::Turn;
 use crate::error::StopReason;
 use crate::transport::Rejection;
 
@@ -24,55 +24,55 @@ impl Driver {
         }
         #[rustfmt::skip]
         let Self {
-            turn, commands, directory, forming, leadership, log, log_time, machine, members, reads,
+            node, commands, directory, forming, leadership, log, log_time, machine, members, reads,
             snapshots, witness, event_loop, sleep: _,
         } = self;
-        if let Some(config) = turn.shared.take_changed_config() {
-            turn.env.config = config;
-            snapshots.settings_changed(turn);
+        if let Some(config) = node.shared.take_changed_config() {
+            node.env.config = config;
+            snapshots.settings_changed(node);
         }
-        turn.core.handle_tick();
+        node.core.handle_tick();
         // The next command may be late, or never arrive.
-        turn.core.note_awaited_commit();
-        turn.requests.resume();
+        node.core.note_awaited_commit();
+        node.requests.resume();
 
-        commands.expire(turn, log.is_full());
-        reads.expire(turn);
-        for request in turn.requests.expire(turn.now) {
+        commands.expire(node, log.is_full());
+        reads.expire(node);
+        for request in node.requests.expire(node.now) {
             match request {
                 RequestKind::ReadIndex(round) => reads.abandon(round),
                 request => request.respond(Err(Rejection::Unknown)),
             }
         }
-        members.expire(turn);
-        snapshots.expire_transfers(turn);
-        turn.shared.interrupted_snapshot.discard_up_to(turn.core.commit());
+        members.expire(node);
+        snapshots.expire_transfers(node);
+        node.shared.interrupted_snapshot.discard_up_to(node.core.commit());
 
-        log.tick(turn);
-        if let Err(error) = directory.tick(turn) {
-            turn.shutdown.fail(error.into());
+        log.tick(node);
+        if let Err(error) = directory.tick(node) {
+            node.shutdown.fail(error.into());
         }
-        reads.tick(turn);
-        leadership.watch_state_machine(turn);
-        pass(members.run_autopilot(turn), turn, leadership, members, reads);
+        reads.tick(node);
+        leadership.watch_state_machine(node);
+        pass(members.run_autopilot(node), node, leadership, members, reads);
         let is_changing = members.is_changing() || machine.replacement.blocks_snapshots();
-        pass(leadership.prefer_leader(turn, is_changing), turn, leadership, members, reads);
-        pass(members.raise_version(turn), turn, leadership, members, reads);
-        pass(witness.tick(turn), turn, leadership, members, reads);
-        turn.witness_vote = witness.vote(turn);
-        machine.cancel_upload(turn);
-        append_time(turn, log_time, machine.replacement.blocks_snapshots());
-        machine.compare_states(turn);
-        let is_full_host = log.is_full_host(turn);
-        pass(members.update_own_entry(turn, is_full_host), turn, leadership, members, reads);
-        write_first(forming.tick(turn, machine.queue.is_busy()), log, machine);
-        if turn.probe_members() {
-            Forming::locate_moved_members(turn);
+        pass(leadership.prefer_leader(node, is_changing), node, leadership, members, reads);
+        pass(members.raise_version(node), node, leadership, members, reads);
+        pass(witness.tick(node), node, leadership, members, reads);
+        node.witness_vote = witness.vote(node);
+        machine.cancel_upload(node);
+        append_time(node, log_time, machine.replacement.blocks_snapshots());
+        machine.compare_states(node);
+        let is_full_host = log.is_full_host(node);
+        pass(members.update_own_entry(node, is_full_host), node, leadership, members, reads);
+        write_first(forming.tick(node, machine.queue.is_busy()), log, machine);
+        if node.probe_members() {
+            Forming::locate_moved_members(node);
         }
 
-        turn.report_silence();
-        let progress = snapshots.add_progress(members.progress(turn));
-        turn.publish_progress(progress, &event_loop.timings);
+        node.report_silence();
+        let progress = snapshots.add_progress(members.progress(node));
+        node.publish_progress(progress, &event_loop.timings);
         self.consider_sleep();
     }
 
@@ -83,43 +83,43 @@ impl Driver {
     pub(crate) fn has_pending_work(&self) -> bool {
         #[rustfmt::skip]
         let Self {
-            turn, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
+            node, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
             // `max_sleep` wakes the node for its next entry.
             event_loop: _, log_time: _,
             // Only groups sleep, and their host watches the directory. They have no witness.
             directory: _, witness: _,
         } = self;
-        turn.shared.check_member().is_err()
-            || turn.core.leader() == 0
-            || !turn.core.is_settled()
-            || !turn.requests.is_empty()
+        node.shared.check_member().is_err()
+            || node.core.leader() == 0
+            || !node.core.is_settled()
+            || !node.requests.is_empty()
             || commands.is_busy()
             || !forming.is_member()
             || leadership.is_busy()
             || log.is_full()
-            || machine.is_busy(turn)
-            || members.is_busy(turn, log.is_full_host(turn))
-            || reads.is_busy(turn)
-            || snapshots.is_busy(turn, sleep.is_near(turn.env.ticks.election))
+            || machine.is_busy(node)
+            || members.is_busy(node, log.is_full_host(node))
+            || reads.is_busy(node)
+            || snapshots.is_busy(node, sleep.is_near(node.env.ticks.election))
     }
 
     /// Fails all pending calls and requests, because the node stops.
     pub(crate) fn fail_all(&mut self, reason: &StopReason) {
         #[rustfmt::skip]
         let Self {
-            turn, commands, forming, leadership, members, reads, snapshots,
+            node, commands, forming, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
         } = self;
-        for call in turn.shared.calls.close() {
+        for call in node.shared.calls.close() {
             call.fail(reason);
         }
         commands.own.fail_all(reason);
-        reads.fail_all(turn, reason);
-        leadership.fail_all(turn, reason);
+        reads.fail_all(node, reason);
+        leadership.fail_all(node, reason);
         members.fail_all(reason);
         snapshots.fail_all(&reason.clone().into());
-        for request in turn.requests.fail_all() {
+        for request in node.requests.fail_all() {
             request.respond(Err(Rejection::Unknown));
         }
         forming.fail_all();
@@ -127,45 +127,45 @@ impl Driver {
 
     /// Handles a change of the term or the leader.
     pub(crate) fn handle_leader_change(&mut self) {
-        let Self { turn, log_time, machine, reads, snapshots, .. } = self;
-        turn.requests.resume();
+        let Self { node, log_time, machine, reads, snapshots, .. } = self;
+        node.requests.resume();
         machine.replacement.handle_leader_change();
         log_time.handle_leader_change();
         snapshots.cancel_transfers();
         // `announce_commit` sends it.
-        turn.core.defer_commit_index();
-        reads.handle_leader_change(turn);
+        node.core.defer_commit_index();
+        reads.handle_leader_change(node);
         // The old leader responds soon or not at all.
-        turn.requests.handle_leader_change(turn.now + turn.env.config.election_timeout);
+        node.requests.handle_leader_change(node.now + node.env.config.election_timeout);
     }
 
     /// Returns whether the leader will change the group without a call, so that it must stay awake.
     pub(crate) fn has_leader_duties(&self) -> bool {
-        let turn = &self.turn;
-        !turn.core.can_serve() || Members::has_duties(turn) || Leadership::has_duties(turn)
+        let node = &self.node;
+        !node.core.can_serve() || Members::has_duties(node) || Leadership::has_duties(node)
     }
 
     /// Returns the time after which a sleeping node must wake, if there is any: to append time, or
     /// to take a snapshot.
     pub(crate) fn max_sleep(&self) -> Option<Duration> {
-        let Self { turn, log_time, snapshots, .. } = self;
-        let step = log_time.time_to_entry(turn.now).filter(|_| turn.core.is_leader());
-        step.into_iter().chain(snapshots.time_to_snapshot(turn)).min()
+        let Self { node, log_time, snapshots, .. } = self;
+        let step = log_time.time_to_entry(node.now).filter(|_| node.core.is_leader());
+        step.into_iter().chain(snapshots.time_to_snapshot(node)).min()
     }
 
     /// Returns whether the node needs no entries before its newest snapshot for a start.
     pub(crate) fn keeps_one_snapshot(&self) -> bool {
-        !self.snapshots.needs_older_entries(&self.turn)
+        !self.snapshots.needs_older_entries(&self.node)
     }
 
     /// Drops everything that only pending work needs. A process may have thousands of nodes.
     pub(crate) fn free_memory(&mut self) {
-        let Self { turn, commands, reads, event_loop, .. } = self;
-        turn.core.free_memory();
-        turn.shared.calls.free_memory();
-        turn.shared.inbound.free_memory();
-        turn.shared.jobs.free_memory();
-        turn.shared.status.free_memory();
+        let Self { node, commands, reads, event_loop, .. } = self;
+        node.core.free_memory();
+        node.shared.calls.free_memory();
+        node.shared.inbound.free_memory();
+        node.shared.jobs.free_memory();
+        node.shared.status.free_memory();
         commands.own.free_memory();
         reads.free_memory();
         event_loop.deduplicator.free_memory();
@@ -179,15 +179,15 @@ impl Driver {
 }
 
 /// Lets a leader append the time that has passed.
-fn append_time(turn: &mut Turn, log_time: &mut LogClock, is_uploading: bool) {
-    if !turn.core.can_serve() {
+fn append_time(node: &mut NodeContext, log_time: &mut LogClock, is_uploading: bool) {
+    if !node.core.can_serve() {
         return;
     }
-    if let Some(entry) = log_time.session_entry(turn) {
-        turn.append_internal(&entry);
+    if let Some(entry) = log_time.session_entry(node) {
+        node.append_internal(&entry);
     }
-    if let Some(entry) = log_time.state_entry(turn, is_uploading) {
-        turn.append_internal(&entry);
-        log_time.state_entry_appended(turn.core.last().index);
+    if let Some(entry) = log_time.state_entry(node, is_uploading) {
+        node.append_internal(&entry);
+        log_time.state_entry_appended(node.core.last().index);
     }
 }

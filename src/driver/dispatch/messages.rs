@@ -13,9 +13,9 @@ impl Driver {
         // The address of a server that does not know the cluster is not remembered. Such a server
         // could use the id of a member, and would receive that member's messages.
         let is_member = !message.cluster.is_nil();
-        let (network, membership) = (&mut self.turn.network, self.turn.core.membership());
+        let (network, membership) = (&mut self.node.network, self.node.core.membership());
         if is_member && !network.note_sender(membership, from, &message.from_address) {
-            return self.turn.shared.count(|counters| counters.misdirected += 1);
+            return self.node.shared.count(|counters| counters.misdirected += 1);
         }
         match message.body {
             // The host has removed the messages that are not for this node.
@@ -27,16 +27,16 @@ impl Driver {
             }
             MessageBody::Raft(raft) => {
                 if raft.kind == RaftKind::TimeoutNow {
-                    self.turn.reporter.leadership_received(from, raft.term);
+                    self.node.reporter.leadership_received(from, raft.term);
                 }
-                self.turn.core.handle_message(from.raft_id(), raft);
+                self.node.core.handle_message(from.raft_id(), raft);
             }
             MessageBody::Request(request) => self.handle_request(from, request),
             // An unknown host must not end other requests.
             MessageBody::Response(response)
                 if is_member
-                    || self.turn.shared.local().cluster.is_nil()
-                    || self.turn.requests.is_discovery(response.id.number)
+                    || self.node.shared.local().cluster.is_nil()
+                    || self.node.requests.is_discovery(response.id.number)
                     || self.members.admission.has_contacted(from, response.id.number) =>
             {
                 self.handle_response(from, response);
@@ -46,58 +46,58 @@ impl Driver {
     }
 
     fn handle_probe(&mut self, from: NodeId, probe: Probe) {
-        let Self { turn, leadership, members, witness, .. } = self;
+        let Self { node, leadership, members, witness, .. } = self;
         match probe {
             Probe::Applied(AppliedMessage::Request) => {
-                let applied = turn.core.applied().index;
-                turn.send_probe(from, AppliedMessage::Response { applied });
+                let applied = node.core.applied().index;
+                node.send_probe(from, AppliedMessage::Response { applied });
             }
             Probe::Applied(AppliedMessage::Response { applied }) => {
-                leadership.handle_applied(turn, from, applied);
+                leadership.handle_applied(node, from, applied);
             }
             Probe::Replacement(message) => {
-                if let Some(response) = members.voter_slots.handle_message(turn, from, message) {
-                    turn.send_probe(from, response);
+                if let Some(response) = members.voter_slots.handle_message(node, from, message) {
+                    node.send_probe(from, response);
                 }
             }
-            Probe::Query(message) => turn.handle_query_message(from, message),
+            Probe::Query(message) => node.handle_query_message(from, message),
             Probe::Shutdown(ShutdownMessage::Own) => {
-                members.autopilot.shutdown_announced(turn, from);
-                turn.report_shutdown(from);
+                members.autopilot.shutdown_announced(node, from);
+                node.report_shutdown(from);
             }
             Probe::Shutdown(ShutdownMessage::Member { id }) => {
-                members.autopilot.shutdown_announced(turn, id);
+                members.autopilot.shutdown_announced(node, id);
             }
             Probe::Sleep(message) => self.handle_sleep_message(from, message),
-            Probe::StoreTest(message) => witness.peer_test.handle_message(turn, from, message),
-            Probe::Witness(message) => witness.handle_message(turn, from, message),
+            Probe::StoreTest(message) => witness.peer_test.handle_message(node, from, message),
+            Probe::Witness(message) => witness.handle_message(node, from, message),
         }
     }
 
     fn handle_response(&mut self, from: NodeId, Response { id, result }: Response) {
-        let Self { turn, commands, forming, log, machine, members, reads, .. } = self;
-        if id.incarnation != turn.env.incarnation || id.origin != turn.env.id {
+        let Self { node, commands, forming, log, machine, members, reads, .. } = self;
+        if id.incarnation != node.env.incarnation || id.origin != node.env.id {
             return;
         }
         if let Some(joiner) = members.admission.take_contacted(from, id.number) {
-            let next = members.admit(turn, joiner);
+            let next = members.admit(node, joiner);
             return self.pass(next);
         }
-        let Some(request) = turn.requests.take(id.number) else { return };
+        let Some(request) = node.requests.take(id.number) else { return };
         let checked = match request {
             RequestKind::Call(_) => return request.respond(result),
             RequestKind::Discover { round, address } => {
-                let write = forming.handle_introduction(turn, round, &address, result);
+                let write = forming.handle_introduction(node, round, &address, result);
                 return write_first(write, log, machine);
             }
-            RequestKind::FirstCommit => return turn.reporter.catch_up.handle_response(&result),
+            RequestKind::FirstCommit => return node.reporter.catch_up.handle_response(&result),
             RequestKind::Join => {
-                return write_first(forming.handle_join_response(turn, result), log, machine);
+                return write_first(forming.handle_join_response(node, result), log, machine);
             }
             RequestKind::Propose { bundle, .. } => {
-                commands.handle_response(turn, id.number, bundle, result)
+                commands.handle_response(node, id.number, bundle, result)
             }
-            RequestKind::ReadIndex(round) => reads.handle_response(turn, round, result),
+            RequestKind::ReadIndex(round) => reads.handle_response(node, round, result),
         };
         if let Err(removed) = checked {
             self.reject_pending(removed);

@@ -15,14 +15,14 @@ impl Driver {
     /// it. A server that knows the id of the cluster can connect before it is a member.
     pub(super) fn handle_request(&mut self, from: NodeId, request: Request) {
         let id = request.id;
-        if let Err(rejection) = self.members.admission.check_secret(&self.turn, &request) {
+        if let Err(rejection) = self.members.admission.check_secret(&self.node, &request) {
             if let (Some(address), Some(rejection)) = (joiner_address(&request.body), rejection) {
-                self.turn.network.respond_to_joiner(id, address, Err(rejection));
+                self.node.network.respond_to_joiner(id, address, Err(rejection));
             }
             return;
         }
         let timeout = Duration::from_millis(request.timeout_ms.into());
-        let deadline = self.turn.now + timeout.min(self.turn.env.config.request_timeout);
+        let deadline = self.node.now + timeout.min(self.node.env.config.request_timeout);
         let members_only = match request.body.properties().route {
             Route::AnyToAny => return self.execute_request(id, request.body, deadline),
             Route::AnyToLeader => false,
@@ -32,68 +32,68 @@ impl Driver {
         // There is no response: this may be a duplicate of an executed request, which a server
         // forwarded before its removal.
         if members_only && from != id.origin && !self.is_member(from) {
-            return self.members.admission.report_unknown(&self.turn, from);
+            return self.members.admission.report_unknown(&self.node, from);
         }
         // Unknown hosts must not evict the requests of members from the deduplicator.
-        if members_only && !self.event_loop.deduplicator.accept(&request, self.turn.core.term()) {
+        if members_only && !self.event_loop.deduplicator.accept(&request, self.node.core.term()) {
             return;
         }
         // The sender assumed that this server leads in a term, but it does not. The request may be
         // a duplicate of one that was executed before a restart, or so long ago that the
         // deduplicator has evicted it.
         let direct = request.hops == MAX_HOPS;
-        let leads = self.turn.core.is_leader() && self.turn.core.term() == request.term;
+        let leads = self.node.core.is_leader() && self.node.core.term() == request.term;
         let evicted = self.event_loop.deduplicator.may_have_evicted(request.term);
         if request.needs_deduplication() && direct && !leads && evicted {
-            return self.turn.respond_to(id, Err(Rejection::Unknown));
+            return self.node.respond_to(id, Err(Rejection::Unknown));
         }
-        if !self.turn.core.is_leader() {
+        if !self.node.core.is_leader() {
             return self.forward_request(request);
         }
-        if request.is_outdated(self.turn.core.term()) {
-            return self.turn.respond_to(id, Err(Rejection::NotLeader));
+        if request.is_outdated(self.node.core.term()) {
+            return self.node.respond_to(id, Err(Rejection::NotLeader));
         }
         // This check comes last: the checks above find duplicates, and a duplicate of an executed
         // request must not be rejected as if it had no effect.
-        let removed = self.turn.shared.removal(id.origin).filter(|_| members_only);
+        let removed = self.node.shared.removal(id.origin).filter(|_| members_only);
         if let Some(removed) = removed {
-            return self.turn.respond_to(id, Err(Rejection::Removed(removed)));
+            return self.node.respond_to(id, Err(Rejection::Removed(removed)));
         }
         if members_only && !self.is_member(id.origin) {
             // The sender may retry, because a new leader may not know the newest member yet.
-            self.members.admission.report_unknown(&self.turn, from);
-            return self.turn.respond_to(id, Err(Rejection::NotLeader));
+            self.members.admission.report_unknown(&self.node, from);
+            return self.node.respond_to(id, Err(Rejection::NotLeader));
         }
         self.execute_request(id, request.body, deadline);
     }
 
     fn is_member(&self, id: NodeId) -> bool {
-        self.turn.core.membership().all_members().any(|member| member.id == id)
+        self.node.core.membership().all_members().any(|member| member.id == id)
     }
 
     fn execute_request(&mut self, id: RequestId, body: RequestBody, deadline: Instant) {
-        let Self { turn, commands, leadership, members, snapshots, .. } = self;
+        let Self { node, commands, leadership, members, snapshots, .. } = self;
         let next = match body {
             RequestBody::Change { change, options } => {
                 let (intent, responder) = (Intent::Plain(change), Responder::remote(id));
-                members.change(turn, ChangeRequest { intent, options, responder, deadline })
+                members.change(node, ChangeRequest { intent, options, responder, deadline })
             }
             RequestBody::Discover { sender, .. } => return self.introduce(id, sender),
             RequestBody::Join { member, .. } => {
-                members.add_joiner(turn, id, member, deadline, snapshots.unreadable_state())
+                members.add_joiner(node, id, member, deadline, snapshots.unreadable_state())
             }
             RequestBody::Propose { kind, commands: entries } => {
-                return commands.queue_forwarded(turn, id, kind, entries, deadline);
+                return commands.queue_forwarded(node, id, kind, entries, deadline);
             }
             RequestBody::Progress => {
-                let progress = encode_progress(&snapshots.add_progress(members.progress(turn)));
-                return turn.respond_to(id, Ok(Reply::Progress { progress }));
+                let progress = encode_progress(&snapshots.add_progress(members.progress(node)));
+                return node.respond_to(id, Ok(Reply::Progress { progress }));
             }
             RequestBody::ReadIndex => {
                 Next::Confirm(Completion::read(Responder::remote(id)), deadline)
             }
             RequestBody::Transfer { to } => {
-                leadership.transfer(turn, to, Responder::remote(id), deadline)
+                leadership.transfer(node, to, Responder::remote(id), deadline)
             }
         };
         self.pass(next);
@@ -101,34 +101,34 @@ impl Driver {
 
     /// Responds to a server that looks for a cluster.
     fn introduce(&mut self, id: RequestId, sender: Member) {
-        let Self { turn, forming, members, .. } = self;
-        let (reply, needs_approval) = forming.introduce(turn, &sender);
+        let Self { node, forming, members, .. } = self;
+        let (reply, needs_approval) = forming.introduce(node, &sender);
         let approved =
-            if needs_approval { members.admission.check_approval(turn, &sender) } else { Ok(()) };
-        turn.network.respond_to_joiner(id, sender.address, approved.map(|()| reply));
+            if needs_approval { members.admission.check_approval(node, &sender) } else { Ok(()) };
+        node.network.respond_to_joiner(id, sender.address, approved.map(|()| reply));
     }
 
     /// Forwards a request to the leader, which responds directly to the sender.
     fn forward_request(&mut self, mut request: Request) {
         let (id, joiner) = (request.id, joiner_address(&request.body));
         let leader =
-            self.turn.network.leader(&self.turn.core).filter(|leader| leader.id != Some(id.origin));
+            self.node.network.leader(&self.node.core).filter(|leader| leader.id != Some(id.origin));
         if let (None, RequestBody::Join { member, .. }) = (&leader, &request.body) {
-            self.members.voter_slots.note_without_leader(&self.turn, member);
+            self.members.voter_slots.note_without_leader(&self.node, member);
         }
         if request.hops > 0
             && let Some(leader) = leader
         {
             request.hops -= 1;
-            if self.turn.network.send(&leader, MessageBody::Request(request)) {
+            if self.node.network.send(&leader, MessageBody::Request(request)) {
                 return;
             }
         }
         match joiner {
             Some(address) => {
-                self.turn.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));
+                self.node.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));
             }
-            None => self.turn.respond_to(id, Err(Rejection::NotLeader)),
+            None => self.node.respond_to(id, Err(Rejection::NotLeader)),
         }
     }
 }

@@ -2,18 +2,18 @@
 
 use std::time::Instant;
 
+use crate::driver::context::NodeContext;
 use crate::driver::messages::RequestKind;
-use crate::driver::turn::Turn;
 use crate::transport::{Peer, RequestBody};
 
 pub(super) fn request_introduction(
-    turn: &mut Turn,
+    node: &mut NodeContext,
     round: u64,
     address: String,
     deadline: Instant,
 ) {
     let peer = Peer { id: None, address: address.clone() };
-    let body = RequestBody::Discover { sender: turn.env.member(), proof: None };
+    let body = RequestBody::Discover { sender: node.env.member(), proof: None };
     // A server that cannot be reached now receives another request later.
-    let _ = turn.send_request(&peer, body, RequestKind::Discover { round, address }, deadline);
+    let _ = node.send_request(&peer, body, RequestKind::Discover { round, address }, deadline);
 }

@@ -35,11 +35,11 @@ pub(super) mod state;
 use self::discovery::request_introduction;
 use self::first_members::{check_first_members, cluster_of};
 use self::state::{CatchingUp, Forming, Founding, Joining, Phase, no_response};
+use super::context::NodeContext;
 use super::messages::{
     BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
 };
 use super::report::reporter::Source;
-use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
 use crate::core::{Core, HeadStart, Start};
@@ -62,18 +62,18 @@ pub(super) enum FirstWrite {
 
 impl Forming {
     /// Takes the next step into a cluster. `is_applying` states whether the state machine works.
-    pub(super) fn tick(&mut self, turn: &mut Turn, is_applying: bool) -> Option<FirstWrite> {
-        let max_age = turn.env.config.request_timeout + turn.env.config.election_timeout;
-        if self.replacement_pending_at.is_some_and(|at| turn.now > at + max_age) {
-            self.report_replacement(turn, None);
+    pub(super) fn tick(&mut self, node: &mut NodeContext, is_applying: bool) -> Option<FirstWrite> {
+        let max_age = node.env.config.request_timeout + node.env.config.election_timeout;
+        if self.replacement_pending_at.is_some_and(|at| node.now > at + max_age) {
+            self.report_replacement(node, None);
         }
-        self.only_voter.take_if(|check| !check.tick(turn));
+        self.only_voter.take_if(|check| !check.tick(node));
         match self.state {
-            Phase::Searching => return self.search(turn),
-            Phase::Checking(_) => return self.continue_checking(turn),
-            Phase::Founding(_) => self.expire_founding(turn),
-            Phase::Joining(_) => self.request_join(turn),
-            Phase::CatchingUp(_) => self.catch_up(turn, is_applying),
+            Phase::Searching => return self.search(node),
+            Phase::Checking(_) => return self.continue_checking(node),
+            Phase::Founding(_) => self.expire_founding(node),
+            Phase::Joining(_) => self.request_join(node),
+            Phase::CatchingUp(_) => self.catch_up(node, is_applying),
             Phase::Member => {}
         }
         None
@@ -81,22 +81,22 @@ impl Forming {
 
     /// Finds or forms the cluster of the servers listed in
     /// [`Config::cluster`](crate::Config::cluster).
-    fn search(&mut self, turn: &mut Turn) -> Option<FirstWrite> {
+    fn search(&mut self, node: &mut NodeContext) -> Option<FirstWrite> {
         let search = self.search.as_mut()?;
-        let decision = match (search.next_step(turn.now)?, self.orphan) {
+        let decision = match (search.next_step(node.now)?, self.orphan) {
             (Decision::Create(_), Some(applied)) => {
                 Decision::Wait(FormationProblem::StateWithoutLog { applied })
             }
             (decision, _) => decision,
         };
-        let config = &turn.env.config;
-        let request_deadline = turn.now + config.request_timeout;
+        let config = &node.env.config;
+        let request_deadline = node.now + config.request_timeout;
         match decision {
             Decision::RepeatRound => {
-                let deadline = turn.now + config.election_timeout;
+                let deadline = node.now + config.election_timeout;
                 let (round, addresses) = search.start_round(deadline);
                 for address in addresses {
-                    request_introduction(turn, round, address, deadline);
+                    request_introduction(node, round, address, deadline);
                 }
             }
             Decision::Create(membership) => {
@@ -106,7 +106,7 @@ impl Forming {
                 return Some(self.found(Cluster { id, membership }, Responder::None));
             }
             Decision::Join(addresses) => {
-                self.join(turn, addresses, Responder::None, request_deadline)
+                self.join(node, addresses, Responder::None, request_deadline)
             }
             // With the first state, this server can vote immediately, even if all others have
             // crashed.
@@ -117,12 +117,12 @@ impl Forming {
             }
             // The leader sends all entries.
             Decision::JoinAsFounder(cluster) => {
-                return Some(self.adopt(turn, cluster.id, Responder::None, turn.now));
+                return Some(self.adopt(node, cluster.id, Responder::None, node.now));
             }
             Decision::Wait(problem) => {
-                let transport = &**turn.network.transport();
+                let transport = &**node.network.transport();
                 let error = search.explain(problem, request_deadline, &config.address, transport);
-                self.report_join_error(turn, Some(error));
+                self.report_join_error(node, Some(error));
             }
         }
         None
@@ -131,31 +131,31 @@ impl Forming {
     /// Sends requests to the listed addresses. They may be new addresses of members, even if the
     /// membership contains them, because members may have exchanged their addresses. If several
     /// members move at the same time, they cannot reach each other otherwise.
-    pub(super) fn locate_moved_members(turn: &mut Turn) {
-        let (deadline, config) = (turn.now + turn.env.config.election_timeout, &turn.env.config);
+    pub(super) fn locate_moved_members(node: &mut NodeContext) {
+        let (deadline, config) = (node.now + node.env.config.election_timeout, &node.env.config);
         let others = config.cluster.iter().filter(|address| **address != config.address);
         for address in others.cloned().collect::<Vec<_>>() {
-            request_introduction(turn, 0, address, deadline);
+            request_introduction(node, 0, address, deadline);
         }
     }
 
     pub(super) fn handle_introduction(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         round: u64,
         address: &str,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
         if matches!(self.state, Phase::Checking(_)) {
-            return self.handle_founder(turn, round, address, result);
+            return self.handle_founder(node, round, address, result);
         }
         let is_accepted = matches!(self.state, Phase::CatchingUp(_));
         let Some(search) = self.search.as_mut().filter(|_| !is_accepted) else {
             // `Unknown` means that no response has arrived.
             let has_response = result != Err(Rejection::Unknown);
-            let found = handle_located(turn, address, result);
+            let found = handle_located(node, address, result);
             if let Some(check) = self.only_voter.as_mut().filter(|_| has_response) {
-                check.handle_response(&turn.core, address, found);
+                check.handle_response(&node.core, address, found);
             }
             return None;
         };
@@ -177,13 +177,13 @@ impl Forming {
 
     pub(super) fn bootstrap(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         members: Vec<Member>,
         token: &str,
         responder: Responder<BootstrapResult>,
     ) -> Option<FirstWrite> {
         let error = if !matches!(self.state, Phase::Searching)
-            || turn.env.server.old_cluster.is_some()
+            || node.env.server.old_cluster.is_some()
         {
             BootstrapError::AlreadyInitialized
         } else if let Some(applied) = self.orphan {
@@ -191,21 +191,21 @@ impl Forming {
         } else if self.search.is_some() {
             // The other listed servers may be forming a cluster with this one.
             BootstrapError::Membership("the servers in Config::cluster form the cluster themselves")
-        } else if let Err(reason) = check_first_members(&members, turn.env.id) {
+        } else if let Err(reason) = check_first_members(&members, node.env.id) {
             BootstrapError::Membership(reason)
         } else if members.len() > 1
-            && turn.shared.companion.as_ref().is_some_and(|it| it.has_imported_state())
+            && node.shared.companion.as_ref().is_some_and(|it| it.has_imported_state())
         {
             // Each founder takes its own state as the first one, so the replicas would differ.
             BootstrapError::Membership("only a single server can begin with a non-empty database")
-        } else if token.is_empty() && turn.env.config.id.is_some() {
+        } else if token.is_empty() && node.env.config.id.is_some() {
             BootstrapError::MissingToken
         } else {
             let membership = Membership::first(members);
             let id = cluster_of(&membership, token);
             // The catalog of a host gives each replica an id that is never used again.
-            if turn.env.config.id.is_some() && turn.env.host.is_none() {
-                return self.check_founders(turn, Cluster { id, membership }, responder);
+            if node.env.config.id.is_some() && node.env.host.is_none() {
+                return self.check_founders(node, Cluster { id, membership }, responder);
             }
             return Some(self.found(Cluster { id, membership }, responder));
         };
@@ -225,7 +225,7 @@ impl Forming {
     /// Handles the snapshot of the empty state.
     pub(super) fn first_snapshot_taken(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         result: Result<TakenSnapshot, SaveError>,
     ) -> Option<FirstWrite> {
         let Phase::Founding(founding) = &mut self.state else { return None };
@@ -235,20 +235,20 @@ impl Forming {
                 // The log was not written, so this server may form a cluster later.
                 let (responder, reason) = (founding.responder.take(), error.to_string());
                 self.state = Phase::Searching;
-                turn.shared.count_snapshot_failure();
-                self.report_join_error(turn, Some(JoinError::Snapshot { reason: reason.clone() }));
+                node.shared.count_snapshot_failure();
+                self.report_join_error(node, Some(JoinError::Snapshot { reason: reason.clone() }));
                 responder.fail(BootstrapError::Snapshot { reason });
                 return None;
             }
         };
         let batch = WriteBatch {
-            identity: Some(turn.env.identity(founding.cluster.id)),
+            identity: Some(node.env.identity(founding.cluster.id)),
             reset_to: Some(Base { log_id: FIRST, system: meta.system.clone() }),
             hard_state: Some(FIRST_STATE),
             sync: true,
             ..WriteBatch::default()
         };
-        founding.log_write = Some((meta, turn.now));
+        founding.log_write = Some((meta, node.now));
         Some(FirstWrite::Log(Box::new(batch)))
     }
 
@@ -256,11 +256,11 @@ impl Forming {
     /// writes continue.
     ///
     /// The state machine has no time limit, because its first state may be large.
-    fn expire_founding(&mut self, turn: &Turn) {
+    fn expire_founding(&mut self, node: &NodeContext) {
         let Phase::Founding(founding) = &mut self.state else { return };
         let log_write = founding.log_write.as_ref().map(|(_, began)| *began);
-        let began = log_write.or_else(|| turn.shared.store_call());
-        if began.is_some_and(|began| turn.now >= began + turn.env.config.request_timeout) {
+        let began = log_write.or_else(|| node.shared.store_call());
+        if began.is_some_and(|began| node.now >= began + node.env.config.request_timeout) {
             founding.responder.take().fail(BootstrapError::Unknown);
         }
     }
@@ -268,7 +268,7 @@ impl Forming {
     /// Requests that the cluster at one of `addresses` accepts this server.
     pub(super) fn join(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         addresses: Vec<String>,
         responder: Responder<JoinResult>,
         deadline: Instant,
@@ -282,39 +282,39 @@ impl Forming {
         self.state = Phase::Joining(Joining {
             addresses,
             requests: 0,
-            next_request: turn.now,
+            next_request: node.now,
             deadline,
             responder,
             last_error: None,
         });
-        if !turn.env.member().is_valid() {
-            let (id, source) = (turn.env.id, MembershipError::BadMember);
-            return self.fail_joining(turn, JoinError::Rejected { id, source });
+        if !node.env.member().is_valid() {
+            let (id, source) = (node.env.id, MembershipError::BadMember);
+            return self.fail_joining(node, JoinError::Rejected { id, source });
         }
-        self.request_join(turn);
+        self.request_join(node);
     }
 
     /// Sends a request to join to the next address, if one is due.
-    fn request_join(&mut self, turn: &mut Turn) {
+    fn request_join(&mut self, node: &mut NodeContext) {
         let Phase::Joining(joining) = &mut self.state else { return };
-        let config = &turn.env.config;
-        if joining.deadline <= turn.now || joining.addresses.is_empty() {
-            let (addresses, transport) = (joining.addresses.clone(), &**turn.network.transport());
+        let config = &node.env.config;
+        if joining.deadline <= node.now || joining.addresses.is_empty() {
+            let (addresses, transport) = (joining.addresses.clone(), &**node.network.transport());
             let error = joining.last_error.take();
             let error = error.or_else(|| no_response(&addresses, &config.address, transport));
-            return self.fail_joining(turn, error.unwrap_or(JoinError::NoResponse { addresses }));
+            return self.fail_joining(node, error.unwrap_or(JoinError::NoResponse { addresses }));
         }
         let deadline = joining.deadline;
-        let Some(address) = joining.next_address(turn.now, config) else { return };
-        let (peer, member) = (Peer { id: None, address }, turn.env.member());
+        let Some(address) = joining.next_address(node.now, config) else { return };
+        let (peer, member) = (Peer { id: None, address }, node.env.member());
         let body = RequestBody::Join { member, proof: None };
         // If the request was not sent, the next one goes to another address.
-        let _ = turn.send_request(&peer, body, RequestKind::Join, deadline);
+        let _ = node.send_request(&peer, body, RequestKind::Join, deadline);
     }
 
     pub(super) fn handle_join_response(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
         // After one request was accepted, the responses to the others do not matter.
@@ -323,8 +323,8 @@ impl Forming {
         let error = match result {
             Ok(Reply::Joined { cluster }) => {
                 let (responder, deadline) = (joining.responder.take(), joining.deadline);
-                self.report_replacement(turn, None);
-                return Some(self.adopt(turn, cluster, responder, deadline));
+                self.report_replacement(node, None);
+                return Some(self.adopt(node, cluster, responder, deadline));
             }
             Ok(_) | Err(Rejection::Unknown) => return None,
             Err(Rejection::NotApproved) => JoinError::NotApproved,
@@ -334,7 +334,7 @@ impl Forming {
                 let may_retry = source.retry() == Retry::Automatic;
                 let error = match source {
                     MembershipError::NoLeader(error) => error.into(),
-                    source => JoinError::Rejected { id: turn.env.id, source },
+                    source => JoinError::Rejected { id: node.env.id, source },
                 };
                 if may_retry {
                     joining.last_error = Some(error);
@@ -344,25 +344,25 @@ impl Forming {
             }
         };
         // The caller finds the step in the status.
-        self.report_replacement(turn, pending);
-        self.fail_joining(turn, error);
+        self.report_replacement(node, pending);
+        self.fail_joining(node, error);
         None
     }
 
     /// Publishes what this server waits for before it gets the place of a voter.
-    fn report_replacement(&mut self, turn: &mut Turn, pending: Option<ReplacementPending>) {
-        self.replacement_pending_at = pending.as_ref().map(|_| turn.now);
-        let server = turn.env.member().label().to_owned();
+    fn report_replacement(&mut self, node: &mut NodeContext, pending: Option<ReplacementPending>) {
+        self.replacement_pending_at = pending.as_ref().map(|_| node.now);
+        let server = node.env.member().label().to_owned();
         let lost = pending.map(|it| LostDisk { server, step: it.step, old_id: Some(it.old) });
-        turn.report_lost_disks(Source::Forming, lost.into_iter().collect());
+        node.report_lost_disks(Source::Forming, lost.into_iter().collect());
     }
 
     /// Returns to the search. Reports the error to the caller, or in the status if a listed server
     /// has reported the cluster.
-    fn fail_joining(&mut self, turn: &Turn, error: JoinError) {
+    fn fail_joining(&mut self, node: &NodeContext, error: JoinError) {
         let Phase::Joining(joining) = self.take_state() else { return };
         match joining.responder {
-            Responder::None => self.report_join_error(turn, Some(error)),
+            Responder::None => self.report_join_error(node, Some(error)),
             caller => caller.fail(error),
         }
     }
@@ -371,25 +371,25 @@ impl Forming {
     /// of the cluster until `deadline`.
     fn adopt(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         cluster: ClusterId,
         caller: Responder<JoinResult>,
         deadline: Instant,
     ) -> FirstWrite {
-        self.state = Phase::CatchingUp(CatchingUp::new(cluster, caller, deadline, turn.now));
-        let identity = Some(turn.env.identity(cluster));
+        self.state = Phase::CatchingUp(CatchingUp::new(cluster, caller, deadline, node.now));
+        let identity = Some(node.env.identity(cluster));
         // The log is idle, because an uninitialized server writes nothing else.
         FirstWrite::Log(Box::new(WriteBatch { identity, sync: true, ..WriteBatch::default() }))
     }
 
     /// Handles the end of the first write to the log: this server knows its cluster. Returns the
     /// position of the first state if it has formed one.
-    pub(super) fn initialized(&mut self, turn: &mut Turn) -> Option<LogId> {
+    pub(super) fn initialized(&mut self, node: &mut NodeContext) -> Option<LogId> {
         match self.state {
-            Phase::Founding(_) => return self.founded(turn),
+            Phase::Founding(_) => return self.founded(node),
             Phase::CatchingUp(CatchingUp { cluster, .. }) => {
-                turn.shared.set_cluster(cluster);
-                warn_if_open(turn);
+                node.shared.set_cluster(cluster);
+                warn_if_open(node);
             }
             Phase::Searching | Phase::Checking(_) | Phase::Joining(_) | Phase::Member => {}
         }
@@ -397,45 +397,45 @@ impl Forming {
     }
 
     /// Starts the core on the first state of a cluster, which is durable now.
-    fn founded(&mut self, turn: &mut Turn) -> Option<LogId> {
+    fn founded(&mut self, node: &mut NodeContext) -> Option<LogId> {
         let Phase::Founding(founding) = self.take_state() else { return None };
         let Founding { cluster: Cluster { id, membership }, responder, log_write } = *founding;
         let recovered = Recovered {
-            identity: Some(turn.env.identity(id)),
+            identity: Some(node.env.identity(id)),
             base: Base { log_id: FIRST, system: membership.encode() },
             hard_state: FIRST_STATE,
             last: FIRST,
             ..Recovered::default()
         };
         let core = Core::start(Start {
-            id: turn.env.id,
-            config: &turn.env.config,
-            ticks: turn.env.ticks,
-            seed: turn.env.seed,
+            id: node.env.id,
+            config: &node.env.config,
+            ticks: node.env.ticks,
+            seed: node.env.seed,
             recovered,
             snapshot: log_write.map(|(snapshot, _)| snapshot),
             applied: FIRST,
         });
         match core {
-            Ok(core) => turn.core = core,
+            Ok(core) => node.core = core,
             Err(reason) => {
                 let reason = StopReason::Engine(reason);
-                turn.shutdown.fail(reason.clone());
+                node.shutdown.fail(reason.clone());
                 responder.fail(reason);
                 return None;
             }
         }
         // A host gives one replica of each group a priority.
-        let is_preferred = turn.env.host.is_some() && turn.env.config.priority > 0;
-        turn.core.give_head_start(if is_preferred {
+        let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
+        node.core.give_head_start(if is_preferred {
             HeadStart::Preferred
         } else {
             HeadStart::AtOnce
         });
-        turn.shared.set_cluster(id);
-        turn.publish();
-        warn_if_open(turn);
-        self.become_member(turn);
+        node.shared.set_cluster(id);
+        node.publish();
+        warn_if_open(node);
+        self.become_member(node);
         responder.respond_locally(Ok(id));
         Some(FIRST)
     }
@@ -444,13 +444,13 @@ impl Forming {
     ///
     /// The leader may need long to write its state, and this server sees only heartbeats until
     /// then. But the leader may also be unable to write it, so this time is limited.
-    fn catch_up(&mut self, turn: &mut Turn, is_applying: bool) {
-        let received = turn.shared.received_bytes.load(Ordering::Relaxed)
-            + turn.core.last().index
-            + turn.core.applied().index;
-        let is_restoring = turn.core.is_installing() || is_applying;
-        let is_in_contact = turn.network.take_contact();
-        let (now, timeout) = (turn.now, turn.env.config.request_timeout);
+    fn catch_up(&mut self, node: &mut NodeContext, is_applying: bool) {
+        let received = node.shared.received_bytes.load(Ordering::Relaxed)
+            + node.core.last().index
+            + node.core.applied().index;
+        let is_restoring = node.core.is_installing() || is_applying;
+        let is_in_contact = node.network.take_contact();
+        let (now, timeout) = (node.now, node.env.config.request_timeout);
         let Phase::CatchingUp(state) = &mut self.state else { return };
         if is_restoring || received != state.received.0 {
             state.received = (received, now);
@@ -463,43 +463,43 @@ impl Forming {
             state.responder.take().fail(JoinError::CatchingUp);
         }
         if state.report_at <= now {
-            self.report_join_error(turn, Some(JoinError::CatchingUp));
+            self.report_join_error(node, Some(JoinError::CatchingUp));
         }
     }
 
     /// Responds to the caller of `join` once the state machine has applied the membership that
     /// names this server. A command proposed earlier could be part of the first snapshot, and its
     /// response would be lost.
-    pub(super) fn finish_joining(&mut self, turn: &Turn, has_restore: bool) {
+    pub(super) fn finish_joining(&mut self, node: &NodeContext, has_restore: bool) {
         if !matches!(self.state, Phase::CatchingUp(_)) {
             return;
         }
-        let membership = turn.core.membership();
-        let is_ready = membership.member(turn.env.id).is_some()
-            && turn.core.applied().index >= membership.index()
-            && !turn.core.is_installing()
+        let membership = node.core.membership();
+        let is_ready = membership.member(node.env.id).is_some()
+            && node.core.applied().index >= membership.index()
+            && !node.core.is_installing()
             && !has_restore
-            && turn.is_membership_published();
+            && node.is_membership_published();
         if is_ready && let Phase::CatchingUp(joined) = self.take_state() {
-            self.become_member(turn);
+            self.become_member(node);
             joined.responder.respond_locally(Ok(()));
         }
     }
 
     /// Ends the search for a cluster.
-    fn become_member(&mut self, turn: &Turn) {
-        self.report_join_error(turn, None);
+    fn become_member(&mut self, node: &NodeContext) {
+        self.report_join_error(node, None);
         (self.state, self.search) = (Phase::Member, None);
     }
 
     /// Publishes and logs why a server that is started with a list is not part of a cluster yet,
     /// unless the reason has not changed.
-    fn report_join_error(&mut self, turn: &Turn, error: Option<JoinError>) {
+    fn report_join_error(&mut self, node: &NodeContext, error: Option<JoinError>) {
         let Some(search) = self.search.as_mut().filter(|it| it.reported_error != error) else {
             return;
         };
         search.reported_error.clone_from(&error);
-        turn.shared.show(|status| status.join_error.clone_from(&error));
+        node.shared.show(|status| status.join_error.clone_from(&error));
         if let Some(error) = error {
             tracing::warn!(error = %Chain(&error), "not part of a cluster yet");
         }
@@ -510,8 +510,8 @@ impl Forming {
     ///
     /// The id of the cluster is a secret: a host that knows it can send requests like a member.
     /// Only members and servers that may join receive it.
-    pub(super) fn introduce(&self, turn: &Turn, sender: &Member) -> (Reply, bool) {
-        let (mut cluster, mut needs_approval) = (self.known_cluster(turn), false);
+    pub(super) fn introduce(&self, node: &NodeContext, sender: &Member) -> (Reply, bool) {
+        let (mut cluster, mut needs_approval) = (self.known_cluster(node), false);
         if let Some(Cluster { membership, .. }) = &mut cluster {
             // Only a first membership is needed completely. An unknown host must not cause large
             // responses to any address.
@@ -525,30 +525,30 @@ impl Forming {
         let listed = self.search.as_ref().map(|search| search.formation.addresses());
         // With another list, the others do not form a cluster with this server.
         let addresses = listed.filter(|_| self.orphan.is_none()).unwrap_or_default().to_vec();
-        let introduction = Introduction { id: turn.env.id, addresses, cluster };
+        let introduction = Introduction { id: node.env.id, addresses, cluster };
         (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
     }
 
     /// Returns this server's cluster, even while the server still writes its first state, or has
     /// only old data. Other servers must not form another cluster in the meantime.
-    fn known_cluster(&self, turn: &Turn) -> Option<Cluster> {
+    fn known_cluster(&self, node: &NodeContext) -> Option<Cluster> {
         let id = match &self.state {
             Phase::Searching | Phase::Checking(_) | Phase::Joining(_) => {
-                turn.env.server.old_cluster.as_ref()?.id
+                node.env.server.old_cluster.as_ref()?.id
             }
             Phase::Founding(founding) => return Some(founding.cluster.clone()),
             Phase::CatchingUp(catching_up) => catching_up.cluster,
-            Phase::Member => turn.shared.local().cluster,
+            Phase::Member => node.shared.local().cluster,
         };
-        Some(Cluster { id, membership: turn.shared.node_state().membership })
+        Some(Cluster { id, membership: node.shared.node_state().membership })
     }
 }
 
 /// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines
 /// who joins a group.
-fn warn_if_open(turn: &Turn) {
-    if turn.env.host.is_none() {
-        turn.shared.warn_if_open(&turn.env.config);
+fn warn_if_open(node: &NodeContext) {
+    if node.env.host.is_none() {
+        node.shared.warn_if_open(&node.env.config);
     }
 }
 
@@ -556,17 +556,17 @@ fn warn_if_open(turn: &Turn) {
 /// also reports a removal, which this server cannot learn otherwise if all others have new ids.
 /// Returns the membership in the response, if it is that of this server's cluster.
 fn handle_located(
-    turn: &mut Turn,
+    node: &mut NodeContext,
     address: &str,
     result: Result<Reply, Rejection>,
 ) -> Option<Membership> {
     let Ok(Reply::Introduced { introduction }) = result else { return None };
     let introduction = Introduction::decode(introduction).ok()?;
-    let own = turn.shared.local().cluster;
+    let own = node.shared.local().cluster;
     let cluster = introduction.cluster.filter(|cluster| cluster.id == own)?;
-    turn.network.peers.note_sender(turn.core.membership(), introduction.id, &address.into());
-    if let Some(removed) = cluster.membership.removal(turn.env.id) {
-        turn.shared.record_removal(removed);
+    node.network.peers.note_sender(node.core.membership(), introduction.id, &address.into());
+    if let Some(removed) = cluster.membership.removal(node.env.id) {
+        node.shared.record_removal(removed);
     }
     Some(cluster.membership)
 }

@@ -13,8 +13,8 @@ use std::time::Instant;
 
 use super::discovery::request_introduction;
 use crate::core::Core;
+use crate::driver::context::NodeContext;
 use crate::driver::env::Env;
-use crate::driver::turn::Turn;
 use crate::membership::Membership;
 
 /// Exists from the start of the only voter until it leads, or until there are other voters.
@@ -41,17 +41,17 @@ impl OnlyVoter {
 
     /// Holds or releases the campaign, and repeats the requests. Returns whether the check is still
     /// needed. The first tick is before the earliest campaign of a server with a disk.
-    pub(super) fn tick(&mut self, turn: &mut Turn) -> bool {
-        let is_needed = turn.core.is_only_voter() && !turn.core.is_leader();
-        if turn.now >= self.deadline {
+    pub(super) fn tick(&mut self, node: &mut NodeContext) -> bool {
+        let is_needed = node.core.is_only_voter() && !node.core.is_leader();
+        if node.now >= self.deadline {
             self.pending.clear();
         }
-        self.newer.take_if(|newer| turn.core.has_reached(newer));
-        turn.core.hold_campaign(is_needed && (self.newer.is_some() || !self.pending.is_empty()));
-        if is_needed && turn.now >= self.next_request {
-            self.next_request = turn.now + turn.env.config.election_timeout / 4;
+        self.newer.take_if(|newer| node.core.has_reached(newer));
+        node.core.hold_campaign(is_needed && (self.newer.is_some() || !self.pending.is_empty()));
+        if is_needed && node.now >= self.next_request {
+            self.next_request = node.now + node.env.config.election_timeout / 4;
             for address in &self.pending {
-                request_introduction(turn, 0, address.clone(), self.deadline);
+                request_introduction(node, 0, address.clone(), self.deadline);
             }
         }
         is_needed

@@ -8,9 +8,9 @@ use std::time::Instant;
 mod preferred_leader;
 
 use self::preferred_leader::{PreferredLeader, find_preferred};
+use super::context::NodeContext;
 use super::messages::{ChangeRequest, Completion, Next, Responder, TransferResult, Trigger};
 use super::peers::replies::transfer_result;
-use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::error::{NoLeader, StopReason};
@@ -40,38 +40,38 @@ struct PendingTransfer {
 impl Leadership {
     pub(super) fn request_transfer(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         to: NodeId,
         responder: Responder<TransferResult>,
         deadline: Instant,
     ) -> Next {
-        if turn.core.is_leader() {
-            return self.transfer(turn, to, responder, deadline);
+        if node.core.is_leader() {
+            return self.transfer(node, to, responder, deadline);
         }
-        turn.call_leader(RequestBody::Transfer { to }, transfer_result, responder, deadline);
+        node.call_leader(RequestBody::Transfer { to }, transfer_result, responder, deadline);
         Next::Nothing
     }
 
     pub(super) fn transfer(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         target: NodeId,
         responder: Responder<TransferResult>,
         deadline: Instant,
     ) -> Next {
-        if !turn.core.can_serve() || !turn.is_membership_published() {
+        if !node.core.can_serve() || !node.is_membership_published() {
             let result = Err(NoLeader::default().into());
             return Next::Complete(Completion::Transfer(responder, result));
         }
-        let result = match turn.core.membership().member(target) {
+        let result = match node.core.membership().member(target) {
             None => Err(TransferError::NotFound { id: target }),
             Some(member) if member.role == Role::Learner => {
                 Err(TransferError::NotVoter { id: target })
             }
             Some(_) if self.transfer.is_some() => Err(TransferError::InProgress),
-            Some(_) if target == turn.env.id => Ok(()),
+            Some(_) if target == node.env.id => Ok(()),
             Some(_) => {
-                self.start(turn, target, Trigger::Request(responder), deadline);
+                self.start(node, target, Trigger::Request(responder), deadline);
                 return Next::Nothing;
             }
         };
@@ -81,84 +81,94 @@ impl Leadership {
     /// Transfers the leadership before a change `after` which this leader is no voter, if possible.
     pub(super) fn leave(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         request: ChangeRequest,
         after: &Membership,
     ) -> Next {
-        let target = best_target(turn, after).filter(|_| !self.is_busy());
+        let target = best_target(node, after).filter(|_| !self.is_busy());
         let Some(target) = target else { return Next::Propose(request) };
         let deadline = request.deadline;
-        self.start(turn, target, Trigger::Change(request), deadline);
+        self.start(node, target, Trigger::Change(request), deadline);
         Next::Nothing
     }
 
     /// Shuts the node down for a caller. A leader transfers its leadership first, so that the
     /// cluster does not wait for an election timeout.
-    pub(super) fn request_shutdown(&mut self, turn: &mut Turn) {
+    pub(super) fn request_shutdown(&mut self, node: &mut NodeContext) {
         if matches!(self.transfer, Some(PendingTransfer { trigger: Trigger::Shutdown, .. })) {
             return;
         }
-        if turn.core.can_serve()
-            && let Some(target) = best_target(turn, turn.core.membership())
+        if node.core.can_serve()
+            && let Some(target) = best_target(node, node.core.membership())
         {
             // It would otherwise stop before the target of an earlier transfer can campaign.
-            self.fail_all(turn, &StopReason::Shutdown);
-            let deadline = turn.now + turn.env.config.election_timeout;
-            return self.start(turn, target, Trigger::Shutdown, deadline);
+            self.fail_all(node, &StopReason::Shutdown);
+            let deadline = node.now + node.env.config.election_timeout;
+            return self.start(node, target, Trigger::Shutdown, deadline);
         }
-        turn.shutdown.begin(StopReason::Shutdown);
+        node.shutdown.begin(StopReason::Shutdown);
     }
 
     /// Fails the transfer because the node stops. Another server that requested it gets no
     /// response.
-    pub(super) fn fail_all(&mut self, turn: &mut Turn, reason: &StopReason) {
+    pub(super) fn fail_all(&mut self, node: &mut NodeContext, reason: &StopReason) {
         match self.transfer.take().map(|transfer| transfer.trigger) {
             Some(Trigger::Change(request)) => {
-                turn.respond(request.responder, Err(MembershipError::Stopped(reason.clone())))
+                node.respond(request.responder, Err(MembershipError::Stopped(reason.clone())))
             }
             Some(Trigger::Request(responder)) => responder.fail(reason.clone()),
             Some(Trigger::Shutdown) | None => {}
         }
     }
 
-    fn start(&mut self, turn: &mut Turn, target: NodeId, trigger: Trigger, deadline: Instant) {
+    fn start(
+        &mut self,
+        node: &mut NodeContext,
+        target: NodeId,
+        trigger: Trigger,
+        deadline: Instant,
+    ) {
         // After this leader has stepped down, a new one should be elected soon.
-        let deadline = deadline.min(turn.now + 3 * turn.env.config.election_timeout);
+        let deadline = deadline.min(node.now + 3 * node.env.config.election_timeout);
         self.transfer = Some(PendingTransfer { target, trigger, deadline, has_begun: false });
     }
 
     /// Passes a transfer of this turn to the core. `before` may append the last entries.
-    pub(super) fn begin_transfer(&mut self, turn: &mut Turn, before: impl FnOnce(&mut Turn)) {
+    pub(super) fn begin_transfer(
+        &mut self,
+        node: &mut NodeContext,
+        before: impl FnOnce(&mut NodeContext),
+    ) {
         let Some(transfer) = self.transfer.as_mut().filter(|one| !one.has_begun) else { return };
         transfer.has_begun = true;
         // A later message of this turn may have ended the leadership. The engine of a follower
         // would forward the transfer to the new leader.
-        if turn.core.is_leader() {
-            before(turn);
-            turn.reporter.transfer_started(transfer.target, turn.core.term());
-            turn.core.handle_transfer(transfer.target.raft_id());
+        if node.core.is_leader() {
+            before(node);
+            node.reporter.transfer_started(transfer.target, node.core.term());
+            node.core.handle_transfer(transfer.target.raft_id());
         }
     }
 
     /// Responds to the caller of a transfer that has ended, or continues with the removal of this
     /// server.
-    pub(super) fn finish_transfer(&mut self, turn: &mut Turn) -> Next {
-        let Some((trigger, result)) = self.take_ended(turn.now, &turn.core) else {
+    pub(super) fn finish_transfer(&mut self, node: &mut NodeContext) -> Next {
+        let Some((trigger, result)) = self.take_ended(node.now, &node.core) else {
             return Next::Nothing;
         };
         if result.is_err() {
-            turn.reporter.transfer_failed();
+            node.reporter.transfer_failed();
         }
         match trigger {
             // No other server can lead. This leader commits its own removal and steps down.
-            Trigger::Change(request) if turn.core.is_leader() => Next::Propose(request),
+            Trigger::Change(request) if node.core.is_leader() => Next::Propose(request),
             Trigger::Change(request) if request.responder.is_local() => Next::Change(request),
             // The server that sent the request sends it to the new leader.
             Trigger::Change(request) => request.reject(NoLeader::default()),
             Trigger::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
             // Another server leads now, or no other server can.
             Trigger::Shutdown => {
-                turn.shutdown.begin(StopReason::Shutdown);
+                node.shutdown.begin(StopReason::Shutdown);
                 Next::Nothing
             }
         }
@@ -185,36 +195,36 @@ impl Leadership {
 
     /// Reports a state machine that hangs. A leader also requests the last applied entry of the
     /// other voters. Call this once per tick.
-    pub(super) fn watch_state_machine(&mut self, turn: &mut Turn) {
-        let stall = turn.shared.watch_state_machine();
-        let is_due = self.next_applied_request.is_none_or(|at| at <= turn.now);
-        if stall.is_none() || !is_due || !self.may_transfer(turn) {
+    pub(super) fn watch_state_machine(&mut self, node: &mut NodeContext) {
+        let stall = node.shared.watch_state_machine();
+        let is_due = self.next_applied_request.is_none_or(|at| at <= node.now);
+        if stall.is_none() || !is_due || !self.may_transfer(node) {
             return;
         }
-        self.next_applied_request = Some(turn.now + turn.env.config.election_timeout);
-        turn.send_to_voters(AppliedMessage::Request);
+        self.next_applied_request = Some(node.now + node.env.config.election_timeout);
+        node.send_to_voters(AppliedMessage::Request);
     }
 
     /// Transfers the leadership to a voter that has applied the command in which the state machine
     /// of this leader hangs.
-    pub(super) fn handle_applied(&mut self, turn: &mut Turn, from: NodeId, applied: u64) {
-        let stall = turn.shared.watch_state_machine();
+    pub(super) fn handle_applied(&mut self, node: &mut NodeContext, from: NodeId, applied: u64) {
+        let stall = node.shared.watch_state_machine();
         let has_applied = stall.is_some_and(|stall| stall.at.index <= applied);
-        if has_applied && self.may_transfer(turn) && turn.core.membership().is_voter(from) {
-            let deadline = turn.now + turn.env.config.request_timeout;
-            self.start(turn, from, Trigger::Request(Responder::None), deadline);
+        if has_applied && self.may_transfer(node) && node.core.membership().is_voter(from) {
+            let deadline = node.now + node.env.config.request_timeout;
+            self.start(node, from, Trigger::Request(Responder::None), deadline);
         }
     }
 
     /// Transfers leadership to a voter with a higher priority, unless the members or the state of
     /// the cluster are being replaced.
-    pub(super) fn prefer_leader(&mut self, turn: &mut Turn, is_changing: bool) -> Next {
+    pub(super) fn prefer_leader(&mut self, node: &mut NodeContext, is_changing: bool) -> Next {
         if is_changing || self.is_busy() {
             return Next::Nothing;
         }
-        let Some(target) = self.preferred_leader.next(turn) else { return Next::Nothing };
-        let deadline = turn.now + turn.env.config.request_timeout;
-        self.transfer(turn, target, Responder::None, deadline)
+        let Some(target) = self.preferred_leader.next(node) else { return Next::Nothing };
+        let deadline = node.now + node.env.config.request_timeout;
+        self.transfer(node, target, Responder::None, deadline)
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -222,18 +232,18 @@ impl Leadership {
     }
 
     /// Returns whether this leader will transfer its leadership without a call.
-    pub(super) fn has_duties(turn: &Turn) -> bool {
-        find_preferred(&turn.core).into_iter().any(|(_, id)| !turn.has_failed(id))
+    pub(super) fn has_duties(node: &NodeContext) -> bool {
+        find_preferred(&node.core).into_iter().any(|(_, id)| !node.has_failed(id))
     }
 
-    fn may_transfer(&self, turn: &Turn) -> bool {
-        turn.core.can_serve() && self.transfer.is_none()
+    fn may_transfer(&self, node: &NodeContext) -> bool {
+        node.core.can_serve() && self.transfer.is_none()
     }
 }
 
 /// Returns the best target for a transfer: the reachable voter with the longest log. It must still
 /// be a voter in the membership `after` the transfer.
-fn best_target(Turn { core, env, .. }: &Turn, after: &Membership) -> Option<NodeId> {
+fn best_target(NodeContext { core, env, .. }: &NodeContext, after: &Membership) -> Option<NodeId> {
     let others = core.membership().voters().filter(|member| member.id != env.id);
     let staying = others.filter(|member| after.is_voter(member.id));
     let reachable = staying.filter_map(|member| {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::driver::catch_up_rounds::CatchUpRounds;
-use crate::driver::turn::Turn;
+use crate::driver::context::NodeContext;
 
 /// Finds a voter that should lead instead of this server.
 ///
@@ -26,8 +26,8 @@ impl PreferredLeader {
     ///
     /// Each transfer without lasting success doubles this time, because a server that cannot lead
     /// would otherwise cause many leader changes.
-    pub(crate) fn next(&mut self, turn: &Turn) -> Option<NodeId> {
-        let (now, core, timeout) = (turn.now, &turn.core, turn.env.config.election_timeout);
+    pub(crate) fn next(&mut self, node: &NodeContext) -> Option<NodeId> {
+        let (now, core, timeout) = (node.now, &node.core, node.env.config.election_timeout);
         let pause = PREFERENCE_PAUSE * timeout;
         let preferred = find_preferred(core);
         self.rounds.retain(|id| preferred.iter().any(|(_, one)| *one == id));

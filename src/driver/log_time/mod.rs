@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 mod counter;
 
 use self::counter::Counter;
+use super::context::NodeContext;
 use super::internal_entry::InternalEntry;
 use super::messages::AppliedEntries;
-use super::turn::Turn;
 use crate::common::version::Version;
 
 /// Decides when the leader appends time.
@@ -31,42 +31,46 @@ pub(super) struct LogClock {
 
 impl LogClock {
     /// Plans the next entries.
-    pub(super) fn applied(&mut self, turn: &Turn, entries: &AppliedEntries) {
+    pub(super) fn applied(&mut self, node: &NodeContext, entries: &AppliedEntries) {
         self.sessions.plan(entries.time_step);
         // An older server would ignore the entries.
-        let is_active = || turn.core.membership().version().kontiki >= Version::TIME;
+        let is_active = || node.core.membership().version().kontiki >= Version::TIME;
         let remaining = entries.time_to_deadline.filter(|_| is_active());
         let is_waiting = entries.time_to_deadline.is_some() && remaining.is_none();
-        let first_warning = || turn.now + turn.env.config.request_timeout;
+        let first_warning = || node.now + node.env.config.request_timeout;
         self.warn_at = is_waiting.then(|| self.warn_at.unwrap_or_else(first_warning));
-        let min = MIN_INTERVAL.max(turn.env.config.tick);
+        let min = MIN_INTERVAL.max(node.env.config.tick);
         self.state.plan(remaining.map(|remaining| (remaining / STEPS).min(MAX_ASLEEP).max(min)));
         self.remaining = remaining.unwrap_or_default();
-        if remaining.is_some() && turn.core.can_serve() {
-            self.state.elapsed(turn.now);
+        if remaining.is_some() && node.core.can_serve() {
+            self.state.elapsed(node.now);
         }
     }
 
     /// Returns the entry that advances the time of the sessions, if it is due.
-    pub(super) fn session_entry(&mut self, turn: &Turn) -> Option<InternalEntry> {
-        let step = self.sessions.take_after(turn.now, Duration::MAX)?;
+    pub(super) fn session_entry(&mut self, node: &NodeContext) -> Option<InternalEntry> {
+        let step = self.sessions.take_after(node.now, Duration::MAX)?;
         Some(InternalEntry::AdvanceTime { step })
     }
 
     /// Returns the entry that advances the time of the state, if it is due. While a backup is
     /// uploaded, the state machine may be busy with its check.
-    pub(super) fn state_entry(&mut self, turn: &Turn, is_uploading: bool) -> Option<InternalEntry> {
-        if self.warn_at.is_some_and(|at| turn.now >= at) {
-            self.warn_at = Some(turn.now + WARNING_INTERVAL);
+    pub(super) fn state_entry(
+        &mut self,
+        node: &NodeContext,
+        is_uploading: bool,
+    ) -> Option<InternalEntry> {
+        if self.warn_at.is_some_and(|at| node.now >= at) {
+            self.warn_at = Some(node.now + WARNING_INTERVAL);
             tracing::warn!(
                 "nothing expires until all members have announced version 3 of kontiki's data"
             );
         }
-        let is_calling = turn.core.applied().index < self.last_call;
+        let is_calling = node.core.applied().index < self.last_call;
         if is_calling || is_uploading {
             return None;
         }
-        let step = self.state.take_after(turn.now, self.max_wait(MAX_AWAKE))?;
+        let step = self.state.take_after(node.now, self.max_wait(MAX_AWAKE))?;
         Some(InternalEntry::AdvanceStateTime { step, may_expire: true })
     }
 
@@ -76,9 +80,9 @@ impl LogClock {
     }
 
     /// Returns the entry that must precede the commands that this leader has received so far.
-    pub(super) fn before_commands(&mut self, turn: &Turn) -> Option<InternalEntry> {
+    pub(super) fn before_commands(&mut self, node: &NodeContext) -> Option<InternalEntry> {
         // A command may have arrived after the beginning of the turn.
-        let now = self.state.is_counting().then(|| turn.env.runtime.now())?;
+        let now = self.state.is_counting().then(|| node.env.runtime.now())?;
         let step = self.state.take_after(now, Duration::from_nanos(1))?;
         Some(InternalEntry::AdvanceStateTime { step, may_expire: false })
     }
@@ -87,8 +91,8 @@ impl LogClock {
     /// leadership or to shut down. The next leader would not know this time.
     ///
     /// No deadline becomes early: the entry only precedes commands that arrive after this time.
-    pub(super) fn final_entry(&mut self, turn: &Turn) -> Option<InternalEntry> {
-        if turn.core.can_propose() { self.before_commands(turn) } else { None }
+    pub(super) fn final_entry(&mut self, node: &NodeContext) -> Option<InternalEntry> {
+        if node.core.can_propose() { self.before_commands(node) } else { None }
     }
 
     pub(super) fn handle_leader_change(&mut self) {

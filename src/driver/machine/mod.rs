@@ -26,11 +26,11 @@ pub(super) mod state_test;
 use self::queue::ApplyQueue;
 use self::state_comparison::{ComparisonResult, StateComparison};
 use self::state_replacement::StateReplacement;
+use super::context::NodeContext;
 use super::internal_entry::InternalEntry;
 use super::messages::{
     AppliedEntries, ApplyTask, CheckResult, ProposeCaller, Responder, StateDigest, UploadEvent,
 };
-use super::turn::Turn;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::error::StopReason;
@@ -58,21 +58,21 @@ impl Machine {
         self.upload_checks.push(responder);
     }
 
-    pub(super) fn applied(&mut self, turn: &mut Turn, entries: &AppliedEntries) {
-        let timeout = turn.env.config.request_timeout;
-        self.replacement.applied(entries, turn.now, timeout);
-        self.queue.entries_applied(turn.now);
-        let before = turn.core.applied().index;
-        turn.core.count_commands(before, entries.last.index, entries.count);
-        turn.core.handle_applied(entries.last);
-        turn.shared.count(|counters| counters.entries_applied += entries.count);
+    pub(super) fn applied(&mut self, node: &mut NodeContext, entries: &AppliedEntries) {
+        let timeout = node.env.config.request_timeout;
+        self.replacement.applied(entries, node.now, timeout);
+        self.queue.entries_applied(node.now);
+        let before = node.core.applied().index;
+        node.core.count_commands(before, entries.last.index, entries.count);
+        node.core.handle_applied(entries.last);
+        node.shared.count(|counters| counters.entries_applied += entries.count);
     }
 
     /// Handles a report of the task. Returns whether it has kept a state for a file.
-    pub(super) fn handle_upload(&mut self, turn: &Turn, event: &UploadEvent) -> bool {
+    pub(super) fn handle_upload(&mut self, node: &NodeContext, event: &UploadEvent) -> bool {
         match *event {
-            UploadEvent::ChangeDeferred(position) => turn.shared.defer_reads_from(Some(position)),
-            UploadEvent::ChangesReported => turn.shared.defer_reads_from(None),
+            UploadEvent::ChangeDeferred(position) => node.shared.defer_reads_from(Some(position)),
+            UploadEvent::ChangesReported => node.shared.defer_reads_from(None),
             UploadEvent::CheckEnded => self.has_check_ended = true,
             UploadEvent::OldStateKept(upload) => self.replacement.has_old_state = Some(upload),
         }
@@ -89,19 +89,19 @@ impl Machine {
 
     /// Handles entries that were compacted before the state machine could read them. This is an
     /// error unless a snapshot of the leader replaces them.
-    pub(super) fn entries_compacted(&mut self, turn: &mut Turn, error: StorageError) {
+    pub(super) fn entries_compacted(&mut self, node: &mut NodeContext, error: StorageError) {
         self.queue.finished();
-        if !turn.core.is_installing() && !self.queue.has_restore() {
-            turn.shutdown.fail(error.into());
+        if !node.core.is_installing() && !self.queue.has_restore() {
+            node.shutdown.fail(error.into());
         }
     }
 
-    pub(super) fn restored(&mut self, turn: &mut Turn, log_id: LogId) {
+    pub(super) fn restored(&mut self, node: &mut NodeContext, log_id: LogId) {
         self.queue.finished();
         self.queue.receive_permit = None;
         // The snapshot contains the deferred membership changes.
-        turn.shared.defer_reads_from(None);
-        turn.core.handle_applied(log_id);
+        node.shared.defer_reads_from(None);
+        node.core.handle_applied(log_id);
     }
 
     /// Keeps a snapshot that could not be opened for the next attempt.
@@ -112,42 +112,42 @@ impl Machine {
     }
 
     /// Ends the upload of a state whose sender has failed. It would prevent snapshots.
-    pub(super) fn cancel_upload(&mut self, turn: &mut Turn) {
-        let timeout = turn.env.config.request_timeout;
-        if turn.core.can_serve() && self.replacement.must_cancel(turn.now, timeout) {
-            turn.append_internal(&InternalEntry::Cancel { upload: None });
+    pub(super) fn cancel_upload(&mut self, node: &mut NodeContext) {
+        let timeout = node.env.config.request_timeout;
+        if node.core.can_serve() && self.replacement.must_cancel(node.now, timeout) {
+            node.append_internal(&InternalEntry::Cancel { upload: None });
         }
     }
 
     /// Starts to compare the states of all servers, except during a restoration.
-    pub(super) fn compare_states(&mut self, turn: &mut Turn) {
-        let interval = turn.env.config.compare_states_every;
-        if turn.core.can_serve()
-            && turn.shared.companion.is_none()
+    pub(super) fn compare_states(&mut self, node: &mut NodeContext) {
+        let interval = node.env.config.compare_states_every;
+        if node.core.can_serve()
+            && node.shared.companion.is_none()
             && !self.replacement.blocks_snapshots()
-            && self.comparison.is_due(turn.now, interval)
+            && self.comparison.is_due(node.now, interval)
         {
-            turn.append_internal(&InternalEntry::CompareStates);
+            node.append_internal(&InternalEntry::CompareStates);
         }
     }
 
     /// Returns the command that appends the digest of the own state to the log. If it fails, the
     /// next comparison is complete.
     pub(super) fn report_state(
-        turn: &Turn,
+        node: &NodeContext,
         at: u64,
         digest: StateDigest,
     ) -> Option<(Bytes, ProposeCaller)> {
-        let active = turn.core.membership().version();
-        if turn.env.config.version().without_witness() != active.without_witness() {
+        let active = node.core.membership().version();
+        if node.env.config.version().without_witness() != active.without_witness() {
             // During an upgrade, releases may encode equal states differently.
             return None;
         }
-        let entry = InternalEntry::ReportState { server: turn.core.raft_id(), at, digest };
-        let permit = turn.shared.budget.take(0).ok()?;
+        let entry = InternalEntry::ReportState { server: node.core.raft_id(), at, digest };
+        let permit = node.shared.budget.take(0).ok()?;
         let caller = ProposeCaller {
             responder: Responder::None,
-            deadline: Some(turn.now + turn.env.config.request_timeout),
+            deadline: Some(node.now + node.env.config.request_timeout),
             permit,
             kind: EntryKind::System,
             may_take_long: false,
@@ -160,23 +160,23 @@ impl Machine {
     /// Stops the node if its state differs from that of a majority.
     pub(super) fn state_reported(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         server: u64,
         at: u64,
         digest: StateDigest,
     ) {
-        let (own, membership) = (turn.core.raft_id(), turn.core.membership());
+        let (own, membership) = (node.core.raft_id(), node.core.membership());
         let result = self.comparison.add((server, at, digest), own, membership);
         if server == own {
-            turn.shared.count(|counters| counters.state_comparisons += 1);
+            node.shared.count(|counters| counters.state_comparisons += 1);
         }
         match result {
             ComparisonResult::Consistent => {}
             ComparisonResult::Undecided => {
-                turn.shared.record(EventKind::StatesDiffer { at });
-                turn.shared.count(|counters| counters.state_differences += 1);
+                node.shared.record(EventKind::StatesDiffer { at });
+                node.shared.count(|counters| counters.state_differences += 1);
             }
-            ComparisonResult::Wrong => turn.shutdown.fail(StopReason::DifferentState { at }),
+            ComparisonResult::Wrong => node.shutdown.fail(StopReason::DifferentState { at }),
         }
     }
 
@@ -186,31 +186,31 @@ impl Machine {
     /// and would silently keep the old state. But the upload cannot end if the quorum needs this
     /// follower. It then gets the position before the first part, because no command was applied
     /// since.
-    pub(super) fn export_position(&self, turn: &Turn) -> Option<LogId> {
+    pub(super) fn export_position(&self, node: &NodeContext) -> Option<LogId> {
         // A removed server compacts its log during an upload, so it has no earlier position.
-        if self.allows_snapshot(turn) {
-            return Some(turn.core.applied());
+        if self.allows_snapshot(node) {
+            return Some(node.core.applied());
         }
-        let first = self.replacement.export_before(turn.now, turn.env.config.request_timeout)?;
-        let index = turn.core.positions().of(EntryIndex(first.0 - 1));
-        (index >= turn.core.base().index).then(|| LogId { term: turn.core.term_of(index), index })
+        let first = self.replacement.export_before(node.now, node.env.config.request_timeout)?;
+        let index = node.core.positions().of(EntryIndex(first.0 - 1));
+        (index >= node.core.base().index).then(|| LogId { term: node.core.term_of(index), index })
     }
 
     /// Returns whether a snapshot may be taken now.
-    pub(super) fn allows_snapshot(&self, turn: &Turn) -> bool {
+    pub(super) fn allows_snapshot(&self, node: &NodeContext) -> bool {
         // A removed server never learns that an upload has ended, unless it is added again. Then a
         // leader sends the rest, for which the log must keep the beginning.
-        let is_removed = || turn.shared.check_member().is_err() && turn.core.leader() == 0;
+        let is_removed = || node.shared.check_member().is_err() && node.core.leader() == 0;
         !self.replacement.blocks_snapshots() || is_removed()
     }
 
-    pub(super) fn is_busy(&self, turn: &Turn) -> bool {
+    pub(super) fn is_busy(&self, node: &NodeContext) -> bool {
         self.queue.is_busy()
             || self.queue.has_restore()
             || self.queue.receive_permit.is_some()
             || self.replacement.blocks_snapshots()
             || !self.upload_checks.is_empty()
-            || turn.shared.store_users.load(Ordering::Relaxed) > IDLE_TASKS
+            || node.shared.store_users.load(Ordering::Relaxed) > IDLE_TASKS
     }
 }
 

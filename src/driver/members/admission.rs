@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::common::limits::Limits;
-use crate::driver::turn::Turn;
+use crate::driver::context::NodeContext;
 use crate::membership::Member;
 use crate::results::event::{EventKind, JoinRejection};
 use crate::transport::{Rejection, Request, RequestBody, RequestId};
@@ -41,7 +41,7 @@ impl JoinAdmission {
     /// The error is the response; `None` means that no response is sent.
     pub(crate) fn check_secret(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         request: &Request,
     ) -> Result<(), Option<Rejection>> {
         let (member, proof) = match &request.body {
@@ -52,19 +52,23 @@ impl JoinAdmission {
         if !member.is_valid() {
             // `Raft::join` never sends such a member. A response could go to an address of any
             // length.
-            turn.shared.count(|counters| counters.rejected_joins += 1);
+            node.shared.count(|counters| counters.rejected_joins += 1);
             return Err(None);
         }
-        let policy = &turn.env.config.join_policy;
-        let checked = policy.check_secret(turn.env.group, request.id, member, proof.as_ref());
-        checked.map_err(|rejection| Some(self.reject(turn, member, rejection)))
+        let policy = &node.env.config.join_policy;
+        let checked = policy.check_secret(node.env.group, request.id, member, proof.as_ref());
+        checked.map_err(|rejection| Some(self.reject(node, member, rejection)))
     }
 
     /// Checks whether the application permits `member` to join. The leader calls this for a request
     /// to join, and the member that responds for a discovery request.
-    pub(crate) fn check_approval(&mut self, turn: &Turn, member: &Member) -> Result<(), Rejection> {
-        let approved = turn.env.config.join_policy.check_approval(member);
-        approved.map_err(|rejection| self.reject(turn, member, rejection))
+    pub(crate) fn check_approval(
+        &mut self,
+        node: &NodeContext,
+        member: &Member,
+    ) -> Result<(), Rejection> {
+        let approved = node.env.config.join_policy.check_approval(member);
+        approved.map_err(|rejection| self.reject(node, member, rejection))
     }
 
     /// Records the request `number` to a joining server, which must respond before it is added.
@@ -95,40 +99,40 @@ impl JoinAdmission {
 
     /// Reports joining servers that did not respond before the deadline, unless they have become
     /// members.
-    pub(crate) fn expire(&mut self, turn: &Turn) {
-        let is_expired = |(_, joiner): &mut (u64, Joiner)| joiner.deadline <= turn.now;
+    pub(crate) fn expire(&mut self, node: &NodeContext) {
+        let is_expired = |(_, joiner): &mut (u64, Joiner)| joiner.deadline <= node.now;
         let expired: Vec<_> = self.contacts.extract_if(.., is_expired).collect();
         for (_, Joiner { member, .. }) in expired {
-            if turn.core.membership().member(member.id).is_none() {
-                self.report(turn, &member, JoinRejection::Unreachable);
+            if node.core.membership().member(member.id).is_none() {
+                self.report(node, &member, JoinRejection::Unreachable);
             }
         }
     }
 
     /// Reports a request that only members may send.
-    pub(crate) fn report_unknown(&mut self, turn: &Turn, from: NodeId) {
-        turn.shared.count(|counters| counters.rejected_requests += 1);
-        if turn.now >= self.next_request {
-            self.next_request = turn.now + WARNING_INTERVAL;
-            turn.shared.record(EventKind::RequestRejected { from });
+    pub(crate) fn report_unknown(&mut self, node: &NodeContext, from: NodeId) {
+        node.shared.count(|counters| counters.rejected_requests += 1);
+        if node.now >= self.next_request {
+            self.next_request = node.now + WARNING_INTERVAL;
+            node.shared.record(EventKind::RequestRejected { from });
         }
     }
 
-    fn reject(&mut self, turn: &Turn, member: &Member, rejection: Rejection) -> Rejection {
-        turn.shared.count(|counters| counters.rejected_joins += 1);
+    fn reject(&mut self, node: &NodeContext, member: &Member, rejection: Rejection) -> Rejection {
+        node.shared.count(|counters| counters.rejected_joins += 1);
         let reason = match rejection {
             Rejection::WrongSecret => JoinRejection::WrongSecret,
             _ => JoinRejection::NotApproved,
         };
-        self.report(turn, member, reason);
+        self.report(node, member, reason);
         rejection
     }
 
-    fn report(&mut self, turn: &Turn, member: &Member, reason: JoinRejection) {
-        if turn.now >= self.next_join {
-            self.next_join = turn.now + WARNING_INTERVAL;
+    fn report(&mut self, node: &NodeContext, member: &Member, reason: JoinRejection) {
+        if node.now >= self.next_join {
+            self.next_join = node.now + WARNING_INTERVAL;
             let (id, address) = (member.id, member.address.clone());
-            turn.shared.record(EventKind::JoinRejected { id, address, reason });
+            node.shared.record(EventKind::JoinRejected { id, address, reason });
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::driver::catch_up_rounds::CatchUpRounds;
-use crate::driver::turn::Turn;
+use crate::driver::context::NodeContext;
 use crate::membership::{Change, Observation, Observations, ServerHealth};
 
 /// Promotes learners that have caught up, and removes servers that have failed.
@@ -22,7 +22,7 @@ pub(crate) struct Autopilot {
 
 impl Autopilot {
     /// Records the current state of the members.
-    pub(crate) fn observe(&mut self, Turn { core, env, .. }: &Turn) {
+    pub(crate) fn observe(&mut self, NodeContext { core, env, .. }: &NodeContext) {
         // A server can lose its leadership and win it again between two calls.
         let term = core.is_leader().then(|| core.term());
         if std::mem::replace(&mut self.led_term, term).is_some_and(|old| Some(old) != term) {
@@ -43,21 +43,21 @@ impl Autopilot {
     }
 
     /// Returns the next change, if the leader should make one. Call this once per tick.
-    pub(crate) fn next_change(&mut self, turn: &Turn) -> Option<Change> {
-        self.observe(turn);
-        let promotion = self.next_promotion(turn);
-        if promotion.is_some() || !turn.core.can_serve() {
+    pub(crate) fn next_change(&mut self, node: &NodeContext) -> Option<Change> {
+        self.observe(node);
+        let promotion = self.next_promotion(node);
+        if promotion.is_some() || !node.core.can_serve() {
             return promotion;
         }
-        self.observations.next_removal(turn.core.membership())
+        self.observations.next_removal(node.core.membership())
     }
 
     /// Returns the change that promotes learners that have caught up.
     ///
     /// If some members are to leave at the same time, all learners are promoted in one change.
     /// Otherwise, the settings of autopilot may let a learner wait.
-    fn next_promotion(&mut self, turn: &Turn) -> Option<Change> {
-        let (now, core, max_duration) = (turn.now, &turn.core, turn.env.config.election_timeout);
+    fn next_promotion(&mut self, node: &NodeContext) -> Option<Change> {
+        let (now, core, max_duration) = (node.now, &node.core, node.env.config.election_timeout);
         let membership = core.membership();
         let can_serve = core.can_serve();
         self.rounds.retain(|id| can_serve && membership.is_staging(id));
@@ -93,7 +93,11 @@ impl Autopilot {
     }
 
     /// Records that a member shuts down.
-    pub(crate) fn shutdown_announced(&mut self, Turn { core, env, .. }: &Turn, id: NodeId) {
+    pub(crate) fn shutdown_announced(
+        &mut self,
+        NodeContext { core, env, .. }: &NodeContext,
+        id: NodeId,
+    ) {
         let now = duration_of_ticks(env.config.tick, core.ticks());
         self.observations.shutdown_announced(id, now, core.membership());
     }

@@ -4,8 +4,8 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use crate::core::ChangeOutcome;
+use crate::driver::context::NodeContext;
 use crate::driver::messages::{ChangeResult, Completion, Responder};
-use crate::driver::turn::Turn;
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Intent, MembershipError};
 
@@ -87,19 +87,19 @@ impl MembershipChanges {
 
     /// Returns the result that waits for the voters, if they have confirmed the membership or the
     /// time has ended.
-    pub(crate) fn take_confirmed(&mut self, turn: &Turn) -> Option<Completion> {
+    pub(crate) fn take_confirmed(&mut self, node: &NodeContext) -> Option<Completion> {
         let change = self.pending.as_mut()?;
         let ChangeStage::Confirmation(result) = &change.step else { return None };
-        if !turn.core.is_leader() {
+        if !node.core.is_leader() {
             // Only the responses to its last messages can still arrive.
-            change.deadline = change.deadline.min(turn.now + turn.env.config.election_timeout);
+            change.deadline = change.deadline.min(node.now + node.env.config.election_timeout);
         }
         // The error must arrive at another server before its own deadline.
         let is_remote = !change.responder.is_local();
-        let margin = if is_remote { turn.env.config.election_timeout / 2 } else { Duration::ZERO };
-        let result = match turn.core.is_membership_confirmed() {
+        let margin = if is_remote { node.env.config.election_timeout / 2 } else { Duration::ZERO };
+        let result = match node.core.is_membership_confirmed() {
             true => (**result).clone(),
-            false if change.deadline <= turn.now + margin => Err(MembershipError::Unconfirmed),
+            false if change.deadline <= node.now + margin => Err(MembershipError::Unconfirmed),
             false => return None,
         };
         self.pending.take().map(|change| Completion::change(change.responder, result))

@@ -8,8 +8,8 @@ use super::moved::{Location, locate};
 use super::voter_slots::Verdict;
 use crate::common::id::NodeId;
 use crate::common::version::Version;
+use crate::driver::context::NodeContext;
 use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
-use crate::driver::turn::Turn;
 use crate::membership::{
     Change, ChangeOptions, Intent, LostDiskStep, Member, MembershipError, Role,
 };
@@ -22,27 +22,27 @@ impl Members {
     /// why the state cannot be saved, if there is one.
     pub(crate) fn add_joiner(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         id: RequestId,
         member: Member,
         deadline: Instant,
         unreadable: Option<&str>,
     ) -> Next {
-        if let Err(rejection) = self.admission.check_approval(turn, &member) {
-            turn.network.respond_to_joiner(id, member.address, Err(rejection));
+        if let Err(rejection) = self.admission.check_approval(node, &member) {
+            node.network.respond_to_joiner(id, member.address, Err(rejection));
             return Next::Nothing;
         }
-        if let Err(error) = check_joiner(turn, member.id, unreadable) {
+        if let Err(error) = check_joiner(node, member.id, unreadable) {
             let responder = Responder::joiner(id, member.address);
             return Next::Confirm(Completion::change(responder, Err(error)), deadline);
         }
-        let is_member = turn.core.membership().member(member.id).is_some();
+        let is_member = node.core.membership().member(member.id).is_some();
         let joiner = Joiner { id, member, deadline };
         if is_member {
             // The response to an earlier request may have been lost.
-            return self.admit(turn, joiner);
+            return self.admit(node, joiner);
         }
-        self.contact(turn, joiner);
+        self.contact(node, joiner);
         Next::Nothing
     }
 
@@ -51,39 +51,39 @@ impl Members {
     ///
     /// Messages may be lost, but the joining server repeats its request, and each one causes
     /// another attempt. The message is a discovery request, which every release understands.
-    fn contact(&mut self, turn: &mut Turn, joiner: Joiner) {
-        let membership = turn.core.membership();
-        let address = match (&turn.env.config.address, membership.member(turn.env.id)) {
+    fn contact(&mut self, node: &mut NodeContext, joiner: Joiner) {
+        let membership = node.core.membership();
+        let address = match (&node.env.config.address, membership.member(node.env.id)) {
             (address, Some(own)) if address.is_empty() => &own.address,
             (address, _) => address,
         };
-        let sender = Member::voter(turn.env.id, address);
+        let sender = Member::voter(node.env.id, address);
         let body = RequestBody::Discover { sender, proof: None };
         let peer = Peer { id: None, address: joiner.member.address.clone() };
-        let request = turn.new_request(body, joiner.deadline);
-        self.admission.contact(request.id.number, joiner, &turn.env.config.limits);
-        turn.network.send(&peer, MessageBody::Request(request));
+        let request = node.new_request(body, joiner.deadline);
+        self.admission.contact(request.id.number, joiner, &node.env.config.limits);
+        node.network.send(&peer, MessageBody::Request(request));
     }
 
     /// Adds a joining server that this leader can reach.
-    pub(crate) fn admit(&mut self, turn: &mut Turn, joiner: Joiner) -> Next {
+    pub(crate) fn admit(&mut self, node: &mut NodeContext, joiner: Joiner) -> Next {
         let Joiner { id, member, deadline } = joiner;
         let responder = Responder::joiner(id, member.address.clone());
-        match self.resolve_conflict(turn, &member) {
+        match self.resolve_conflict(node, &member) {
             Conflict::NoAction => {}
             Conflict::AwaitsReplacement(old, step) => {
                 let pending = ReplacementPending { address: member.address.clone(), old, step };
-                turn.network.respond_to_joiner(id, member.address, Err(pending.into_rejection()));
+                node.network.respond_to_joiner(id, member.address, Err(pending.into_rejection()));
                 return Next::Nothing;
             }
             Conflict::Clearing(next) => {
                 // The joining server repeats its request.
-                turn.respond(responder, Err(MembershipError::InProgress));
+                node.respond(responder, Err(MembershipError::InProgress));
                 return next;
             }
         }
         // An operator may have added the server with another role before.
-        let membership = turn.core.membership();
+        let membership = node.core.membership();
         let role = match membership.target().member(member.id) {
             Some(known) => known.role,
             None => member.role,
@@ -94,57 +94,57 @@ impl Members {
         let version = if is_active { member.version } else { member.version.without_witness() };
         let intent = Intent::Plain(Change::Add(Member { role, version, ..member }));
         let options = ChangeOptions::default();
-        self.change(turn, ChangeRequest { intent, options, responder, deadline })
+        self.change(node, ChangeRequest { intent, options, responder, deadline })
     }
 
     /// Frees the address and the name of a joining server, if another member still has them. That
     /// member has either moved, or is the old id of the joining server, which has lost its data.
-    fn resolve_conflict(&mut self, turn: &mut Turn, joiner: &Member) -> Conflict {
-        let Some((id, role)) = conflicting_member(turn, joiner) else { return Conflict::NoAction };
-        match (locate(turn, id), role) {
+    fn resolve_conflict(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
+        let Some((id, role)) = conflicting_member(node, joiner) else { return Conflict::NoAction };
+        match (locate(node, id), role) {
             // The member may be healthy at another address, and then updates its entry itself.
             (Location::Moved | Location::Unknown, _) => Conflict::Clearing(Next::Nothing),
-            (Location::Known, _) if !turn.core.can_serve() => Conflict::NoAction,
-            (Location::Known, Role::Learner) => self.remove_learner(turn, id, joiner.id),
-            (Location::Known, Role::Voter) => self.replace_voter(turn, joiner),
+            (Location::Known, _) if !node.core.can_serve() => Conflict::NoAction,
+            (Location::Known, Role::Learner) => self.remove_learner(node, id, joiner.id),
+            (Location::Known, Role::Voter) => self.replace_voter(node, joiner),
         }
     }
 
     /// Removes a learner at once, because no quorum of this cluster depends on it.
-    fn remove_learner(&mut self, turn: &mut Turn, id: NodeId, joiner: NodeId) -> Conflict {
+    fn remove_learner(&mut self, node: &mut NodeContext, id: NodeId, joiner: NodeId) -> Conflict {
         // On a host, a learner of this cluster can still run voters of groups.
-        if !turn.env.server.check_groups(|groups| groups.can_lose(id)) {
-            self.voter_slots.wait_for_groups(turn, id, joiner);
+        if !node.env.server.check_groups(|groups| groups.can_lose(id)) {
+            self.voter_slots.wait_for_groups(node, id, joiner);
             return Conflict::AwaitsReplacement(id, LostDiskStep::GroupsNeedIt);
         }
         // On a host, an entry that is not applied yet may assign a replica of a group to the
         // learner.
-        let is_applied = turn.core.applied().index == turn.core.last().index;
-        if !turn.env.server.check_groups(|_| is_applied) {
+        let is_applied = node.core.applied().index == node.core.last().index;
+        if !node.env.server.check_groups(|_| is_applied) {
             return Conflict::Clearing(Next::Nothing);
         }
-        let membership = turn.core.membership();
+        let membership = node.core.membership();
         let cancels = membership.is_staging(id) && !membership.leaving.is_empty();
         let was_changing = self.is_changing();
-        let next = self.change_as_leader(turn, Change::Remove(id));
+        let next = self.change_as_leader(node, Change::Remove(id));
         if cancels && !was_changing && self.is_changing() {
-            turn.shared.record(EventKind::TargetCancelled { id });
+            node.shared.record(EventKind::TargetCancelled { id });
         }
         Conflict::Clearing(next)
     }
 
     /// Removes the voter at the address of a joining server, when `voter_slots.rs` permits it.
-    fn replace_voter(&mut self, turn: &mut Turn, joiner: &Member) -> Conflict {
-        let membership = turn.core.membership();
+    fn replace_voter(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
+        let membership = node.core.membership();
         // A replica of a group is never replaced here. Its host assigns a new replica instead.
-        let old = membership.member_at(&joiner.address).filter(|_| turn.env.host.is_none());
+        let old = membership.member_at(&joiner.address).filter(|_| node.env.host.is_none());
         let Some(old) = old.map(|old| old.id).filter(|old| *old != joiner.id) else {
             return Conflict::NoAction;
         };
-        if let Verdict::Wait(step) = self.voter_slots.handle_join(turn, old, joiner) {
+        if let Verdict::Wait(step) = self.voter_slots.handle_join(node, old, joiner) {
             return Conflict::AwaitsReplacement(old, step);
         }
-        Conflict::Clearing(self.change_without_caller(turn, Intent::Vacate(old)))
+        Conflict::Clearing(self.change_without_caller(node, Intent::Vacate(old)))
     }
 }
 
@@ -159,19 +159,23 @@ enum Conflict {
 }
 
 /// Returns an error if the state of the cluster does not permit this server to join.
-fn check_joiner(turn: &Turn, id: NodeId, unreadable: Option<&str>) -> Result<(), MembershipError> {
+fn check_joiner(
+    node: &NodeContext,
+    id: NodeId,
+    unreadable: Option<&str>,
+) -> Result<(), MembershipError> {
     if let Some(reason) = unreadable {
         // A new server needs a snapshot whose membership includes it, and would wait forever.
         return Err(MembershipError::StateNotSaved { reason: reason.to_owned() });
     }
-    if has_acknowledged(turn, id) { Err(MembershipError::UsedId { id }) } else { Ok(()) }
+    if has_acknowledged(node, id) { Err(MembershipError::UsedId { id }) } else { Ok(()) }
 }
 
 /// Returns the other member with the address of a joining server, or a silent one with its
 /// name.
-fn conflicting_member(turn: &Turn, joiner: &Member) -> Option<(NodeId, Role)> {
-    let membership = turn.core.membership();
-    let is_silent = |one: &&Member| !turn.core.is_reachable(one.id.raft_id());
+fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Role)> {
+    let membership = node.core.membership();
+    let is_silent = |one: &&Member| !node.core.is_reachable(one.id.raft_id());
     let at_address = membership.member_at(&joiner.address).filter(|one| one.id != joiner.id);
     let mut same_name = membership.members().filter(|one| one.has_name_of(joiner));
     let holder = at_address.or_else(|| same_name.find(is_silent))?;
@@ -188,8 +192,8 @@ fn conflicting_member(turn: &Turn, joiner: &Member) -> Option<(NodeId, Role)> {
 /// has acknowledged entries: founders form the cluster themselves, and other servers become
 /// voters only afterwards. A learner may join again at a new leader. No quorum depends on it,
 /// and it becomes a voter only once it has all entries.
-fn has_acknowledged(turn: &Turn, id: NodeId) -> bool {
-    let mut all_members = turn.core.membership().all_members();
+fn has_acknowledged(node: &NodeContext, id: NodeId) -> bool {
+    let mut all_members = node.core.membership().all_members();
     all_members.any(|member| member.id == id && member.role == Role::Voter)
-        || turn.core.progress(id.raft_id()).is_some_and(|(matched, _, _)| matched > 0)
+        || node.core.progress(id.raft_id()).is_some_and(|(matched, _, _)| matched > 0)
 }

@@ -19,10 +19,10 @@ use self::changes::MembershipChanges;
 use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
 use self::voter_slots::VoterSlots;
+use super::context::NodeContext;
 use super::messages::{ChangeRequest, Completion, Next, Responder};
 use super::peers::replies::change_result;
 use super::report::reporter::Source;
-use super::turn::Turn;
 use crate::core::ChangeOutcome;
 use crate::error::{NoLeader, StopReason};
 use crate::membership::MembershipError::{AddressTaken, NameTaken};
@@ -40,47 +40,51 @@ pub(super) struct Members {
 }
 
 impl Members {
-    pub(super) fn new(turn: &Turn) -> Self {
+    pub(super) fn new(node: &NodeContext) -> Self {
         Self {
-            admission: JoinAdmission::new(turn.now),
+            admission: JoinAdmission::new(node.now),
             autopilot: Autopilot::default(),
             voter_slots: VoterSlots::default(),
             changes: MembershipChanges::default(),
-            own_entry: OwnEntry::new(turn.now),
+            own_entry: OwnEntry::new(node.now),
         }
     }
 
     /// Changes the membership, on this server or through the leader. Without a leader, the handle
     /// retries until its deadline.
-    pub(super) fn request_change(&mut self, turn: &mut Turn, request: ChangeRequest) -> Next {
-        if turn.core.is_leader() {
-            return self.change(turn, request);
+    pub(super) fn request_change(
+        &mut self,
+        node: &mut NodeContext,
+        request: ChangeRequest,
+    ) -> Next {
+        if node.core.is_leader() {
+            return self.change(node, request);
         }
         let ChangeRequest { intent, options, responder, deadline } = request;
         // Only a leader has other intents, and its successor decides for itself.
         let Intent::Plain(change) = intent else { return Next::Nothing };
         let body = RequestBody::Change { change, options };
-        turn.call_leader(body, change_result, responder, deadline);
+        node.call_leader(body, change_result, responder, deadline);
         Next::Nothing
     }
 
     /// Changes the membership. A leader that is to be removed transfers its leadership first.
-    pub(super) fn change(&mut self, turn: &mut Turn, request: ChangeRequest) -> Next {
-        if !turn.core.can_serve() {
+    pub(super) fn change(&mut self, node: &mut NodeContext, request: ChangeRequest) -> Next {
+        if !node.core.can_serve() {
             return request.reject(NoLeader::default());
         }
-        if self.changes.is_pending() || !turn.is_membership_published() {
+        if self.changes.is_pending() || !node.is_membership_published() {
             return request.reject(MembershipError::InProgress);
         }
-        if is_repeated_removal(&request, turn.core.membership())
-            && !turn.core.is_membership_confirmed()
+        if is_repeated_removal(&request, node.core.membership())
+            && !node.core.is_membership_confirmed()
         {
             self.changes.postpone(request.responder, request.deadline);
             return Next::Nothing;
         }
-        let planned = turn.core.plan_change(&request.intent, request.options);
+        let planned = node.core.plan_change(&request.intent, request.options);
         if request.options.is_preview {
-            let now = turn.core.membership();
+            let now = node.core.membership();
             let result = planned.map(|record| match record {
                 Some(record) => record.after.with_index_of(now),
                 None => now.clone(),
@@ -89,23 +93,27 @@ impl Members {
             return Next::Confirm(completion, request.deadline);
         }
         match planned {
-            Ok(Some(record)) if !record.after.is_voter(turn.env.id) => {
+            Ok(Some(record)) if !record.after.is_voter(node.env.id) => {
                 Next::Leave(request, Box::new(record.after))
             }
-            planned => self.propose_change(turn, request, planned),
+            planned => self.propose_change(node, request, planned),
         }
     }
 
     /// Proposes the removal or demotion of this leader, because no other server can take over.
-    pub(super) fn propose_leaving(&mut self, turn: &mut Turn, request: ChangeRequest) -> Next {
-        let planned = turn.core.plan_change(&request.intent, request.options);
-        self.propose_change(turn, request, planned)
+    pub(super) fn propose_leaving(
+        &mut self,
+        node: &mut NodeContext,
+        request: ChangeRequest,
+    ) -> Next {
+        let planned = node.core.plan_change(&request.intent, request.options);
+        self.propose_change(node, request, planned)
     }
 
     /// Proposes a change that the core has just planned.
     fn propose_change(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         request: ChangeRequest,
         mut planned: Result<Option<ChangeRecord>, MembershipError>,
     ) -> Next {
@@ -116,30 +124,30 @@ impl Members {
         if let Intent::Plain(Change::Update(member)) = &intent
             && let Err(AddressTaken { id: holder, .. } | NameTaken { id: holder, .. }) = planned
         {
-            match locate(turn, holder) {
+            match locate(node, holder) {
                 Location::Known => {}
                 Location::Moved => {
                     intent = Intent::Exchange { member: member.clone(), moved: holder };
-                    planned = turn.core.plan_change(&intent, options);
+                    planned = node.core.plan_change(&intent, options);
                 }
                 Location::Unknown => planned = Err(MembershipError::InProgress),
             }
         }
-        let now = turn.core.membership();
+        let now = node.core.membership();
         let changes_voters =
             matches!(&planned, Ok(Some(record)) if !now.has_voters_of(&record.after));
         let proposed = planned
-            .and_then(|record| record.map(|record| turn.core.handle_change(&record)).transpose());
+            .and_then(|record| record.map(|record| node.core.handle_change(&record)).transpose());
         let result = match proposed {
             Ok(Some(_)) => {
-                announcement(&intent).into_iter().for_each(|event| turn.shared.record(event));
+                announcement(&intent).into_iter().for_each(|event| node.shared.record(event));
                 // After a forced change, a majority may not respond for a long time.
                 let needs_confirmation = changes_voters && !options.is_forced;
                 self.changes.start(responder, deadline, needs_confirmation);
                 return Next::Nothing;
             }
             // The change has no effect.
-            Ok(None) => Ok(turn.core.membership().clone()),
+            Ok(None) => Ok(node.core.membership().clone()),
             Err(error) => Err(error),
         };
         if matches!(responder, Responder::None) {
@@ -151,28 +159,28 @@ impl Members {
     }
 
     /// Responds to the callers whose membership changes were committed or lost.
-    pub(super) fn finish_changes(&mut self, turn: &mut Turn, outcomes: Vec<ChangeOutcome>) {
-        if turn.reporter.has_membership_changed(&turn.core) {
-            let before = turn.shared.with_state(|node| node.membership.clone());
-            turn.network.peers.remember_former_members(&before, turn.core.membership());
+    pub(super) fn finish_changes(&mut self, node: &mut NodeContext, outcomes: Vec<ChangeOutcome>) {
+        if node.reporter.has_membership_changed(&node.core) {
+            let before = node.shared.with_state(|state| state.membership.clone());
+            node.network.peers.remember_former_members(&before, node.core.membership());
         }
         if !outcomes.is_empty() {
             // When the callers receive their results, the status contains the new membership.
-            turn.publish();
+            node.publish();
         }
-        turn.complete_all(
+        node.complete_all(
             outcomes.into_iter().filter_map(|outcome| self.changes.complete(outcome)),
         );
-        turn.complete_all(self.changes.take_confirmed(turn));
+        node.complete_all(self.changes.take_confirmed(node));
     }
 
-    pub(super) fn expire(&mut self, turn: &mut Turn) {
-        self.admission.expire(turn);
-        for (old, probe) in self.voter_slots.tick(turn) {
-            turn.send_probes(probe, |member| member.id != old);
+    pub(super) fn expire(&mut self, node: &mut NodeContext) {
+        self.admission.expire(node);
+        for (old, probe) in self.voter_slots.tick(node) {
+            node.send_probes(probe, |member| member.id != old);
         }
-        turn.report_lost_disks(Source::Members, self.voter_slots.lost_disks(turn));
-        turn.complete_all(self.changes.expire(turn.now));
+        node.report_lost_disks(Source::Members, self.voter_slots.lost_disks(node));
+        node.complete_all(self.changes.expire(node.now));
     }
 
     pub(super) fn fail_all(&mut self, reason: &StopReason) {
@@ -180,63 +188,63 @@ impl Members {
     }
 
     /// Makes a change that the leader itself has decided on.
-    fn change_as_leader(&mut self, turn: &mut Turn, change: Change) -> Next {
+    fn change_as_leader(&mut self, node: &mut NodeContext, change: Change) -> Next {
         let intent = match change {
             Change::Remove(_) | Change::Replace { .. } => Intent::RemoveFailed(change),
             _ => Intent::Plain(change),
         };
-        self.change_without_caller(turn, intent)
+        self.change_without_caller(node, intent)
     }
 
-    fn change_without_caller(&mut self, turn: &mut Turn, intent: Intent) -> Next {
-        let deadline = turn.now + turn.env.config.request_timeout;
-        self.change(turn, ChangeRequest::of_leader(intent, deadline))
+    fn change_without_caller(&mut self, node: &mut NodeContext, intent: Intent) -> Next {
+        let deadline = node.now + node.env.config.request_timeout;
+        self.change(node, ChangeRequest::of_leader(intent, deadline))
     }
 
     /// Promotes learners that have caught up, and removes servers that have failed.
-    pub(super) fn run_autopilot(&mut self, turn: &mut Turn) -> Next {
-        match self.autopilot.next_change(turn) {
-            Some(change) if !self.is_changing() => self.change_as_leader(turn, change),
+    pub(super) fn run_autopilot(&mut self, node: &mut NodeContext) -> Next {
+        match self.autopilot.next_change(node) {
+            Some(change) if !self.is_changing() => self.change_as_leader(node, change),
             _ => Next::Nothing,
         }
     }
 
     /// Raises the active version of the cluster if all members support a newer one.
-    pub(super) fn raise_version(&mut self, turn: &mut Turn) -> Next {
-        match can_raise_version(turn) {
-            true => self.change_as_leader(turn, Change::RaiseVersion),
+    pub(super) fn raise_version(&mut self, node: &mut NodeContext) -> Next {
+        match can_raise_version(node) {
+            true => self.change_as_leader(node, Change::RaiseVersion),
             false => Next::Nothing,
         }
     }
 
     /// Updates the name, address, metadata and version of this server in the membership.
-    pub(super) fn update_own_entry(&mut self, turn: &mut Turn, is_full_host: bool) -> Next {
-        let next = self.own_entry.next_change(turn, is_full_host);
+    pub(super) fn update_own_entry(&mut self, node: &mut NodeContext, is_full_host: bool) -> Next {
+        let next = self.own_entry.next_change(node, is_full_host);
         let Some((change, responder)) = next else { return Next::Nothing };
-        let deadline = turn.now + turn.env.config.election_timeout;
+        let deadline = node.now + node.env.config.election_timeout;
         let (intent, options) = (Intent::Plain(change), ChangeOptions::default());
-        self.request_change(turn, ChangeRequest { intent, options, responder, deadline })
+        self.request_change(node, ChangeRequest { intent, options, responder, deadline })
     }
 
     /// Returns the progress of all members, except that of snapshots. Only the leader knows it.
-    pub(super) fn progress(&mut self, turn: &Turn) -> Vec<Progress> {
-        if !turn.core.is_leader() {
+    pub(super) fn progress(&mut self, node: &NodeContext) -> Vec<Progress> {
+        if !node.core.is_leader() {
             return Vec::new();
         }
-        self.autopilot.observe(turn);
-        let members = turn.core.membership().all_members();
+        self.autopilot.observe(node);
+        let members = node.core.membership().all_members();
         let known = members.filter_map(|member| {
             let raft_id = member.id.raft_id();
-            let (matched, recently_active, snapshot) = turn.core.progress(raft_id)?;
+            let (matched, recently_active, snapshot) = node.core.progress(raft_id)?;
             let (health, unchanged_for) = self.autopilot.health(member.id);
             Some(Progress {
                 id: member.id,
                 matched,
-                matched_term: turn.core.term_of(matched),
+                matched_term: node.core.term_of(matched),
                 recently_active,
                 silent_for: duration_of_ticks(
-                    turn.env.config.tick,
-                    turn.core.silent_ticks(raft_id),
+                    node.env.config.tick,
+                    node.core.silent_ticks(raft_id),
                 ),
                 health,
                 unchanged_for,
@@ -252,22 +260,22 @@ impl Members {
         self.changes.is_pending()
     }
 
-    pub(super) fn is_busy(&self, turn: &Turn, is_full_host: bool) -> bool {
+    pub(super) fn is_busy(&self, node: &NodeContext, is_full_host: bool) -> bool {
         self.is_changing()
             || self.admission.is_contacting()
-            || wanted_entry(&turn.core, &turn.env, is_full_host).is_some()
+            || wanted_entry(&node.core, &node.env, is_full_host).is_some()
     }
 
     /// Returns whether this leader will change the membership without a call.
-    pub(super) fn has_duties(turn: &Turn) -> bool {
-        let membership = turn.core.membership();
+    pub(super) fn has_duties(node: &NodeContext) -> bool {
+        let membership = node.core.membership();
         // A change that waits for a failed server continues when the server returns.
         let has_change = !membership.leaving.is_empty()
             || membership.staging.iter().any(|id| !membership.is_standby(*id));
-        let is_blocked = membership.staging.iter().any(|id| turn.has_failed(*id));
+        let is_blocked = membership.staging.iter().any(|id| node.has_failed(*id));
         let will_remove = membership.autopilot.cleanup_dead_servers
-            && membership.members().any(|member| turn.has_failed(member.id));
-        can_raise_version(turn) || has_change && !is_blocked || will_remove
+            && membership.members().any(|member| node.has_failed(member.id));
+        can_raise_version(node) || has_change && !is_blocked || will_remove
     }
 }
 
@@ -284,11 +292,11 @@ fn announcement(intent: &Intent) -> Option<EventKind> {
     }
 }
 
-fn can_raise_version(turn: &Turn) -> bool {
-    let membership = turn.core.membership();
-    let host = turn.env.host.as_ref();
+fn can_raise_version(node: &NodeContext) -> bool {
+    let membership = node.core.membership();
+    let host = node.env.host.as_ref();
     let is_held = membership.is_version_held() || host.is_some_and(|host| host.is_version_held());
-    turn.core.can_serve() && !is_held && membership.supported_version() != membership.version()
+    node.core.can_serve() && !is_held && membership.supported_version() != membership.version()
 }
 
 /// Returns whether a caller removes a server again. It may delete the server after the response.

@@ -1,22 +1,22 @@
 //! Finds members that run at another address than the one in the membership.
 
 use crate::common::id::NodeId;
-use crate::driver::turn::Turn;
+use crate::driver::context::NodeContext;
 
 /// Returns whether a member still runs at the address in the membership.
-pub(super) fn locate(turn: &Turn, id: NodeId) -> Location {
-    let membership = turn.core.membership();
+pub(super) fn locate(node: &NodeContext, id: NodeId) -> Location {
+    let membership = node.core.membership();
     let address = membership.member(id).map(|member| &member.address);
-    let own = &turn.env.config.address;
-    if id == turn.env.id {
+    let own = &node.env.config.address;
+    if id == node.env.id {
         return match address {
             Some(address) if !own.is_empty() && address != own => Location::Moved,
             _ => Location::Known,
         };
     }
-    match turn.core.is_reachable(id.raft_id()) {
-        true if turn.network.peers.has_moved(membership, id) => Location::Moved,
-        false if turn.core.is_new_leader() => Location::Unknown,
+    match node.core.is_reachable(id.raft_id()) {
+        true if node.network.peers.has_moved(membership, id) => Location::Moved,
+        false if node.core.is_new_leader() => Location::Unknown,
         _ => Location::Known,
     }
 }

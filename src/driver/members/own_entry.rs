@@ -7,10 +7,10 @@ use futures::FutureExt as _;
 
 use crate::common::oneshot;
 use crate::core::Core;
+use crate::driver::context::NodeContext;
 use crate::driver::env::Env;
 use crate::driver::messages::{ChangeResult, Responder};
 use crate::driver::shared::SharedNode;
-use crate::driver::turn::Turn;
 use crate::membership::{Change, Member, MembershipError};
 use crate::results::event::EventKind;
 use crate::results::wire::Retry;
@@ -35,20 +35,20 @@ impl OwnEntry {
     /// tick.
     pub(crate) fn next_change(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         is_full_host: bool,
     ) -> Option<(Change, Responder<ChangeResult>)> {
-        if turn.core.leader() == 0 {
+        if node.core.leader() == 0 {
             return None;
         }
-        let wanted = wanted_entry(&turn.core, &turn.env, is_full_host)?;
+        let wanted = wanted_entry(&node.core, &node.env, is_full_host)?;
         if let Some(pending) = &mut self.pending {
             // The sender is dropped if the request was dropped.
             let result = pending.now_or_never()?.unwrap_or(Err(MembershipError::Unknown));
             self.pending = None;
-            self.handle_result(result, turn.now, &turn.shared);
+            self.handle_result(result, node.now, &node.shared);
         }
-        if turn.now < self.next_attempt {
+        if node.now < self.next_attempt {
             return None;
         }
         let (responder, result) = Responder::local();

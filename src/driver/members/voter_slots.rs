@@ -15,8 +15,8 @@ use std::time::Duration;
 use super::autopilot::duration_of_ticks;
 use crate::common::id::NodeId;
 use crate::core::witness::WitnessVote;
+use crate::driver::context::NodeContext;
 use crate::driver::server_env::Groups;
-use crate::driver::turn::Turn;
 use crate::membership::{LostDisk, LostDiskStep, Member};
 use crate::transport::probe::ReplacementMessage;
 
@@ -73,15 +73,20 @@ struct SilenceReport {
 impl VoterSlots {
     /// Handles a request to join from a server that this leader has reached at the address of the
     /// voter `old`.
-    pub(super) fn handle_join(&mut self, turn: &Turn, old: NodeId, joiner: &Member) -> Verdict {
-        let is_suitable = turn.core.membership().can_replace(old, joiner);
-        let obstacle = match turn.core.membership().has_witness() {
+    pub(super) fn handle_join(
+        &mut self,
+        node: &NodeContext,
+        old: NodeId,
+        joiner: &Member,
+    ) -> Verdict {
+        let is_suitable = node.core.membership().can_replace(old, joiner);
+        let obstacle = match node.core.membership().has_witness() {
             true => LostDiskStep::HasWitness,
             false => LostDiskStep::Unsuitable,
         };
         let joiner = joiner.id;
-        let (now, term) = (turn.core.ticks(), turn.core.term());
-        self.requests.retain(|old, request| request.is_valid(turn, *old));
+        let (now, term) = (node.core.ticks(), node.core.term());
+        self.requests.retain(|old, request| request.is_valid(node, *old));
         let request =
             self.requests.entry(old).or_insert_with(|| ReplacementRequest::new(joiner, term, now));
         let was_unsuitable =
@@ -92,7 +97,7 @@ impl VoterSlots {
             *request = ReplacementRequest::new(joiner, term, now);
         }
         request.last_join_at = now;
-        let verdict = if is_suitable { request.decide(turn, old) } else { Verdict::Wait(obstacle) };
+        let verdict = if is_suitable { request.decide(node, old) } else { Verdict::Wait(obstacle) };
         request.step = match verdict {
             Verdict::Replace => LostDiskStep::Waiting { remaining: Duration::ZERO },
             Verdict::Wait(step) => step,
@@ -103,8 +108,8 @@ impl VoterSlots {
     /// Records that the learner `old` has lost its disk, but that groups of the host still count on
     /// it. The probes inform all hosts. Otherwise, a group that is moving a replica to this server
     /// would wait for the server forever, while the server waits for the group.
-    pub(super) fn wait_for_groups(&mut self, turn: &Turn, old: NodeId, joiner: NodeId) {
-        let request = ReplacementRequest::new(joiner, turn.core.term(), turn.core.ticks());
+    pub(super) fn wait_for_groups(&mut self, node: &NodeContext, old: NodeId, joiner: NodeId) {
+        let request = ReplacementRequest::new(joiner, node.core.term(), node.core.ticks());
         // Keeps the time of the last probe, so that not each request to join causes a new probe.
         let last_probe_at = self.requests.get(&old).and_then(|earlier| earlier.last_probe_at);
         let step = LostDiskStep::GroupsNeedIt;
@@ -113,17 +118,17 @@ impl VoterSlots {
 
     /// Handles a request to join while there is no leader. If the lost disk has caused quorum loss,
     /// the status says so, because only an operator can help.
-    pub(crate) fn note_without_leader(&mut self, turn: &Turn, joiner: &Member) {
-        let membership = turn.core.membership();
+    pub(crate) fn note_without_leader(&mut self, node: &NodeContext, joiner: &Member) {
+        let membership = node.core.membership();
         let Some(old) = membership.voter_replaced_by(joiner) else { return };
-        let silent = turn.network.silence.silent();
+        let silent = node.network.silence.silent();
         // The witness may refuse its vote, for example if the lost server has committed alone.
         let responds = |raft_id| {
-            turn.witness_vote != WitnessVote::Unavailable(raft_id)
+            node.witness_vote != WitnessVote::Unavailable(raft_id)
                 && !silent.iter().any(|id| id.raft_id() == raft_id)
         };
         if silent.contains(&old.id) && !membership.has_majority(responds) {
-            let (step, received_at) = (LostDiskStep::NoMajority, turn.core.ticks());
+            let (step, received_at) = (LostDiskStep::NoMajority, node.core.ticks());
             self.reported_steps.insert(old.id, ReportedStep { step, received_at });
         }
     }
@@ -131,18 +136,18 @@ impl VoterSlots {
     /// Handles a probe, and returns the response to it.
     pub(crate) fn handle_message(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         from: NodeId,
         message: ReplacementMessage,
     ) -> Option<ReplacementMessage> {
-        let membership = turn.core.membership();
+        let membership = node.core.membership();
         match message {
             ReplacementMessage::Request { old, asked_at, step }
                 if membership.member(old).is_some() =>
             {
-                let received_at = turn.core.ticks();
+                let received_at = node.core.ticks();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
-                let silent_for = duration_of_ticks(turn.env.config.tick, silent_ticks(turn, old));
+                let silent_for = duration_of_ticks(node.env.config.tick, silent_ticks(node, old));
                 Some(ReplacementMessage::Response { old, asked_at, silent_for })
             }
             ReplacementMessage::Response { old, asked_at, silent_for }
@@ -153,7 +158,7 @@ impl VoterSlots {
                     request.silence_reports.get(&from).is_none_or(|last| last.asked_at <= asked_at);
                 // A delayed response must not replace a newer one. A tick in the future is from
                 // before a restart of this server, and would make an old report look recent.
-                if is_newer && asked_at <= turn.core.ticks() {
+                if is_newer && asked_at <= node.core.ticks() {
                     request.silence_reports.insert(from, SilenceReport { asked_at, silent_for });
                 }
                 None
@@ -164,12 +169,12 @@ impl VoterSlots {
 
     /// Drops outdated requests and reports. Returns the probes that are due, each with the old
     /// voter that it concerns. The caller sends each probe to all other members.
-    pub(super) fn tick(&mut self, turn: &Turn) -> Vec<(NodeId, ReplacementMessage)> {
-        let (now, interval) = (turn.core.ticks(), turn.env.ticks.election as u64);
-        self.requests.retain(|old, request| request.is_valid(turn, *old));
+    pub(super) fn tick(&mut self, node: &NodeContext) -> Vec<(NodeId, ReplacementMessage)> {
+        let (now, interval) = (node.core.ticks(), node.env.ticks.election as u64);
+        self.requests.retain(|old, request| request.is_valid(node, *old));
         self.reported_steps.retain(|old, report| {
             let is_recent = now - report.received_at <= MAX_REPORT_AGE_TIMEOUTS * interval;
-            is_recent && !turn.core.is_leader() && turn.core.membership().member(*old).is_some()
+            is_recent && !node.core.is_leader() && node.core.membership().member(*old).is_some()
         });
         let mut probes = Vec::new();
         for (&old, request) in &mut self.requests {
@@ -183,8 +188,8 @@ impl VoterSlots {
     }
 
     /// Returns what each server without data waits for.
-    pub(super) fn lost_disks(&self, turn: &Turn) -> Vec<LostDisk> {
-        let membership = turn.core.membership();
+    pub(super) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
+        let membership = node.core.membership();
         let requested = self.requests.iter().map(|(old, request)| (old, request.step));
         let steps =
             requested.chain(self.reported_steps.iter().map(|(old, report)| (old, report.step)));
@@ -212,8 +217,8 @@ impl ReplacementRequest {
     }
 
     /// Returns `false` if the waiting time must begin again with the next request.
-    fn is_valid(&self, turn: &Turn, old: NodeId) -> bool {
-        let (core, config) = (&turn.core, &turn.env.config);
+    fn is_valid(&self, node: &NodeContext, old: NodeId) -> bool {
+        let (core, config) = (&node.core, &node.env.config);
         let paused = core.ticks() - self.last_join_at;
         let max_pause = MAX_JOIN_PAUSE.max(config.election_timeout.saturating_mul(10));
         // Followers do not talk to each other. If time from before its election counted, a new
@@ -222,21 +227,21 @@ impl ReplacementRequest {
         // The disk was only mounted late: the old voter responds again, and the requests to join
         // have ended.
         let has_returned = core.is_reachable(old.raft_id())
-            && paused > MAX_REPORT_AGE_TIMEOUTS * turn.env.ticks.election as u64;
+            && paused > MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
         is_same_leader
             && core.membership().member(old).is_some()
             && !has_returned
             && duration_of_ticks(config.tick, paused) <= max_pause
     }
 
-    fn decide(&mut self, turn: &Turn, old: NodeId) -> Verdict {
-        let (core, wait) = (&turn.core, turn.env.config.replace_lost_after);
+    fn decide(&mut self, node: &NodeContext, old: NodeId) -> Verdict {
+        let (core, wait) = (&node.core, node.env.config.replace_lost_after);
         let responds = |id| id != old.raft_id() && core.is_reachable(id);
         let obstacle = core.membership().replacement_obstacle(responds);
         // Each message of the old voter proves that its data exists, and restarts the waiting time.
         self.waiting_since =
-            self.waiting_since.max(core.ticks().saturating_sub(silent_ticks(turn, old)));
-        let waited = duration_of_ticks(turn.env.config.tick, core.ticks() - self.waiting_since);
+            self.waiting_since.max(core.ticks().saturating_sub(silent_ticks(node, old)));
+        let waited = duration_of_ticks(node.env.config.tick, core.ticks() - self.waiting_since);
         let remaining = wait.saturating_sub(waited);
         if wait.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
             return Verdict::Wait(LostDiskStep::SwitchedOff);
@@ -259,7 +264,7 @@ impl ReplacementRequest {
         }
         // If only the link between this leader and a healthy voter were broken, a misconfigured
         // server at its address would replace it.
-        if core.is_reachable(old.raft_id()) || !self.is_silence_confirmed(turn, old) {
+        if core.is_reachable(old.raft_id()) || !self.is_silence_confirmed(node, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
         // On a host, this node replicates the list of all groups. A group that needs the old server
@@ -267,7 +272,7 @@ impl ReplacementRequest {
         // applied yet may create such a group.
         let is_applied = core.applied().index == core.last().index;
         let can_lose = |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old);
-        if !turn.env.server.check_groups(can_lose) {
+        if !node.env.server.check_groups(can_lose) {
             return Verdict::Wait(LostDiskStep::GroupsNeedIt);
         }
         Verdict::Replace
@@ -275,22 +280,22 @@ impl ReplacementRequest {
 
     /// Returns whether all other reachable voters have recently reported that `old` was silent for
     /// the whole waiting time.
-    fn is_silence_confirmed(&self, turn: &Turn, old: NodeId) -> bool {
+    fn is_silence_confirmed(&self, node: &NodeContext, old: NodeId) -> bool {
         let (core, max_age) =
-            (&turn.core, MAX_REPORT_AGE_TIMEOUTS * turn.env.ticks.election as u64);
+            (&node.core, MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64);
         let confirms = |SilenceReport { asked_at, silent_for }: &SilenceReport| {
-            core.ticks() - asked_at <= max_age && *silent_for >= turn.env.config.replace_lost_after
+            core.ticks() - asked_at <= max_age && *silent_for >= node.env.config.replace_lost_after
         };
         let others = core.membership().voters().map(|voter| voter.id);
-        let others = others.filter(|id| *id != old && *id != turn.env.id);
+        let others = others.filter(|id| *id != old && *id != node.env.id);
         let mut responding = others.filter(|id| core.is_reachable(id.raft_id()));
         responding.all(|id| self.silence_reports.get(&id).is_some_and(confirms))
     }
 }
 
 /// Returns the ticks since the last message of a member, or since the start of this node.
-fn silent_ticks(turn: &Turn, id: NodeId) -> u64 {
-    if id == turn.env.id { 0 } else { turn.network.silence.silent_ticks(id) }
+fn silent_ticks(node: &NodeContext, id: NodeId) -> u64 {
+    if id == node.env.id { 0 } else { node.network.silence.silent_ticks(id) }
 }
 
 /// A longer pause between two requests to join restarts the waiting time.

@@ -1,9 +1,10 @@
-//! Messages to and from other servers, which all features send through the [`Turn`]. The transport
-//! delivers messages to `inbox.rs`. `sent_requests.rs` sends requests, `pending_requests.rs` tracks
-//! them, and `probes.rs` sends messages without a response. `replies.rs` converts results, and
-//! `network.rs` sends everything to the addresses in `addresses.rs`. `silence.rs` finds the members
-//! that do not respond. `receive_snapshot.rs` stores the snapshot of a leader in the transport's
-//! task, and `interrupted_snapshot.rs` keeps the received part if the connection is lost.
+//! Messages to and from other servers, which all features send through the [`NodeContext`]. The
+//! transport delivers messages to `inbox.rs`. `sent_requests.rs` sends requests,
+//! `pending_requests.rs` tracks them, and `probes.rs` sends messages without a response.
+//! `replies.rs` converts results, and `network.rs` sends everything to the addresses in
+//! `addresses.rs`. `silence.rs` finds the members that do not respond. `receive_snapshot.rs` stores
+//! the snapshot of a leader in the transport's task, and `interrupted_snapshot.rs` keeps the
+//! received part if the connection is lost.
 
 mod addresses;
 mod backoff;
@@ -19,13 +20,13 @@ pub(super) mod sent_requests;
 pub(super) mod silence;
 
 use self::replies::IntoReply;
+use super::context::NodeContext;
 use super::messages::{Completion, Requester, Responder};
-use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::core::Outgoing;
 use crate::transport::{MessageBody, Rejection, Reply, RequestId, Response};
 
-impl Turn {
+impl NodeContext {
     pub(super) fn handle_unreachable(&mut self, peer: NodeId) {
         self.network.peers.unreachable(peer.raft_id());
         self.network.silence.attempted(peer.raft_id());

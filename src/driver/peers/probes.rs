@@ -5,13 +5,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 
 use crate::common::id::NodeId;
+use crate::driver::context::NodeContext;
 use crate::driver::queries::MAX_QUERY_BYTES;
-use crate::driver::turn::Turn;
 use crate::membership::{Member, Role};
 use crate::transport::MessageBody;
 use crate::transport::probe::{QueryMessage, ShutdownMessage};
 
-impl Turn {
+impl NodeContext {
     /// Sends a message to every member if none has arrived for an election timeout. The cluster
     /// sends nothing to a server that it has removed. The server learns of its removal when it
     /// connects, unless it was removed before it has received any data: it knows no members then.

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
+use crate::driver::context::NodeContext;
 use crate::driver::messages::{RequestKind, Responder, ResponseHandler};
-use crate::driver::turn::Turn;
 use crate::results::operations::ProposeError;
 use crate::transport::{MessageBody, Peer, Rejection, Reply, Request, RequestBody, RequestId};
 
-impl Turn {
+impl NodeContext {
     /// Sends a request. Returns `kind` if the request was certainly not sent, for example because
     /// too many are pending, or because the active version does not permit it.
     pub(crate) fn send_request(

@@ -10,8 +10,8 @@ mod rounds;
 
 use self::lease::{Lease, LeaseState};
 use self::rounds::ReadRounds;
+use super::context::NodeContext;
 use super::messages::{Completion, RequestKind};
-use super::turn::Turn;
 use crate::core::LeaseGrant;
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::results::operations::ReadError;
@@ -49,49 +49,49 @@ impl Reads {
     /// knows what the leader has committed.
     pub(super) fn complete_when_confirmed(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         completion: Completion,
         deadline: Instant,
     ) {
-        let limit = turn.env.config.max_pending_requests;
+        let limit = node.env.config.max_pending_requests;
         match completion {
             _ if self.rounds.len() < limit => self.rounds.push(Pending { completion, deadline }),
             Completion::Read(responder, _) => {
-                turn.respond(responder, Err(ReadError::Overloaded { limit }))
+                node.respond(responder, Err(ReadError::Overloaded { limit }))
             }
-            other => turn.complete(other.fail(NoLeader::default())),
+            other => node.complete(other.fail(NoLeader::default())),
         }
     }
 
     /// Starts to confirm leadership: on this server if it leads, otherwise with a request to the
     /// leader.
-    pub(super) fn start_round(&mut self, turn: &mut Turn) {
-        let max_rounds = max_read_rounds(turn);
-        if turn.core.can_serve() {
-            let round = match self.use_lease(turn) {
+    pub(super) fn start_round(&mut self, node: &mut NodeContext) {
+        let max_rounds = max_read_rounds(node);
+        if node.core.can_serve() {
+            let round = match self.use_lease(node) {
                 // The lease has confirmed all reads, so only an ending one needs another round.
                 LeaseState::Ending => self.rounds.begin_empty(max_rounds),
                 LeaseState::Expired | LeaseState::Valid => self.rounds.begin(max_rounds),
             };
             let Some(round) = round else { return };
-            self.lease.round_started(round, turn.now);
-            if !turn.core.handle_read(turn.env.incarnation, round) {
+            self.lease.round_started(round, node.now);
+            if !node.core.handle_read(node.env.incarnation, round) {
                 self.rounds.abandon(round);
             }
             return;
         }
         let has_reads = self.rounds.len() > 0;
-        if !has_reads || turn.core.is_leader() || turn.requests.is_paused() {
+        if !has_reads || node.core.is_leader() || node.requests.is_paused() {
             return;
         }
-        let Some(leader) = turn.network.leader(&turn.core) else { return };
+        let Some(leader) = node.network.leader(&node.core) else { return };
         // Other servers have requested these while this server led.
-        turn.complete_all(self.take(is_remote_read).map(|read| read.fail(NoLeader::default())));
+        node.complete_all(self.take(is_remote_read).map(|read| read.fail(NoLeader::default())));
         let Some(round) = self.rounds.begin(max_rounds) else { return };
         // A replaced leader may have lost the request.
-        let deadline = turn.now + turn.env.config.election_timeout;
+        let deadline = node.now + node.env.config.election_timeout;
         let kind = RequestKind::ReadIndex(round);
-        if turn.send_request(&leader, RequestBody::ReadIndex, kind, deadline).is_err() {
+        if node.send_request(&leader, RequestBody::ReadIndex, kind, deadline).is_err() {
             self.rounds.abandon(round);
         }
     }
@@ -99,16 +99,16 @@ impl Reads {
     /// Handles the rounds that a majority has confirmed to the core, and its new lease.
     pub(super) fn confirm(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         rounds: Vec<(u64, u64, u64)>,
         grant: Option<LeaseGrant>,
     ) {
         for (incarnation, round, index) in rounds {
-            if incarnation == turn.env.incarnation {
+            if incarnation == node.env.incarnation {
                 self.rounds.confirm(round, index);
             }
         }
-        if let Some(grant) = grant.filter(|grant| grant.incarnation == turn.env.incarnation) {
+        if let Some(grant) = grant.filter(|grant| grant.incarnation == node.env.incarnation) {
             self.lease.granted(grant);
         }
     }
@@ -117,7 +117,7 @@ impl Reads {
     /// this server.
     pub(super) fn handle_response(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         round: u64,
         result: Result<Reply, Rejection>,
     ) -> Result<(), Removed> {
@@ -129,7 +129,7 @@ impl Reads {
         match result {
             Err(Rejection::Removed(removed)) => return Err(removed),
             Err(Rejection::Unknown) => {}
-            _ => turn.requests.pause(),
+            _ => node.requests.pause(),
         }
         Ok(())
     }
@@ -141,40 +141,40 @@ impl Reads {
 
     /// Handles a leader change. The pending rounds may never end, and this server cannot confirm
     /// its own decisions any more.
-    pub(super) fn handle_leader_change(&mut self, turn: &mut Turn) {
+    pub(super) fn handle_leader_change(&mut self, node: &mut NodeContext) {
         self.rounds.abandon_all();
         let decisions = self.take(|completion| !matches!(completion, Completion::Read(..)));
-        turn.complete_all(decisions.map(|decision| decision.fail(NoLeader::default())));
+        node.complete_all(decisions.map(|decision| decision.fail(NoLeader::default())));
     }
 
     /// Rejects the reads of callers in this process, because the cluster has removed this server.
-    pub(super) fn reject_local(&mut self, turn: &mut Turn, removed: Removed) {
-        turn.complete_all(self.take(is_local_read).map(|read| read.fail(removed)));
+    pub(super) fn reject_local(&mut self, node: &mut NodeContext, removed: Removed) {
+        node.complete_all(self.take(is_local_read).map(|read| read.fail(removed)));
     }
 
-    pub(super) fn expire(&mut self, turn: &mut Turn) {
-        let applied = turn.core.applied().index;
+    pub(super) fn expire(&mut self, node: &mut NodeContext) {
+        let applied = node.core.applied().index;
         // Nothing has failed while the state machine checks a backup, so reads wait longer.
-        let awaits_check = turn.shared.readable(applied) < applied && turn.core.leader() != 0;
-        let extension = turn.env.config.request_timeout * EXTRA_TIMEOUTS_FOR_CHECK;
+        let awaits_check = node.shared.readable(applied) < applied && node.core.leader() != 0;
+        let extension = node.env.config.request_timeout * EXTRA_TIMEOUTS_FOR_CHECK;
         let has_expired = |check: &Pending| match awaits_check && is_local_read(&check.completion) {
-            true => check.deadline + extension <= turn.now,
-            false => check.deadline <= turn.now,
+            true => check.deadline + extension <= node.now,
+            false => check.deadline <= node.now,
         };
         for (confirmed, check) in self.rounds.take_if(has_expired) {
             match check.completion {
                 Completion::Read(responder, _) if confirmed => {
-                    turn.respond(responder, Err(ReadError::TimedOut))
+                    node.respond(responder, Err(ReadError::TimedOut))
                 }
-                other => turn.complete(other.fail(NoLeader::default())),
+                other => node.complete(other.fail(NoLeader::default())),
             }
         }
     }
 
     /// Fails all responses because the node stops. Reads of other servers get no response.
-    pub(super) fn fail_all(&mut self, turn: &mut Turn, reason: &StopReason) {
+    pub(super) fn fail_all(&mut self, node: &mut NodeContext, reason: &StopReason) {
         let others = self.take(|_| true).filter(|completion| !is_remote_read(completion));
-        turn.complete_all(others.map(|completion| completion.fail(reason.clone())));
+        node.complete_all(others.map(|completion| completion.fail(reason.clone())));
     }
 
     pub(super) fn free_memory(&mut self) {
@@ -182,48 +182,48 @@ impl Reads {
     }
 
     /// Confirms the responses that wait for a read round, if this leader has a lease.
-    fn use_lease(&mut self, turn: &Turn) -> LeaseState {
-        if !turn.env.config.lease_reads || !self.rounds.has_pending() {
+    fn use_lease(&mut self, node: &NodeContext) -> LeaseState {
+        if !node.env.config.lease_reads || !self.rounds.has_pending() {
             return LeaseState::Expired;
         }
         // If the process was paused, `turn.now` may be older than the reads.
-        let state = self.lease.state(turn.env.runtime.now(), &turn.core);
+        let state = self.lease.state(node.env.runtime.now(), &node.core);
         if state != LeaseState::Expired {
-            let count = self.rounds.confirm_pending(turn.core.commit());
-            turn.shared.count(|counters| counters.lease_reads += count as u64);
+            let count = self.rounds.confirm_pending(node.core.commit());
+            node.shared.count(|counters| counters.lease_reads += count as u64);
         }
         state
     }
 
     /// Returns whether reads are pending, or this leader can still confirm some without messages.
-    pub(super) fn is_busy(&self, turn: &Turn) -> bool {
+    pub(super) fn is_busy(&self, node: &NodeContext) -> bool {
         self.rounds.len() > 0
             || self.rounds.oldest().is_some()
-            || self.lease.state(turn.now, &turn.core) != LeaseState::Expired
+            || self.lease.state(node.now, &node.core) != LeaseState::Expired
     }
 
     /// Lets another server lead if this leader reaches a majority, but cannot confirm that it
     /// leads. Reads would otherwise fail as long as commands keep it in office.
-    pub(super) fn tick(&mut self, turn: &mut Turn) {
+    pub(super) fn tick(&mut self, node: &mut NodeContext) {
         let (oldest, (last, ticks)) = (self.rounds.oldest(), self.oldest_round);
         let ticks = if oldest.is_some() && oldest == last { ticks + 1 } else { 0 };
         self.oldest_round = (oldest, ticks);
-        let waited = turn.env.config.tick * ticks;
-        let is_stalled = waited >= 2 * turn.env.config.election_timeout;
-        if is_stalled && turn.core.is_leader() && turn.is_replaceable() {
-            turn.core.hand_over();
+        let waited = node.env.config.tick * ticks;
+        let is_stalled = waited >= 2 * node.env.config.election_timeout;
+        if is_stalled && node.core.is_leader() && node.is_replaceable() {
+            node.core.hand_over();
         }
     }
 
     /// Sends the responses that a read round has confirmed. Returns how many of them are reads of
     /// callers in this process.
-    pub(super) fn send_confirmed(&mut self, turn: &mut Turn) -> usize {
+    pub(super) fn send_confirmed(&mut self, node: &mut NodeContext) -> usize {
         if self.rounds.len() == 0 {
             return 0;
         }
         // Another server may already have shown a membership change that this state machine does
         // not know yet. A read that ends now would return an older state than that one.
-        let (applied, mut callers) = (turn.shared.readable(turn.core.applied().index), 0);
+        let (applied, mut callers) = (node.shared.readable(node.core.applied().index), 0);
         // A server that forwarded a read waits until it has applied the index itself.
         let mut confirmed = self.rounds.take_confirmed(|check| !is_local_read(&check.completion));
         confirmed.extend(self.rounds.take_up_to(applied));
@@ -235,10 +235,10 @@ impl Reads {
                 }
                 Completion::Read(responder, _) => {
                     // The reader waits until its server can apply this index.
-                    turn.core.note_awaited_commit();
-                    turn.respond(responder, Ok(index));
+                    node.core.note_awaited_commit();
+                    node.respond(responder, Ok(index));
                 }
-                decided => turn.complete(decided),
+                decided => node.complete(decided),
             }
         }
         callers
@@ -259,9 +259,9 @@ fn is_remote_read(completion: &Completion) -> bool {
 }
 
 /// Returns how many read rounds may be in progress.
-fn max_read_rounds(turn: &Turn) -> usize {
+fn max_read_rounds(node: &NodeContext) -> usize {
     // A lease needs the promises of a majority for the same round.
-    let is_for_lease = turn.env.config.lease_reads && turn.core.is_leader();
+    let is_for_lease = node.env.config.lease_reads && node.core.is_leader();
     if is_for_lease { 1 } else { MAX_READ_ROUNDS }
 }
 

@@ -10,8 +10,8 @@
 //! server that always lags a little would never reach a target that moves.
 
 use super::reporter::CatchUp;
+use crate::driver::context::NodeContext;
 use crate::driver::messages::RequestKind;
-use crate::driver::turn::Turn;
 use crate::transport::{Rejection, Reply, RequestBody};
 
 impl CatchUp {
@@ -22,7 +22,7 @@ impl CatchUp {
     }
 }
 
-impl Turn {
+impl NodeContext {
     /// Requests the commit index of the leader if it is unknown, and publishes when it is applied.
     pub(super) fn track_catch_up(&mut self) {
         let state = &mut self.reporter.catch_up;

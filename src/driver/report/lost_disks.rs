@@ -3,11 +3,11 @@
 use std::mem::discriminant;
 
 use super::reporter::Source;
-use crate::driver::turn::Turn;
+use crate::driver::context::NodeContext;
 use crate::membership::{LostDisk, LostDiskStep};
 use crate::results::event::EventKind;
 
-impl Turn {
+impl NodeContext {
     /// Replaces the entries of the status that the feature `source` has reported before. Records an
     /// event if a server reaches another step, but not if only its remaining time has changed.
     pub(crate) fn report_lost_disks(&mut self, source: Source, lost: Vec<LostDisk>) {

@@ -19,13 +19,13 @@ pub(super) mod timings;
 
 use self::reporter::publish_status;
 use self::timings::Timings;
-use super::turn::Turn;
+use super::context::NodeContext;
 use crate::common::id::NodeId;
 use crate::membership::Member;
 use crate::results::event::EventKind;
 use crate::results::status::Progress;
 
-impl Turn {
+impl NodeContext {
     pub(super) fn publish(&mut self) {
         let leader = self.network.peers.id(self.core.membership(), self.core.leader());
         let malformed = std::mem::take(&mut self.core.output().malformed);

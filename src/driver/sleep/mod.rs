@@ -33,15 +33,15 @@ use crate::transport::{Message, MessageBody, RaftKind};
 impl Driver {
     /// Lets the group sleep if it was not in use for some time. Called at every tick.
     pub(super) fn consider_sleep(&mut self) {
-        if self.turn.env.host.is_none() {
+        if self.node.env.host.is_none() {
             return;
         }
-        self.sleep.handle_tick(self.turn.core.last());
+        self.sleep.handle_tick(self.node.core.last());
         if self.sleep.is_attempt_expired() {
             return self.end_attempt();
         }
-        let (election_ticks, seed) = (self.turn.env.ticks.election, self.turn.env.seed);
-        if self.turn.core.is_leader()
+        let (election_ticks, seed) = (self.node.env.ticks.election, self.node.env.seed);
+        if self.node.core.is_leader()
             && !self.sleep.is_active()
             && self.sleep.is_due(election_ticks, seed)
             && !self.has_pending_work()
@@ -76,21 +76,21 @@ impl Driver {
     /// Ends the sleep of this node, or its attempt to let the group sleep.
     pub(super) fn wake_up(&mut self) {
         self.end_attempt();
-        let Some(slept) = self.sleep.wake(self.turn.now) else { return };
-        self.event_loop.clock.start(&*self.turn.env.runtime, self.turn.now);
-        self.turn.shared.update(|node| node.is_asleep = false);
-        let missed_ticks = slept.as_nanos() / self.turn.env.config.tick.as_nanos();
-        self.turn.core.wake(usize::try_from(missed_ticks).unwrap_or(usize::MAX));
+        let Some(slept) = self.sleep.wake(self.node.now) else { return };
+        self.event_loop.clock.start(&*self.node.env.runtime, self.node.now);
+        self.node.shared.update(|state| state.is_asleep = false);
+        let missed_ticks = slept.as_nanos() / self.node.env.config.tick.as_nanos();
+        self.node.core.wake(usize::try_from(missed_ticks).unwrap_or(usize::MAX));
         self.contact_others();
     }
 
     pub(super) fn handle_sleep_message(&mut self, from: NodeId, message: SleepMessage) {
         match message {
-            _ if self.turn.env.host.is_none() => {}
+            _ if self.node.env.host.is_none() => {}
             SleepMessage::Request { number, last, failed } => {
                 let agrees = self.can_sleep(from, last, &failed);
                 let response = SleepMessage::Response { number, agrees };
-                self.turn.send_probes(response, |member| member.id == from);
+                self.node.send_probes(response, |member| member.id == from);
                 if !agrees {
                     self.wake_up();
                 } else if !self.sleep.is_asleep() {
@@ -114,12 +114,12 @@ impl Driver {
     /// Asks the other members whether they can sleep.
     fn ask_members(&mut self) {
         let (membership, own, last) =
-            (self.turn.core.membership(), self.turn.env.id, self.turn.core.last());
+            (self.node.core.membership(), self.node.env.id, self.node.core.last());
         let failed = self.failed_members();
         let others = membership.members().map(|member| member.id).filter(|id| *id != own);
         let asked: BTreeSet<NodeId> = others.filter(|id| !failed.contains(id)).collect();
         let has_all =
-            |id: &NodeId| self.has_all_entries(*id) && self.turn.core.is_reachable(id.raft_id());
+            |id: &NodeId| self.has_all_entries(*id) && self.node.core.is_reachable(id.raft_id());
         let is_alive = |raft_id| !failed.iter().any(|id| id.raft_id() == raft_id);
         if !asked.iter().all(has_all) || !membership.has_majority(is_alive) {
             return;
@@ -129,24 +129,24 @@ impl Driver {
         }
         // The others wait for an election timeout from this heartbeat on. It must arrive first,
         // because it would wake them.
-        self.turn.core.contact_members();
-        self.turn.stop_if_core_failed();
-        if self.turn.shutdown.has_begun() {
+        self.node.core.contact_members();
+        self.node.stop_if_core_failed();
+        if self.node.shutdown.has_begun() {
             return;
         }
-        self.turn.send_messages();
+        self.node.send_messages();
         let ticks = self.response_ticks();
-        self.turn.core.pause(ticks);
+        self.node.core.pause(ticks);
         let number = self.sleep.start_attempt(asked.clone(), ticks);
         let request = SleepMessage::Request { number, last, failed };
-        self.turn.send_probes(request, |member| asked.contains(&member.id));
+        self.node.send_probes(request, |member| asked.contains(&member.id));
     }
 
     /// Ends an attempt without success, and wakes the members that sleep already.
     fn end_attempt(&mut self) {
         if self.sleep.end_attempt() {
-            self.turn.core.pause(0);
-            self.turn.core.contact_members();
+            self.node.core.pause(0);
+            self.node.core.contact_members();
         }
     }
 
@@ -154,8 +154,8 @@ impl Driver {
     /// leader, and `failed` are the members that do not respond to it.
     fn can_sleep(&self, from: NodeId, last: LogId, failed: &[NodeId]) -> bool {
         let known = self.failed_members();
-        from.raft_id() == self.turn.core.leader()
-            && (last.term, last) == (self.turn.core.term(), self.turn.core.last())
+        from.raft_id() == self.node.core.leader()
+            && (last.term, last) == (self.node.core.term(), self.node.core.last())
             && failed.iter().all(|id| known.contains(id))
             // While it sleeps, it may still write to its log.
             && (self.sleep.is_asleep() || !self.has_pending_work())
@@ -164,34 +164,34 @@ impl Driver {
     /// Puts this node to sleep. `is_complete` states whether all members have all entries.
     fn fall_asleep(&mut self, is_complete: bool) {
         // A failed server that lacks many entries gets the snapshot instead.
-        let is_unused = is_complete || self.turn.core.has_long_log();
+        let is_unused = is_complete || self.node.core.has_long_log();
         // The node may start from an older snapshot if it keeps one.
         if is_unused && self.keeps_one_snapshot() {
-            self.turn.core.compact_log();
+            self.node.core.compact_log();
         }
         self.free_memory();
-        self.turn.core.pause(0);
-        self.event_loop.clock.stop(&*self.turn.env.runtime, self.turn.now, self.max_sleep());
-        self.sleep.fall_asleep(self.turn.now);
-        self.turn.shared.update(|node| node.is_asleep = true);
+        self.node.core.pause(0);
+        self.event_loop.clock.stop(&*self.node.env.runtime, self.node.now, self.max_sleep());
+        self.sleep.fall_asleep(self.node.now);
+        self.node.shared.update(|state| state.is_asleep = true);
         // `configure` wakes a node only if its published state shows that it sleeps.
-        if self.turn.shared.has_changed_config() {
+        if self.node.shared.has_changed_config() {
             self.wake_up();
         }
     }
 
     /// Informs the other members that this node is awake. The leader informs all of them.
     fn contact_others(&mut self) {
-        if self.turn.core.is_leader() {
-            return self.turn.core.contact_members();
+        if self.node.core.is_leader() {
+            return self.node.core.contact_members();
         }
-        let leader = self.turn.core.membership().by_raft_id(self.turn.core.leader());
-        if leader.is_some_and(|leader| !self.turn.env.is_alive(leader)) {
+        let leader = self.node.core.membership().by_raft_id(self.node.core.leader());
+        if leader.is_some_and(|leader| !self.node.env.is_alive(leader)) {
             self.replace_leader();
-        } else if let Some(leader) = self.turn.network.leader(&self.turn.core) {
+        } else if let Some(leader) = self.node.network.leader(&self.node.core) {
             // Gives the leader time to respond before this server campaigns.
-            self.turn.core.pause(self.response_ticks());
-            self.turn.network.send(&leader, MessageBody::Probe(Bytes::new()));
+            self.node.core.pause(self.response_ticks());
+            self.node.network.send(&leader, MessageBody::Probe(Bytes::new()));
         }
     }
 
@@ -199,12 +199,12 @@ impl Driver {
     /// Otherwise, some of a thousand groups would need several elections.
     fn replace_leader(&mut self) {
         let order = |voter: &Member| (Reverse(voter.priority), voter.id);
-        let membership = self.turn.core.membership();
-        let Some(own) = membership.member(self.turn.env.id).map(order) else { return };
-        let others = membership.voters().filter(|voter| self.turn.env.is_alive(voter));
+        let membership = self.node.core.membership();
+        let Some(own) = membership.member(self.node.env.id).map(order) else { return };
+        let others = membership.voters().filter(|voter| self.node.env.is_alive(voter));
         match others.filter(|voter| order(voter) < own).count() {
-            0 => self.turn.core.campaign_soon(),
-            earlier => self.turn.core.pause(earlier * self.response_ticks()),
+            0 => self.node.core.campaign_soon(),
+            earlier => self.node.core.pause(earlier * self.response_ticks()),
         }
     }
 
@@ -220,7 +220,7 @@ impl Driver {
                     matches!(raft.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse);
                 is_response
                     && !raft.reject
-                    && raft.term == self.turn.core.term()
+                    && raft.term == self.node.core.term()
                     && self.has_all_entries(message.from)
             }
             _ => false,
@@ -229,25 +229,25 @@ impl Driver {
 
     /// Returns whether this leader knows that a member has all entries.
     fn has_all_entries(&self, id: NodeId) -> bool {
-        let progress = self.turn.core.progress(id.raft_id());
-        progress.is_some_and(|(matched, ..)| matched == self.turn.core.last().index)
+        let progress = self.node.core.progress(id.raft_id());
+        progress.is_some_and(|(matched, ..)| matched == self.node.core.last().index)
     }
 
     /// Returns whether this leader knows that all members have all entries.
     fn is_complete(&self) -> bool {
-        self.turn.core.membership().members().all(|member| self.has_all_entries(member.id))
+        self.node.core.membership().members().all(|member| self.has_all_entries(member.id))
     }
 
     /// Returns the members whose servers have failed.
     fn failed_members(&self) -> Vec<NodeId> {
-        let members = self.turn.core.membership().members();
-        members.filter(|member| !self.turn.env.is_alive(member)).map(|member| member.id).collect()
+        let members = self.node.core.membership().members();
+        members.filter(|member| !self.node.env.is_alive(member)).map(|member| member.id).collect()
     }
 
     /// Returns the number of ticks in which a member responds. It is clearly below an election
     /// timeout, because the leader sends no heartbeats in the meantime.
     fn response_ticks(&self) -> usize {
-        let ticks = self.turn.env.ticks;
+        let ticks = self.node.env.ticks;
         (2 * ticks.heartbeat).min(ticks.election / 4).max(1)
     }
 }

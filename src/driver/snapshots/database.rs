@@ -12,8 +12,8 @@ use super::need::SnapshotNeed;
 use super::send::TransferBody;
 use crate::common::id::LogId;
 use crate::common::version::Version;
+use crate::driver::context::NodeContext;
 use crate::driver::messages::TakenSnapshot;
-use crate::driver::turn::Turn;
 use crate::results::event::EventKind;
 use crate::runtime::ByteReader;
 use crate::storage::SnapshotMeta;
@@ -51,8 +51,11 @@ impl Database {
 
     /// Lets the core remove old entries. The log stays much longer than with snapshot files,
     /// because a follower that needs a removed entry must receive the whole database.
-    pub(super) fn compact_log(turn: &mut Turn, TakenSnapshot { meta, oldest, .. }: TakenSnapshot) {
-        turn.core.handle_checkpoint_taken(meta, oldest.index, turn.env.config.max_log_bytes);
+    pub(super) fn compact_log(
+        node: &mut NodeContext,
+        TakenSnapshot { meta, oldest, .. }: TakenSnapshot,
+    ) {
+        node.core.handle_checkpoint_taken(meta, oldest.index, node.env.config.max_log_bytes);
     }
 
     pub(super) fn checkpoint_stored(&mut self, at: LogId) {
@@ -68,13 +71,13 @@ impl Database {
     /// Keeps a captured state for the follower `to`. [`resume`](Self::resume) begins to send it.
     pub(super) fn add_transfer(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         to: u64,
         meta: SnapshotMeta,
         state: ByteReader,
     ) {
-        let state = LiveState::new(state, turn.shared.limits.clone());
-        let expires_at = turn.now + RESUME_TIMEOUT;
+        let state = LiveState::new(state, node.shared.limits.clone());
+        let expires_at = node.now + RESUME_TIMEOUT;
         let transfer =
             LiveTransfer { meta, state, is_paused: true, delivered_bytes: 0, expires_at };
         self.transfers.insert(to, transfer);
@@ -83,7 +86,7 @@ impl Database {
     /// Returns what the next attempt sends to `to`, or `None` if it needs a newly captured state.
     pub(super) fn resume(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         to: u64,
     ) -> Option<(SnapshotMeta, TransferBody)> {
         let Some(transfer) = self.transfers.get_mut(&to).filter(|it| it.is_paused) else {
@@ -94,42 +97,42 @@ impl Database {
         transfer.is_paused = false;
         // Checkpoints continue during the transfer. If they compacted the log past the captured
         // state, the follower would need the whole database again after each transfer.
-        turn.core.keep_log_for(to, transfer.meta.log_id.index);
+        node.core.keep_log_for(to, transfer.meta.log_id.index);
         Some((transfer.meta.clone(), TransferBody::Live(transfer.state.source())))
     }
 
     /// Handles the end of an attempt. After an interruption, it keeps the captured state and the
     /// log after it. Otherwise, a large database would never arrive over an unreliable link.
-    pub(super) fn attempt_ended(&mut self, turn: &mut Turn, to: u64, arrived: bool) {
+    pub(super) fn attempt_ended(&mut self, node: &mut NodeContext, to: u64, arrived: bool) {
         let Some(mut transfer) = self.transfers.remove(&to) else { return };
         if transfer.state.written() > transfer.delivered_bytes {
             transfer.delivered_bytes = transfer.state.written();
-            transfer.expires_at = turn.now + RESUME_TIMEOUT;
+            transfer.expires_at = node.now + RESUME_TIMEOUT;
         }
-        if !arrived && !transfer.state.cannot_resume() && turn.now < transfer.expires_at {
+        if !arrived && !transfer.state.cannot_resume() && node.now < transfer.expires_at {
             transfer.is_paused = true;
-            turn.core.keep_log_for(to, transfer.meta.log_id.index);
+            node.core.keep_log_for(to, transfer.meta.log_id.index);
             self.transfers.insert(to, transfer);
         }
     }
 
     /// Drops the captured states that can no longer help their followers. Each of them keeps the
     /// database from reusing space, so its files would grow without a limit.
-    pub(super) fn expire_transfers(&mut self, turn: &mut Turn) {
+    pub(super) fn expire_transfers(&mut self, node: &mut NodeContext) {
         self.transfers.retain(|&to, transfer| {
             let at = transfer.meta.log_id;
-            let is_log_compacted = at.index < turn.core.base().index;
+            let is_log_compacted = at.index < node.core.base().index;
             if is_log_compacted {
                 let reason = format!(
                     "the transfer of the state at {at} is too slow: the commands since then \
                      exceed Config::max_log_bytes, or a million entries"
                 );
-                turn.shared.record(EventKind::SnapshotFailed { reason });
+                node.shared.record(EventKind::SnapshotFailed { reason });
             }
-            let is_needed = turn.core.progress(to).is_some_and(|(matched, ..)| matched < at.index);
-            let is_unused = transfer.is_paused && (turn.now >= transfer.expires_at || !is_needed);
+            let is_needed = node.core.progress(to).is_some_and(|(matched, ..)| matched < at.index);
+            let is_unused = transfer.is_paused && (node.now >= transfer.expires_at || !is_needed);
             if is_unused {
-                turn.core.release_log(to);
+                node.core.release_log(to);
             }
             !is_log_compacted && !is_unused
         });
@@ -150,21 +153,21 @@ impl Database {
 
     /// Returns whether the newest snapshot of the core is a checkpoint. The core may already have
     /// installed a snapshot of the leader, which the state machine has not restored yet.
-    pub(super) fn is_at_checkpoint(&self, turn: &Turn) -> bool {
-        turn.core.snapshot().is_some_and(|newest| self.newest_checkpoint == Some(newest.log_id))
+    pub(super) fn is_at_checkpoint(&self, node: &NodeContext) -> bool {
+        node.core.snapshot().is_some_and(|newest| self.newest_checkpoint == Some(newest.log_id))
     }
 
     /// Returns whether a checkpoint should be taken earlier than the schedule says.
-    pub(super) fn need(&self, turn: &Turn) -> SnapshotNeed {
+    pub(super) fn need(&self, node: &NodeContext) -> SnapshotNeed {
         // A checkpoint is cheap, so it does not wait for `min_snapshot_interval`. Large commands
         // could fill the disk in that time.
-        let max_bytes = turn.env.config.snapshot_after_bytes;
-        let is_log_long = self.is_at_checkpoint(turn)
+        let max_bytes = node.env.config.snapshot_after_bytes;
+        let is_log_long = self.is_at_checkpoint(node)
             && max_bytes > 0
-            && turn.core.bytes_since_snapshot() >= max_bytes;
-        if is_log_long && takes_checkpoints(turn) {
+            && node.core.bytes_since_snapshot() >= max_bytes;
+        if is_log_long && takes_checkpoints(node) {
             SnapshotNeed::Requested
-        } else if self.checkpoints_due > 0 && takes_checkpoints(turn) {
+        } else if self.checkpoints_due > 0 && takes_checkpoints(node) {
             SnapshotNeed::Due
         } else {
             SnapshotNeed::Scheduled
@@ -173,10 +176,10 @@ impl Database {
 
     /// Returns the size of the log up to which the next file waits for a transfer, or `None` if the
     /// transfer reads no file.
-    pub(super) fn max_log_during_transfer(&self, turn: &Turn) -> Option<u64> {
-        let config = &turn.env.config;
+    pub(super) fn max_log_during_transfer(&self, node: &NodeContext) -> Option<u64> {
+        let config = &node.env.config;
         match self.newest_checkpoint {
-            _ if self.is_at_checkpoint(turn) => None,
+            _ if self.is_at_checkpoint(node) => None,
             Some(_) => Some(config.max_trailing_bytes),
             // Two cheap checkpoints would delete the copy while a follower is reading it.
             None => Some(config.max_trailing_bytes.max(config.max_log_bytes)),
@@ -186,7 +189,7 @@ impl Database {
 
 /// Returns whether automatic snapshots are enabled, and the active version permits checkpoints.
 /// Before that version, each early snapshot would write the whole database.
-fn takes_checkpoints(Turn { core, env, .. }: &Turn) -> bool {
+fn takes_checkpoints(NodeContext { core, env, .. }: &NodeContext) -> bool {
     env.config.snapshot_after_entries > 0
         && core.membership_at(core.applied().index).version().kontiki >= Version::CHECKPOINTS
 }

@@ -10,9 +10,9 @@ use super::Snapshots;
 use super::pending_exports::Request;
 use super::send::{TransferBody, send_snapshot};
 use crate::common::id::LogId;
+use crate::driver::context::NodeContext;
 use crate::driver::jobs::spawn_job;
 use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, JobDone, Responder};
-use crate::driver::turn::Turn;
 use crate::membership::Membership;
 use crate::results::event::EventKind;
 use crate::storage::SnapshotMeta;
@@ -22,12 +22,12 @@ impl Snapshots {
     /// Provides the state for a backup, which reads it `copies` times.
     pub(in crate::driver) fn request_export(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         copies: usize,
         responder: Responder<ExportResult>,
     ) {
         self.exports.add(Request::Backup { copies, responder });
-        self.export_file(turn);
+        self.export_file(node);
     }
 
     /// Requests a snapshot file with the state from before the upload of a backup. The task of the
@@ -40,20 +40,20 @@ impl Snapshots {
     /// `position` returns the log position of that state.
     pub(in crate::driver) fn start_export(
         &mut self,
-        turn: &mut Turn,
-        position: impl FnOnce(&Turn) -> Option<LogId>,
+        node: &mut NodeContext,
+        position: impl FnOnce(&NodeContext) -> Option<LogId>,
     ) -> Option<ApplyTask> {
-        self.export_file(turn);
+        self.export_file(node);
         let copies = self.exports.next_copies()?;
-        let meta = self.schedule.start_export(turn, position(turn)?)?;
+        let meta = self.schedule.start_export(node, position(node)?)?;
         self.exports.capture_started();
         Some(ApplyTask::Export(meta, copies))
     }
 
     /// Passes a captured state to the request for which it was captured.
-    pub(in crate::driver) fn exported(&mut self, turn: &mut Turn, captures: Captures) {
+    pub(in crate::driver) fn exported(&mut self, node: &mut NodeContext, captures: Captures) {
         self.schedule.end_capture();
-        self.snapshots_succeed(turn);
+        self.snapshots_succeed(node);
         match self.exports.take_captured() {
             Some(Request::Backup { responder, .. }) => {
                 responder.respond_locally(Ok(Export::Live(captures)));
@@ -62,10 +62,10 @@ impl Snapshots {
                 let Captures { meta, mut readers } = captures;
                 let reader = readers.pop().filter(|_| has_member(&meta, to));
                 let Some((reader, database)) = reader.zip(self.source.database()) else {
-                    return turn.core.handle_snapshot_sent(to, false);
+                    return node.core.handle_snapshot_sent(to, false);
                 };
-                database.add_transfer(turn, to, meta, reader);
-                self.send_database(turn, to);
+                database.add_transfer(node, to, meta, reader);
+                self.send_database(node, to);
             }
             // The upload has ended before the file was written.
             Some(Request::File) | None => {}
@@ -73,11 +73,11 @@ impl Snapshots {
     }
 
     /// Serves all requests with the newest snapshot, unless it is a checkpoint.
-    pub(super) fn export_file(&mut self, turn: &mut Turn) {
-        if self.exports.is_empty() || !self.source.has_state_in_file(turn) {
+    pub(super) fn export_file(&mut self, node: &mut NodeContext) {
+        if self.exports.is_empty() || !self.source.has_state_in_file(node) {
             return;
         }
-        let Some(meta) = turn.core.snapshot().cloned() else { return };
+        let Some(meta) = node.core.snapshot().cloned() else { return };
         for request in self.exports.take_all() {
             match request {
                 Request::Backup { responder, .. } => {
@@ -85,95 +85,101 @@ impl Snapshots {
                 }
                 Request::File => {}
                 Request::Transfer { to } if has_member(&meta, to) => {
-                    let body = TransferBody::Stored(turn.env.snapshots.clone());
-                    self.start_transfer(turn, to, meta.clone(), body);
+                    let body = TransferBody::Stored(node.env.snapshots.clone());
+                    self.start_transfer(node, to, meta.clone(), body);
                 }
-                Request::Transfer { to } => turn.core.handle_snapshot_sent(to, false),
+                Request::Transfer { to } => node.core.handle_snapshot_sent(to, false),
             }
         }
     }
 
     /// Drops the captured states that can no longer help their followers.
-    pub(in crate::driver) fn expire_transfers(&mut self, turn: &mut Turn) {
+    pub(in crate::driver) fn expire_transfers(&mut self, node: &mut NodeContext) {
         if let Some(database) = self.source.database() {
-            database.expire_transfers(turn);
+            database.expire_transfers(node);
         }
     }
 
     /// Starts to send the snapshots that the core has requested.
     pub(in crate::driver) fn start_transfers(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         sends: Vec<(u64, SnapshotMeta)>,
     ) {
         for (to, meta) in sends {
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
-            if !self.source.has_state_in_file(turn) || turn.core.snapshot() != Some(&meta) {
-                self.send_database(turn, to);
-                self.export_file(turn);
+            if !self.source.has_state_in_file(node) || node.core.snapshot() != Some(&meta) {
+                self.send_database(node, to);
+                self.export_file(node);
             } else {
-                let body = TransferBody::Stored(Arc::clone(&turn.env.snapshots));
-                self.start_transfer(turn, to, meta, body);
+                let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
+                self.start_transfer(node, to, meta, body);
             }
         }
     }
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
-    fn send_database(&mut self, turn: &mut Turn, to: u64) {
-        match self.source.database().and_then(|database| database.resume(turn, to)) {
-            Some((meta, body)) => self.start_transfer(turn, to, meta, body),
+    fn send_database(&mut self, node: &mut NodeContext, to: u64) {
+        match self.source.database().and_then(|database| database.resume(node, to)) {
+            Some((meta, body)) => self.start_transfer(node, to, meta, body),
             None => self.exports.add(Request::Transfer { to }),
         }
     }
 
-    fn start_transfer(&mut self, turn: &mut Turn, to: u64, meta: SnapshotMeta, body: TransferBody) {
-        let peer = turn.network.peers.find(turn.core.membership(), to);
+    fn start_transfer(
+        &mut self,
+        node: &mut NodeContext,
+        to: u64,
+        meta: SnapshotMeta,
+        body: TransferBody,
+    ) {
+        let peer = node.network.peers.find(node.core.membership(), to);
         if let Some(database) = self.source.database()
             && (peer.is_none() || matches!(body, TransferBody::Stored(_)))
         {
             database.cancel_transfer(to);
         }
-        let Some(peer) = peer else { return turn.core.handle_snapshot_sent(to, false) };
+        let Some(peer) = peer else { return node.core.handle_snapshot_sent(to, false) };
         let raft = RaftMessage {
             kind: RaftKind::Snapshot,
-            term: turn.core.term(),
+            term: node.core.term(),
             snapshot: Some(meta.clone()),
             ..RaftMessage::default()
         };
-        let head = turn.network.envelope(peer.id, MessageBody::Raft(raft));
-        let transport = Arc::clone(turn.network.transport());
-        let runtime = Arc::clone(&turn.env.runtime);
-        let transfer = self.transfers.start(to, &meta, runtime, turn.now);
+        let head = node.network.envelope(peer.id, MessageBody::Raft(raft));
+        let transport = Arc::clone(node.network.transport());
+        let runtime = Arc::clone(&node.env.runtime);
+        let transfer = self.transfers.start(to, &meta, runtime, node.now);
         let number = transfer.number;
         let sending = send_snapshot(body, transport, transfer, meta, peer, head);
-        spawn_job(&*turn.env.runtime, &turn.shared, async move {
+        spawn_job(&*node.env.runtime, &node.shared, async move {
             JobDone::SnapshotSent { peer: to, number, arrived: sending.await }
         });
     }
 
     pub(in crate::driver) fn sent(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         peer: u64,
         number: u64,
         arrived: bool,
     ) {
         let read_failure = self.transfers.read_failure(peer);
-        if self.transfers.end(peer, number, arrived, turn.now) {
-            turn.core.handle_snapshot_sent(peer, arrived);
+        if self.transfers.end(peer, number, arrived, node.now) {
+            node.core.handle_snapshot_sent(peer, arrived);
             let database = self.source.database().filter(|it| it.receivers().any(|to| to == peer));
             let is_live = database.is_some();
             if let Some(database) = database {
-                database.attempt_ended(turn, peer, arrived);
+                database.attempt_ended(node, peer, arrived);
             }
             match read_failure {
                 Some((at, reason)) if is_live => {
                     let reason = format!("the state at {at} cannot be read: {reason}");
-                    self.schedule.store_failed(turn.now);
-                    turn.shared.count_snapshot_failure();
-                    turn.shared.record(EventKind::SnapshotFailed { reason });
+                    self.schedule.store_failed(node.now);
+                    node.shared.count_snapshot_failure();
+                    node.shared.record(EventKind::SnapshotFailed { reason });
                 }
-                Some((at, reason)) => self.snapshot_unreadable(turn, at, &reason),
+                Some((at, reason)) => self.snapshot_unreadable(node, at, &reason),
                 None if arrived => self.schedule.was_readable(),
                 None => {}
             }
@@ -181,12 +187,12 @@ impl Snapshots {
     }
 
     /// Replaces the newest snapshot if it cannot be read. Each transfer would fail in the same way.
-    fn snapshot_unreadable(&mut self, turn: &Turn, at: LogId, reason: &str) {
-        let is_newest = turn.core.snapshot().is_some_and(|newest| newest.log_id == at);
-        if is_newest && self.schedule.replace_unreadable(turn.now) {
+    fn snapshot_unreadable(&mut self, node: &NodeContext, at: LogId, reason: &str) {
+        let is_newest = node.core.snapshot().is_some_and(|newest| newest.log_id == at);
+        if is_newest && self.schedule.replace_unreadable(node.now) {
             let reason = format!("the snapshot {at} cannot be read, and is replaced: {reason}");
-            turn.shared.count_snapshot_failure();
-            turn.shared.record(EventKind::SnapshotFailed { reason });
+            node.shared.count_snapshot_failure();
+            node.shared.record(EventKind::SnapshotFailed { reason });
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The source for a state that each snapshot file contains completely.
 
+use crate::driver::context::NodeContext;
 use crate::driver::messages::{Cost, TakenSnapshot};
-use crate::driver::turn::Turn;
 
 /// Transfers and backups read the newest file. Writing a file is expensive for a large state.
 pub(super) struct Files {
@@ -11,11 +11,14 @@ pub(super) struct Files {
 
 impl Files {
     /// Lets the core remove the entries that a new snapshot has made unnecessary.
-    pub(super) fn compact_log(turn: &mut Turn, TakenSnapshot { meta, oldest, .. }: TakenSnapshot) {
+    pub(super) fn compact_log(
+        node: &mut NodeContext,
+        TakenSnapshot { meta, oldest, .. }: TakenSnapshot,
+    ) {
         // If the newer files are corrupt, the node starts from the oldest one, and then needs all
         // entries after it.
-        let since_oldest = turn.core.commands_between(oldest.index, meta.log_id.index);
-        let keep = turn.env.config.trailing_entries.max(since_oldest);
-        turn.core.handle_snapshot_taken(meta, keep);
+        let since_oldest = node.core.commands_between(oldest.index, meta.log_id.index);
+        let keep = node.env.config.trailing_entries.max(since_oldest);
+        node.core.handle_snapshot_taken(meta, keep);
     }
 }

@@ -32,8 +32,8 @@ use self::pending_exports::PendingExports;
 use self::schedule::SnapshotSchedule;
 use self::send::SnapshotTransfers;
 use self::source::Source;
+use super::context::NodeContext;
 use super::messages::{Cost, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot};
-use super::turn::Turn;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::config::DEFAULT_SNAPSHOT_ENTRIES;
@@ -57,22 +57,22 @@ pub(super) struct Snapshots {
 impl Snapshots {
     /// `first` is the position of the state with which the node starts, and `kind` that of its
     /// snapshot, whose restore had this `cost`.
-    pub(super) fn new(turn: &Turn, first: u64, kind: SnapshotKind, cost: Cost) -> Self {
-        let seed = turn.env.seed ^ turn.core.raft_id();
-        let at = turn.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id);
+    pub(super) fn new(node: &NodeContext, first: u64, kind: SnapshotKind, cost: Cost) -> Self {
+        let seed = node.env.seed ^ node.core.raft_id();
+        let at = node.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id);
         Self {
             exports: PendingExports::default(),
             source: Source::at_start(at, kind, cost),
             problem: None,
             callers: Vec::new(),
-            schedule: SnapshotSchedule::new(turn.now, seed, first),
-            transfers: SnapshotTransfers::new(turn.env.config.max_snapshot_rate, turn.now),
+            schedule: SnapshotSchedule::new(node.now, seed, first),
+            transfers: SnapshotTransfers::new(node.env.config.max_snapshot_rate, node.now),
         }
     }
 
-    pub(super) fn settings_changed(&mut self, turn: &Turn) {
-        self.transfers.set_max_rate(turn.env.config.max_snapshot_rate);
-        self.schedule.settings_changed(turn.now);
+    pub(super) fn settings_changed(&mut self, node: &NodeContext) {
+        self.transfers.set_max_rate(node.env.config.max_snapshot_rate);
+        self.schedule.settings_changed(node.now);
     }
 
     pub(super) fn applied(&mut self, commands: Cost) {
@@ -97,26 +97,30 @@ impl Snapshots {
     }
 
     /// Returns the position of the snapshot to take now, if one is due.
-    pub(super) fn start_due(&mut self, turn: &Turn, will_sleep: bool) -> Option<SnapshotMeta> {
+    pub(super) fn start_due(
+        &mut self,
+        node: &NodeContext,
+        will_sleep: bool,
+    ) -> Option<SnapshotMeta> {
         // Commands may be rejected until a failed snapshot succeeds, so the log may not grow enough
         // for the next one.
-        let must_retry = self.problem.is_some() && turn.shared.takes_snapshots();
-        let need = self.source.need(turn);
+        let must_retry = self.problem.is_some() && node.shared.takes_snapshots();
+        let need = self.source.need(node);
         let need = if !self.callers.is_empty() || must_retry || need == SnapshotNeed::Requested {
             SnapshotNeed::Requested
-        } else if self.transfers.is_active(turn.now)
-            && let Some(max_bytes) = self.source.max_log_during_transfer(turn)
+        } else if self.transfers.is_active(node.now)
+            && let Some(max_bytes) = self.source.max_log_during_transfer(node)
         {
             SnapshotNeed::Postponed(max_bytes)
-        } else if will_sleep && self.must_shorten_log(turn) {
+        } else if will_sleep && self.must_shorten_log(node) {
             SnapshotNeed::Due
         } else {
             need
         };
-        let due = self.schedule.start_due(turn, &self.source, need)?;
-        match &turn.env.host {
+        let due = self.schedule.start_due(node, &self.source, need)?;
+        match &node.env.host {
             Some(host) => {
-                let permit = host.begin_snapshot_of(&turn.shared);
+                let permit = host.begin_snapshot_of(&node.shared);
                 self.schedule.keep_permit(permit).then_some(due)
             }
             None => Some(due),
@@ -124,24 +128,24 @@ impl Snapshots {
     }
 
     /// Returns whether a snapshot is pending or due, on this server or to another one.
-    pub(super) fn is_busy(&self, turn: &Turn, will_sleep: bool) -> bool {
+    pub(super) fn is_busy(&self, node: &NodeContext, will_sleep: bool) -> bool {
         !self.callers.is_empty()
             || self.problem.is_some()
             || self.schedule.must_replace()
             || !self.transfers.is_empty()
             || !self.exports.is_empty()
             || self.source.is_busy()
-            || will_sleep && self.must_shorten_log(turn)
-            || self.time_to_snapshot(turn) == Some(Duration::ZERO)
+            || will_sleep && self.must_shorten_log(node)
+            || self.time_to_snapshot(node) == Some(Duration::ZERO)
     }
 
     /// Returns whether a sleeping node must keep entries before its newest snapshot.
-    pub(super) fn needs_older_entries(&self, turn: &Turn) -> bool {
-        self.source.needs_older_entries(turn)
+    pub(super) fn needs_older_entries(&self, node: &NodeContext) -> bool {
+        self.source.needs_older_entries(node)
     }
 
     /// Returns whether the entries since the last snapshot are worth another one before a sleep.
-    fn must_shorten_log(&self, Turn { core, env, .. }: &Turn) -> bool {
+    fn must_shorten_log(&self, NodeContext { core, env, .. }: &NodeContext) -> bool {
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
         let (config, entries) = (&env.config, env.config.snapshot_after_entries);
         entries > 0
@@ -153,66 +157,66 @@ impl Snapshots {
     }
 
     /// Returns the time until a snapshot is due because the last one is old, if one will be.
-    pub(super) fn time_to_snapshot(&self, turn: &Turn) -> Option<Duration> {
-        let has_changed = turn.core.commands_since_snapshot() > 0;
-        let time = self.schedule.time_to_next(turn.now, &turn.env.config);
+    pub(super) fn time_to_snapshot(&self, node: &NodeContext) -> Option<Duration> {
+        let has_changed = node.core.commands_since_snapshot() > 0;
+        let time = self.schedule.time_to_next(node.now, &node.env.config);
         time.filter(|_| has_changed)
     }
 
     /// Takes a snapshot with all entries that are applied now, unless there already is one.
-    pub(super) fn request(&mut self, turn: &Turn, responder: Responder<SnapshotResult>) {
-        if turn.core.snapshot().is_none() {
+    pub(super) fn request(&mut self, node: &NodeContext, responder: Responder<SnapshotResult>) {
+        if node.core.snapshot().is_none() {
             return responder.fail(SnapshotError::Uninitialized);
         }
-        self.callers.push((turn.core.applied().index, responder));
-        self.complete_requests(turn);
+        self.callers.push((node.core.applied().index, responder));
+        self.complete_requests(node);
     }
 
-    pub(super) fn taken(&mut self, turn: &mut Turn, taken: TakenSnapshot) {
+    pub(super) fn taken(&mut self, node: &mut NodeContext, taken: TakenSnapshot) {
         let TakenSnapshot { ref meta, kind, cost, .. } = taken;
-        self.schedule.taken(turn.now, &turn.core, &turn.env.config);
-        self.snapshots_succeed(turn);
+        self.schedule.taken(node.now, &node.core, &node.env.config);
+        self.snapshots_succeed(node);
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
-        turn.shared.record(EventKind::SnapshotTaken { log_id, bytes });
-        Source::compact_log(turn, taken);
+        node.shared.record(EventKind::SnapshotTaken { log_id, bytes });
+        Source::compact_log(node, taken);
         // The leader's snapshot may have been installed since this one was started.
-        let newest = turn.core.snapshot().map(|meta| meta.log_id);
+        let newest = node.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
-            self.source.file_stored(turn, log_id, kind, cost);
+            self.source.file_stored(node, log_id, kind, cost);
             self.schedule.costs.taken();
         }
-        self.expire_transfers(turn);
-        self.export_file(turn);
-        self.complete_requests(turn);
-        turn.shared.status.publish(|node, status| {
+        self.expire_transfers(node);
+        self.export_file(node);
+        self.complete_requests(node);
+        node.shared.status.publish(|state, status| {
             status.counters.snapshots_taken += 1;
-            node.snapshot = newest.unwrap_or(node.snapshot);
+            state.snapshot = newest.unwrap_or(state.snapshot);
             true
         });
     }
 
     /// Handles a failed snapshot. The log still has all entries, so the node continues.
-    pub(super) fn not_taken(&mut self, turn: &mut Turn, error: SaveError) {
+    pub(super) fn not_taken(&mut self, node: &mut NodeContext, error: SaveError) {
         for peer in self.exports.fail_all(&error.clone().into()) {
-            turn.core.handle_snapshot_sent(peer, false);
+            node.core.handle_snapshot_sent(peer, false);
         }
         self.fail_all(&error.clone().into());
-        self.schedule.not_taken(turn.now);
-        self.snapshots_fail(turn, error);
+        self.schedule.not_taken(node.now);
+        self.snapshots_fail(node, error);
     }
 
     /// Handles a checkpoint that must wait until the database has synced the position
     /// `last_change`.
-    pub(super) fn not_synced(&mut self, turn: &mut Turn, synced: LogId, last_change: LogId) {
-        if !self.schedule.wait_for_sync(turn.now) {
+    pub(super) fn not_synced(&mut self, node: &mut NodeContext, synced: LogId, last_change: LogId) {
+        if !self.schedule.wait_for_sync(node.now) {
             let reason = format!("the database has synced only {synced}, and not {last_change}");
-            self.not_taken(turn, SaveError::State(reason));
+            self.not_taken(node, SaveError::State(reason));
         }
     }
 
     /// Responds to the callers that the newest snapshot satisfies.
-    fn complete_requests(&mut self, turn: &Turn) {
-        let Some(newest) = turn.core.snapshot() else { return };
+    fn complete_requests(&mut self, node: &NodeContext) {
+        let Some(newest) = node.core.snapshot() else { return };
         let included = |(index, _): &mut (u64, _)| *index <= newest.log_id.index;
         for (_, responder) in self.callers.extract_if(.., included) {
             responder.respond_locally(Ok(newest.clone()));
@@ -220,51 +224,51 @@ impl Snapshots {
     }
 
     /// Reports that no snapshot can be taken.
-    fn snapshots_fail(&mut self, turn: &Turn, error: SaveError) {
-        turn.shared.count_snapshot_failure();
+    fn snapshots_fail(&mut self, node: &NodeContext, error: SaveError) {
+        node.shared.count_snapshot_failure();
         let (reason, is_of_state) = (error.to_string(), matches!(error, SaveError::State(_)));
         let known = self.problem.replace(error);
         let is_new = known.is_none_or(|known| known.to_string() != reason);
         // Each attempt fails in the same way until a command corrects the state.
         if is_new || !is_of_state {
             let reason = reason.clone();
-            turn.shared.record(match is_of_state {
+            node.shared.record(match is_of_state {
                 true => EventKind::StateNotSaved { reason },
                 false => EventKind::SnapshotFailed { reason },
             });
         }
         if is_new {
-            turn.shared.show(|status| status.snapshot_error = Some(reason));
+            node.shared.show(|status| status.snapshot_error = Some(reason));
         }
     }
 
     /// Reports that the state can be saved.
-    fn snapshots_succeed(&mut self, turn: &Turn) {
+    fn snapshots_succeed(&mut self, node: &NodeContext) {
         if self.problem.take().is_some() {
-            turn.shared.record(EventKind::SnapshotsWork);
-            turn.shared.show(|status| status.snapshot_error = None);
+            node.shared.record(EventKind::SnapshotsWork);
+            node.shared.show(|status| status.snapshot_error = None);
         }
     }
 
     /// Handles the result of a test of the state, which says nothing about the store. The result is
     /// `None` if the test was cancelled.
-    pub(super) fn state_tested(&mut self, turn: &Turn, result: Option<Result<(), String>>) {
+    pub(super) fn state_tested(&mut self, node: &NodeContext, result: Option<Result<(), String>>) {
         match result {
-            Some(Err(reason)) => self.snapshots_fail(turn, SaveError::State(reason)),
+            Some(Err(reason)) => self.snapshots_fail(node, SaveError::State(reason)),
             Some(Ok(())) if self.unreadable_state().is_some() => {
-                self.snapshots_succeed(turn);
+                self.snapshots_succeed(node);
             }
             Some(Ok(())) | None => {}
         }
     }
 
     /// Handles an installed snapshot of the leader. The state machine restores it next.
-    pub(super) fn installed(&mut self, turn: &Turn, meta: &SnapshotMeta) {
+    pub(super) fn installed(&mut self, node: &NodeContext, meta: &SnapshotMeta) {
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
-        turn.shared.record(EventKind::SnapshotInstalled { log_id, bytes });
-        turn.shared.status.publish(|node, status| {
+        node.shared.record(EventKind::SnapshotInstalled { log_id, bytes });
+        node.shared.status.publish(|state, status| {
             status.counters.snapshots_installed += 1;
-            node.snapshot = meta.log_id;
+            state.snapshot = meta.log_id;
             true
         });
         // The store has just succeeded, even if it failed before.
@@ -272,34 +276,40 @@ impl Snapshots {
     }
 
     /// Handles a snapshot of the leader that the state machine has restored.
-    pub(super) fn restored(&mut self, turn: &mut Turn, at: LogId, kind: SnapshotKind, cost: Cost) {
-        self.source.file_stored(turn, at, kind, cost);
+    pub(super) fn restored(
+        &mut self,
+        node: &mut NodeContext,
+        at: LogId,
+        kind: SnapshotKind,
+        cost: Cost,
+    ) {
+        self.source.file_stored(node, at, kind, cost);
         self.schedule.costs = Costs::default();
         self.schedule.store_succeeded();
-        self.complete_requests(turn);
+        self.complete_requests(node);
     }
 
     /// Handles a snapshot of the leader that could not be opened. The state machine waits for the
     /// next attempt.
-    pub(super) fn restore_failed(&mut self, turn: &Turn, error: &StorageError) {
-        self.schedule.store_failed(turn.now);
-        turn.shared.count_snapshot_failure();
-        turn.shared.record(EventKind::SnapshotFailed { reason: Chain(error).to_string() });
+    pub(super) fn restore_failed(&mut self, node: &NodeContext, error: &StorageError) {
+        self.schedule.store_failed(node.now);
+        node.shared.count_snapshot_failure();
+        node.shared.record(EventKind::SnapshotFailed { reason: Chain(error).to_string() });
     }
 
     /// Returns whether the store has failed and may not be used again yet.
-    pub(super) fn must_wait(&self, turn: &Turn) -> bool {
-        self.schedule.must_wait(turn.now)
+    pub(super) fn must_wait(&self, node: &NodeContext) -> bool {
+        self.schedule.must_wait(node.now)
     }
 
     /// Returns the reason why this leader must reject commands: snapshots fail, and the log since
     /// the last one has reached its limit. Otherwise, the log would fill the disk, and stop the
     /// server. If only the store of this server fails, the others can continue without it.
-    pub(super) fn full_log(&self, turn: &Turn) -> Option<String> {
-        let (problem, Turn { core, env, .. }) = (self.problem.as_ref()?, turn);
+    pub(super) fn full_log(&self, node: &NodeContext) -> Option<String> {
+        let (problem, NodeContext { core, env, .. }) = (self.problem.as_ref()?, node);
         let is_full = env.config.snapshot_after_entries > 0
             && core.bytes_since_snapshot() >= env.config.max_log_bytes;
-        let stops_others = matches!(problem, SaveError::State(_)) || !turn.is_replaceable();
+        let stops_others = matches!(problem, SaveError::State(_)) || !node.is_replaceable();
         (is_full && stops_others).then(|| problem.to_string())
     }
 

@@ -8,8 +8,8 @@ use super::source::Source;
 use crate::common::id::LogId;
 use crate::config::{Config, DEFAULT_SNAPSHOT_BYTES, DEFAULT_SNAPSHOT_ENTRIES};
 use crate::core::Core;
+use crate::driver::context::NodeContext;
 use crate::driver::host_share::SnapshotPermit;
-use crate::driver::turn::Turn;
 use crate::storage::SnapshotMeta;
 
 /// Decides when the next snapshot is taken, and when the snapshot store is used again after a
@@ -66,11 +66,11 @@ impl SnapshotSchedule {
     /// Returns the position of the snapshot to take now, if one is due.
     pub(super) fn start_due(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         source: &Source,
         need: SnapshotNeed,
     ) -> Option<SnapshotMeta> {
-        let (now, core, config) = (turn.now, &turn.core, &turn.env.config);
+        let (now, core, config) = (node.now, &node.core, &node.env.config);
         let applied = core.applied();
         let last = core.snapshot().map_or(0, |meta| meta.log_id.index);
         let behind = core.commands_since_snapshot();
@@ -102,13 +102,17 @@ impl SnapshotSchedule {
     }
 
     /// Describes the state of a database at `log_id`, if it can be captured now.
-    pub(super) fn start_export(&mut self, turn: &Turn, log_id: LogId) -> Option<SnapshotMeta> {
-        let is_complete = turn.core.applied().index >= self.first && !turn.core.is_installing();
-        if self.capturing || self.must_wait(turn.now) || !is_complete {
+    pub(super) fn start_export(
+        &mut self,
+        node: &NodeContext,
+        log_id: LogId,
+    ) -> Option<SnapshotMeta> {
+        let is_complete = node.core.applied().index >= self.first && !node.core.is_installing();
+        if self.capturing || self.must_wait(node.now) || !is_complete {
             return None;
         }
         self.capturing = true;
-        let system = turn.core.membership_at(log_id.index).encode();
+        let system = node.core.membership_at(log_id.index).encode();
         Some(SnapshotMeta { log_id, system, size_bytes: 0 })
     }
 

@@ -4,8 +4,8 @@ use super::database::Database;
 use super::files::Files;
 use super::need::SnapshotNeed;
 use crate::common::id::LogId;
+use crate::driver::context::NodeContext;
 use crate::driver::messages::{Cost, SnapshotKind, TakenSnapshot};
-use crate::driver::turn::Turn;
 
 /// Where restarts, transfers and backups find the state.
 ///
@@ -31,17 +31,17 @@ impl Source {
     }
 
     /// Reports a new file to the core, which compacts the log.
-    pub(super) fn compact_log(turn: &mut Turn, taken: TakenSnapshot) {
+    pub(super) fn compact_log(node: &mut NodeContext, taken: TakenSnapshot) {
         match taken.kind {
-            SnapshotKind::Checkpoint | SnapshotKind::Copy => Database::compact_log(turn, taken),
-            SnapshotKind::State => Files::compact_log(turn, taken),
+            SnapshotKind::Checkpoint | SnapshotKind::Copy => Database::compact_log(node, taken),
+            SnapshotKind::State => Files::compact_log(node, taken),
         }
     }
 
     /// Records the newest file, which this server has written or has restored.
     pub(super) fn file_stored(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         at: LogId,
         kind: SnapshotKind,
         cost: Cost,
@@ -52,7 +52,7 @@ impl Source {
             SnapshotKind::Copy => database.copy_stored(),
             SnapshotKind::State => {
                 // These followers receive the new file instead.
-                database.receivers().for_each(|to| turn.core.release_log(to));
+                database.receivers().for_each(|to| node.core.release_log(to));
                 *self = Self::Files(Files { cost });
                 return;
             }
@@ -69,27 +69,27 @@ impl Source {
 
     /// Returns whether the newest snapshot file contains the state. A follower or a backup that
     /// received a checkpoint instead would have no data.
-    pub(super) fn has_state_in_file(&self, turn: &Turn) -> bool {
+    pub(super) fn has_state_in_file(&self, node: &NodeContext) -> bool {
         match self {
-            Self::Database(database) => !database.is_at_checkpoint(turn),
+            Self::Database(database) => !database.is_at_checkpoint(node),
             Self::Files(_) => true,
         }
     }
 
     /// Returns whether a snapshot should be taken earlier than the schedule says.
-    pub(super) fn need(&self, turn: &Turn) -> SnapshotNeed {
+    pub(super) fn need(&self, node: &NodeContext) -> SnapshotNeed {
         match self {
-            Self::Database(database) => database.need(turn),
+            Self::Database(database) => database.need(node),
             Self::Files(_) => SnapshotNeed::Scheduled,
         }
     }
 
     /// Returns the size of the log up to which the next snapshot waits for a transfer, or `None` if
     /// a snapshot does not disturb the transfer.
-    pub(super) fn max_log_during_transfer(&self, turn: &Turn) -> Option<u64> {
+    pub(super) fn max_log_during_transfer(&self, node: &NodeContext) -> Option<u64> {
         match self {
-            Self::Database(database) => database.max_log_during_transfer(turn),
-            Self::Files(_) => Some(turn.env.config.max_trailing_bytes),
+            Self::Database(database) => database.max_log_during_transfer(node),
+            Self::Files(_) => Some(node.env.config.max_trailing_bytes),
         }
     }
 
@@ -102,10 +102,10 @@ impl Source {
     }
 
     /// Returns whether a restart or a lagging follower may need entries before the newest snapshot.
-    pub(super) fn needs_older_entries(&self, turn: &Turn) -> bool {
+    pub(super) fn needs_older_entries(&self, node: &NodeContext) -> bool {
         match self {
             Self::Database(_) => true,
-            Self::Files(_) => turn.env.config.snapshots_to_keep != 1,
+            Self::Files(_) => node.env.config.snapshots_to_keep != 1,
         }
     }
 

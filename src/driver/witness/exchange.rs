@@ -9,8 +9,8 @@ use super::object::Problem;
 use super::operation::{Nonces, Pending, Purpose, open, watch_ticks};
 use super::sharing::Sharing;
 use crate::core::witness::{Operation, Outcome};
+use crate::driver::context::NodeContext;
 use crate::driver::messages::{ChangeRequest, Next};
-use crate::driver::turn::Turn;
 use crate::membership::{Change, Intent, Member};
 
 #[derive(Default)]
@@ -44,12 +44,12 @@ impl Exchange {
     /// Begins or ends the preparation of a new witness. Only a pair that works can change it.
     pub(super) fn select_successor(
         &mut self,
-        turn: &Turn,
+        node: &NodeContext,
         problem: Option<&Problem>,
         is_tested: bool,
         nonces: &mut Nonces,
     ) {
-        let (core, members) = (&turn.core, turn.core.membership());
+        let (core, members) = (&node.core, node.core.membership());
         let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
         // An id that the membership has had is never used again. A new object under an old id would
         // forget that a server has committed alone, and elect the server that lacks these entries.
@@ -62,7 +62,7 @@ impl Exchange {
         if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
             self.successor = None;
         } else if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {
-            let (id, nonce) = (turn.env.runtime.random() | 1 << 63, nonces.draw(turn));
+            let (id, nonce) = (node.env.runtime.random() | 1 << 63, nonces.draw(node));
             let term = core.term();
             self.successor = Some(Successor { id, nonce, term, seen_at: None, is_found: false });
         }
@@ -73,12 +73,12 @@ impl Exchange {
     }
 
     /// Creates the object of the successor, or reads it while the other server misses it.
-    pub(super) fn prepare_successor(&self, turn: &Turn, failures: u32) -> Option<Pending> {
+    pub(super) fn prepare_successor(&self, node: &NodeContext, failures: u32) -> Option<Pending> {
         // The reads of a lost object fail and repeat without end. Its successor is prepared after
         // every second failure, so that neither operation starves the other one.
-        let may_run = turn.core.membership().witness().is_none() || failures % 2 == 1;
+        let may_run = node.core.membership().witness().is_none() || failures % 2 == 1;
         let new = self.successor.filter(|new| may_run && !new.is_found)?;
-        let (store, id) = open(turn, new.id)?;
+        let (store, id) = open(node, new.id)?;
         let Some(seen_at) = new.seen_at else {
             let create =
                 async move { store.create(id, new.nonce).await.map(|()| Outcome::Replaced) };
@@ -86,15 +86,15 @@ impl Exchange {
         };
         // A later mount may hide the object that this leader has created.
         let is_due =
-            turn.core.ticks() > seen_at + CREATION_TIMEOUTS * turn.env.ticks.election as u64;
+            node.core.ticks() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
         let read = async move { store.execute(id, Operation::Read, 0).await };
         is_due.then(|| (Purpose::Verify(new.id), read.boxed()))
     }
 
     /// Handles the result of [`prepare_successor`](Self::prepare_successor).
-    pub(super) fn successor_prepared(&mut self, turn: &Turn, id: u64, exists: bool) {
+    pub(super) fn successor_prepared(&mut self, node: &NodeContext, id: u64, exists: bool) {
         let Some(new) = self.successor.as_mut().filter(|new| new.id == id) else { return };
-        new.seen_at = Some(turn.core.ticks());
+        new.seen_at = Some(node.core.ticks());
         if !exists {
             // The next attempt gets a new id, because this object may exist in a directory that a
             // mount now hides. If the id were created again, the hidden copy would grant every vote
@@ -105,21 +105,25 @@ impl Exchange {
 
     /// Makes the next change towards a new witness, once the other server has found its object.
     /// Returns `None` if there is no such object.
-    pub(super) fn add_successor(&mut self, turn: &mut Turn, sharing: &mut Sharing) -> Option<Next> {
+    pub(super) fn add_successor(
+        &mut self,
+        node: &mut NodeContext,
+        sharing: &mut Sharing,
+    ) -> Option<Next> {
         let new = self.successor.as_mut().filter(|new| new.seen_at.is_some())?;
-        sharing.report(turn, new.id, Some(new.nonce), false);
-        new.is_found |= sharing.is_shared(turn, new.id) == Some(true);
+        sharing.report(node, new.id, Some(new.nonce), false);
+        new.is_found |= sharing.is_shared(node, new.id) == Some(true);
         // The change waits until the other server keeps up. A solo leader could commit the removal
         // of a lost witness by itself, but each later commit would stall without the other server.
-        if !new.is_found || !turn.core.partner_keeps_up() {
+        if !new.is_found || !node.core.partner_keeps_up() {
             return Some(Next::Nothing);
         }
-        Some(change(turn, Intent::Witness(turn.core.membership().next_witness_step(new.id))))
+        Some(change(node, Intent::Witness(node.core.membership().next_witness_step(new.id))))
     }
 
     /// Remembers a removed witness. The membership forgets it when the next one is added.
-    pub(super) fn note_removal(&mut self, turn: &Turn) {
-        let members = turn.core.membership();
+    pub(super) fn note_removal(&mut self, node: &NodeContext) {
+        let members = node.core.membership();
         if let Some(id) = members.newest_witness().filter(|_| members.witness().is_none())
             && self.retirement.is_none_or(|known| known.id != id)
         {
@@ -129,24 +133,24 @@ impl Exchange {
 
     /// Writes the final record of a removed witness. Otherwise, its object would elect a server
     /// that is restored from an old disk image at any later time, which causes split brain.
-    pub(super) fn retire(&self, turn: &Turn) -> Option<Pending> {
+    pub(super) fn retire(&self, node: &NodeContext) -> Option<Pending> {
         let old =
-            self.retirement.filter(|old| old.due_at.is_some_and(|at| turn.core.ticks() >= at))?;
+            self.retirement.filter(|old| old.due_at.is_some_and(|at| node.core.ticks() >= at))?;
         // A voter that does not know of the removal may still request the vote, and would stop.
-        if !turn.core.is_leader() || !turn.core.is_membership_confirmed_by_all() {
+        if !node.core.is_leader() || !node.core.is_membership_confirmed_by_all() {
             return None;
         }
-        let (store, id) = open(turn, old.id)?;
+        let (store, id) = open(node, old.id)?;
         let outcome = |is_done| if is_done { Outcome::Replaced } else { Outcome::Unknown };
         Some((Purpose::Retire(old.id), async move { store.retire(id).await.map(outcome) }.boxed()))
     }
 
     /// Handles the result of [`retire`](Self::retire).
-    pub(super) fn retired(&mut self, turn: &Turn, id: u64, is_done: bool) {
+    pub(super) fn retired(&mut self, node: &NodeContext, id: u64, is_done: bool) {
         if let Some(old) = self.retirement.as_mut().filter(|old| old.id == id) {
             // An object that is really lost never returns, so the attempts become rare.
-            let pause = watch_ticks(turn) << old.failures.min(MAX_DOUBLINGS);
-            old.due_at = (!is_done).then(|| turn.core.ticks() + pause);
+            let pause = watch_ticks(node) << old.failures.min(MAX_DOUBLINGS);
+            old.due_at = (!is_done).then(|| node.core.ticks() + pause);
             old.failures = old.failures.saturating_add(1);
         }
     }
@@ -154,17 +158,17 @@ impl Exchange {
 
 /// Cancels the request for a new witness if the leader has no store for it. Otherwise, the leader
 /// would keep a third server as a learner forever, to leave room for that witness.
-pub(super) fn cancel_without_store(turn: &Turn) -> Next {
-    let members = turn.core.membership();
+pub(super) fn cancel_without_store(node: &NodeContext) -> Next {
+    let members = node.core.membership();
     let is_waiting = members.wants_witness() && !members.staging.is_empty() && members.keeps_pair();
-    match is_waiting && turn.core.can_serve() {
-        true => change(turn, Intent::Plain(Change::RemoveWitness)),
+    match is_waiting && node.core.can_serve() {
+        true => change(node, Intent::Plain(Change::RemoveWitness)),
         false => Next::Nothing,
     }
 }
 
-fn change(turn: &Turn, intent: Intent) -> Next {
-    let deadline = turn.now + turn.env.config.request_timeout;
+fn change(node: &NodeContext, intent: Intent) -> Next {
+    let deadline = node.now + node.env.config.request_timeout;
     Next::Change(ChangeRequest::of_leader(intent, deadline))
 }
 

@@ -27,8 +27,8 @@ use self::object::Problem;
 use self::operation::{Nonces, Pending, Purpose, check_ticks, is_voter, open, test, watch_ticks};
 use self::peer_test::PeerTest;
 use self::sharing::Sharing;
+use super::context::NodeContext;
 use super::messages::Next;
-use super::turn::Turn;
 use crate::common::id::NodeId;
 use crate::core::witness::{Operation, Outcome, State};
 use crate::membership::WitnessStatus;
@@ -61,14 +61,14 @@ impl Witnessing {
     }
 
     /// Starts the next operation, if one is due. Call this in each turn.
-    pub(super) fn start_operation(&mut self, turn: &mut Turn, cx: &mut Context<'_>) {
-        if turn.env.config.witness.is_none() || turn.core.ticks() < self.health.resume_at {
+    pub(super) fn start_operation(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) {
+        if node.env.config.witness.is_none() || node.core.ticks() < self.health.resume_at {
             return;
         }
         let next = match self.operation {
-            None => self.next_operation(turn),
+            None => self.next_operation(node),
             // These must not delay a failover, and can be repeated at any time.
-            Some((Purpose::Retire(_) | Purpose::Watch(_), _)) => self.serve_core(turn),
+            Some((Purpose::Retire(_) | Purpose::Watch(_), _)) => self.serve_core(node),
             Some(_) => None,
         };
         if next.is_some() {
@@ -79,137 +79,153 @@ impl Witnessing {
     }
 
     /// Returns whether an operation has ended.
-    pub(super) fn poll(&mut self, turn: &mut Turn, cx: &mut Context<'_>) -> bool {
-        self.peer_test.poll(turn, cx);
+    pub(super) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) -> bool {
+        self.peer_test.poll(node, cx);
         let Some((purpose, operation)) = &mut self.operation else { return false };
         let (purpose, Poll::Ready(result)) = (*purpose, operation.poll_unpin(cx)) else {
             return false;
         };
         self.operation = None;
-        self.handle_result(turn, purpose, result);
+        self.handle_result(node, purpose, result);
         true
     }
 
     /// Ends the solo state of the record before a former leader shuts down. Applications stop a
     /// server as soon as it is removed, and the witness would never vote for the remaining pair.
-    pub(super) async fn release(&mut self, turn: &mut Turn) {
-        if turn.env.config.witness.is_none() || !turn.core.must_release_witness() {
+    pub(super) async fn release(&mut self, node: &mut NodeContext) {
+        if node.env.config.witness.is_none() || !node.core.must_release_witness() {
             return;
         }
-        let deadline = turn.env.runtime.now() + turn.env.config.request_timeout / 2;
-        let deadline = turn.env.runtime.timer(deadline);
+        let deadline = node.env.runtime.now() + node.env.config.request_timeout / 2;
+        let deadline = node.env.runtime.timer(deadline);
         let operations = async {
             self.operation = None;
             for _ in 0..MAX_RELEASE_OPERATIONS {
-                let Some((purpose, operation)) = self.serve_core(turn) else { return };
+                let Some((purpose, operation)) = self.serve_core(node) else { return };
                 let result = operation.await;
-                self.handle_result(turn, purpose, result);
+                self.handle_result(node, purpose, result);
             }
         };
         select(Box::pin(operations), deadline).await;
     }
 
     /// Returns the next change of the witness, if this leader should make one.
-    pub(super) fn tick(&mut self, turn: &mut Turn) -> Next {
-        let witness = turn.core.membership().witness();
-        if witness.is_none() && self.current.is_none() && turn.env.config.witness.is_none() {
-            return cancel_without_store(turn);
+    pub(super) fn tick(&mut self, node: &mut NodeContext) -> Next {
+        let witness = node.core.membership().witness();
+        if witness.is_none() && self.current.is_none() && node.env.config.witness.is_none() {
+            return cancel_without_store(node);
         }
         if std::mem::replace(&mut self.current, witness) != witness && self.is_tested {
             self.health.clear_problem();
         }
-        self.health.tick(turn.core.ticks(), turn.env.ticks.election as u64);
-        self.numbers.tick(turn.core.ticks(), watch_ticks(turn));
-        self.exchange.note_removal(turn);
+        self.health.tick(node.core.ticks(), node.env.ticks.election as u64);
+        self.numbers.tick(node.core.ticks(), watch_ticks(node));
+        self.exchange.note_removal(node);
         let problem = self.health.problem.as_ref();
-        self.exchange.select_successor(turn, problem, self.is_tested, &mut self.nonces);
+        self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
         let is_replacing = matches!(self.operation, Some((Purpose::Proxy(..), _)));
-        if self.is_ready() && is_replacing && turn.core.is_leader() && self.health.failures == 0 {
+        if self.is_ready() && is_replacing && node.core.is_leader() && self.health.failures == 0 {
             // Otherwise, each regular check would change the status twice.
             return Next::Nothing;
         }
-        self.update_status(turn);
-        if let Some(next) = self.exchange.add_successor(turn, &mut self.sharing) {
+        self.update_status(node);
+        if let Some(next) = self.exchange.add_successor(node, &mut self.sharing) {
             return next;
         }
-        if let Some(id) = witness.filter(|_| turn.core.is_leader()) {
-            let nonce = match turn.core.witness_state() {
+        if let Some(id) = witness.filter(|_| node.core.is_leader()) {
+            let nonce = match node.core.witness_state() {
                 State::InSync { nonce } => Some(nonce),
                 _ => None,
             };
-            self.sharing.report(turn, id, nonce, self.is_ready());
+            self.sharing.report(node, id, nonce, self.is_ready());
         }
         Next::Nothing
     }
 
-    pub(super) fn handle_message(&mut self, turn: &mut Turn, from: NodeId, one: WitnessMessage) {
-        self.sharing.handle_message(turn, from, one, check_ticks(turn));
+    pub(super) fn handle_message(
+        &mut self,
+        node: &mut NodeContext,
+        from: NodeId,
+        one: WitnessMessage,
+    ) {
+        self.sharing.handle_message(node, from, one, check_ticks(node));
     }
 
-    fn next_operation(&mut self, turn: &mut Turn) -> Option<Pending> {
-        let members = turn.core.membership();
+    fn next_operation(&mut self, node: &mut NodeContext) -> Option<Pending> {
+        let members = node.core.membership();
         let is_needed =
             members.witness().is_some() || members.wants_witness() && members.index() > 0;
         // With a read-only store, each pre-vote would succeed, and each vote would raise the term.
-        let must_write = self.health.cannot_write() && !turn.core.is_leader();
+        let must_write = self.health.cannot_write() && !node.core.is_leader();
         if !self.is_tested || must_write {
-            return if is_needed { test(turn) } else { self.exchange.retire(turn) };
+            return if is_needed { test(node) } else { self.exchange.retire(node) };
         }
-        (self.exchange.prepare_successor(turn, self.health.failures))
-            .or_else(|| self.serve_core(turn))
-            .or_else(|| self.find(turn))
-            .or_else(|| self.exchange.retire(turn))
-            .or_else(|| self.watch(turn))
+        (self.exchange.prepare_successor(node, self.health.failures))
+            .or_else(|| self.serve_core(node))
+            .or_else(|| self.find(node))
+            .or_else(|| self.exchange.retire(node))
+            .or_else(|| self.watch(node))
     }
 
-    fn serve_core(&mut self, turn: &mut Turn) -> Option<Pending> {
-        let members = turn.core.membership();
+    fn serve_core(&mut self, node: &mut NodeContext) -> Option<Pending> {
+        let members = node.core.membership();
         let witness = members.witness().filter(|_| self.is_tested)?;
         // A server that has only heard of its removal still campaigns. The final record would stop
         // it, although the application may want to let it join again.
-        if turn.core.leader() == 0 && is_voter(turn) && turn.shared.check_member().is_err() {
+        if node.core.leader() == 0 && is_voter(node) && node.shared.check_member().is_err() {
             return None;
         }
-        let nonce = self.nonces.draw(turn);
-        let work = turn.core.take_witness_operation(nonce, check_ticks(turn))?;
+        let nonce = self.nonces.draw(node);
+        let work = node.core.take_witness_operation(nonce, check_ticks(node))?;
         let number = match &work {
             Operation::Read => None,
             Operation::Replace { record, .. } => Some(record.number),
         };
-        self.execute(turn, Purpose::Proxy(witness, number), witness, work)
+        self.execute(node, Purpose::Proxy(witness, number), witness, work)
     }
 
-    fn find(&mut self, turn: &Turn) -> Option<Pending> {
+    fn find(&mut self, node: &NodeContext) -> Option<Pending> {
         // A leader discards a report that it has received before its election.
-        let (witness, nonce) = self.sharing.take_wanted().filter(|_| !turn.core.is_leader())?;
-        self.execute(turn, Purpose::Find(witness, nonce), witness, Operation::Read)
+        let (witness, nonce) = self.sharing.take_wanted().filter(|_| !node.core.is_leader())?;
+        self.execute(node, Purpose::Find(witness, nonce), witness, Operation::Read)
     }
 
     /// Reads the object regularly, and repeats that until a problem has ended.
-    fn watch(&self, turn: &Turn) -> Option<Pending> {
-        let witness = turn.core.membership().witness()?;
+    fn watch(&self, node: &NodeContext) -> Option<Pending> {
+        let witness = node.core.membership().witness()?;
         let is_due = self.health.problem.is_some()
-            || turn.core.ticks() >= self.used_at.saturating_add(watch_ticks(turn));
-        if !is_due || !is_voter(turn) || turn.shared.check_member().is_err() {
+            || node.core.ticks() >= self.used_at.saturating_add(watch_ticks(node));
+        if !is_due || !is_voter(node) || node.shared.check_member().is_err() {
             return None;
         }
         match self.health.cannot_write() {
-            true => test(turn),
-            false => self.execute(turn, Purpose::Watch(witness), witness, Operation::Read),
+            true => test(node),
+            false => self.execute(node, Purpose::Watch(witness), witness, Operation::Read),
         }
     }
 
-    fn execute(&self, turn: &Turn, why: Purpose, witness: u64, work: Operation) -> Option<Pending> {
-        let ((store, id), highest) = (open(turn, witness)?, self.numbers.highest(witness));
+    fn execute(
+        &self,
+        node: &NodeContext,
+        why: Purpose,
+        witness: u64,
+        work: Operation,
+    ) -> Option<Pending> {
+        let ((store, id), highest) = (open(node, witness)?, self.numbers.highest(witness));
         Some((why, async move { store.execute(id, work, highest).await }.boxed()))
     }
 
-    fn handle_result(&mut self, turn: &mut Turn, why: Purpose, result: Result<Outcome, Problem>) {
+    fn handle_result(
+        &mut self,
+        node: &mut NodeContext,
+        why: Purpose,
+        result: Result<Outcome, Problem>,
+    ) {
         if let Purpose::Retire(id) = why {
             // The store of a removed witness may be gone for good, which is no problem.
-            return self.exchange.retired(turn, id, matches!(result, Ok(Outcome::Replaced)));
+            return self.exchange.retired(node, id, matches!(result, Ok(Outcome::Replaced)));
         }
-        self.note_health(turn, why, &result);
+        self.note_health(node, why, &result);
         match (why, &result) {
             (Purpose::Proxy(id, Some(number)), Ok(Outcome::Replaced)) => {
                 self.numbers.note(id, number)
@@ -227,31 +243,36 @@ impl Witnessing {
         let (is_ok, outcome) = (result.is_ok(), result.unwrap_or(Outcome::Unknown));
         match (why, outcome) {
             (Purpose::Create(id) | Purpose::Verify(id), _) => {
-                self.exchange.successor_prepared(turn, id, is_ok)
+                self.exchange.successor_prepared(node, id, is_ok)
             }
-            (Purpose::Proxy(id, _), outcome) => turn.core.handle_witness_outcome(id, outcome),
+            (Purpose::Proxy(id, _), outcome) => node.core.handle_witness_outcome(id, outcome),
             (Purpose::Find(id, nonce), outcome) => {
                 let number = match outcome {
                     Outcome::Read(record, _) if record.nonce == nonce => Some(record.number),
                     _ => None,
                 };
-                self.sharing.handle_read(turn, (id, nonce), number);
+                self.sharing.handle_read(node, (id, nonce), number);
             }
             (Purpose::Test, _) if is_ok => self.is_tested = true,
-            (Purpose::Test, _) => self.sharing.refuse(turn),
+            (Purpose::Test, _) => self.sharing.refuse(node),
             // The core reads the record again before it uses the tag.
             (Purpose::Watch(_), Outcome::Read(record, _)) if !record.is_final() => {}
             // The core of a leader must know: a membership change must not rely on a witness that
             // has failed, and a final record stops the leader.
-            (Purpose::Watch(id), outcome) if turn.core.is_leader() => {
-                turn.core.handle_witness_outcome(id, outcome);
+            (Purpose::Watch(id), outcome) if node.core.is_leader() => {
+                node.core.handle_witness_outcome(id, outcome);
             }
             (Purpose::Retire(_) | Purpose::Watch(_), _) => {}
         }
     }
 
-    fn note_health(&mut self, turn: &Turn, purpose: Purpose, result: &Result<Outcome, Problem>) {
-        let (now, witness) = (turn.core.ticks(), turn.core.membership().witness());
+    fn note_health(
+        &mut self,
+        node: &NodeContext,
+        purpose: Purpose,
+        result: &Result<Outcome, Problem>,
+    ) {
+        let (now, witness) = (node.core.ticks(), node.core.membership().witness());
         let is_current = match purpose {
             Purpose::Create(_) => witness.is_none(),
             Purpose::Proxy(id, _) | Purpose::Watch(id) => witness == Some(id),
@@ -273,7 +294,7 @@ impl Witnessing {
             self.health.failures = 0;
         }
         self.is_tested &= !matches!(result, Err(Problem::IgnoresConditions));
-        self.health.note_result(result, now, turn.env.ticks.election as u64);
+        self.health.note_result(result, now, node.env.ticks.election as u64);
     }
 }
 

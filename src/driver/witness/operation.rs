@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 
 use super::object::{Problem, Store};
 use crate::core::witness::{ObjectId, Outcome};
-use crate::driver::turn::Turn;
+use crate::driver::context::NodeContext;
 use crate::runtime::BoxFuture;
 
 /// An operation in progress.
@@ -34,45 +34,45 @@ pub(super) struct Nonces(u64);
 
 impl Nonces {
     /// Returns a number that is not 0, and that no other process draws.
-    pub(super) fn draw(&mut self, turn: &Turn) -> u64 {
+    pub(super) fn draw(&mut self, node: &NodeContext) -> u64 {
         self.0 += 1;
-        turn.env.incarnation.wrapping_add(self.0).max(1)
+        node.env.incarnation.wrapping_add(self.0).max(1)
     }
 }
 
 /// Tests whether the store accepts writes and obeys their conditions.
-pub(super) fn test(turn: &Turn) -> Option<Pending> {
-    let (store, id) = open(turn, 0)?;
+pub(super) fn test(node: &NodeContext) -> Option<Pending> {
+    let (store, id) = open(node, 0)?;
     let test = async move { store.test(id.cluster).await.map(|()| Outcome::Replaced) };
     Some((Purpose::Test, test.boxed()))
 }
 
-pub(super) fn open(turn: &Turn, witness: u64) -> Option<(Store, ObjectId)> {
-    let (config, cluster) = (&turn.env.config, turn.shared.local().cluster);
-    let (runtime, timeout) = (turn.env.runtime.clone(), config.election_timeout);
+pub(super) fn open(node: &NodeContext, witness: u64) -> Option<(Store, ObjectId)> {
+    let (config, cluster) = (&node.env.config, node.shared.local().cluster);
+    let (runtime, timeout) = (node.env.runtime.clone(), config.election_timeout);
     let store = Store { witness: config.witness.clone()?, runtime, timeout };
     (!cluster.is_nil()).then_some((store, ObjectId { cluster, witness }))
 }
 
 /// Returns whether this server votes in either half of its membership.
-pub(super) fn is_voter(turn: &Turn) -> bool {
-    let members = turn.core.membership();
-    members.is_voter(turn.env.id) || members.outgoing.contains_key(&turn.env.id)
+pub(super) fn is_voter(node: &NodeContext) -> bool {
+    let members = node.core.membership();
+    members.is_voter(node.env.id) || members.outgoing.contains_key(&node.env.id)
 }
 
 /// Returns the ticks between two regular checks.
-pub(super) fn check_ticks(turn: &Turn) -> u64 {
-    ticks(turn, turn.env.config.check_witness_every)
+pub(super) fn check_ticks(node: &NodeContext) -> u64 {
+    ticks(node, node.env.config.check_witness_every)
 }
 
 /// Returns the ticks between two regular reads.
-pub(super) fn watch_ticks(turn: &Turn) -> u64 {
-    ticks(turn, WATCH_INTERVAL)
+pub(super) fn watch_ticks(node: &NodeContext) -> u64 {
+    ticks(node, WATCH_INTERVAL)
 }
 
 /// Converts an interval, which is at least an election timeout.
-fn ticks(turn: &Turn, interval: Duration) -> u64 {
-    let config = &turn.env.config;
+fn ticks(node: &NodeContext, interval: Duration) -> u64 {
+    let config = &node.env.config;
     let interval = interval.max(config.election_timeout);
     u64::try_from(interval.as_millis() / config.tick.as_millis()).unwrap_or(u64::MAX)
 }

@@ -17,8 +17,8 @@ use super::object::Store;
 use super::operation::open;
 use crate::common::id::NodeId;
 use crate::core::witness::ObjectId;
+use crate::driver::context::NodeContext;
 use crate::driver::messages::{PeerTestState, Responder};
-use crate::driver::turn::Turn;
 use crate::runtime::BoxFuture;
 use crate::transport::probe::TestMessage;
 
@@ -39,7 +39,7 @@ impl PeerTest {
     /// `None` begins a new series. Sends another request unless there is a result.
     pub(crate) fn request(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         since: Option<u64>,
         responder: Responder<(u64, PeerTestState)>,
     ) {
@@ -49,8 +49,8 @@ impl PeerTest {
             Some((_, result)) => PeerTestState::Done(result.clone()),
             None => {
                 self.sent += 1;
-                turn.send_to_voters(TestMessage::Request {
-                    process: turn.env.incarnation,
+                node.send_to_voters(TestMessage::Request {
+                    process: node.env.incarnation,
                     number: self.sent,
                 });
                 if self.received >= since { PeerTestState::Running } else { PeerTestState::Ignored }
@@ -59,13 +59,18 @@ impl PeerTest {
         responder.respond_locally((since, state));
     }
 
-    pub(crate) fn handle_message(&mut self, turn: &mut Turn, from: NodeId, message: TestMessage) {
-        let own = turn.env.incarnation;
+    pub(crate) fn handle_message(
+        &mut self,
+        node: &mut NodeContext,
+        from: NodeId,
+        message: TestMessage,
+    ) {
+        let own = node.env.incarnation;
         match message {
-            _ if !turn.core.membership().is_voter(from) => {}
+            _ if !node.core.membership().is_voter(from) => {}
             TestMessage::Request { process, number } => {
-                turn.send_to_voters(TestMessage::Received { process, number });
-                self.running.get_or_insert_with(|| start(turn, process, number));
+                node.send_to_voters(TestMessage::Received { process, number });
+                self.running.get_or_insert_with(|| start(node, process, number));
             }
             TestMessage::Received { process, number } if process == own => {
                 self.received = self.received.max(number);
@@ -79,10 +84,10 @@ impl PeerTest {
     }
 
     /// Continues the running test, and sends its result. Call this in each turn.
-    pub(super) fn poll(&mut self, turn: &mut Turn, cx: &mut Context<'_>) {
+    pub(super) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) {
         if let Some(Poll::Ready(result)) = self.running.as_mut().map(|test| test.poll_unpin(cx)) {
             self.running = None;
-            turn.send_to_voters(result);
+            node.send_to_voters(result);
         }
     }
 }
@@ -111,9 +116,9 @@ impl Store {
     }
 }
 
-fn start(turn: &Turn, process: u64, number: u64) -> BoxFuture<'static, TestMessage> {
-    let opened = turn.core.membership().witness().and_then(|witness| open(turn, witness));
-    let term = turn.core.term();
+fn start(node: &NodeContext, process: u64, number: u64) -> BoxFuture<'static, TestMessage> {
+    let opened = node.core.membership().witness().and_then(|witness| open(node, witness));
+    let term = node.core.term();
     Box::pin(async move {
         let result = match opened {
             Some((store, id)) => store.verify(id, term).await,

@@ -5,7 +5,7 @@
 
 use super::numbers::FIRST;
 use crate::common::id::NodeId;
-use crate::driver::turn::Turn;
+use crate::driver::context::NodeContext;
 use crate::membership::Role;
 use crate::transport::probe::WitnessMessage;
 
@@ -36,37 +36,37 @@ impl Sharing {
     /// that is in sync has a `nonce` to look for.
     pub(super) fn report(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         witness: u64,
         nonce: Option<u64>,
         is_ready: bool,
     ) {
         let (report, now) =
-            (WitnessMessage::Report { witness, nonce, is_ready }, turn.core.ticks());
-        let interval = turn.env.ticks.election as u64;
+            (WitnessMessage::Report { witness, nonce, is_ready }, node.core.ticks());
+        let interval = node.env.ticks.election as u64;
         if self.sent.as_ref().is_none_or(|(last, at)| *last != report || now >= at + interval) {
             self.sent = Some((report.clone(), now));
-            turn.send_to_voters(report);
+            node.send_to_voters(report);
             // A learner needs only the status. Without a nonce, it does not read or respond.
             let status = WitnessMessage::Report { witness, nonce: None, is_ready };
-            turn.send_probes(status, |member| member.role == Role::Learner);
+            node.send_probes(status, |member| member.role == Role::Learner);
         }
     }
 
     /// `check_ticks` is the time between two regular checks.
     pub(super) fn handle_message(
         &mut self,
-        turn: &mut Turn,
+        node: &mut NodeContext,
         from: NodeId,
         message: WitnessMessage,
         check_ticks: u64,
     ) {
-        let now = turn.core.ticks();
+        let now = node.core.ticks();
         match message {
             WitnessMessage::Found { witness, is_found } => {
                 self.response = Some((from, witness, is_found));
             }
-            WitnessMessage::Report { .. } if from.raft_id() != turn.core.leader() => {}
+            WitnessMessage::Report { .. } if from.raft_id() != node.core.leader() => {}
             WitnessMessage::Report { witness, nonce, is_ready } => {
                 self.reported = Some((now, is_ready));
                 let Some(nonce) = nonce else {
@@ -80,8 +80,8 @@ impl Sharing {
                     let is_recent = known.number > FIRST && now - known.tick < check_ticks;
                     known.witness == witness && (known.nonce == nonce || is_recent)
                 });
-                if is_found || turn.env.config.witness.is_none() {
-                    turn.send_to_voters(WitnessMessage::Found { witness, is_found });
+                if is_found || node.env.config.witness.is_none() {
+                    node.send_to_voters(WitnessMessage::Found { witness, is_found });
                 } else {
                     self.wanted = Some((witness, nonce));
                 }
@@ -95,10 +95,15 @@ impl Sharing {
     }
 
     /// `number` is that of the record, if it has the wanted nonce.
-    pub(super) fn handle_read(&mut self, turn: &mut Turn, wanted: (u64, u64), number: Option<u64>) {
-        let ((witness, nonce), tick) = (wanted, turn.core.ticks());
+    pub(super) fn handle_read(
+        &mut self,
+        node: &mut NodeContext,
+        wanted: (u64, u64),
+        number: Option<u64>,
+    ) {
+        let ((witness, nonce), tick) = (wanted, node.core.ticks());
         self.found = number.map(|number| Found { witness, nonce, number, tick });
-        turn.send_to_voters(WitnessMessage::Found { witness, is_found: number.is_some() });
+        node.send_to_voters(WitnessMessage::Found { witness, is_found: number.is_some() });
     }
 
     /// Forgets what this server has found, because an operation has failed since.
@@ -107,16 +112,16 @@ impl Sharing {
     }
 
     /// Responds to a report that this server cannot check.
-    pub(super) fn refuse(&mut self, turn: &mut Turn) {
+    pub(super) fn refuse(&mut self, node: &mut NodeContext) {
         if let Some(wanted) = self.wanted.take() {
-            self.handle_read(turn, wanted, None);
+            self.handle_read(node, wanted, None);
         }
     }
 
     /// Returns whether the other voter has found the object of `witness`, if it has responded.
-    pub(super) fn is_shared(&self, turn: &Turn, witness: u64) -> Option<bool> {
+    pub(super) fn is_shared(&self, node: &NodeContext, witness: u64) -> Option<bool> {
         let (from, id, is_found) = self.response?;
-        (id == witness && turn.core.membership().is_voter(from)).then_some(is_found)
+        (id == witness && node.core.membership().is_voter(from)).then_some(is_found)
     }
 
     /// Returns whether this follower has found a record of the leader in the object of `witness`.
@@ -125,8 +130,8 @@ impl Sharing {
     }
 
     /// Returns whether the witness is ready, if the leader has just reported it.
-    pub(super) fn reported_readiness(&self, turn: &Turn) -> Option<bool> {
-        let (at, is_ready) = self.reported.filter(|_| turn.core.leader() != 0)?;
-        (turn.core.ticks() < at + 3 * turn.env.ticks.election as u64).then_some(is_ready)
+    pub(super) fn reported_readiness(&self, node: &NodeContext) -> Option<bool> {
+        let (at, is_ready) = self.reported.filter(|_| node.core.leader() != 0)?;
+        (node.core.ticks() < at + 3 * node.env.ticks.election as u64).then_some(is_ready)
     }
 }

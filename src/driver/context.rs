@@ -1,4 +1,4 @@
-//! What all features use.
+//! The context of a node, which all features of the event loop use.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,7 +18,7 @@ use crate::storage::EntryKind;
 
 /// The only part of the node that a feature receives. The methods that send are in `peers/mod.rs`,
 /// and those that publish the status in `report/mod.rs`.
-pub(crate) struct Turn {
+pub(crate) struct NodeContext {
     pub(super) core: Core,
     pub(super) env: Env,
     /// The time at the beginning of the turn.
@@ -33,7 +33,7 @@ pub(crate) struct Turn {
     pub(super) witness_vote: WitnessVote,
 }
 
-impl Turn {
+impl NodeContext {
     /// Stops the node if the core has failed. Messages that the core has prepared are not sent,
     /// because they may be wrong.
     pub(super) fn stop_if_core_failed(&mut self) {
