@@ -8,7 +8,8 @@ use crate::{Constraint, Error};
 #[derive(Debug)]
 pub(crate) struct Rejection {
     pub(crate) reason: String,
-    /// The extended result code of SQLite, or 0.
+    /// SQLite's extended result code, a negative code from `writer/failure.rs`, or 0 without a
+    /// code.
     pub(crate) code: i32,
 }
 

@@ -88,7 +88,8 @@ pub(super) fn spawn_removed(
     runtime.spawn(Box::pin(async move { drop(task.run().await) }));
 }
 
-/// Asks the listed servers and the old members whether they have removed this server.
+/// Asks the servers in [`Config::cluster`] and in the membership of this log whether the cluster
+/// has removed this server.
 async fn ask_cluster(
     config: &Config,
     runtime: &dyn Runtime,
@@ -152,10 +153,12 @@ fn discovery_request(config: &Config, group: GroupId, id: RequestId) -> Message 
 
 fn reported_removal(response: Response, own: Identity, known: &Membership) -> Option<Removed> {
     let Ok(Reply::Introduced { introduction }) = response.result else { return None };
-    // An unknown host does not know the id of the cluster, and must not make a server leave.
+    // Only a response with the right cluster id counts. Otherwise, any host could make this server
+    // leave.
     let cluster = Introduction::decode(introduction).ok()?.cluster;
     let removed = cluster.filter(|it| it.id == own.cluster)?.membership.removal(own.node)?;
-    // The other server may be far behind, and this id may have been added again.
+    // A removal before the membership in this log is outdated: the id was added again since, and
+    // the responding server lags.
     (removed.index >= known.index()).then_some(removed)
 }
 

@@ -58,7 +58,7 @@ impl Groups for SharedHost {
             }
             let files = directory.files(Path::new(REPLACED).join(LOG))?;
             let (old, current) = (SharedLog::read_keys(files).await?, self.stores.keys());
-            // If an operator has copied the current log into that directory, the databases of
+            // If an operator has copied the current log into `replaced`, the databases of
             // running replicas would otherwise be deleted.
             let unused = old.into_iter().filter(|key| !current.contains(key));
             for replica in unused.filter_map(|key| key.replica()) {

@@ -13,7 +13,7 @@ use crate::common::version::Version;
 /// The newest witness of a cluster that has or had one.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct WitnessSlot {
-    /// Its id in the engine. Each new object gets another one.
+    /// The Raft id of the witness. Each new object in the store gets a new id.
     pub(crate) id: u64,
     pub(crate) state: SlotState,
     /// Whether it votes in the old half of a joint configuration.
@@ -93,7 +93,7 @@ impl WitnessStatus {
     }
 }
 
-/// A sentence without a period.
+/// Describes the status and what an operator can do, without a final period.
 impl fmt::Display for WitnessStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -211,8 +211,8 @@ impl Membership {
                     return Err(MembershipError::UsedId { id: NodeId::from(id) });
                 }
                 if after.has_first_autopilot() {
-                    // The slot is encoded after the settings of autopilot. They are omitted while
-                    // they have their first index, so this makes the encoding contain them.
+                    // The encoding omits the initial settings of autopilot. This forces them in,
+                    // because the slot of the witness is encoded after them.
                     after.autopilot_index = 0;
                 }
                 after.witness_slot =
@@ -245,7 +245,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns no step if no witness votes.
+    /// Gives the slot a `state` without a vote. Returns the step that removes the voter from the
+    /// Raft engine, unless the witness had no vote.
     pub(super) fn remove_witness(&mut self, state: SlotState) -> Option<Step> {
         let id = self.voting_witness();
         self.witness_slot.as_mut()?.state = state;

@@ -26,7 +26,8 @@ impl Engine {
         let proxy = &mut self.witness.as_mut()?.proxy;
         let operation = proxy.next_operation(&view, nonce, check);
         if !proxy.responses.is_empty() {
-            // Each input, even an empty one, passes the responses to the engine.
+            // `guarded` passes the responses of the proxy to the engine, also if the closure does
+            // nothing.
             self.guarded(|_| {});
         }
         operation

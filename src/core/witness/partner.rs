@@ -18,22 +18,24 @@ pub(crate) struct Partner {
     recent: VecDeque<u64>,
     /// The last tick at which the other server did not work.
     failed_at: Option<u64>,
-    /// For how many election timeouts it must work after that. It grows if the link flaps.
+    /// The election timeouts for which the other server must work after a failure, before it counts
+    /// as keeping up. The number grows if the link flaps.
     probation: u64,
 }
 
 #[derive(Debug)]
 struct Server {
     matched: u64,
-    /// The highest commit index in its responses. It has stored all changes up to there.
+    /// The highest commit index in its responses. The server has durably stored the commit of each
+    /// membership change up to that index.
     commit: u64,
     heard_at: u64,
-    /// The last tick at which it has acknowledged a new entry, or had all.
+    /// The last tick at which the server acknowledged a new entry, or had all entries.
     advanced_at: u64,
 }
 
 impl Partner {
-    /// `last` is the last entry of the leader.
+    /// Begins to observe. `last` is the index of the last entry of the leader.
     pub(crate) fn new(term: u64, last: u64, election_ticks: u64) -> Self {
         let (servers, failed_at) = (BTreeMap::new(), None);
         let (own_term_index, recent) = (last, VecDeque::from([last]));
@@ -87,7 +89,8 @@ impl Partner {
         }
     }
 
-    /// Completes the view of a leader whose membership is the entry `members`.
+    /// Fills in what the leader knows about the other server. `members` is the log index of the
+    /// current membership.
     pub(crate) fn fill_view(&self, view: &mut View, members: u64) {
         let probation = self.probation * self.election_ticks;
         let is_steady = self.failed_at.is_none_or(|at| self.ticks - at > probation);
@@ -102,7 +105,8 @@ impl Partner {
         view.other_keeps_up = is_steady && view.other_is_current && view.other_knows_members;
     }
 
-    /// A server that only responds, or is far behind a new leader, would stop all writes.
+    /// Returns whether each other voter has recently responded and made progress. Responses alone
+    /// are not enough: a server whose disk hangs, or that is far behind, would stall all commits.
     fn works(&self) -> bool {
         let is_recent = |tick| self.ticks - tick < self.limit();
         self.servers.values().all(|one| {

@@ -17,8 +17,9 @@ pub(crate) struct WitnessProxy {
     /// The last entry that the witness has acknowledged.
     acked_index: u64,
     /// The last record that this server has sent as a leader or candidate, until it is confirmed.
-    /// A server that leaves the voters may confirm it wrongly, which has no effect: it never leads
-    /// or campaigns in that term again.
+    ///
+    /// [`release`](Self::release) does not set this field, so its success may confirm an older
+    /// record. That has no effect, because the server never leads or campaigns in that term again.
     unconfirmed: Option<Record>,
     /// The last record that was read and its tag, while the next compare-and-swap may use them.
     last_read: Option<(Record, String)>,
@@ -37,7 +38,7 @@ pub(crate) struct WitnessProxy {
     has_failed: bool,
     /// Whether this process has neither known a leader nor requested a pre-vote.
     is_starting: bool,
-    /// Whether this server no longer votes, and has found no solo record that it must and can end.
+    /// Whether [`release`](Self::release) has nothing left to do.
     has_released: bool,
     /// The record for which the witness has refused to vote, because this server may lack entries.
     pub(crate) refusal: Option<Record>,
@@ -253,7 +254,8 @@ impl WitnessProxy {
                 self.highest_number = self.highest_number.max(record.number);
                 (self.last_read, self.is_fresh) = (Some((record, tag)), true);
                 // Only the record of the last write is a confirmation. An earlier solo record of
-                // this server is none, because a delayed in-sync record may still replace it.
+                // this server does not count, because a delayed in-sync record may still replace
+                // it.
                 self.unconfirmed.take_if(|written| *written == record)
             }
         };
@@ -329,9 +331,12 @@ impl WitnessProxy {
             self.age = 0;
             return Decision::Keep;
         }
+        // The record may be solo for the other server, in an earlier term. This leader has then won
+        // without the witness, so Raft guarantees that it has all committed entries.
         if self.stays_solo(view) || !view.other_works {
             return Decision::WriteSolo;
         }
+        // `has_work` has checked `may_resync`.
         let index = view.other_matched.min(view.durable_index);
         Decision::WriteInSync { end: LogId { term: view.term, index } }
     }

@@ -17,7 +17,7 @@ pub(crate) struct Record {
     pub(crate) nonce: u64,
     /// The term of the witness.
     pub(crate) term: u64,
-    /// The server that it has voted for, or follows.
+    /// The server that the witness has voted for, or the leader that has written the record.
     pub(crate) server: u64,
     /// The last entry that the witness has for certain.
     pub(crate) end: LogId,
@@ -53,7 +53,7 @@ impl ObjectId {
         format!("{}-test", hex(cluster))
     }
 
-    /// `written_at` is in seconds since 1970. Only people read it.
+    /// `written_at` is in seconds since 1970. It is only shown to operators.
     pub(crate) fn encode(self, record: &Record, written_at: u64) -> Bytes {
         let mut out = Encoder::default();
         out.raw(&self.head()).put(record).put(&written_at);
@@ -61,7 +61,7 @@ impl ObjectId {
         [&content, &Sha256::digest(&content)[..CHECKSUM_BYTES]].concat().into()
     }
 
-    /// Returns the record and its time, unless the content is damaged or that of another object.
+    /// Returns the record and its time, unless the content is corrupt or belongs to another object.
     pub(crate) fn decode(self, content: &Bytes) -> Option<(Record, u64)> {
         let (checked, checksum) = content.split_last_chunk::<CHECKSUM_BYTES>()?;
         let fields = checked.strip_prefix(&self.head()[..])?;

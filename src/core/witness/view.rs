@@ -8,7 +8,7 @@ pub(crate) struct View {
     pub(crate) term: u64,
     pub(crate) leads: bool,
     pub(crate) campaigns: bool,
-    /// Whether the message is part of a campaign that the previous leader has requested.
+    /// Whether the current request for a vote is part of a leadership transfer.
     pub(crate) is_transfer: bool,
     pub(crate) knows_leader: bool,
     /// Exists if this server has applied all committed entries, and votes in neither half of the
@@ -18,18 +18,20 @@ pub(crate) struct View {
     pub(crate) is_saved: bool,
     /// The last durable entry.
     pub(crate) durable_index: u64,
-    /// The index of an entry of this leader's own term: its last one when it began to observe.
+    /// The index of an entry of this leader's own term: its last entry soon after its election.
     pub(crate) own_term_index: u64,
     /// The last entry that the other server has acknowledged.
     pub(crate) other_matched: u64,
     /// Whether the other server responds and acknowledges new entries. A new leader assumes so for
     /// less than an election timeout.
     pub(crate) other_works: bool,
-    /// Whether it works and lacks few entries, so that commits would continue without the witness.
+    /// Whether the other server works and lacks few entries, so that commits would continue without
+    /// the witness.
     pub(crate) other_is_current: bool,
-    /// Whether it has worked for a while, lacks few entries, and knows the membership.
+    /// Whether the other server has worked for a while, lacks few entries, and knows the
+    /// membership.
     pub(crate) other_keeps_up: bool,
-    /// Whether it has stored the commit of the membership.
+    /// Whether the other server has durably stored that the current membership is committed.
     pub(crate) other_knows_members: bool,
 }
 

@@ -88,8 +88,8 @@ impl Members {
             Some(known) => known.role,
             None => member.role,
         };
-        // Before version 6 is active, only a server that is configured with a witness announces it,
-        // and does so after it has joined.
+        // Until `Version::WITNESS` is active, the entry omits that version. A server that is
+        // configured with a witness announces the version itself after it has joined.
         let is_active = membership.version().kontiki >= Version::WITNESS;
         let version = if is_active { member.version } else { member.version.without_witness() };
         let intent = Intent::Plain(Change::Add(Member { role, version, ..member }));

@@ -224,7 +224,7 @@ impl ReplacementRequest {
         // Followers do not talk to each other. If time from before its election counted, a new
         // leader would find every other follower silent, and could remove a healthy voter.
         let is_same_leader = core.is_leader() && core.term() == self.term;
-        // The disk was only mounted late: the old voter responds again, and the requests to join
+        // The disk was mounted after all: the old voter responds again, and the requests to join
         // have ended.
         let has_returned = core.is_reachable(old.raft_id())
             && paused > MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
@@ -251,8 +251,8 @@ impl ReplacementRequest {
         if core.is_reachable(old.raft_id()) && self.waiting_since > self.first_join_at {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
-        // The disk may only be mounted late. Without this wait, the server would lose its id, and
-        // would have to receive the whole state.
+        // The disk may just not be mounted yet. Without this wait, the server would lose its id,
+        // and would have to receive the whole state.
         if !remaining.is_zero() {
             let seconds = remaining.as_secs().saturating_add((remaining.subsec_nanos() > 0).into());
             return Verdict::Wait(LostDiskStep::Waiting {

@@ -187,7 +187,8 @@ impl StartAttempt<'_> {
             _ => {}
         }
         self.bind_owner().await?;
-        // The position of the file counts, too, because the log may be compacted past it.
+        // A database that is exactly at the snapshot, or at the last change of the checkpoint, is
+        // valid even if that log entry was compacted.
         let is_in_log = self.applied == last_change.unwrap_or(meta.log_id)
             || self.recovered.contains(self.positions.entry_id(self.applied));
         // The database has a command that the log lacks. So the log has lost entries that this

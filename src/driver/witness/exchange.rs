@@ -41,7 +41,8 @@ struct Retirement {
 }
 
 impl Exchange {
-    /// Begins or ends the preparation of a new witness. Only a pair that works can change it.
+    /// Begins or ends the preparation of a new witness. Both servers must be reachable, because the
+    /// change must commit without a witness.
     pub(super) fn select_successor(
         &mut self,
         node: &NodeContext,
@@ -72,7 +73,8 @@ impl Exchange {
         self.successor.map(|new| new.id)
     }
 
-    /// Creates the object of the successor, or reads it while the other server misses it.
+    /// Creates the object of the successor, or reads it again if the other server has not found it
+    /// yet.
     pub(super) fn prepare_successor(&self, node: &NodeContext, failures: u32) -> Option<Pending> {
         // The reads of a lost object fail and repeat without end. Its successor is prepared after
         // every second failure, so that neither operation starves the other one.
@@ -172,7 +174,8 @@ fn change(node: &NodeContext, intent: Intent) -> Next {
     Next::Change(ChangeRequest::of_leader(intent, deadline))
 }
 
-/// The election timeouts after which the leader looks for an object that the other server misses.
+/// The election timeouts after which the leader reads a new object again, if the other server has
+/// not found it.
 const CREATION_TIMEOUTS: u64 = 5;
 /// How often the pause between two attempts to write a final record doubles.
 const MAX_DOUBLINGS: u32 = 6;

@@ -8,7 +8,8 @@ use crate::core::witness::Outcome;
 pub(super) struct Health {
     /// Why the store or the object of the current witness cannot be used.
     pub(super) problem: Option<Problem>,
-    /// The number of failures since the last successful replacement, or the last quiet time.
+    /// The number of recent failures, which determines the backoff. A successful write resets it,
+    /// and so does a long time without a failure.
     pub(super) failures: u32,
     /// The number of consecutive replacements of the record that have ended with an error.
     failed_writes: u32,
@@ -45,7 +46,8 @@ impl Health {
                 self.resume_at = now + QUIET_TIMEOUTS * timeout;
             }
             Ok(Outcome::Unknown) | Err(_) => {
-                // The first rejection is normal: the other server has replaced the record.
+                // The first failure causes no pause. A compare-and-swap normally fails once after
+                // the other server has written the record.
                 let pause = (1_u64 << self.failures.min(16)) - 1;
                 self.resume_at = now + pause.min(timeout);
                 self.failures = self.failures.wrapping_add(1);
@@ -64,7 +66,8 @@ impl Health {
         (self.problem, self.failed_writes) = (None, 0);
     }
 
-    /// Returns whether only a successful write shows that the store works again.
+    /// Returns whether writes have failed repeatedly. A successful read then does not end the
+    /// problem.
     pub(super) fn cannot_write(&self) -> bool {
         self.failed_writes >= 2
     }

@@ -2,8 +2,8 @@
 //! to write (`src/core/witness`).
 //!
 //! A process first tests the store (`object.rs`). Each voter then reads the object regularly, so
-//! that the status shows a failed store (`health.rs`), and stores its number (`numbers.rs`). The
-//! leader adds, exchanges and retires the witness (`exchange.rs`).
+//! that the status shows a failed store (`health.rs`), and stores the highest record number
+//! (`numbers.rs`). The leader adds, exchanges and retires the witness (`exchange.rs`).
 
 mod exchange;
 mod health;
@@ -36,7 +36,8 @@ use crate::transport::probe::WitnessMessage;
 
 #[derive(Default)]
 pub(super) struct Witnessing {
-    /// The event loop polls it. A job would delay the shutdown while the store hangs.
+    /// The pending operation. The event loop polls it, because the shutdown waits for jobs, and the
+    /// store may hang.
     operation: Option<Pending>,
     is_tested: bool,
     health: Health,
@@ -67,13 +68,14 @@ impl Witnessing {
         }
         let next = match self.operation {
             None => self.next_operation(node),
-            // These must not delay a failover, and can be repeated at any time.
+            // An operation of the proxy cancels these two, which can be repeated at any time.
+            // Otherwise, they could delay a failover.
             Some((Purpose::Retire(_) | Purpose::Watch(_), _)) => self.serve_core(node),
             Some(_) => None,
         };
         if next.is_some() {
             self.operation = next;
-            // The next turn polls it.
+            // Causes another turn of the event loop, which polls the new operation.
             cx.waker().wake_by_ref();
         }
     }
@@ -125,7 +127,8 @@ impl Witnessing {
         self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
         let is_replacing = matches!(self.operation, Some((Purpose::Proxy(..), _)));
         if self.is_ready() && is_replacing && node.core.is_leader() && self.health.failures == 0 {
-            // Otherwise, each regular check would change the status twice.
+            // The state of the record is unknown during a write. Without this, the status would
+            // flap to `NotReady` and back at each of the leader's regular checks.
             return Next::Nothing;
         }
         self.update_status(node);
@@ -155,7 +158,8 @@ impl Witnessing {
         let members = node.core.membership();
         let is_needed =
             members.witness().is_some() || members.wants_witness() && members.index() > 0;
-        // With a read-only store, each pre-vote would succeed, and each vote would raise the term.
+        // After failed writes, a follower first tests the store again. With a read-only store, each
+        // pre-vote would succeed, and each failed vote would raise the term.
         let must_write = self.health.cannot_write() && !node.core.is_leader();
         if !self.is_tested || must_write {
             return if is_needed { test(node) } else { self.exchange.retire(node) };
@@ -170,8 +174,9 @@ impl Witnessing {
     fn serve_core(&mut self, node: &mut NodeContext) -> Option<Pending> {
         let members = node.core.membership();
         let witness = members.witness().filter(|_| self.is_tested)?;
-        // A server that has only heard of its removal still campaigns. The final record would stop
-        // it, although the application may want to let it join again.
+        // A removed server whose log lacks its removal still campaigns. If it read the final record
+        // of a retired witness, it would stop with an error, and the application could not let it
+        // join again.
         if node.core.leader() == 0 && is_voter(node) && node.shared.check_member().is_err() {
             return None;
         }
@@ -190,7 +195,8 @@ impl Witnessing {
         self.execute(node, Purpose::Find(witness, nonce), witness, Operation::Read)
     }
 
-    /// Reads the object regularly, and repeats that until a problem has ended.
+    /// Returns the periodic read that checks the store, if it is due. During a problem, it is
+    /// always due.
     fn watch(&self, node: &NodeContext) -> Option<Pending> {
         let witness = node.core.membership().witness()?;
         let is_due = self.health.problem.is_some()
@@ -255,7 +261,7 @@ impl Witnessing {
             }
             (Purpose::Test, _) if is_ok => self.is_tested = true,
             (Purpose::Test, _) => self.sharing.refuse(node),
-            // The core reads the record again before it uses the tag.
+            // The store works. The proxy does not need this record, because it makes its own reads.
             (Purpose::Watch(_), Outcome::Read(record, _)) if !record.is_final() => {}
             // The core of a leader must know: a membership change must not rely on a witness that
             // has failed, and a final record stops the leader.
@@ -290,7 +296,7 @@ impl Witnessing {
             }
         }
         if matches!((purpose, result), (Purpose::Watch(_), Ok(Outcome::Read(..)))) {
-            // The failed reads of an outage must not delay the next failover.
+            // The failed reads of an outage must not prolong the backoff during the next failover.
             self.health.failures = 0;
         }
         self.is_tested &= !matches!(result, Err(Problem::IgnoresConditions));
@@ -298,5 +304,5 @@ impl Witnessing {
     }
 }
 
-/// Enough for three attempts, each with a read and a replacement.
+/// Enough for three attempts, each with a read and a compare-and-swap.
 const MAX_RELEASE_OPERATIONS: usize = 6;

@@ -16,7 +16,7 @@ use crate::common::codec::{decode, encode};
 use crate::runtime::{BoxFuture, FileOp, Files, OpenMode};
 use crate::storage::StorageError;
 
-/// The id of a witness and its highest number, the newest witness last.
+/// Pairs of the id of a witness and its highest record number. The newest witness is last.
 type Numbers = Vec<(u64, u64)>;
 
 #[derive(Default)]
@@ -25,7 +25,8 @@ pub(crate) struct RecordNumbers {
     files: Option<Arc<dyn Files>>,
     known: Numbers,
     stored: Numbers,
-    /// Ticks poll it. A job would delay the shutdown while the disk hangs.
+    /// The pending write of the file. Ticks poll it, because the shutdown waits for jobs, and the
+    /// disk may hang.
     write: Option<BoxFuture<'static, io::Result<Numbers>>>,
     /// The tick at which a failed write is repeated.
     retry_at: Option<u64>,
@@ -123,7 +124,8 @@ pub(super) const FIRST: u64 = 1;
 const NAME: &str = "witness";
 const DRAFT: &str = "witness.new";
 const CHECKSUM_BYTES: usize = 8;
-/// A restarted server may return to the previous witness until it learns of the exchange.
+/// The number of witnesses to remember. A restarted server may use an earlier witness until it
+/// learns that a new one has replaced it.
 const MAX_WITNESSES: usize = 4;
 const MAX_FILE_BYTES: usize = 1 << 10;
 

@@ -32,14 +32,15 @@ pub(crate) enum Problem {
 }
 
 impl Store {
-    /// Checks that the store obeys conditions, because some proxies drop them.
+    /// Checks that compare-and-swap works: a write with an outdated tag must fail. Some proxies
+    /// strip the condition, and both servers could then win a vote.
     ///
-    /// The test writes random bytes to an object of its own. If it wrote a copy of a record, a
-    /// store that ignores conditions could overwrite a newer record with it.
+    /// The test writes random bytes to a separate object. If it wrote a copy of a record, a store
+    /// that ignores conditions could overwrite a newer record with it.
     pub(super) async fn test(&self, cluster: ClusterId) -> Result<(), Problem> {
         let name = ObjectId::test_name(cluster);
         let content = || Bytes::from(format!("{:032x}", self.runtime.random()));
-        // The other server may test at the same time.
+        // A write with the right tag can fail, because the other server may test at the same time.
         for _ in 0..MAX_ATTEMPTS {
             let tag = self.with_timeout(self.witness.read(&name)).await?.map(|(_, tag)| tag);
             let replace = |tag| self.with_timeout(self.witness.replace(&name, tag, content()));
@@ -56,11 +57,13 @@ impl Store {
     pub(super) async fn create(&self, id: ObjectId, nonce: u64) -> Result<(), Problem> {
         self.test(id.cluster).await?;
         let record = Record { number: 1, nonce, ..Record::default() };
-        // The store may return `false` after a success. The other server checks the content.
+        // The result is ignored, because a store that retries may return `false` after a success.
+        // The witness is only added after the other server has found this nonce.
         self.replace(id, None, &record).await.map(drop)
     }
 
-    /// `highest` is the highest number that this server has seen in a record of this object.
+    /// Executes an operation of the proxy. `highest` is the highest record number that this server
+    /// has seen in this object.
     pub(super) async fn execute(
         &self,
         id: ObjectId,
@@ -85,7 +88,8 @@ impl Store {
     /// Writes the final record of a removed witness. Returns whether the object grants no votes.
     pub(super) async fn retire(&self, id: ObjectId) -> Result<bool, Problem> {
         let (old, _, tag) = match self.read(id).await {
-            // The real object may return with the mount of its share.
+            // The network share may only be unmounted. The real object would grant votes again
+            // after the mount, so the caller must retry.
             Err(Problem::Missing | Problem::Outdated) => return Ok(false),
             Err(problem) if problem.needs_new_object() => return Ok(true),
             read => read?,
@@ -117,13 +121,14 @@ impl Store {
         self.with_timeout(self.witness.replace(&id.name(), tag, content)).await
     }
 
-    /// Handles a record that is older than one that this server has seen.
+    /// Handles a record with a lower number than this server has seen before, by overwriting it
+    /// with an invalid content.
     ///
-    /// If the read was merely old, its tag is outdated, and this replacement fails. Otherwise, the
-    /// object is an old copy. The other server may not know the newer number, and could get the
-    /// vote while this one works alone. A valid record must not replace the copy either: the
-    /// original may still exist elsewhere. The copy therefore becomes a lost object, which grants
-    /// nothing to any version of kontiki. The loss of an object never affects safety.
+    /// If the store has only returned a stale read, the tag is outdated, and the write fails
+    /// harmlessly. Otherwise, the object is an old copy. The other server may not know the newer
+    /// number, and could get its vote while this server commits alone. A valid record must not
+    /// replace the copy either, because the original may still exist elsewhere. An invalid object
+    /// grants no vote in any release, which is always safe.
     async fn invalidate(&self, id: ObjectId, tag: &str) -> Result<Outcome, Problem> {
         let content = [INVALID, &self.runtime.random().to_le_bytes()].concat().into();
         match self.with_timeout(self.witness.replace(&id.name(), Some(tag), content)).await {
@@ -132,9 +137,11 @@ impl Store {
         }
     }
 
-    /// Retries a replacement of the test that follows another one directly. Some stores, such as
-    /// Cloudflare R2, permit one write per second for a name, so the whole test would fail each
-    /// time. The replacement has a wrong condition, so a retry changes nothing in a correct store.
+    /// Retries a conditional write of [`test`](Self::test) after an error.
+    ///
+    /// That write directly follows another one. Some stores, such as Cloudflare R2, permit only one
+    /// write per second to an object, so the test would always fail. The write has an outdated tag,
+    /// so a retry changes nothing in a correct store.
     async fn retry_after_pause<F>(&self, replace: impl Fn() -> F) -> Result<bool, Problem>
     where
         F: Future<Output = Result<bool, Problem>>,
@@ -143,7 +150,8 @@ impl Store {
             if let Ok(is_replaced) = replace().await {
                 return Ok(is_replaced);
             }
-            // The other server may test at the same time.
+            // The pause is random, so that two servers that test at the same time do not collide
+            // again.
             let pause = Duration::from_millis(1_000 + self.runtime.random() % 1_000);
             self.runtime.timer(self.runtime.now() + pause).await;
         }

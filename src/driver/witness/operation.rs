@@ -16,15 +16,15 @@ pub(super) type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>
 #[derive(Clone, Copy)]
 pub(super) enum Purpose {
     Create(u64),
-    /// An operation of the core, with the number of the record that it writes.
+    /// An operation of the proxy. A write also has the number of its record.
     Proxy(u64, Option<u64>),
     /// A follower looks for the nonce that the leader has reported.
     Find(u64, u64),
     Retire(u64),
     Test,
-    /// The leader looks for the object that it has created.
+    /// The leader checks that the object of a new witness, which it has created, still exists.
     Verify(u64),
-    /// The regular read.
+    /// The periodic read with which each voter checks that the store works.
     Watch(u64),
 }
 
@@ -33,7 +33,8 @@ pub(super) enum Purpose {
 pub(super) struct Nonces(u64);
 
 impl Nonces {
-    /// Returns a number that is not 0, and that no other process draws.
+    /// Returns a number that is not 0. The sequence starts at a random number, so another process
+    /// almost certainly draws other numbers.
     pub(super) fn draw(&mut self, node: &NodeContext) -> u64 {
         self.0 += 1;
         node.env.incarnation.wrapping_add(self.0).max(1)
@@ -60,22 +61,22 @@ pub(super) fn is_voter(node: &NodeContext) -> bool {
     members.is_voter(node.env.id) || members.outgoing.contains_key(&node.env.id)
 }
 
-/// Returns the ticks between two regular checks.
+/// Returns the ticks between two of the leader's regular checks, which refresh the record.
 pub(super) fn check_ticks(node: &NodeContext) -> u64 {
     ticks(node, node.env.config.check_witness_every)
 }
 
-/// Returns the ticks between two regular reads.
+/// Returns the ticks between two reads with which a voter checks that the store works.
 pub(super) fn watch_ticks(node: &NodeContext) -> u64 {
     ticks(node, WATCH_INTERVAL)
 }
 
-/// Converts an interval, which is at least an election timeout.
+/// Converts an interval to ticks, and extends it to at least an election timeout.
 fn ticks(node: &NodeContext, interval: Duration) -> u64 {
     let config = &node.env.config;
     let interval = interval.max(config.election_timeout);
     u64::try_from(interval.as_millis() / config.tick.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The time after which a voter reads the object again. The guide contains it.
+/// The time after which a voter reads the object again. `docs/guide/witness.md` states this number.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);

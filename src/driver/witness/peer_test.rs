@@ -28,15 +28,18 @@ pub(crate) struct PeerTest {
     sent: u64,
     /// The highest number that the other server has confirmed.
     received: u64,
-    /// Its newest result, with the number of the request.
+    /// The newest result of the other server, with the number of the request that has caused it.
     result: Option<(u64, Result<(), String>)>,
     /// The test that this server runs for the other one. There is at most one.
     running: Option<BoxFuture<'static, TestMessage>>,
 }
 
 impl PeerTest {
-    /// Responds with the state of the requests from the number `since` on, and with this number.
-    /// `None` begins a new series. Sends another request unless there is a result.
+    /// Reports how far the other server is with a test, and sends another request unless there is a
+    /// result.
+    ///
+    /// The caller polls. Its first call passes `None`, and receives the number of its first
+    /// request. Later calls pass that number as `since`.
     pub(crate) fn request(
         &mut self,
         node: &mut NodeContext,
@@ -78,7 +81,7 @@ impl PeerTest {
             TestMessage::Tested { process, number, result } if process == own => {
                 self.result = self.result.take().max(Some((number, result)));
             }
-            // A late response to an earlier process, whose numbers also began at 1.
+            // A late response to a request from before a restart. The numbers begin at 1 again.
             TestMessage::Received { .. } | TestMessage::Tested { .. } => {}
         }
     }
@@ -99,7 +102,7 @@ impl Store {
     /// delayed write may make it solo. With a read-only store, no server can continue alone.
     pub(crate) async fn verify(&self, id: ObjectId, term: u64) -> Result<(), String> {
         let verify = async {
-            // First, so that nothing is written below a mount point.
+            // Reads first, so that the test writes nothing if a network share is not mounted.
             let (record, ..) = self.read(id).await.map_err(|error| error.reason().to_owned())?;
             if record.is_solo || record.term != term {
                 return Err(

@@ -1,7 +1,7 @@
 //! Checks that both servers use the same object.
 //!
 //! The leader reports the nonce in a record that it has written, and the other server looks for
-//! it. This finds a folder that is not mounted, a copy of the store, and a missing setting.
+//! it. This finds a directory that is not mounted, a copy of the store, and a missing setting.
 
 use super::numbers::FIRST;
 use crate::common::id::NodeId;
@@ -53,7 +53,7 @@ impl Sharing {
         }
     }
 
-    /// `check_ticks` is the time between two regular checks.
+    /// Handles a probe. `check_ticks` is the time between two of the leader's regular checks.
     pub(super) fn handle_message(
         &mut self,
         node: &mut NodeContext,
@@ -94,7 +94,8 @@ impl Sharing {
         self.wanted.take()
     }
 
-    /// `number` is that of the record, if it has the wanted nonce.
+    /// Reports to the leader whether the object had the `wanted` nonce. If so, `number` is the
+    /// number of that record.
     pub(super) fn handle_read(
         &mut self,
         node: &mut NodeContext,
@@ -111,7 +112,7 @@ impl Sharing {
         self.found = None;
     }
 
-    /// Responds to a report that this server cannot check.
+    /// Reports the nonce as not found, because this server cannot use the store.
     pub(super) fn refuse(&mut self, node: &mut NodeContext) {
         if let Some(wanted) = self.wanted.take() {
             self.handle_read(node, wanted, None);

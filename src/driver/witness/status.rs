@@ -10,7 +10,8 @@ use crate::membership::WitnessStatus;
 use crate::results::event::EventKind;
 
 impl Witnessing {
-    /// Derives and publishes the status. Each new kind of status is an event, but not each reason.
+    /// Derives and publishes the status. Records an event if the variant has changed, but not if
+    /// only the text of an error has.
     pub(super) fn update_status(&mut self, node: &NodeContext) {
         let new =
             if is_voter(node) { self.status_of_voter(node) } else { self.status_of_learner(node) };
@@ -33,7 +34,7 @@ impl Witnessing {
         }
     }
 
-    /// Returns what the other features need to know about the witness.
+    /// Returns whether a quorum can count on the vote of the witness.
     pub(in crate::driver) fn vote(&self, node: &NodeContext) -> WitnessVote {
         match &self.status {
             Some(WitnessStatus::Ready) => WitnessVote::Available,
