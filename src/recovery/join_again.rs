@@ -124,7 +124,7 @@ async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
         false if directory.has(REPLACED).await? => directory.archive_old_data().await?,
         false => {}
     }
-    Ok(directory.replace_stores().await?)
+    Ok(directory.move_stores_aside().await?)
 }
 
 /// What the log of a stopped server records about its cluster and its own membership.

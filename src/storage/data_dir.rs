@@ -85,7 +85,7 @@ impl DataDir {
     }
 
     /// Moves both stores to the directory [`REPLACED`], which must not exist.
-    pub(crate) async fn replace_stores(&self) -> Result<(), StorageError> {
+    pub(crate) async fn move_stores_aside(&self) -> Result<(), StorageError> {
         self.move_stores(MOVING_DIR, REPLACED).await
     }
 
@@ -133,7 +133,7 @@ impl DataDir {
     pub(crate) async fn finish_moves(&self) -> Result<(), StorageError> {
         self.finish_deletion().await?;
         if self.has(MOVING_DIR).await? {
-            self.replace_stores().await?;
+            self.move_stores_aside().await?;
         }
         if self.has(DISCARDING_DIR).await? {
             self.discard_stores().await?;

@@ -14,8 +14,9 @@ pub(crate) struct Partner {
     /// The ticks since the leader has begun to observe.
     ticks: u64,
     servers: BTreeMap<u64, Server>,
-    /// The last entry of the leader at each tick within the [limit](Self::limit), oldest first.
-    recent: VecDeque<u64>,
+    /// The last entry of the leader at each tick within the last
+    /// [`max_lag_ticks`](Self::max_lag_ticks), oldest first.
+    recent_last_indexes: VecDeque<u64>,
     /// The last tick at which the other server did not work.
     failed_at: Option<u64>,
     /// The election timeouts for which the other server must work after a failure, before it counts
@@ -38,14 +39,14 @@ impl Partner {
     /// Begins to observe. `last` is the index of the last entry of the leader.
     pub(crate) fn new(term: u64, last: u64, election_ticks: u64) -> Self {
         let (servers, failed_at) = (BTreeMap::new(), None);
-        let (own_term_index, recent) = (last, VecDeque::from([last]));
+        let (own_term_index, recent_last_indexes) = (last, VecDeque::from([last]));
         Self {
             term,
             election_ticks,
             own_term_index,
             ticks: 0,
             servers,
-            recent,
+            recent_last_indexes,
             failed_at,
             probation: 1,
         }
@@ -53,9 +54,9 @@ impl Partner {
 
     pub(crate) fn tick(&mut self, last: u64) {
         self.ticks += 1;
-        self.recent.push_back(last);
-        if self.recent.len() as u64 > self.limit() {
-            self.recent.pop_front();
+        self.recent_last_indexes.push_back(last);
+        if self.recent_last_indexes.len() as u64 > self.max_lag_ticks() {
+            self.recent_last_indexes.pop_front();
         }
     }
 
@@ -89,18 +90,19 @@ impl Partner {
         }
     }
 
-    /// Fills in what the leader knows about the other server. `members` is the log index of the
-    /// current membership.
-    pub(crate) fn fill_view(&self, view: &mut View, members: u64) {
+    /// Fills in what the leader knows about the other server. `membership_index` is the log index
+    /// of the current membership.
+    pub(crate) fn fill_view(&self, view: &mut View, membership_index: u64) {
         let probation = self.probation * self.election_ticks;
         let is_steady = self.failed_at.is_none_or(|at| self.ticks - at > probation);
         view.own_term_index = self.own_term_index;
         view.other_matched = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
         view.other_works = self.works();
-        view.other_knows_members = self.servers.values().all(|one| one.commit >= members);
+        view.other_knows_members = self.servers.values().all(|one| one.commit >= membership_index);
         // This permits as much lag as `works` does. With less, a pair on a slow link would never
         // resync, because nothing slows the leader down while the witness acknowledges entries.
-        let lacks_few = self.recent.front().is_some_and(|recent| view.other_matched >= *recent);
+        let lacks_few =
+            self.recent_last_indexes.front().is_some_and(|index| view.other_matched >= *index);
         view.other_is_current = view.other_works && lacks_few;
         view.other_keeps_up = is_steady && view.other_is_current && view.other_knows_members;
     }
@@ -108,7 +110,7 @@ impl Partner {
     /// Returns whether each other voter has recently responded and made progress. Responses alone
     /// are not enough: a server whose disk hangs, or that is far behind, would stall all commits.
     fn works(&self) -> bool {
-        let is_recent = |tick| self.ticks - tick < self.limit();
+        let is_recent = |tick| self.ticks - tick < self.max_lag_ticks();
         self.servers.values().all(|one| {
             is_recent(one.heard_at.min(one.advanced_at))
                 && (one.matched >= self.own_term_index || is_recent(0))
@@ -117,7 +119,7 @@ impl Partner {
 
     /// Returns the ticks for which the other server may be silent or behind. They are less than an
     /// election timeout, after which a leader without a quorum steps down.
-    fn limit(&self) -> u64 {
+    fn max_lag_ticks(&self) -> u64 {
         (self.election_ticks * 7 / 10).max(2)
     }
 }

@@ -59,7 +59,7 @@ impl Driver {
         pass(leadership.prefer_leader(node, is_changing), node, leadership, members, reads);
         pass(members.raise_version(node), node, leadership, members, reads);
         pass(witness.tick(node), node, leadership, members, reads);
-        node.witness_vote = witness.vote(node);
+        node.witness_vote = witness.vote_availability(node);
         machine.cancel_upload(node);
         append_time(node, log_time, machine.replacement.blocks_snapshots());
         machine.compare_states(node);

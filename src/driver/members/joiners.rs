@@ -18,7 +18,7 @@ use crate::results::wire::ReplacementPending;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
 impl Members {
-    /// Adds a server that wants to join, if the join policy approves. `unreadable` is the reason
+    /// Adds a server that wants to join, if the join policy approves. `save_error` is the reason
     /// why the state cannot be saved, if there is one.
     pub(crate) fn add_joiner(
         &mut self,
@@ -26,13 +26,13 @@ impl Members {
         id: RequestId,
         member: Member,
         deadline: Instant,
-        unreadable: Option<&str>,
+        save_error: Option<&str>,
     ) -> Next {
         if let Err(rejection) = self.admission.check_approval(node, &member) {
             node.network.respond_to_joiner(id, member.address, Err(rejection));
             return Next::Nothing;
         }
-        if let Err(error) = check_joiner(node, member.id, unreadable) {
+        if let Err(error) = check_joiner(node, member.id, save_error) {
             let responder = Responder::joiner(id, member.address);
             return Next::Confirm(Completion::change(responder, Err(error)), deadline);
         }
@@ -162,9 +162,9 @@ enum Conflict {
 fn check_joiner(
     node: &NodeContext,
     id: NodeId,
-    unreadable: Option<&str>,
+    save_error: Option<&str>,
 ) -> Result<(), MembershipError> {
-    if let Some(reason) = unreadable {
+    if let Some(reason) = save_error {
         // A new server needs a snapshot whose membership includes it, and would wait forever.
         return Err(MembershipError::StateNotSaved { reason: reason.to_owned() });
     }

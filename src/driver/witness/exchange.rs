@@ -6,7 +6,7 @@
 use futures::FutureExt as _;
 
 use super::object::Problem;
-use super::operation::{Nonces, Pending, Purpose, open, watch_ticks};
+use super::operation::{Nonces, Pending, Purpose, health_read_ticks, open};
 use super::sharing::Sharing;
 use crate::core::witness::{Operation, Outcome};
 use crate::driver::context::NodeContext;
@@ -90,7 +90,7 @@ impl Exchange {
         let is_due =
             node.core.ticks() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
         let read = async move { store.execute(id, Operation::Read, 0).await };
-        is_due.then(|| (Purpose::Verify(new.id), read.boxed()))
+        is_due.then(|| (Purpose::RereadSuccessor(new.id), read.boxed()))
     }
 
     /// Handles the result of [`prepare_successor`](Self::prepare_successor).
@@ -151,7 +151,7 @@ impl Exchange {
     pub(super) fn retired(&mut self, node: &NodeContext, id: u64, is_done: bool) {
         if let Some(old) = self.retirement.as_mut().filter(|old| old.id == id) {
             // An object that is really lost never returns, so the attempts become rare.
-            let pause = watch_ticks(node) << old.failures.min(MAX_DOUBLINGS);
+            let pause = health_read_ticks(node) << old.failures.min(MAX_DOUBLINGS);
             old.due_at = (!is_done).then(|| node.core.ticks() + pause);
             old.failures = old.failures.saturating_add(1);
         }

@@ -24,7 +24,9 @@ use self::exchange::{Exchange, cancel_without_store};
 use self::health::Health;
 use self::numbers::RecordNumbers;
 use self::object::Problem;
-use self::operation::{Nonces, Pending, Purpose, check_ticks, is_voter, open, test, watch_ticks};
+use self::operation::{
+    Nonces, Pending, Purpose, check_ticks, health_read_ticks, is_voter, open, test,
+};
 use self::peer_test::PeerTest;
 use self::sharing::Sharing;
 use super::context::NodeContext;
@@ -70,7 +72,7 @@ impl Witnessing {
             None => self.next_operation(node),
             // An operation of the proxy cancels these two, which can be repeated at any time.
             // Otherwise, they could delay a failover.
-            Some((Purpose::Retire(_) | Purpose::Watch(_), _)) => self.serve_core(node),
+            Some((Purpose::Retire(_) | Purpose::HealthRead(_), _)) => self.serve_core(node),
             Some(_) => None,
         };
         if next.is_some() {
@@ -121,12 +123,16 @@ impl Witnessing {
             self.health.clear_problem();
         }
         self.health.tick(node.core.ticks(), node.env.ticks.election as u64);
-        self.numbers.tick(node.core.ticks(), watch_ticks(node));
+        self.numbers.tick(node.core.ticks(), health_read_ticks(node));
         self.exchange.note_removal(node);
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
-        let is_replacing = matches!(self.operation, Some((Purpose::Proxy(..), _)));
-        if self.is_ready() && is_replacing && node.core.is_leader() && self.health.failures == 0 {
+        let has_proxy_operation = matches!(self.operation, Some((Purpose::Proxy(..), _)));
+        if self.is_ready()
+            && has_proxy_operation
+            && node.core.is_leader()
+            && self.health.failures == 0
+        {
             // The state of the record is unknown during a write. Without this, the status would
             // flap to `NotReady` and back at each of the leader's regular checks.
             return Next::Nothing;
@@ -166,9 +172,9 @@ impl Witnessing {
         }
         (self.exchange.prepare_successor(node, self.health.failures))
             .or_else(|| self.serve_core(node))
-            .or_else(|| self.find(node))
+            .or_else(|| self.find_nonce(node))
             .or_else(|| self.exchange.retire(node))
-            .or_else(|| self.watch(node))
+            .or_else(|| self.health_read(node))
     }
 
     fn serve_core(&mut self, node: &mut NodeContext) -> Option<Pending> {
@@ -189,24 +195,24 @@ impl Witnessing {
         self.execute(node, Purpose::Proxy(witness, number), witness, work)
     }
 
-    fn find(&mut self, node: &NodeContext) -> Option<Pending> {
+    fn find_nonce(&mut self, node: &NodeContext) -> Option<Pending> {
         // A leader discards a report that it has received before its election.
         let (witness, nonce) = self.sharing.take_wanted().filter(|_| !node.core.is_leader())?;
-        self.execute(node, Purpose::Find(witness, nonce), witness, Operation::Read)
+        self.execute(node, Purpose::FindNonce(witness, nonce), witness, Operation::Read)
     }
 
     /// Returns the periodic read that checks the store, if it is due. During a problem, it is
     /// always due.
-    fn watch(&self, node: &NodeContext) -> Option<Pending> {
+    fn health_read(&self, node: &NodeContext) -> Option<Pending> {
         let witness = node.core.membership().witness()?;
         let is_due = self.health.problem.is_some()
-            || node.core.ticks() >= self.used_at.saturating_add(watch_ticks(node));
+            || node.core.ticks() >= self.used_at.saturating_add(health_read_ticks(node));
         if !is_due || !is_voter(node) || node.shared.check_member().is_err() {
             return None;
         }
         match self.health.cannot_write() {
             true => test(node),
-            false => self.execute(node, Purpose::Watch(witness), witness, Operation::Read),
+            false => self.execute(node, Purpose::HealthRead(witness), witness, Operation::Read),
         }
     }
 
@@ -237,7 +243,7 @@ impl Witnessing {
                 self.numbers.note(id, number)
             }
             (
-                Purpose::Proxy(id, _) | Purpose::Find(id, _) | Purpose::Watch(id),
+                Purpose::Proxy(id, _) | Purpose::FindNonce(id, _) | Purpose::HealthRead(id),
                 Ok(Outcome::Read(one, _)),
             ) => {
                 self.numbers.note(id, one.number);
@@ -248,11 +254,11 @@ impl Witnessing {
         // new one would not know that a server has committed alone.
         let (is_ok, outcome) = (result.is_ok(), result.unwrap_or(Outcome::Unknown));
         match (why, outcome) {
-            (Purpose::Create(id) | Purpose::Verify(id), _) => {
+            (Purpose::Create(id) | Purpose::RereadSuccessor(id), _) => {
                 self.exchange.successor_prepared(node, id, is_ok)
             }
             (Purpose::Proxy(id, _), outcome) => node.core.handle_witness_outcome(id, outcome),
-            (Purpose::Find(id, nonce), outcome) => {
+            (Purpose::FindNonce(id, nonce), outcome) => {
                 let number = match outcome {
                     Outcome::Read(record, _) if record.nonce == nonce => Some(record.number),
                     _ => None,
@@ -260,15 +266,15 @@ impl Witnessing {
                 self.sharing.handle_read(node, (id, nonce), number);
             }
             (Purpose::Test, _) if is_ok => self.is_tested = true,
-            (Purpose::Test, _) => self.sharing.refuse(node),
+            (Purpose::Test, _) => self.sharing.report_not_found(node),
             // The store works. The proxy does not need this record, because it makes its own reads.
-            (Purpose::Watch(_), Outcome::Read(record, _)) if !record.is_final() => {}
+            (Purpose::HealthRead(_), Outcome::Read(record, _)) if !record.is_final() => {}
             // The core of a leader must know: a membership change must not rely on a witness that
             // has failed, and a final record stops the leader.
-            (Purpose::Watch(id), outcome) if node.core.is_leader() => {
+            (Purpose::HealthRead(id), outcome) if node.core.is_leader() => {
                 node.core.handle_witness_outcome(id, outcome);
             }
-            (Purpose::Retire(_) | Purpose::Watch(_), _) => {}
+            (Purpose::Retire(_) | Purpose::HealthRead(_), _) => {}
         }
     }
 
@@ -281,9 +287,9 @@ impl Witnessing {
         let (now, witness) = (node.core.ticks(), node.core.membership().witness());
         let is_current = match purpose {
             Purpose::Create(_) => witness.is_none(),
-            Purpose::Proxy(id, _) | Purpose::Watch(id) => witness == Some(id),
-            Purpose::Find(id, _) => witness.is_none_or(|own| own == id),
-            Purpose::Retire(_) | Purpose::Verify(_) => false,
+            Purpose::Proxy(id, _) | Purpose::HealthRead(id) => witness == Some(id),
+            Purpose::FindNonce(id, _) => witness.is_none_or(|own| own == id),
+            Purpose::Retire(_) | Purpose::RereadSuccessor(_) => false,
             Purpose::Test => true,
         };
         if is_current {
@@ -295,7 +301,7 @@ impl Witnessing {
                 self.sharing.handle_failure();
             }
         }
-        if matches!((purpose, result), (Purpose::Watch(_), Ok(Outcome::Read(..)))) {
+        if matches!((purpose, result), (Purpose::HealthRead(_), Ok(Outcome::Read(..)))) {
             // The failed reads of an outage must not prolong the backoff during the next failover.
             self.health.failures = 0;
         }

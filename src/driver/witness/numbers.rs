@@ -111,9 +111,9 @@ fn parse(content: &Bytes) -> Option<Numbers> {
 async fn write(files: Arc<dyn Files>, numbers: Numbers) -> io::Result<Numbers> {
     let list = encode(&numbers);
     let checksum = Bytes::copy_from_slice(&Sha256::digest(&list)[..CHECKSUM_BYTES]);
-    let file = files.open(DRAFT, OpenMode::Create).await?;
+    let file = files.open(TEMPORARY_NAME, OpenMode::Create).await?;
     let write = FileOp::Write { file, at: 0, parts: vec![list, checksum] };
-    let rename = FileOp::Rename { from: DRAFT.to_owned(), to: NAME.to_owned() };
+    let rename = FileOp::Rename { from: TEMPORARY_NAME.to_owned(), to: NAME.to_owned() };
     let written = files.run(vec![write, FileOp::SyncData { file }, rename, FileOp::SyncDir]).await;
     files.close(file);
     written.map(|()| numbers)
@@ -122,7 +122,7 @@ async fn write(files: Arc<dyn Files>, numbers: Numbers) -> io::Result<Numbers> {
 /// The number of the record with which an object is created.
 pub(super) const FIRST: u64 = 1;
 const NAME: &str = "witness";
-const DRAFT: &str = "witness.new";
+const TEMPORARY_NAME: &str = "witness.new";
 const CHECKSUM_BYTES: usize = 8;
 /// The number of witnesses to remember. A restarted server may use an earlier witness until it
 /// learns that a new one has replaced it.

@@ -24,7 +24,7 @@ pub(crate) struct Store {
 /// The reason why the witness cannot be used.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Problem {
-    Damaged,
+    Corrupt,
     IgnoresConditions,
     Missing,
     Outdated,
@@ -106,7 +106,7 @@ impl Store {
         if content.starts_with(INVALID) {
             return Err(Problem::Outdated);
         }
-        let (record, written_at) = id.decode(&content).ok_or(Problem::Damaged)?;
+        let (record, written_at) = id.decode(&content).ok_or(Problem::Corrupt)?;
         Ok((record, written_at, tag))
     }
 
@@ -173,7 +173,7 @@ impl Store {
 impl Problem {
     pub(crate) fn reason(&self) -> &str {
         match self {
-            Self::Damaged => "its object is damaged, or belongs to another cluster",
+            Self::Corrupt => "its object is damaged, or belongs to another cluster",
             Self::IgnoresConditions => "the store has ignored the condition of a replacement",
             Self::Missing => "its object is missing",
             Self::Outdated => "its object is an old copy; check that the right store is mounted",

@@ -19,13 +19,13 @@ pub(super) enum Purpose {
     /// An operation of the proxy. A write also has the number of its record.
     Proxy(u64, Option<u64>),
     /// A follower looks for the nonce that the leader has reported.
-    Find(u64, u64),
+    FindNonce(u64, u64),
     Retire(u64),
     Test,
     /// The leader checks that the object of a new witness, which it has created, still exists.
-    Verify(u64),
+    RereadSuccessor(u64),
     /// The periodic read with which each voter checks that the store works.
-    Watch(u64),
+    HealthRead(u64),
 }
 
 /// The number of nonces that this process has drawn.
@@ -67,8 +67,8 @@ pub(super) fn check_ticks(node: &NodeContext) -> u64 {
 }
 
 /// Returns the ticks between two reads with which a voter checks that the store works.
-pub(super) fn watch_ticks(node: &NodeContext) -> u64 {
-    ticks(node, WATCH_INTERVAL)
+pub(super) fn health_read_ticks(node: &NodeContext) -> u64 {
+    ticks(node, HEALTH_READ_INTERVAL)
 }
 
 /// Converts an interval to ticks, and extends it to at least an election timeout.
@@ -79,4 +79,4 @@ fn ticks(node: &NodeContext, interval: Duration) -> u64 {
 }
 
 /// The time after which a voter reads the object again. `docs/guide/witness.md` states this number.
-const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+const HEALTH_READ_INTERVAL: Duration = Duration::from_secs(10);

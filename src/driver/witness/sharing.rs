@@ -113,7 +113,7 @@ impl Sharing {
     }
 
     /// Reports the nonce as not found, because this server cannot use the store.
-    pub(super) fn refuse(&mut self, node: &mut NodeContext) {
+    pub(super) fn report_not_found(&mut self, node: &mut NodeContext) {
         if let Some(wanted) = self.wanted.take() {
             self.handle_read(node, wanted, None);
         }
