@@ -8,8 +8,8 @@ use crate::results::status::Status;
 
 /// The state of a node as of its last turn, for handles, hosts and the tasks of the transport.
 ///
-/// The public [`Status`] is derived from it, and is never read back. So a change of what users see
-/// cannot change what the node does. A field without a comment means the same as in `Status`.
+/// The public [`Status`] is derived from it, and the node never reads it. So a change of what users
+/// see cannot change what the node does. A field without a comment means the same as in `Status`.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeState {
     pub(crate) id: NodeId,

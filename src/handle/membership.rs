@@ -54,7 +54,7 @@ impl Raft {
     /// [`change_membership_from`](Self::change_membership_from).
     ///
     /// ```no_run
-    /// # use kontiki::{Change, Intent, Member, Raft};
+    /// # use kontiki::{Change, Member, Raft};
     /// # async fn example(raft: &Raft, members: Vec<Member>) -> Result<(), kontiki::Error> {
     /// let change = Change::SetTarget(members);
     /// let next = raft.preview_membership_change(change.clone()).await?;

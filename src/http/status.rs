@@ -4,6 +4,7 @@
 
 use http::StatusCode;
 
+#[cfg(feature = "backup")]
 use crate::backup::{BackupError, RestoreError};
 use crate::common::id::InvalidId;
 use crate::error::{NoLeader, Removed, StopReason};
@@ -18,7 +19,6 @@ use crate::results::operations::{
 use crate::results::status::WaitError;
 #[cfg(feature = "typed")]
 use crate::results::subscription::SubscriptionError;
-#[cfg(feature = "backup")]
 use crate::results::wire::ErrorClass;
 use crate::state::sessions::NUMBER_ZERO;
 
