@@ -18,6 +18,7 @@ use crate::membership::{
 };
 use crate::results::event::Event;
 use crate::results::status::{Health, Progress, Status};
+use crate::results::wire::ErrorClass;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "PascalCase")]
@@ -355,12 +356,14 @@ fn role(member: &Member) -> &'static str {
 }
 
 fn rejected(error: &MembershipError) -> ApiError {
-    use MembershipError::{NoLeader, NotFound, Removed, Stopped, Unconfirmed, Unknown};
-    match error {
-        NoLeader(_) | Removed(_) | Stopped(_) => ApiError::membership(error),
-        Unconfirmed | Unknown => ApiError::internal(error.to_string()),
-        NotFound { .. } => ApiError::new(StatusCode::NOT_FOUND, error.to_string()),
-        error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
+    use MembershipError::{NoLeader, Removed, Stopped};
+    match error.class() {
+        _ if matches!(error, NoLeader(_) | Removed(_) | Stopped(_)) => ApiError::membership(error),
+        ErrorClass::NotFound => ApiError::new(StatusCode::NOT_FOUND, error.to_string()),
+        ErrorClass::Unknown => ApiError::internal(error.to_string()),
+        ErrorClass::Conflict | ErrorClass::Invalid | ErrorClass::Unavailable => {
+            ApiError::new(StatusCode::CONFLICT, error.to_string())
+        }
     }
 }
 

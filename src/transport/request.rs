@@ -23,6 +23,12 @@ macro_rules! requests {
             $($(#[$doc])* [$number] $variant $({ $($fields)+ })?,)+
         }}
 
+        $(const _: () = assert!(
+            matches!(Route::$route, Route::MemberToLeader)
+                || matches!(Delivery::$delivery, Delivery::Idempotent),
+            "only the requests of members are deduplicated"
+        );)+
+
         impl RequestBody {
             pub(crate) fn properties(&self) -> Properties {
                 match self {$(

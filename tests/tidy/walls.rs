@@ -29,6 +29,7 @@ const STATUS_OUTPUTS: &[&str] = &[
     "src/driver/report/stalled.rs",
     "src/driver/report/status_cell.rs",
     "src/handle/mod.rs",
+    // `ready` and `wait_until` are defined by the status, and errors take advice from it.
     "src/handle/waiting.rs",
     "src/host/gauges.rs",
     "src/host/status.rs",

@@ -7,7 +7,7 @@ use crate::common::limits::Limits;
 use crate::driver::context::NodeContext;
 use crate::membership::Member;
 use crate::results::event::{EventKind, JoinRejection};
-use crate::transport::{Rejection, Request, RequestBody, RequestId};
+use crate::transport::{Rejection, Request, RequestBody, RequestId, Route};
 
 /// Applies the join policy, and reports rejected servers.
 #[derive(Debug)]
@@ -47,7 +47,9 @@ impl JoinAdmission {
         let (member, proof) = match &request.body {
             RequestBody::Discover { sender, proof } => (sender, proof),
             RequestBody::Join { member, proof } => (member, proof),
-            _ => return Ok(()),
+            body if body.properties().route == Route::MemberToLeader => return Ok(()),
+            // A request that any host may send must have a proof, or it would bypass the secret.
+            _ => return Err(None),
         };
         if !member.is_valid() {
             // `Raft::join` never sends such a member. A response could go to an address of any

@@ -28,7 +28,8 @@ use crate::transport::probe::ReplacementMessage;
 pub(crate) struct VoterSlots {
     /// On the leader: the replacements that servers have requested in this term.
     requests: BTreeMap<NodeId, ReplacementRequest>,
-    /// On the other servers: what each replacement waits for. Only the status uses it.
+    /// On the other servers: what each replacement waits for. The status shows it, and a host then
+    /// stops moving replicas to that server.
     reported_steps: BTreeMap<NodeId, ReportedStep>,
 }
 
