@@ -60,11 +60,10 @@ impl Snapshots {
             }
             Some(Request::Transfer { to }) => {
                 let Captures { meta, mut readers } = captures;
-                let reader = readers.pop().filter(|_| has_member(&meta, to));
-                let Some((reader, database)) = reader.zip(self.source.database()) else {
+                let Some(reader) = readers.pop().filter(|_| has_member(&meta, to)) else {
                     return node.core.handle_snapshot_sent(to, false);
                 };
-                database.add_transfer(node, to, meta, reader);
+                self.live.add(node, to, meta, reader);
                 self.send_database(node, to);
             }
             // The upload has ended before the file was written.
@@ -95,9 +94,7 @@ impl Snapshots {
 
     /// Drops the captured states that can no longer help their followers.
     pub(in crate::driver) fn expire_transfers(&mut self, node: &mut NodeContext) {
-        if let Some(database) = self.source.database() {
-            database.expire_transfers(node);
-        }
+        self.live.expire(node);
     }
 
     /// Starts to send the snapshots that the core has requested.
@@ -120,7 +117,7 @@ impl Snapshots {
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
     fn send_database(&mut self, node: &mut NodeContext, to: u64) {
-        match self.source.database().and_then(|database| database.resume(node, to)) {
+        match self.live.resume(node, to) {
             Some((meta, body)) => self.start_transfer(node, to, meta, body),
             None => self.exports.add(Request::Transfer { to }),
         }
@@ -134,10 +131,8 @@ impl Snapshots {
         body: TransferBody,
     ) {
         let peer = node.network.peers.find(node.core.membership(), to);
-        if let Some(database) = self.source.database()
-            && (peer.is_none() || matches!(body, TransferBody::Stored(_)))
-        {
-            database.cancel_transfer(to);
+        if peer.is_none() || matches!(body, TransferBody::Stored(_)) {
+            self.live.cancel(to);
         }
         let Some(peer) = peer else { return node.core.handle_snapshot_sent(to, false) };
         let raft = RaftMessage {
@@ -167,11 +162,8 @@ impl Snapshots {
         let read_failure = self.transfers.read_failure(peer);
         if self.transfers.end(peer, number, arrived, node.now) {
             node.core.handle_snapshot_sent(peer, arrived);
-            let database = self.source.database().filter(|it| it.receivers().any(|to| to == peer));
-            let is_live = database.is_some();
-            if let Some(database) = database {
-                database.attempt_ended(node, peer, arrived);
-            }
+            let is_live = self.live.contains(peer);
+            self.live.attempt_ended(node, peer, arrived);
             match read_failure {
                 Some((at, reason)) if is_live => {
                     let reason = format!("the state at {at} cannot be read: {reason}");

@@ -16,6 +16,7 @@ mod database;
 mod exports;
 mod files;
 mod live;
+mod live_transfers;
 mod need;
 mod pending_exports;
 mod read_back;
@@ -26,7 +27,7 @@ pub(super) mod send;
 mod source;
 
 use self::cost::Costs;
-use self::database::Database;
+use self::live_transfers::LiveTransfers;
 use self::need::SnapshotNeed;
 use self::pending_exports::PendingExports;
 use self::schedule::SnapshotSchedule;
@@ -51,6 +52,7 @@ pub(super) struct Snapshots {
     schedule: SnapshotSchedule,
     transfers: SnapshotTransfers,
     exports: PendingExports,
+    live: LiveTransfers,
     source: Source,
 }
 
@@ -63,6 +65,7 @@ impl Snapshots {
         Self {
             exports: PendingExports::default(),
             source: Source::at_start(at, kind, cost),
+            live: LiveTransfers::default(),
             problem: None,
             callers: Vec::new(),
             schedule: SnapshotSchedule::new(node.now, seed, first),
@@ -93,7 +96,7 @@ impl Snapshots {
     pub(super) fn cancel_transfers(&mut self) {
         self.transfers.cancel();
         self.exports.cancel_transfers();
-        self.source.database().into_iter().for_each(Database::cancel_transfers);
+        self.live.cancel_all();
     }
 
     /// Returns the position of the snapshot to take now, if one is due.
@@ -134,7 +137,7 @@ impl Snapshots {
             || self.schedule.must_replace()
             || !self.transfers.is_empty()
             || !self.exports.is_empty()
-            || self.source.is_busy()
+            || !self.live.is_empty()
             || will_sleep && self.must_shorten_log(node)
             || self.time_to_snapshot(node) == Some(Duration::ZERO)
     }
@@ -182,7 +185,7 @@ impl Snapshots {
         // The leader's snapshot may have been installed since this one was started.
         let newest = node.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
-            self.source.file_stored(node, log_id, kind, cost);
+            self.source.file_stored(log_id, kind, cost);
             self.schedule.costs.taken();
         }
         self.expire_transfers(node);
@@ -278,12 +281,12 @@ impl Snapshots {
     /// Handles a snapshot of the leader that the state machine has restored.
     pub(super) fn restored(
         &mut self,
-        node: &mut NodeContext,
+        node: &NodeContext,
         at: LogId,
         kind: SnapshotKind,
         cost: Cost,
     ) {
-        self.source.file_stored(node, at, kind, cost);
+        self.source.file_stored(at, kind, cost);
         self.schedule.costs = Costs::default();
         self.schedule.store_succeeded();
         self.complete_requests(node);

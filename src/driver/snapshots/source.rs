@@ -21,11 +21,7 @@ impl Source {
     pub(super) fn at_start(at: LogId, kind: SnapshotKind, cost: Cost) -> Self {
         match kind {
             SnapshotKind::Checkpoint => Self::Database(Database::at_checkpoint(at)),
-            SnapshotKind::Copy => {
-                let mut database = Database::default();
-                database.copy_stored();
-                Self::Database(database)
-            }
+            SnapshotKind::Copy => Self::Database(Database::at_copy()),
             SnapshotKind::State => Self::Files(Files { cost }),
         }
     }
@@ -39,32 +35,16 @@ impl Source {
     }
 
     /// Records the newest file, which this server has written or has restored.
-    pub(super) fn file_stored(
-        &mut self,
-        node: &mut NodeContext,
-        at: LogId,
-        kind: SnapshotKind,
-        cost: Cost,
-    ) {
-        let mut database = self.database().map(std::mem::take).unwrap_or_default();
-        match kind {
-            SnapshotKind::Checkpoint => database.checkpoint_stored(at),
-            SnapshotKind::Copy => database.copy_stored(),
-            SnapshotKind::State => {
-                // These followers receive the new file instead.
-                database.receivers().for_each(|to| node.core.release_log(to));
-                *self = Self::Files(Files { cost });
-                return;
-            }
-        }
-        *self = Self::Database(database);
-    }
-
-    pub(super) fn database(&mut self) -> Option<&mut Database> {
-        match self {
-            Self::Database(database) => Some(database),
-            Self::Files(_) => None,
-        }
+    pub(super) fn file_stored(&mut self, at: LogId, kind: SnapshotKind, cost: Cost) {
+        let database = match self {
+            Self::Database(database) => *database,
+            Self::Files(_) => Database::default(),
+        };
+        *self = match kind {
+            SnapshotKind::Checkpoint => Self::Database(database.with_checkpoint(at)),
+            SnapshotKind::Copy => Self::Database(Database::at_copy()),
+            SnapshotKind::State => Self::Files(Files { cost }),
+        };
     }
 
     /// Returns whether the newest snapshot file contains the state. A follower or a backup that
@@ -106,14 +86,6 @@ impl Source {
         match self {
             Self::Database(_) => true,
             Self::Files(_) => node.env.config.snapshots_to_keep != 1,
-        }
-    }
-
-    /// Returns whether a captured state must be released at a later tick.
-    pub(super) fn is_busy(&self) -> bool {
-        match self {
-            Self::Database(database) => database.receivers().next().is_some(),
-            Self::Files(_) => false,
         }
     }
 }

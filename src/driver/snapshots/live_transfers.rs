@@ -1,0 +1,121 @@
+//! The transfers that read a captured state of a database instead of a snapshot file.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::live::LiveState;
+use super::send::TransferBody;
+use crate::driver::context::NodeContext;
+use crate::results::event::EventKind;
+use crate::runtime::ByteReader;
+use crate::storage::SnapshotMeta;
+
+/// Keeps each captured state until its follower has it. Newer snapshot files do not affect it.
+#[derive(Default)]
+pub(super) struct LiveTransfers {
+    /// By the Raft ids of the followers.
+    transfers: BTreeMap<u64, LiveTransfer>,
+}
+
+/// A captured state of the database that is sent to one follower, in one or more attempts.
+struct LiveTransfer {
+    meta: SnapshotMeta,
+    state: LiveState,
+    /// Whether the next attempt has yet to begin.
+    is_paused: bool,
+    /// The bytes that the database had delivered at the end of the last attempt with progress.
+    delivered_bytes: u64,
+    /// The time at which the state is dropped, unless another attempt makes progress.
+    expires_at: Instant,
+}
+
+impl LiveTransfers {
+    /// Keeps a captured state for the follower `to`. [`resume`](Self::resume) begins to send it.
+    pub(super) fn add(
+        &mut self,
+        node: &NodeContext,
+        to: u64,
+        meta: SnapshotMeta,
+        state: ByteReader,
+    ) {
+        let state = LiveState::new(state, node.shared.limits.clone());
+        let expires_at = node.now + RESUME_TIMEOUT;
+        let transfer =
+            LiveTransfer { meta, state, is_paused: true, delivered_bytes: 0, expires_at };
+        self.transfers.insert(to, transfer);
+    }
+
+    /// Returns what the next attempt sends to `to`, or `None` if it needs a newly captured state.
+    pub(super) fn resume(
+        &mut self,
+        node: &mut NodeContext,
+        to: u64,
+    ) -> Option<(SnapshotMeta, TransferBody)> {
+        let Some(transfer) = self.transfers.get_mut(&to).filter(|it| it.is_paused) else {
+            // A captured state has only one read position, so two attempts cannot share it.
+            self.cancel(to);
+            return None;
+        };
+        transfer.is_paused = false;
+        // Checkpoints continue during the transfer. If they compacted the log past the captured
+        // state, the follower would need the whole database again after each transfer.
+        node.core.keep_log_for(to, transfer.meta.log_id.index);
+        Some((transfer.meta.clone(), TransferBody::Live(transfer.state.source())))
+    }
+
+    /// Handles the end of an attempt. After an interruption, it keeps the captured state and the
+    /// log after it. Otherwise, a large database would never arrive over an unreliable link.
+    pub(super) fn attempt_ended(&mut self, node: &mut NodeContext, to: u64, arrived: bool) {
+        let Some(mut transfer) = self.transfers.remove(&to) else { return };
+        if transfer.state.written() > transfer.delivered_bytes {
+            transfer.delivered_bytes = transfer.state.written();
+            transfer.expires_at = node.now + RESUME_TIMEOUT;
+        }
+        if !arrived && !transfer.state.cannot_resume() && node.now < transfer.expires_at {
+            transfer.is_paused = true;
+            node.core.keep_log_for(to, transfer.meta.log_id.index);
+            self.transfers.insert(to, transfer);
+        }
+    }
+
+    /// Drops the captured states that can no longer help their followers. Each of them keeps the
+    /// database from reusing space, so its files would grow without a limit.
+    pub(super) fn expire(&mut self, node: &mut NodeContext) {
+        self.transfers.retain(|&to, transfer| {
+            let at = transfer.meta.log_id;
+            let is_log_compacted = at.index < node.core.base().index;
+            if is_log_compacted {
+                let reason = format!(
+                    "the transfer of the state at {at} is too slow: the commands since then \
+                     exceed Config::max_log_bytes, or a million entries"
+                );
+                node.shared.record(EventKind::SnapshotFailed { reason });
+            }
+            let is_needed = node.core.progress(to).is_some_and(|(matched, ..)| matched < at.index);
+            let is_unused = transfer.is_paused && (node.now >= transfer.expires_at || !is_needed);
+            if is_unused {
+                node.core.release_log(to);
+            }
+            !is_log_compacted && !is_unused
+        });
+    }
+
+    pub(super) fn cancel(&mut self, to: u64) {
+        self.transfers.remove(&to);
+    }
+
+    pub(super) fn cancel_all(&mut self) {
+        self.transfers.clear();
+    }
+
+    pub(super) fn contains(&self, to: u64) -> bool {
+        self.transfers.contains_key(&to)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.transfers.is_empty()
+    }
+}
+
+/// The time for which an interrupted transfer can continue.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
