@@ -160,7 +160,7 @@ pub trait Wrapper: Send + 'static {
     }
 
     /// Wraps [`StateMachine::snapshot`]. A [`Snapshot`] that wraps the result must also forward
-    /// [`Snapshot::size`].
+    /// [`Snapshot::size`], or return its own size or `None` if it changes the bytes.
     async fn snapshot(&mut self, inner: &mut dyn StateMachine) -> BoxResult<Box<dyn Snapshot>> {
         inner.snapshot().await
     }
@@ -210,6 +210,22 @@ impl Apply {
         }
     }
 
+    /// Splits the call in two, and returns the call with the commands from the index `at` on.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `at` exceeds the number of commands.
+    #[must_use]
+    pub fn split_off(&mut self, at: usize) -> Self {
+        Self { commands: self.commands.split_off(at), method: self.method }
+    }
+
+    /// Returns whether the wrapper must return one response for each command.
+    #[must_use]
+    pub fn needs_responses(&self) -> bool {
+        !matches!(self.method, Method::WithoutResponses)
+    }
+
     /// Returns whether the commands are envelopes of a [`Companion`] instead of the proposed bytes.
     #[must_use]
     pub fn has_envelopes(&self) -> bool {
@@ -247,7 +263,7 @@ impl fmt::Debug for Restore<'_> {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 enum Method {
     Envelopes,
     WithResponses,

@@ -45,6 +45,13 @@ fn only_methods_that_are_changed_on_purpose_are_skipped() {
     assert!(check("forwards_apply_envelopes", With(Skips, &["apply"])).is_err());
 }
 
+#[test]
+fn wrapper_may_split_a_call() {
+    for case in ["forwards_apply", "forwards_apply_without_responses", "forwards_apply_envelopes"] {
+        assert_eq!(check(case, With(Splits, &[])), Ok(Outcome::Passed), "{case}");
+    }
+}
+
 fn check(name: &str, fixture: impl WrapperFixture) -> CaseResult {
     CASES.iter().find(|case| case.name() == name).unwrap().check(&(Arc::new(fixture) as _))
 }
@@ -110,5 +117,21 @@ impl Wrapper for Skips {
 
     async fn restore(&mut self, _: &mut dyn StateMachine, _: Restore<'_>) -> BoxResult<bool> {
         Ok(false)
+    }
+}
+
+#[derive(Clone)]
+struct Splits;
+
+#[async_trait]
+impl Wrapper for Splits {
+    async fn apply(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        mut call: Apply,
+    ) -> BoxResult<Option<Vec<Bytes>>> {
+        let (rest, needs_responses) = (call.split_off(1), call.needs_responses());
+        let parts = [call.forward(inner).await?, rest.forward(inner).await?];
+        Ok(needs_responses.then(|| parts.into_iter().flatten().flatten().collect()))
     }
 }

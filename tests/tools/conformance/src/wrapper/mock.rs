@@ -193,8 +193,8 @@ impl Decoder for Part {
         self.0.call("decoder", ())
     }
 
-    async fn check_snapshot(&self, _: ByteReader) -> BoxResult<()> {
-        self.0.call("decoder", ())
+    async fn check_snapshot(&self, snapshot: ByteReader) -> BoxResult<()> {
+        self.0.call("decoder", read(snapshot).await?)
     }
 }
 

@@ -161,7 +161,11 @@ async fn forwards_has_comparable_snapshots(fixture: Arc<dyn WrapperFixture>) -> 
 async fn forwards_decoder(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
     compare(&*fixture, "decoder", |machine, commands| {
         Box::pin(async move {
-            Ok(machine.decoder().map(|decoder| decoder.check_command(&commands[0].data).is_ok()))
+            let Some(decoder) = machine.decoder() else { return Ok(None) };
+            let command = decoder.check_command(&commands[0].data);
+            // A wrapper that changes the bytes of snapshots must also wrap the decoder.
+            let snapshot = Box::pin(Cursor::new(capture(machine).await?));
+            Ok(Some([command.is_ok(), decoder.check_snapshot(snapshot).await.is_ok()]))
         })
     })
     .await
