@@ -184,7 +184,7 @@ impl ReaderPool {
         lock(&self.state).active.values().any(|active| active.kind == ReaderKind::Scan)
     }
 
-    /// Cancels the readers with this purpose. A query ends at its next step.
+    /// Cancels the readers of this kind. A query ends at its next step.
     pub(crate) fn cancel(&self, kind: ReaderKind) {
         cancel_if(lock(&self.state), |active| active.kind == kind);
     }

@@ -153,9 +153,9 @@ impl BlockingStateMachine for BlockingMachine {
         Ok(responses)
     }
 
-    /// Stores the position of the change. While the position is 0, the node writes full snapshots
-    /// instead of Raft checkpoints, so it would keep copying an imported database until the first
-    /// command.
+    /// Advances the applied position to this entry. Otherwise, an imported database would stay at
+    /// position 0 until its first command, and each snapshot until then would copy the whole
+    /// database.
     fn membership_changed(&mut self, at: LogId, _: &Membership) -> Result<(), BoxError> {
         self.with_writer(|writer| Ok(writer.advance_position(at)?))
     }

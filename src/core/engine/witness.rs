@@ -128,8 +128,8 @@ impl Engine {
         if !is_leader {
             return;
         }
-        // The witness seems to receive a snapshot forever. Otherwise, the engine would read entries
-        // from the disk to send them to it.
+        // Keeps the progress of the witness in the snapshot state, in which the engine sends no
+        // appends. Otherwise, it would read entries from the disk for the witness.
         if let Some(progress) = raft.mut_prs().get_mut(witness_id) {
             progress.become_snapshot(u64::MAX);
         }

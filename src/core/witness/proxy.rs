@@ -322,6 +322,7 @@ impl WitnessProxy {
         // The witness has voted in a later term, so this leader steps down. If it overwrote that
         // vote with a solo record, both servers would commit with the witness (split brain).
         if old.term > view.term {
+            // Any message with a higher term makes the engine step down.
             self.respond(RaftKind::AppendResponse, old.term);
             return Decision::Keep;
         }

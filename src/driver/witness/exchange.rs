@@ -138,7 +138,8 @@ impl Exchange {
     pub(super) fn retire(&self, node: &NodeContext) -> Option<Pending> {
         let old =
             self.retirement.filter(|old| old.due_at.is_some_and(|at| node.core.ticks() >= at))?;
-        // A voter that does not know of the removal may still request the vote, and would stop.
+        // Waits until all voters know of the removal. A voter that does not could campaign, read
+        // the final record, and shut down with an error.
         if !node.core.is_leader() || !node.core.is_membership_confirmed_by_all() {
             return None;
         }

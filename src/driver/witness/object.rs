@@ -85,7 +85,7 @@ impl Store {
         }
     }
 
-    /// Writes the final record of a removed witness. Returns whether the object grants no votes.
+    /// Writes the final record of a removed witness. Returns `true` if no retry is needed.
     pub(super) async fn retire(&self, id: ObjectId) -> Result<bool, Problem> {
         let (old, _, tag) = match self.read(id).await {
             // The network share may only be unmounted. The real object would grant votes again

@@ -199,8 +199,8 @@ impl ChangeRecord {
     /// Records that autopilot removes the servers that this change removes.
     fn by_autopilot(mut self) -> Self {
         if self.after.has_first_autopilot() {
-            // The encoding contains the flags only with the settings, and these if they have
-            // changed.
+            // The flags are encoded after the settings of autopilot, which are omitted while they
+            // are unchanged. Index 0 forces both in.
             self.after.autopilot_index = 0;
         }
         let new = self.after.tombstones.iter_mut().filter(|removed| removed.index == 0);
