@@ -20,7 +20,7 @@ const READ_ONLY: &[&str] = &[
     "src/driver/log_time",
     "src/driver/members/autopilot.rs",
     "src/driver/members/own_entry.rs",
-    "src/driver/members/voter_slots.rs",
+    "src/driver/members/replacements.rs",
 ];
 
 /// The files that read the status, in order to pass it to the application or to its metrics.

@@ -56,7 +56,7 @@ impl Driver {
                 leadership.handle_applied(node, from, applied);
             }
             Probe::Replacement(message) => {
-                if let Some(response) = members.voter_slots.handle_message(node, from, message) {
+                if let Some(response) = members.replacements.handle_message(node, from, message) {
                     node.send_probe(from, response);
                 }
             }

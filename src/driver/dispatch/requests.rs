@@ -114,7 +114,7 @@ impl Driver {
         let leader =
             self.node.network.leader(&self.node.core).filter(|leader| leader.id != Some(id.origin));
         if let (None, RequestBody::Join { member, .. }) = (&leader, &request.body) {
-            self.members.voter_slots.note_without_leader(&self.node, member);
+            self.members.replacements.note_without_leader(&self.node, member);
         }
         if request.hops > 0
             && let Some(leader) = leader

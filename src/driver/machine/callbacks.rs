@@ -18,7 +18,7 @@ impl Applier {
     /// Calls the state machine if its deadline has passed.
     pub(super) async fn expire(&mut self, at: LogId) -> Result<(), StopReason> {
         self.report_changes().await?;
-        let before = self.capture_before_upload(at).await;
+        let before = self.capture_pre_upload_state(at).await;
         let (mut machine, now) = (self.machine.lock().await, self.sessions.state_time);
         let mut passed = None;
         let call = async {
@@ -78,7 +78,7 @@ impl Applier {
     /// Passes the pending changes to the state machine. Call this before each other use of it.
     pub(super) async fn report_changes(&mut self) -> Result<(), StopReason> {
         for (at, membership) in std::mem::take(&mut self.callbacks.changes) {
-            let before = self.capture_before_upload(at).await;
+            let before = self.capture_pre_upload_state(at).await;
             let mut machine = self.machine.lock().await;
             // No entry with the time precedes a change, so a lease from here could end early.
             self.shared.applying.set_time(None);

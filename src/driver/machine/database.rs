@@ -136,7 +136,10 @@ impl Applier {
     /// backup. If the quorum needs this follower, the upload cannot end without it. So if the
     /// earlier state were gone, the cluster would be stuck. That state is therefore written to an
     /// ordinary snapshot.
-    pub(super) async fn capture_before_upload(&mut self, at: LogId) -> Option<Box<dyn Snapshot>> {
+    pub(super) async fn capture_pre_upload_state(
+        &mut self,
+        at: LogId,
+    ) -> Option<Box<dyn Snapshot>> {
         let begun_at = self.upload.as_ref().map(|it| it.begun_at).filter(|begun| *begun < at)?;
         let applied = call_application(self.machine.lock().await.applied()).await.ok()?;
         // A state in memory already has a snapshot from before the upload. If the database has
@@ -148,7 +151,7 @@ impl Applier {
         captured.inspect_err(|reason| tracing::warn!(reason, "cannot capture the state")).ok()
     }
 
-    /// Keeps the result of [`capture_before_upload`](Self::capture_before_upload) until it is
+    /// Keeps the result of [`capture_pre_upload_state`](Self::capture_pre_upload_state) until it is
     /// written to a file. Drops it if the database has not changed after all.
     pub(super) async fn keep_old_state_if_changed(&mut self, before: Option<Box<dyn Snapshot>>) {
         let (Some(state), Some(upload)) = (before, &mut self.upload) else { return };

@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::Members;
 use super::admission::Joiner;
 use super::moved::{Location, locate};
-use super::voter_slots::Verdict;
+use super::replacements::Verdict;
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::context::NodeContext;
@@ -114,7 +114,7 @@ impl Members {
     fn remove_learner(&mut self, node: &mut NodeContext, id: NodeId, joiner: NodeId) -> Conflict {
         // On a host, a learner of this cluster can still run voters of groups.
         if !node.env.server.check_groups(|groups| groups.can_lose(id)) {
-            self.voter_slots.wait_for_groups(node, id, joiner);
+            self.replacements.wait_for_groups(node, id, joiner);
             return Conflict::AwaitsReplacement(id, LostDiskStep::GroupsNeedIt);
         }
         // On a host, an entry that is not applied yet may assign a replica of a group to the
@@ -133,7 +133,7 @@ impl Members {
         Conflict::Clearing(next)
     }
 
-    /// Removes the voter at the address of a joining server, when `voter_slots.rs` permits it.
+    /// Removes the voter at the address of a joining server, when `replacements.rs` permits it.
     fn replace_voter(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
         let membership = node.core.membership();
         // A replica of a group is never replaced here. Its host assigns a new replica instead.
@@ -141,7 +141,7 @@ impl Members {
         let Some(old) = old.map(|old| old.id).filter(|old| *old != joiner.id) else {
             return Conflict::NoAction;
         };
-        if let Verdict::Wait(step) = self.voter_slots.handle_join(node, old, joiner) {
+        if let Verdict::Wait(step) = self.replacements.handle_join(node, old, joiner) {
             return Conflict::AwaitsReplacement(old, step);
         }
         Conflict::Clearing(self.change_without_caller(node, Intent::Vacate(old)))

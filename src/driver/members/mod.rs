@@ -3,7 +3,7 @@
 //! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
 //! receives the result after the commit is durable, when the status contains the new membership.
 //! After a change of the voters, a majority of the new ones must also confirm it. `moved.rs` finds
-//! members with another address, and `voter_slots.rs` replaces voters that have lost their data.
+//! members with another address, and `replacements.rs` replaces voters that have lost their data.
 
 mod admission;
 mod autopilot;
@@ -11,14 +11,14 @@ mod changes;
 mod joiners;
 mod moved;
 mod own_entry;
-mod voter_slots;
+mod replacements;
 
 use self::admission::JoinAdmission;
 use self::autopilot::{Autopilot, duration_of_ticks};
 use self::changes::MembershipChanges;
 use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
-use self::voter_slots::VoterSlots;
+use self::replacements::PendingReplacements;
 use super::context::NodeContext;
 use super::messages::{ChangeRequest, Completion, Next, Responder};
 use super::peers::replies::change_result;
@@ -34,7 +34,7 @@ use crate::transport::RequestBody;
 pub(super) struct Members {
     pub(super) admission: JoinAdmission,
     pub(super) autopilot: Autopilot,
-    pub(super) voter_slots: VoterSlots,
+    pub(super) replacements: PendingReplacements,
     changes: MembershipChanges,
     own_entry: OwnEntry,
 }
@@ -44,7 +44,7 @@ impl Members {
         Self {
             admission: JoinAdmission::new(node.now),
             autopilot: Autopilot::default(),
-            voter_slots: VoterSlots::default(),
+            replacements: PendingReplacements::default(),
             changes: MembershipChanges::default(),
             own_entry: OwnEntry::new(node.now),
         }
@@ -176,10 +176,10 @@ impl Members {
 
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
         self.admission.expire(node);
-        for (old, probe) in self.voter_slots.tick(node) {
+        for (old, probe) in self.replacements.tick(node) {
             node.send_probes(probe, |member| member.id != old);
         }
-        node.report_lost_disks(Source::Members, self.voter_slots.lost_disks(node));
+        node.report_lost_disks(Source::Members, self.replacements.lost_disks(node));
         node.complete_all(self.changes.expire(node.now));
     }
 

@@ -19,7 +19,7 @@ pub(super) struct Health {
 
 impl Health {
     /// Records the result of an operation that concerns the current witness.
-    pub(super) fn note_problem(&mut self, result: &Result<Outcome, Problem>, is_write: bool) {
+    pub(super) fn update_problem(&mut self, result: &Result<Outcome, Problem>, is_write: bool) {
         match result {
             Err(problem) if problem.needs_new_object() => self.failed_writes = 0,
             Err(_) => self.failed_writes = self.failed_writes.saturating_add(is_write.into()),
@@ -32,7 +32,7 @@ impl Health {
     }
 
     /// Pauses after repeated failures, for at most one election `timeout`.
-    pub(super) fn note_result(
+    pub(super) fn update_backoff(
         &mut self,
         result: &Result<Outcome, Problem>,
         now: u64,

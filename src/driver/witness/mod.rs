@@ -166,8 +166,8 @@ impl Witnessing {
             members.witness().is_some() || members.wants_witness() && members.index() > 0;
         // After failed writes, a follower first tests the store again. With a read-only store, each
         // pre-vote would succeed, and each failed vote would raise the term.
-        let must_write = self.health.cannot_write() && !node.core.is_leader();
-        if !self.is_tested || must_write {
+        let must_retest = self.health.cannot_write() && !node.core.is_leader();
+        if !self.is_tested || must_retest {
             return if is_needed { test(node) } else { self.exchange.retire(node) };
         }
         (self.exchange.prepare_successor(node, self.health.failures))
@@ -295,7 +295,7 @@ impl Witnessing {
         if is_current {
             let is_write = matches!(purpose, Purpose::Proxy(_, Some(_)))
                 || matches!((purpose, result), (Purpose::Test, Ok(_)));
-            self.health.note_problem(result, is_write);
+            self.health.update_problem(result, is_write);
             self.used_at = now;
             if result.is_err() {
                 self.sharing.handle_failure();
@@ -306,7 +306,7 @@ impl Witnessing {
             self.health.failures = 0;
         }
         self.is_tested &= !matches!(result, Err(Problem::IgnoresConditions));
-        self.health.note_result(result, now, node.env.ticks.election as u64);
+        self.health.update_backoff(result, now, node.env.ticks.election as u64);
     }
 }
 

@@ -86,12 +86,12 @@ impl Witnessing {
             // share is mounted needs a stored number to recognize an old copy of the object.
             (_, Some(id), _) if !self.numbers.rejects_first_record(id) => WitnessStatus::NotReady,
             (State::InSync { .. }, ..) if is_shared == Some(true) => WitnessStatus::Ready,
-            (_, Some(id), _) if self.is_ready_for_follower(node, id) => WitnessStatus::Ready,
+            (_, Some(id), _) if self.follower_sees_ready(node, id) => WitnessStatus::Ready,
             _ => WitnessStatus::NotReady,
         })
     }
 
-    fn is_ready_for_follower(&self, node: &NodeContext, witness: u64) -> bool {
+    fn follower_sees_ready(&self, node: &NodeContext, witness: u64) -> bool {
         !node.core.is_leader()
             && self.sharing.has_found(witness)
             && self.sharing.reported_readiness(node) == Some(true)

@@ -25,7 +25,7 @@ use crate::transport::probe::ReplacementMessage;
 /// All times are ticks. A clock would continue while this machine is suspended, and each waiting
 /// time would seem to have passed afterwards.
 #[derive(Debug, Default)]
-pub(crate) struct VoterSlots {
+pub(crate) struct PendingReplacements {
     /// On the leader: the replacements that servers have requested in this term.
     requests: BTreeMap<NodeId, ReplacementRequest>,
     /// On the other servers: what each replacement waits for. The status shows it, and a host then
@@ -71,7 +71,7 @@ struct SilenceReport {
     silent_for: Duration,
 }
 
-impl VoterSlots {
+impl PendingReplacements {
     /// Handles a request to join from a server that this leader has reached at the address of the
     /// voter `old`.
     pub(super) fn handle_join(
