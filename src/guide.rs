@@ -23,6 +23,7 @@ pages! {
     from_openraft => "from_openraft.md",
     glossary => "glossary.md",
     groups => "groups.md",
+    guarantees => "guarantees.md",
     installation => "installation.md",
     leader_election => "leader_election.md",
     lost_disks => "lost_disks.md",
