@@ -19,38 +19,50 @@ env:
 jobs:
   nightly:
     name: ${{ matrix.part }}
-    # GitHub ends a job after six hours, so each part of `xtask/src/nightly.rs` has its own.
+    # GitHub ends a job after six hours, so each part of `xtask/src/nightly/parts.rs` has its own.
     strategy:
       fail-fast: false
       matrix:
         part:
-          - chaos
-          - chaos-groups
-          - clone
-          - console
+          - sim
+          - sim-quick
+          - sim-objects
+          - sim-bytes
+          - sim-groups
+          - sim-lost-disks
+          - sim-hidden-disks
+          - sim-witness
+          - sim-cases
+          - sim-dark
+          - sim-steps
+          - formation
+          - mutants
+          - weak-tests
+          - porcupine
+          - fuzz
           - crash
           - crash-groups
-          - databases
-          - deny
-          - features
-          - formation
-          - frameworks
-          - fuzz
-          - image
-          - minimal-versions
-          - monitoring
-          - mutants
-          - nginx
-          - nomad-clients
-          - peers
-          - porcupine
+          - chaos
+          - chaos-groups
           - replace
-          - semver
-          - sim
-          - systems
-          - upgrade
-          - weak-tests
           - witness
+          - databases
+          - upgrade
+          - semver
+          - nomad-clients
+          - console
+          - monitoring
+          - nginx
+          - frameworks
+          - image
+          - clone
+          - features
+          - minimal-versions
+          - msrv
+          - macos
+          - windows
+          - deny
+          - peers
         # The image of the runner already has Chromium, Docker and Python.
         include:
           - { part: chaos, root: true }
@@ -59,7 +71,7 @@ jobs:
           - { part: nginx, packages: nginx-light }
           - { part: nomad-clients, go: true }
           - { part: porcupine, go: true }
-          - { part: systems, packages: gcc-mingw-w64-x86-64-win32 wine wine64 }
+          - { part: windows, packages: gcc-mingw-w64-x86-64-win32 wine wine64 }
           - { part: witness, go: true }
     runs-on: ubuntu-latest
     timeout-minutes: 350
@@ -70,7 +82,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - if: matrix.part == 'systems'
+      - if: contains(fromJSON('["macos", "msrv", "windows"]'), matrix.part)
         run: |
           rustup target add aarch64-apple-darwin x86_64-pc-windows-gnu
           rustup toolchain install 1.88 --profile minimal

@@ -73,7 +73,7 @@ const SUITES: &[Command] = &[
     ("test", "Runs the test command of the README.", Plain(steps::test)),
     (
         "nightly",
-        "Runs the long test suite, which takes several hours.",
+        "Runs the long test suite, which takes hours, and records the results.",
         Options("[PART …]", nightly::run),
     ),
 ];
@@ -90,6 +90,7 @@ const CODE: &[Command] = &[
 ];
 
 const SIMULATION: &[Command] = &[
+    ("formation", "Forms simulated clusters while servers crash.", Plain(steps::formation)),
     (
         "fuzz",
         "Runs the fuzz targets on their corpora and on mutations.",

@@ -14,7 +14,7 @@ pub(crate) fn run_command(arguments: &[&str]) -> Result<(), String> {
 
 /// Runs fixed seeds, in which all pairs of features must occur, and 1 % of the long ones again in
 /// another process. Also checks that a failure is reported.
-/// Only [`nightly`] uses new seeds, so that the result of CI is deterministic.
+/// Only the long test suite uses new seeds, so that the result of CI is deterministic.
 ///
 /// To save a build of several minutes, this uses the simulator with the planted defects, none of
 /// which is active.
@@ -22,8 +22,8 @@ fn check() -> Result<(), String> {
     patches::build()?;
     let simulator = || patches::simulator("");
     canary()?;
-    // Each preset with its count. The first one lets the seed select everything.
-    for (preset, count) in [("", "300"), ("--bytes", "100"), ("--groups", "100")] {
+    for (preset, count) in FULL_RUNS {
+        let count = &count.to_string();
         let report = format!("target/sim{preset}.json");
         let preset = Some(preset).filter(|preset| !preset.is_empty());
         run(simulator()?.arg("seeds").args(preset).args(["--count", count, "--report", &report]))?;
@@ -33,44 +33,10 @@ fn check() -> Result<(), String> {
         }
         check_in_other_process(preset, &report)?;
     }
-    run(simulator()?.args(["seeds", "--quick", "--count", "1500", "--pairs", "1"]))?;
-    for kind in ["AimedCrash", "Membership", "Partition"] {
-        run(simulator()?.args(["seeds", "--short", kind, "--count", "50"]))?;
+    for (options, count) in SHORT_RUNS {
+        run(simulator()?.args(["seeds", "--count", &count.to_string()]).args(options.split(' ')))?;
     }
-    let databases = ["--set", "database=true", "--set", "batches=true"];
-    run(simulator()?.args(["seeds", "--short", "Wipe", "--count", "200"]).args(databases))?;
-    for (limit, count) in [("Minority", "400"), ("OnlyHidden", "100")] {
-        run(simulator()?.args(["seeds", "--lost-disks", limit, "--count", count, "--must-see"]))?;
-    }
-    run(simulator()?.args(["seeds", "--witness", "--count", "600", "--must-see"]))?;
     run(simulator()?.args(["steps", "--every", "12"]))
-}
-
-/// Runs many new seeds. All known situations must occur, and none without its cause.
-pub(crate) fn nightly() -> Result<(), String> {
-    let seed = first_seed_of_today();
-    let mut done = vec![
-        // Each case violates an invariant if the planted defect of its name is active.
-        run(simulator().args(["cases", "tests/tools/sim/mutants"])),
-        run(simulator().args(["dark", "--count", "60"])),
-        run(simulator().args(["steps", "--seed", &seed])),
-    ];
-    // In the first run, each seed selects its environment. All situations must occur there.
-    for (name, flags, count) in [
-        ("sim", &["--must-see"][..], "4000"),
-        ("sim-quick", &["--quick", "--pairs", "200"], "20000"),
-        ("sim-objects", &["--objects"], "5000"),
-        ("sim-bytes", &["--bytes"], "3000"),
-        ("sim-groups", &["--groups", "--must-see"], "3000"),
-        ("sim-lost-disks", &["--lost-disks", "Minority", "--must-see"], "10000"),
-        ("sim-hidden-disks", &["--lost-disks", "OnlyHidden", "--must-see"], "3000"),
-        ("sim-witness", &["--witness", "--must-see"], "20000"),
-    ] {
-        let report = format!("target/nightly/{name}.json");
-        let figures = ["--count", count, "--report", &report];
-        done.push(run(simulator().args(["seeds", "--first", &seed]).args(flags).args(figures)));
-    }
-    done.into_iter().collect()
 }
 
 /// Returns the first seed of the long test suite, which is different each day.
@@ -156,3 +122,17 @@ pub(crate) fn program() -> Result<std::path::PathBuf, String> {
 fn simulator() -> Command {
     cargo_command("run --quiet --profile sim -p kontiki-sim --features cli --")
 }
+
+/// The presets of CI, each with its number of seeds. The first one lets the seed select everything.
+pub(crate) const FULL_RUNS: [(&str, usize); 3] = [("", 300), ("--bytes", 100), ("--groups", 100)];
+/// The options of the short runs of CI, each with its number of seeds.
+pub(crate) const SHORT_RUNS: [(&str, usize); 8] = [
+    ("--quick --pairs 1", 1500),
+    ("--short AimedCrash", 50),
+    ("--short Membership", 50),
+    ("--short Partition", 50),
+    ("--short Wipe --set database=true --set batches=true", 200),
+    ("--lost-disks Minority --must-see", 400),
+    ("--lost-disks OnlyHidden --must-see", 100),
+    ("--witness --must-see", 600),
+];

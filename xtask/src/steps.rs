@@ -40,16 +40,6 @@ fn simulate_in_background() -> Result<String, String> {
     Ok(step("mutants")? + &step("sim")?)
 }
 
-/// Runs the chaos tests at night. Outside CI, faults that this machine cannot inject are skipped.
-pub(crate) fn chaos_in_ci(options: &[&str]) -> Result<(), String> {
-    if cfg!(not(target_os = "linux")) {
-        println!("== chaos: skipped: requires Linux");
-        return Ok(());
-    }
-    let skip: &[&str] = if std::env::var_os("CI").is_none() { &["--skip-missing"] } else { &[] };
-    chaos(&[options, skip].concat())
-}
-
 /// Opens the web console in Chromium while servers fail.
 pub(crate) fn console() -> Result<(), String> {
     run(&mut chaos_command("console")?)
@@ -91,8 +81,7 @@ pub(crate) fn frameworks() -> Result<(), String> {
 /// tests of the example execute the same steps.
 pub(crate) fn image() -> Result<(), String> {
     if output(Command::new("docker").arg("info")).is_err() {
-        println!("   skipped: requires a running Docker engine");
-        return Ok(());
+        return Err("not run: needs a running Docker engine".to_owned());
     }
     let docker = |line: &str| run(Command::new("docker").args(line.split(' ')));
     docker("build --file examples/flags/deploy/Dockerfile --tag kontiki-flags .")?;

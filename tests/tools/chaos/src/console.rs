@@ -71,7 +71,14 @@ fn wait_for(server: &Server, texts: &[&str], profile: &Path) -> Result<(), Strin
 /// Returns the page after its script has run for three seconds.
 fn open(server: &Server, profile: &Path) -> Result<String, String> {
     let mut command = Command::new("chromium");
-    command.args(["--headless=new", "--no-sandbox", "--enable-logging=stderr", "--dump-dom"]);
+    command.args(["--headless=new", "--enable-logging=stderr", "--dump-dom"]);
+    // Chromium does not start as root with its sandbox.
+    #[cfg(target_os = "linux")]
+    command.args(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
+    // The browser must contact only the server under test.
+    command.args(["--disable-background-networking", "--disable-component-update"]);
+    command.args(["--disable-quic", "--disable-sync", "--no-first-run"]);
+    command.arg("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*");
     command.arg("--virtual-time-budget=3000");
     command.arg(format!("--user-data-dir={}", profile.display()));
     command.arg(format!("http://{}/ui/raft", server.http));
