@@ -41,10 +41,10 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<(), Failure> {
     let restarted = cluster.raft(first)?;
     let caught_up = |status: &Status| status.id == restarted.id() && status.applied >= target;
     cluster.wait_until("the old leader catches up", caught_up).await?;
+    let found = cluster.node(first)?.read_stale(count);
     say(format_args!(
-        "5. {} was restarted, and has caught up to index {}.",
-        cluster.name(first),
-        restarted.status().applied
+        "5. {} was restarted, and has caught up: its own copy has {found} of {WRITES} writes.",
+        cluster.name(first)
     ));
 
     // A transfer can fail if the machine is busy, or if an election interrupts it.

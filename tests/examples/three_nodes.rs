@@ -16,6 +16,7 @@ fn demo_succeeds_twice_on_one_directory() {
                 assert!(exit.out.contains(&format!("\n{step}")), "{step} in {}", exit.out);
             }
             assert!(exit.out.contains("finds 100 of 100"), "{}", exit.out);
+            assert!(exit.out.contains("its own copy has 100 of 100 writes"), "{}", exit.out);
             let head = "Node       ID                                    Address          State";
             assert!(exit.out.starts_with(head), "{}", exit.out);
             let ids = exit.out.lines().skip(1).take(3).map(|line| line[..47].to_owned());
