@@ -27,9 +27,9 @@ pub enum StopReason {
     #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
     /// The state of this server differs from that of a majority. Either the state machine is not
-    /// deterministic, or the memory or the disk of this server is damaged.
+    /// deterministic, or the memory or the disk of this server is corrupt.
     #[error(
-        "the state after entry {at} differs from that of a majority; \
+        "the state at position {at} differs from that of a majority; \
          delete the data directory and join again as a new server"
     )]
     DifferentState {
@@ -58,7 +58,7 @@ pub enum StopReason {
     /// failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The program on this server is older than the active version of the cluster.
+    /// The application on this server is older than the active version of the cluster.
     #[error(transparent)]
     UnsupportedVersion(#[from] UnsupportedVersion),
 }
@@ -120,7 +120,7 @@ const UNINITIALIZED: &str = "; this server is not part of a cluster: \
                              or call Builder::single_server for a cluster of one server";
 /// The end of the message of a lasting [`NoLeader`].
 const LASTING: &str = "; there has been none for a minute. \
-                       If a majority of the voters is lost, see \
+                       If the quorum is lost permanently, see \
                        kontiki::guide::tasks::recover";
 
 /// This server was removed from the cluster and rejects all requests. The request had no effect.
@@ -136,7 +136,7 @@ const LASTING: &str = "; there has been none for a minute. \
 pub struct Removed {
     /// The index of the log entry that removed this server.
     pub index: u64,
-    /// `true` if the leader removed this server because it had not responded. The program
+    /// `true` if the leader removed this server because it had not responded. The application
     /// should then let it [join again](crate::recovery::join_again()). `false` if an operator
     /// removed it.
     pub by_autopilot: bool,

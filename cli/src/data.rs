@@ -46,7 +46,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Make this server the only voter of a new cluster, after a majority of the voters was lost, or
+/// Make this server the only voter of a new cluster, after the quorum was lost permanently, or
 /// because a command stops every server.
 ///
 /// Stop all servers first. Run this command on one server only: the one with the highest last
@@ -159,20 +159,20 @@ async fn inspect(
             snapshot.log_id.term, snapshot.log_id.index
         ));
         let checked = server.check_snapshot(&snapshot).await;
-        let state = if checked.is_ok() { "valid" } else { "damaged" };
+        let state = if checked.is_ok() { "valid" } else { "corrupt" };
         println!("snapshot    {}, {} bytes, {state}", snapshot.log_id, snapshot.size_bytes);
         damage = damage.or_else(|| checked.err());
     }
     for unreadable in &files {
-        println!("{unreadable} is damaged");
+        println!("{unreadable} is corrupt");
     }
     if !files.is_empty() {
-        return Err("a snapshot is damaged".into());
+        return Err("a snapshot is corrupt".into());
     }
     damage.map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// Returns the names of all snapshot files, including damaged ones. Those of a group begin with its
+/// Returns the names of all snapshot files, including corrupt ones. Those of a group begin with its
 /// `prefix`, which the result does not contain.
 fn snapshot_files(directory: &Path, prefix: &str) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();

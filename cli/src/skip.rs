@@ -43,7 +43,7 @@ pub(crate) async fn select(
 fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
     let mut text = format!("command {} is dropped:\n", command.log_id);
     let kind = match command.kind {
-        SkippedKind::Restoration => "restoration of a backup; the state before it stays".to_owned(),
+        SkippedKind::Restoration => "restore of a backup; the state before it stays".to_owned(),
         SkippedKind::Session(id) => {
             format!("command {} of session {}, with its repetitions", id.number, id.session)
         }

@@ -16,7 +16,7 @@ use crate::versions::Versions;
 /// Show the leader of a running cluster, the servers that do not respond, and how many more may
 /// fail.
 ///
-/// Exits with 1 if the server knows no leader, or reaches no majority of the voters.
+/// Exits with 1 if the server knows no leader, or reaches no quorum of the voters.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -156,7 +156,7 @@ impl Status {
         // A server that is behind may have a leader that is not in its list of servers yet.
         let has_leader = self.ready || !self.leader_address.is_empty();
         let problem = match (self.majority_lost, has_leader) {
-            (true, _) => "the server reaches no majority of the voters",
+            (true, _) => "the server reaches no quorum of the voters",
             (false, false) => "the server knows no leader",
             (false, true) => return None,
         };
@@ -242,7 +242,7 @@ mod tests {
             Status::deserialize(&status).unwrap().failure()
         };
         assert_eq!(failure("a", Some(false), Some(true)), None);
-        let lost = "the server reaches no majority of the voters: no response from n2, n3";
+        let lost = "the server reaches no quorum of the voters: no response from n2, n3";
         assert_eq!(failure("", Some(true), Some(false)).unwrap(), lost);
         assert_eq!(failure("a", Some(true), Some(false)).unwrap(), lost, "before it steps down");
         assert_eq!(failure("", None, None).unwrap(), "the server knows no leader");

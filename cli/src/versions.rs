@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::nomad::{Connection, Format, print_table};
 
-/// Show the version that the cluster uses, and those that its servers support. Hold it during an
+/// Show the version that the cluster uses, and those that its servers support. Pin it during an
 /// upgrade, so that a rollback stays possible.
 #[derive(Args)]
 pub(crate) struct Options {
@@ -81,7 +81,7 @@ impl Versions {
         let announced = self.servers.iter().filter_map(|server| server.kontiki_version);
         let announced: Vec<u32> = announced.filter(|version| *version > 0).collect();
         if self.version_held {
-            Some("the active version is held, and rises after `kontiki versions release`")
+            Some("the active version is pinned, and rises after `kontiki versions release`")
         } else if self.servers.iter().any(is_newer)
             || announced.iter().any(|one| *one != announced[0])
         {

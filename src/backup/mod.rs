@@ -40,9 +40,9 @@ pub enum RestoreError {
     /// The backup is invalid or cannot be read. The state is unchanged.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// Another backup, or a command that a new leader accepted, has ended the restoration. The
+    /// Another backup, or a command that a new leader accepted, has ended the restore. The
     /// state is unchanged.
-    #[error("the restoration was interrupted by a leader change or another backup; retry it")]
+    #[error("the restore was interrupted by a leader change or another backup; retry it")]
     Interrupted,
     /// The stores contain data of a server. Only for new clusters.
     #[error("there already is data of a server")]
@@ -74,7 +74,7 @@ pub enum RestoreError {
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArchiveError {
-    /// The archive is damaged, or is no backup of a kontiki cluster.
+    /// The archive is corrupt, or is no backup of a kontiki cluster.
     #[error("invalid backup: {reason}")]
     Invalid {
         /// The reason.

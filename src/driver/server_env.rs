@@ -51,7 +51,7 @@ impl ServerEnv {
     /// since. It would not know which cluster to rejoin, and could form an empty one.
     pub(super) fn check_old_data(&self, cluster: ClusterId) -> Result<(), StorageError> {
         let Some(error) = &self.old_data_error else { return Ok(()) };
-        tracing::warn!(error = %Chain(error), "the folder `replaced` cannot be read, and stays");
+        tracing::warn!(error = %Chain(error), "the directory `replaced` cannot be read, and stays");
         if cluster.is_nil() { Err(error.clone()) } else { Ok(()) }
     }
 

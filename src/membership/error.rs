@@ -63,12 +63,12 @@ pub enum MembershipError {
         /// The id.
         id: NodeId,
     },
-    /// After the change, the leader could not reach a majority of the voters, and the cluster would
+    /// After the change, the leader could not reach a quorum of the voters, and the cluster would
     /// accept no commands. [`Raft::force_membership_change`] makes the change anyway.
     ///
     /// [`Raft::force_membership_change`]: crate::Raft::force_membership_change
     #[error(
-        "after the change, a majority of the voters could not be reached; \
+        "after the change, a quorum of the voters could not be reached; \
          member {unreachable} does not respond"
     )]
     WouldLoseQuorum {
@@ -119,11 +119,11 @@ pub enum MembershipError {
         /// The id.
         id: NodeId,
     },
-    /// The change of the voters is in force, but a majority of the new voters may not know it yet.
+    /// The change of the voters is in force, but a quorum of the new voters may not know it yet.
     /// They would need the vote of a removed server if the leader failed now. Repeat the removal
     /// until it returns [`NotFound`](Self::NotFound), and only then delete the server.
     #[error(
-        "the change is in force, but a majority of the voters has not confirmed it; \
+        "the change is in force, but a quorum of the voters has not confirmed it; \
          do not delete a removed server yet, and repeat the request"
     )]
     Unconfirmed,

@@ -11,7 +11,7 @@
 //! The first membership contains only ids and addresses. Ids are persisted before a server responds
 //! to a request, so all servers form the same cluster although each decides independently. A disk
 //! that is erased between two rounds can leave one server in a cluster of its own. It never gets a
-//! majority, because each server is part of only one cluster.
+//! quorum, because each server is part of only one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,7 +151,7 @@ pub enum FormationProblem {
     /// cluster. Its old data may be the last copy, so it forms no new one.
     #[error(
         "this server has old data of cluster {cluster}, but finds no member of it; \
-         start the other servers, or recover the cluster from the folder `replaced`"
+         start the other servers, or recover the cluster from the directory `replaced`"
     )]
     OldData {
         /// The cluster of the old data.

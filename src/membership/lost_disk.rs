@@ -76,24 +76,24 @@ impl fmt::Display for LostDisk {
                 let minutes = if minutes > 0 { format!("{minutes} min ") } else { String::new() };
                 return write!(
                     f,
-                    "{server} has no data, and takes the place of the voter at its address in \
-                     {minutes}{seconds} s; no action is needed, unless its disk is only not \
-                     mounted: then mount it, or stop the server"
+                    "{server} has no data, and replaces the voter at its address in \
+                     {minutes}{seconds} s; no action is needed, but if its disk is merely \
+                     unmounted, mount it, or stop the server"
                 );
             }
             LostDiskStep::Vacant => {
                 return write!(
                     f,
-                    "the place of {server} is vacant; \
+                    "the voter slot of {server} is vacant; \
                      until a new voter has caught up, no other voter is replaced"
                 );
             }
             LostDiskStep::KeepsOldData => {
-                return write!(f, "{server} keeps its old data in the folder `replaced` for now");
+                return write!(f, "{server} still keeps old data in the directory `replaced`");
             }
-            LostDiskStep::ChangeInProgress => "a change of the members must end first",
+            LostDiskStep::ChangeInProgress => "a membership change must finish first",
             LostDiskStep::GroupsNeedIt => {
-                "a group has no majority without it, or is still changing its members; \
+                "a group has no quorum without it, or is still changing its members; \
                  mount its disk, or start the failed servers"
             }
             LostDiskStep::HasWitness => {
@@ -104,23 +104,23 @@ impl fmt::Display for LostDisk {
                 )
             }
             LostDiskStep::NoMajority => {
-                "there is no majority without it; mount the missing disks and start all voters, \
+                "there is no quorum without it; mount the missing disks and start all voters, \
                  or, if too many disks are lost, stop the server with the newest data and run \
                  `kontiki data recover` there"
             }
             LostDiskStep::OldServerResponds => {
-                "a voter may have heard of the old server; check that only one has this address"
+                "the old server may still be running; check that only one server has this address"
             }
-            LostDiskStep::OtherPlaceVacant => "another place must be filled first",
+            LostDiskStep::OtherPlaceVacant => "another voter slot must be filled first",
             LostDiskStep::Unsuitable => {
-                "another name, or a role, release or zone with which it cannot vote; \
+                "its name differs, or its role, release or zone prevents it from voting; \
                  correct this, or remove the old member"
             }
             LostDiskStep::SwitchedOff => {
                 "voters are not replaced automatically; mount its disk, or remove the old member"
             }
         };
-        write!(f, "{server} has no data and the address of a voter, but {reason}")
+        write!(f, "{server} has no data and cannot replace the voter at its address: {reason}")
     }
 }
 

@@ -46,10 +46,12 @@ pub(crate) enum WitnessStep {
 pub enum WitnessStatus {
     /// Both servers have all commands and can use the witness, so either one may fail.
     Ready,
-    /// This server commits without the other one. If it fails, the other one must wait for it.
+    /// The cluster is degraded: this server commits without the other server. If this server
+    /// fails, the cluster is down until it returns.
+    #[doc(alias("degraded"))]
     Alone,
     /// The cluster has no witness yet. It needs exactly two voters that work, the setting on
-    /// all servers, and a version that is not held.
+    /// all servers, and a version that is not pinned.
     NotAdded,
     /// The cluster has a witness, but this server has no [store](crate::Config::witness). It cannot
     /// continue alone.
@@ -62,7 +64,7 @@ pub enum WitnessStatus {
         /// The name of the other server.
         server: String,
     },
-    /// The object is missing, damaged or an old copy, or the store has ignored the condition of a
+    /// The object is missing, corrupt or an old copy, or the store has ignored the condition of a
     /// replacement. While both servers work, the leader creates a new object.
     Lost {
         /// What is wrong.
@@ -99,12 +101,12 @@ impl fmt::Display for WitnessStatus {
         match self {
             Self::Ready => f.write_str("the witness is ready"),
             Self::Alone => f.write_str(
-                "this server works alone until the other one has kept up for some seconds; \
-                 new commands are on one disk only",
+                "degraded: this server commits alone until the other has kept up for some \
+                 seconds; new commands are on one disk only",
             ),
             Self::NotAdded => f.write_str(
                 "the witness is not added yet; it needs exactly two voters that work, \
-                 the setting on all servers, and a version that is not held",
+                 the setting on all servers, and a version that is not pinned",
             ),
             Self::NotConfigured => {
                 f.write_str("the cluster has a witness; call `.witness(…)` on this server")

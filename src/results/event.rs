@@ -174,8 +174,9 @@ pub enum EventKind {
     /// The node has stopped. This is the last event. It is missing if the runtime has dropped the
     /// tasks of the node.
     Stopped(StopReason),
-    /// So many voters do not respond to this server that it reaches no majority. If they have
+    /// So many voters do not respond to this server that it reaches no quorum. If they have
     /// failed, the cluster has no leader until enough of them return.
+    #[doc(alias("quorum loss"))]
     MajorityLost {
         /// All members that do not respond.
         silent: Vec<NodeId>,
@@ -228,7 +229,8 @@ pub enum JoinRejection {
 pub enum StepDownReason {
     /// Its disk does not respond.
     DiskStalled,
-    /// No majority has responded for an election timeout.
+    /// No quorum has responded for an election timeout.
+    #[doc(alias("CheckQuorum", "quorum"))]
     NoMajority,
     /// It is not a voter any more.
     NoVoter,
@@ -320,9 +322,9 @@ impl fmt::Display for EventKind {
                 "{member} and {other} have exchanged their addresses or data directories; \
                  the membership is being corrected"
             ),
-            Self::MembershipChanged { index, voters, learners, version } => {
+            Self::MembershipChanged { voters, learners, version, .. } => {
                 let members = [counted(*voters, "voter"), counted(*learners, "learner")].join(", ");
-                write!(f, "the membership has changed: {members}, version {version}, index {index}")
+                write!(f, "the membership has changed: {members}, version {version}")
             }
             Self::OldDataDeleted => f.write_str("deleted the old data, because this server votes"),
             Self::OutdatedEntry { reason } => {
@@ -337,10 +339,10 @@ impl fmt::Display for EventKind {
             }
             Self::SnapshotFailed { reason } => write!(f, "a snapshot failed: {reason}"),
             Self::SnapshotInstalled { log_id, bytes } => {
-                write!(f, "installed a snapshot of the leader up to {log_id}, {bytes} bytes")
+                write!(f, "installed the leader's snapshot up to position {log_id}, {bytes} bytes")
             }
             Self::SnapshotTaken { log_id, bytes } => {
-                write!(f, "took a snapshot up to {log_id}, {bytes} bytes")
+                write!(f, "took a snapshot up to position {log_id}, {bytes} bytes")
             }
             Self::SnapshotsWork => f.write_str("snapshots can be taken again"),
             Self::StateMachineStalled { at } => {
@@ -375,7 +377,7 @@ fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> 
 }
 
 fn write_difference(f: &mut fmt::Formatter<'_>, at: u64) -> fmt::Result {
-    write!(f, "the servers have different states after entry {at}, and no majority agrees")
+    write!(f, "the servers have different states at position {at}, and no majority agrees")
 }
 
 fn write_following(f: &mut fmt::Formatter<'_>, term: u64, leader: NodeId) -> fmt::Result {
@@ -384,11 +386,7 @@ fn write_following(f: &mut fmt::Formatter<'_>, term: u64, leader: NodeId) -> fmt
 
 fn write_lost_majority(f: &mut fmt::Formatter<'_>, silent: &[NodeId]) -> fmt::Result {
     let silent: Vec<String> = silent.iter().map(NodeId::to_string).collect();
-    write!(
-        f,
-        "this server reaches no majority of the voters: no response from {}",
-        silent.join(", ")
-    )
+    write!(f, "this server reaches no quorum of the voters: no response from {}", silent.join(", "))
 }
 
 impl fmt::Display for JoinRejection {
@@ -405,7 +403,7 @@ impl fmt::Display for StepDownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DiskStalled => f.write_str("the disk does not respond"),
-            Self::NoMajority => f.write_str("no majority responded"),
+            Self::NoMajority => f.write_str("no quorum responded"),
             Self::NoVoter => f.write_str("it is not a voter any more"),
             Self::Replaced => f.write_str("another server started an election"),
             Self::Transferred { to } => write!(f, "the leadership was transferred to {to}"),

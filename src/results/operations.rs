@@ -63,7 +63,7 @@ pub enum StartError {
     /// The transport does not support the configured message size or address.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// This program is older than the active version of the cluster. The data is unchanged.
+    /// This application is older than the active version of the cluster. The data is unchanged.
     #[error(transparent)]
     UnsupportedVersion(#[from] UnsupportedVersion),
     /// The store belongs to another group.
@@ -220,8 +220,8 @@ pub enum JoinError {
         "the cluster rejected the join secret: set the secret of the cluster in the join policy"
     )]
     WrongSecret,
-    /// This server has lost its disk, and waits for the place of the member at its address. Only
-    /// [`Status::health`](crate::Status::health) returns this variant.
+    /// This server has lost its disk, and waits for the voter slot of the member at its address.
+    /// Only [`Status::health`](crate::Status::health) returns this variant.
     #[error("{0}")]
     LostDisk(crate::LostDisk),
 }
@@ -293,10 +293,10 @@ pub enum ProposeError {
     #[error(transparent)]
     NoLeader(#[from] NoLeader),
     /// The command needs a version that some members do not support yet, or that an operator
-    /// [holds back](crate::Change::HoldVersion). Propose it again after the upgrade.
+    /// [has pinned](crate::Change::HoldVersion). Propose it again after the upgrade.
     #[error(
         "the command needs a newer version ({needs}) than the active one ({active}); upgrade all \
-         servers, and release the version if it is held"
+         servers, and release the version if it is pinned"
     )]
     NotYet {
         /// The version that the command needs.
@@ -338,7 +338,7 @@ pub enum ProposeError {
         source: Arc<Self>,
     },
     /// The state machine of this server has failed at this command, and the node stops. Other
-    /// servers probably stop too. The outcome is unknown, because a corrected release of the
+    /// servers probably stop too. The outcome is unknown, because a fixed release of the
     /// application applies the command when the servers start again.
     #[error("the outcome is unknown, because the state machine failed: {reason}")]
     StateMachine {

@@ -261,14 +261,14 @@ pub trait SnapshotStore: Debug + Send + Sync + 'static {
     async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError>;
 
     /// Opens a snapshot for reading from byte `from` on. The reader returns an error if the data is
-    /// damaged. It stays usable if the snapshot is removed while it is being read.
+    /// corrupt. It stays usable if the snapshot is removed while it is being read.
     async fn open(&self, meta: &SnapshotMeta, from: u64) -> Result<ByteReader, StorageError>;
 
     /// Deletes a snapshot. Succeeds if it does not exist.
     async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError>;
 
     /// Deletes all snapshots that are older than `newest`. The default implementation removes each
-    /// listed snapshot. A store that does not list damaged snapshots must delete them here.
+    /// listed snapshot. A store that does not list corrupt snapshots must delete them here.
     async fn remove_older(&self, newest: LogId) -> Result<(), StorageError> {
         let mut result = Ok(());
         for old in self.list().await?.into_iter().filter(|old| old.log_id < newest) {
@@ -326,13 +326,13 @@ pub enum StorageError {
         first: u64,
     },
     /// The stored data differs from the data that was written.
-    #[error("{location} is damaged at byte {offset}: {reason}")]
+    #[error("{location} is corrupt at byte {offset}: {reason}")]
     Corrupt {
         /// The name of the file, or a description for stores without files.
         location: String,
         /// The position in the file, in bytes.
         offset: u64,
-        /// The kind of damage, and possible actions of the operator.
+        /// The kind of corruption, and possible actions of the operator.
         reason: String,
     },
     /// An I/O operation failed.

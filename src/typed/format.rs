@@ -64,7 +64,7 @@ pub(super) fn decode<S: State, T: DeserializeOwned>(mut from: Input<'_>) -> Resu
     }
     from.consume(1);
     if from.fill_buf()?.first() != Some(&message_pack) {
-        return Err("the value is damaged, or has a format of a later release of kontiki".into());
+        return Err("the value is corrupt, or has a format of a later release of kontiki".into());
     }
     from.consume(1);
     // Tracking the path to a field doubles the code of a decoder, and that of MessagePack is the

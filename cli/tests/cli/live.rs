@@ -162,10 +162,10 @@ async fn check_versions(address: &str, raft: &kontiki::Raft) {
     let is_announced = |status: &kontiki::Status| status.membership.version().kontiki > 1;
     raft.wait_until(Duration::from_secs(30), is_announced).await.unwrap();
     let (code, text) = run(address, "versions hold -token=secret").await;
-    assert!(code == 0 && text.contains("State: the active version is held"), "{text}");
+    assert!(code == 0 && text.contains("State: the active version is pinned"), "{text}");
     assert!(raft.status().membership.is_version_held());
     let (_, text) = run(address, "status -token=secret").await;
-    assert!(text.starts_with("Versions: the active version is held"), "{text}");
+    assert!(text.starts_with("Versions: the active version is pinned"), "{text}");
     assert_eq!(run(address, "versions release").await.0, 1, "it needs a token");
     let (code, text) = run(address, "versions release -token=secret").await;
     assert!(code == 0 && text.starts_with("Active version: application 1, kontiki "), "{text}");

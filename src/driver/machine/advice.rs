@@ -27,7 +27,7 @@ pub(super) fn advice(failed: &[LogId], id: NodeId, own: u32, membership: &Member
     // log.
     format!(
         "if another server runs a newer release, finish the upgrade by installing it on this \
-         server; otherwise, start a corrected release, or drop the command with \
+         server; otherwise, start a fixed release, or drop the command with \
          `kontiki data recover --skip {skip}`"
     )
 }

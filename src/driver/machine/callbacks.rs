@@ -130,7 +130,7 @@ impl Applier {
 
 /// These calls cannot be skipped like a command.
 fn failed(problem: &str) -> StopReason {
-    StopReason::StateMachine(format!("{problem}; start a corrected release").into())
+    StopReason::StateMachine(format!("{problem}; start a fixed release").into())
 }
 
 /// A state may remove a part of what has expired in each call. This many calls take five seconds.

@@ -189,7 +189,7 @@ impl Applier {
         if self.upload.is_some() {
             let applied = call_application(self.machine.lock().await.applied()).await;
             if applied.map_err(|error| Chain(&*error).to_string())? > at {
-                return Err("the state has changed during a restoration that has not ended".into());
+                return Err("the state has changed during an unfinished restore".into());
             }
         }
         let mut states = Vec::new();

@@ -41,7 +41,7 @@ fn not_restored(at: LogId, error: &BoxError) -> StopReason {
         return StopReason::StateMachine(problem.into());
     }
     let reason = format!(
-        "{problem}; start a corrected release, or keep the old state with \
+        "{problem}; start a fixed release, or keep the old state with \
          `kontiki data recover --skip {at}`"
     );
     StopReason::StateMachine(reason.into())
@@ -116,7 +116,7 @@ impl Applier {
                     return Ok(None);
                 }
                 if !is_current {
-                    return Err(io::Error::other("the restoration was interrupted"));
+                    return Err(io::Error::other("the restore was interrupted"));
                 }
                 let entries = log.read(rest.clone(), READ_BYTES).await.map_err(|error| {
                     let text = Chain(&error).to_string();

@@ -138,7 +138,7 @@ pub(crate) async fn read_sessions(snapshot: &mut ByteReader) -> io::Result<Sessi
     match read_head(snapshot).await? {
         (sessions, None) => Ok(sessions),
         // A reader that accepted a checkpoint would create a backup or a server without data.
-        (_, Some(_)) => Err(invalid("the snapshot is only a mark, and contains no state")),
+        (_, Some(_)) => Err(invalid("the snapshot is only a checkpoint, and contains no state")),
     }
 }
 

@@ -151,14 +151,14 @@ fn elections_changes_and_snapshots_are_logged() {
         server.wait_for(&mut command).unwrap();
     }
     server.run();
-    expect(&["took a snapshot up to 2:"]);
+    expect(&["took a snapshot up to position 2:"]);
     server.become_follower(&[]);
     let leader = "following 00000000-0000-0002-0000-000000000000, the leader of term 3 (n2)";
     expect(&["stopped leading term 2, because another server started an election", leader]);
     let term = server.raft.status().term;
     server.receive_snapshot(2, term, LogId { term, index: 100 });
     server.ticks(1);
-    expect(&["installed a snapshot of the leader up to 3:100"]);
+    expect(&["installed the leader's snapshot up to position 3:100"]);
     server.inbox().removed(2.into(), Removed::new(101, false));
     expect(&["this server was removed from the cluster"]);
 }
@@ -182,7 +182,7 @@ fn silent_servers_are_logged_once() {
     run(&[]);
     let lines = LINES.take();
     assert_eq!(lines.len(), 4, "it steps down, and names each server and both: {lines:#?}");
-    let is_summary = |line: &&String| line.contains("no majority of the voters: no response");
+    let is_summary = |line: &&String| line.contains("no quorum of the voters: no response");
     let summary = lines.iter().find(is_summary).unwrap();
     assert!(summary.starts_with("WARN") && summary.contains("(n2, n3)"), "{summary}");
 }

@@ -173,7 +173,7 @@ impl Store {
 impl Problem {
     pub(crate) fn reason(&self) -> &str {
         match self {
-            Self::Corrupt => "its object is damaged, or belongs to another cluster",
+            Self::Corrupt => "its object is corrupt, or belongs to another cluster",
             Self::IgnoresConditions => "the store has ignored the condition of a replacement",
             Self::Missing => "its object is missing",
             Self::Outdated => "its object is an old copy; check that the right store is mounted",

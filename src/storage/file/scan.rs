@@ -81,7 +81,7 @@ impl SegmentScan {
             _ => record::find(&self.bytes, self.number, from, expected, lost).is_some(),
         };
         if written || !follows {
-            return Err(corrupt(self.number, 0, "the start of the segment is damaged"));
+            return Err(corrupt(self.number, 0, "the start of the segment is corrupt"));
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl SegmentScan {
         }
         if let Some((_, sequence)) = record::find(bytes, number, at, expected, 0) {
             let reason =
-                format!("record {expected} is damaged, but the later record {sequence} is valid");
+                format!("record {expected} is corrupt, but the later record {sequence} is valid");
             return Err(corrupt(number, at as u64, &reason));
         }
         let dropped_bytes = match record::unverified_head(bytes, at) {
@@ -221,7 +221,7 @@ fn version_error(segment: &Bytes, number: u64, version: u32) -> StorageError {
     match version {
         1 if has(Format::Single) => StorageError::DataOfNode,
         2 if has(Format::Shared) => StorageError::DataOfHost,
-        1 | 2 => corrupt(number, 0, "the start of the segment is damaged"),
+        1 | 2 => corrupt(number, 0, "the start of the segment is corrupt"),
         _ => corrupt(number, 0, &format!("unknown format version {version}")),
     }
 }

@@ -204,6 +204,6 @@ fn replay(
     segment: &SegmentScan,
     mut apply: impl FnMut(&Record) -> Result<(), StorageError>,
 ) -> Result<SegmentEnd, StorageError> {
-    let damaged = || corrupt(segment.number, 0, "the start of the segment is damaged");
+    let damaged = || corrupt(segment.number, 0, "the start of the segment is corrupt");
     segment.replay(segment.start.ok_or_else(damaged)?, |record| apply(&record))
 }

@@ -86,7 +86,7 @@ fn empty_server_takes_its_place_after_two_minutes() {
         machines.pause(WAIT / 2).await;
         for node in [&nodes[0], &nodes[1], &new] {
             let text = node.status().lost_disks[0].to_string();
-            let expected = "has no data, and takes the place of the voter at its address in 1 min";
+            let expected = "has no data, and replaces the voter at its address in 1 min";
             assert!(text.starts_with(&format!("{} {expected}", address(3))), "{text}");
         }
         machines.pause(WAIT / 2 - SECOND).await;
