@@ -88,7 +88,7 @@ pub struct Config {
     /// Restricts which servers may join the cluster. A joining server needs the same secret in its
     /// own policy. Default: every server that reaches the peer port may join.
     pub join_policy: JoinPolicy,
-    /// The time after which a server without data takes the place of the silent voter whose address
+    /// The time after which a server without data replaces the silent voter whose address
     /// and name it has. Default: 2 minutes. Zero switches this off. The value of the leader counts.
     ///
     /// Choose more time than a disk may need to be mounted. It begins again with each new leader.
@@ -253,7 +253,7 @@ pub struct Config {
     /// stay.
     ///
     /// The log then keeps all entries after the oldest one, up to
-    /// [`max_trailing_bytes`](Self::max_trailing_bytes). If the newest snapshot is damaged, the
+    /// [`max_trailing_bytes`](Self::max_trailing_bytes). If the newest snapshot is corrupt, the
     /// node starts from the one before.
     pub snapshots_to_keep: usize,
     /// The number of commands before a snapshot that stay in the log, for followers that are

@@ -125,7 +125,7 @@ impl Raft {
     ///
     /// Returns [`ProposeError::NotYet`] if a member runs a release with an older
     /// [`Config::application_version`](crate::Config::application_version), or if the version is
-    /// [held back](crate::Change::HoldVersion).
+    /// [pinned](crate::Change::HoldVersion).
     pub async fn ensure_version(&self, application: u32) -> Result<(), ProposeError> {
         self.ensure_versions(Version { kontiki: 0, application }).await
     }

@@ -202,9 +202,9 @@ impl Raft {
     /// for 30 times as long. Do not join again in this case.
     ///
     /// A server that has lost its disk is rejected with
-    /// [`AddressTaken`](crate::MembershipError::AddressTaken) until it gets its place back, and
-    /// [`Status::lost_disks`](crate::Status::lost_disks) says what it waits for. Repeat the call
-    /// every second, or list the servers in [`Config::cluster`], which does this itself.
+    /// [`AddressTaken`](crate::MembershipError::AddressTaken) until it gets its voter slot back,
+    /// and [`Status::lost_disks`](crate::Status::lost_disks) says what it waits for. Repeat the
+    /// call every second, or list the servers in [`Config::cluster`], which does this itself.
     pub async fn join(
         &self,
         addresses: impl IntoIterator<Item = impl Into<String>>,
@@ -224,7 +224,7 @@ impl Raft {
     /// # Errors
     ///
     /// See [`SnapshotError`].
-    #[doc(alias("SyncRequestSnapshot", "purge_log"))]
+    #[doc(alias("SyncRequestSnapshot", "log compaction", "purge_log"))]
     pub async fn snapshot(&self) -> Result<SnapshotMeta, SnapshotError> {
         if self.shared().applying.is_on_this_thread() {
             let reason = "a snapshot cannot be taken inside `apply`".to_owned();

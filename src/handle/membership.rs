@@ -12,7 +12,7 @@ impl Raft {
     /// Every server accepts changes. The cluster executes one change at a time, and this call waits
     /// while another one is in progress. A leader that is removed transfers its leadership first.
     ///
-    /// A change of the voters returns when a majority of the new voters knows it. A removed server
+    /// A change of the voters returns when a quorum of the new voters knows it. A removed server
     /// can then be deleted, and also after [`MembershipError::NotFound`] for a repeated removal.
     ///
     /// # Errors
@@ -78,7 +78,7 @@ impl Raft {
     }
 
     /// Changes the membership if [`Membership::index`] is still `planned_on`, even if the leader
-    /// could then not reach a majority of the voters.
+    /// could then not reach a quorum of the voters.
     ///
     /// The cluster then accepts no commands until enough of them return. If they never do, the data
     /// must be recovered with the program `kontiki`.

@@ -16,7 +16,7 @@ impl Raft {
     /// before this call. A read of the state is linearizable afterwards. Returns the index up to
     /// which the log was applied.
     ///
-    /// Every server can serve such reads. The leader confirms its leadership with a majority, and
+    /// Every server can serve such reads. The leader confirms its leadership with a quorum, and
     /// this server waits until it has applied all entries that were committed before.
     ///
     /// # Errors

@@ -100,7 +100,7 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Before the slot of a witness, an empty name means that no place is vacant.
+    /// Before the slot of a witness, an empty name means that no voter slot is vacant.
     fn read_vacancy_and_witness_slot(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
         let name: String = read(bytes)?;
         if self.version.kontiki >= Version::WITNESS && !bytes.is_empty() {

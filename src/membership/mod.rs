@@ -154,6 +154,7 @@ impl Membership {
     /// Returns whether an operator has stopped the automatic upgrade of the
     /// [version](Self::version) with [`Change::HoldVersion`].
     #[must_use]
+    #[doc(alias("pinned"))]
     pub fn is_version_held(&self) -> bool {
         self.is_version_held
     }
@@ -184,6 +185,7 @@ impl Membership {
     /// The leader removes no other voter during this time. To end it without a new voter,
     /// [set the target](Change::SetTarget) to the present members.
     #[must_use]
+    #[doc(alias("voter slot"))]
     pub fn vacant_place(&self) -> Option<&str> {
         self.vacant.as_deref()
     }

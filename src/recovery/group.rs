@@ -1,7 +1,7 @@
 //! Groups of a host.
 //!
 //! The membership of a group contains the servers of its replicas. An operator removes lost servers
-//! from the cluster, so a group has lost its majority if most of its replicas are on removed
+//! from the cluster, so a group has lost its quorum if most of its replicas are on removed
 //! servers. Only then can it be recovered alone.
 
 use super::{RecoveryError, StoppedServer};

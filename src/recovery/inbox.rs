@@ -33,7 +33,7 @@ impl ResponseInbox {
     }
 }
 
-/// Sends a request that only a leader with a majority can serve. Other members forward it. Each
+/// Sends a request that only a leader with a quorum can serve. Other members forward it. Each
 /// request needs a new id, because members ignore duplicates.
 pub(super) fn request_read(
     transport: &dyn Transport,

@@ -1,6 +1,6 @@
 //! Recovery of a cluster from the data of one stopped server.
 //!
-//! This is necessary if a majority of the voters is lost permanently, or if a command stops every
+//! This is necessary if the quorum is lost permanently, or if a command stops every
 //! server that applies it ([`StoppedServer::skip`]). The tool `kontiki data` of the crate
 //! `kontiki-cli` does both from the command line. The guide has a page about each
 //! (`tasks::recover` and `tasks::skip_command`).
@@ -201,7 +201,7 @@ impl StoppedServer {
     }
 
     /// Returns the last position in the log. The server with the highest one has all commands that
-    /// were ever acknowledged, if it is a survivor of a cluster that has lost its majority.
+    /// were ever acknowledged, if it is a survivor of a cluster that has lost its quorum.
     #[must_use]
     pub fn last(&self) -> LogId {
         self.positions().of_id(self.recovered.last)
@@ -239,11 +239,11 @@ impl StoppedServer {
         Ok(usable.max_by_key(|meta| meta.log_id))
     }
 
-    /// Reads a whole snapshot to find damage.
+    /// Reads a whole snapshot to find corruption.
     ///
     /// # Errors
     ///
-    /// Returns an error if the snapshot is damaged or cannot be read.
+    /// Returns an error if the snapshot is corrupt or cannot be read.
     pub async fn check_snapshot(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
         let mut reader = self.snapshots.open(meta, 0).await?;
         let mut buffer = vec![0; 64 << 10];
@@ -291,7 +291,7 @@ impl StoppedServer {
     /// Returns the other members.
     ///
     /// After [`recover`](Self::recover), they must not start with their old data, because they may
-    /// form a majority of the old cluster.
+    /// form a quorum of the old cluster.
     pub fn others(&self) -> impl Iterator<Item = &Member> {
         self.membership.all_members().filter(|member| member.id != self.identity.node)
     }
@@ -311,7 +311,7 @@ impl StoppedServer {
     /// Returns an error if this server is not a member, if a group of a host
     /// [needs no recovery](Self::ensure_majority_lost), if it
     /// [needs the witness](Self::needs_witness), or if the write fails.
-    #[doc(alias("ImportSnapshot", "RecoverCluster"))]
+    #[doc(alias("ImportSnapshot", "RecoverCluster", "disaster recovery"))]
     pub async fn recover(self, cluster: ClusterId) -> Result<(), RecoveryError> {
         self.ensure_majority_lost()?;
         if self.needs_witness() {

@@ -32,7 +32,7 @@ pub struct SkippedCommand {
     /// The kind of the command.
     pub kind: SkippedKind,
     /// The bytes that were proposed, or their [envelope](crate::Companion). Empty for a
-    /// restoration.
+    /// restore.
     pub data: Bytes,
     /// Whether this server knows that the command was committed. If not, it may still have been.
     pub is_committed: bool,
@@ -48,7 +48,7 @@ pub struct SkippedCommand {
 pub enum SkippedKind {
     /// A command of the application.
     Application,
-    /// The end of a [restoration](crate::Raft::restore), which replaces the state by a backup. If
+    /// The end of a [restore](crate::Raft::restore), which replaces the state by a backup. If
     /// it is skipped, the old state stays.
     Restoration,
     /// A command of the application in a [session](crate::Raft::register_session).

@@ -31,7 +31,7 @@ pub enum RecoveryLoss {
 
 impl StoppedServer {
     /// Returns whether [`recover`](Self::recover) needs [`retire_witness`](Self::retire_witness)
-    /// first. The other server and the witness are a majority of the old cluster, so they could
+    /// first. The other server and the witness are a quorum of the old cluster, so they could
     /// continue beside the new one.
     #[must_use]
     pub fn needs_witness(&self) -> bool {

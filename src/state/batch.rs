@@ -1,6 +1,6 @@
 //! Several commands in one entry of the log.
 //!
-//! Most of the processor time of a small command depends on the number of entries. The leader
+//! Most of the CPU time of a small command depends on the number of entries. The leader
 //! therefore combines the commands that are pending.
 //!
 //! A batch is an internal entry, not a new kind of entry. Earlier releases can then read the log,

@@ -28,6 +28,9 @@ use crate::storage::SnapshotMeta;
 ///
 /// # Implementing
 ///
+/// `apply` runs on every server, and runs again when a server replays its log after a restart. It
+/// must therefore have no side effects, such as sending mail.
+///
 /// [`StateMachine`] describes the requirements, including those for a state on disk.
 /// The crate `kontiki-sqlite` implements this trait with SQLite.
 ///
@@ -52,6 +55,7 @@ pub trait BlockingStateMachine: Send + 'static {
     /// # Errors
     ///
     /// An error stops the node.
+    #[doc(alias("checkpoint", "fsync"))]
     fn sync(&mut self) -> Result<LogId, BoxError> {
         Ok(LogId::default())
     }

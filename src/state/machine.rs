@@ -30,6 +30,9 @@ pub type BoxResult<T> = Result<T, BoxError>;
 /// order of a hash map, or on another clock than [`LogTime::now`]. The same applies to
 /// `next_deadline`, `expire` and `membership_changed`.
 ///
+/// `apply` runs on every server, and runs again when a server replays its log after a restart. It
+/// must therefore have no side effects, such as sending mail.
+///
 /// An error or a panic of these methods, of `applied` or of `restore` stops the node, because its
 /// state could differ from that of the other servers. If the application rejects a command, return
 /// that as a *response*.
@@ -70,12 +73,13 @@ pub trait StateMachine: Send + 'static {
     /// Makes the stored state durable. Returns the position up to which it surely survives a power
     /// failure. The default, [`LogId::default`], lets the node write snapshots.
     ///
-    /// With another result, the node writes a *mark* of a few kilobytes instead of a snapshot, and
-    /// the database is the only copy of the state on this server. The position may be before that
-    /// of [`applied`](Self::applied), if the database syncs in the background. The node then calls
-    /// this method again later. An error stops the node.
+    /// With another result, the node writes a *checkpoint* of a few kilobytes instead of a
+    /// snapshot, and the database is the only copy of the state on this server. The position may be
+    /// before that of [`applied`](Self::applied), if the database syncs in the background. The node
+    /// then calls this method again later. An error stops the node.
     ///
     /// The [guide](crate::guide::databases#other-databases) lists what the database must guarantee.
+    #[doc(alias("checkpoint", "fsync"))]
     async fn sync(&mut self) -> Result<LogId, BoxError> {
         Ok(LogId::default())
     }

@@ -79,6 +79,9 @@ use crate::state::time::LogTime;
 /// context of the async runtime, which only `apply` and the other methods that change the state
 /// may use.
 ///
+/// `apply` runs on every server, and runs again when a server replays its log after a restart. It
+/// must therefore have no side effects, such as sending mail.
+///
 /// Some values can be encoded, but not decoded. In JSON, this applies to NaN and infinity, to more
 /// than 127 nested levels, and to a few combinations of enums and maps. A command with such a value
 /// is rejected before it is proposed. The crate `kontiki-conformance` finds them in tests.

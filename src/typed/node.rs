@@ -126,7 +126,7 @@ impl<S: State> Node<S> {
     /// linearizable read). No command is applied during `f`, so keep it short.
     ///
     /// Every server accepts reads. A read requires a message round trip between the leader and a
-    /// majority, which concurrent reads share.
+    /// quorum, which concurrent reads share.
     ///
     /// # Errors
     ///

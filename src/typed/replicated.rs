@@ -20,6 +20,9 @@ use crate::state::time::LogTime;
 ///
 /// # Implementing
 ///
+/// `apply` runs on every server, and runs again when a server replays its log after a restart. It
+/// must therefore have no side effects, such as sending mail.
+///
 /// Only the methods of this trait may change what [`snapshot`](Self::snapshot) returns, and they
 /// must do so deterministically. The other parts of the value, and the responses, may differ
 /// between servers. The items without a description are those of [`State`].

@@ -1,8 +1,9 @@
 //! Stores for the witness of a cluster with two servers.
 //!
 //! The [guide](crate::guide::witness) describes how a witness works, and its price.
-//! [`SharedFolder`] uses a folder on a third machine, and `http::HttpWitness` an HTTP server. For
-//! anything else, implement [`Witness`], and test it with `kontiki_conformance::witness_tests!`.
+//! [`SharedFolder`] uses a directory on a third machine, and `http::HttpWitness` an HTTP server.
+//! For anything else, implement [`Witness`], and test it with
+//! `kontiki_conformance::witness_tests!`.
 
 use std::{fmt, io};
 
@@ -62,7 +63,7 @@ impl PartialEq for dyn Witness {
     }
 }
 
-/// Returns an error for a name that could lead out of a folder or a URL.
+/// Returns an error for a name that could lead out of a directory or a URL.
 #[cfg(any(feature = "http", feature = "storage-file"))]
 pub(crate) fn check_name(name: &str) -> io::Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';

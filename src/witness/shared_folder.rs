@@ -1,4 +1,4 @@
-//! A witness in a folder, without locks, which a file server can lose.
+//! A witness in a directory, without locks, which a file server can lose.
 //!
 //! Each content is a file `NAME-NUMBER`, and the number is its tag. A replacement creates the next
 //! number as a hard link, which fails if another client was faster.
@@ -25,7 +25,7 @@ use super::{MAX_OBJECT_BYTES, Witness, check_name};
 /// server that obeys flush requests (Samba: `strict sync = yes`), and `actimeo=0` on Linux. SMB
 /// mounts of macOS reject the fsync that Rust uses. No test has run on a real NFS or SMB mount.
 ///
-/// Each operation has its own thread. While 16 of them hang, further ones fail. The folder keeps
+/// Each operation has its own thread. While 16 of them hang, further ones fail. The directory keeps
 /// the last 1,000 contents of each object.
 #[derive(Clone, Debug)]
 pub struct SharedFolder {
@@ -35,7 +35,7 @@ pub struct SharedFolder {
 }
 
 impl SharedFolder {
-    /// Uses the folder at `path`. It is not created, because it may be one that is not mounted.
+    /// Uses the directory at `path`. It is not created, because it may be one that is not mounted.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into(), threads: Arc::default() }
     }

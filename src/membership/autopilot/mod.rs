@@ -22,7 +22,7 @@ pub struct AutopilotConfig {
     /// server must receive the whole state again when it returns. With an odd number of voters, the
     /// cluster does not survive more failures after the removal of a failed one.
     ///
-    /// A voter is removed only while a majority of all voters responds.
+    /// A voter is removed only while a quorum of all voters responds.
     pub cleanup_dead_servers: bool,
     /// The time without a response after which a server counts as permanently failed. It begins
     /// again with each new leader, and is six times as long for a server that was shut down.
@@ -249,7 +249,7 @@ impl Observations {
     /// Returns the change that removes a failed server, if that is safe.
     ///
     /// While an operator's [target](Change::SetTarget) is being reached, no other server leaves.
-    /// While a [place is vacant](Membership::vacant_place), no voter does.
+    /// While a [voter slot is vacant](Membership::vacant_place), no voter does.
     pub(crate) fn next_removal(&self, membership: &Membership) -> Option<Change> {
         let config = &membership.autopilot;
         let is_busy = membership.is_joint() || !membership.leaving.is_empty();

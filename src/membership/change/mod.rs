@@ -34,17 +34,19 @@ pub enum Change {
     Add(Member),
     /// Makes a voter a learner.
     Demote(NodeId),
-    /// Stops the automatic upgrade of the [active version](Membership::version), or with `false`
-    /// continues it.
+    /// Pins the [active version](Membership::version), which stops its automatic upgrade. `false`
+    /// unpins it.
     ///
-    /// While the version is held, all servers can return to the previous release of the program.
+    /// While the version is pinned, all servers can roll back to the previous release of the
+    /// application.
+    #[doc(alias("downgrade", "pin", "rollback"))]
     HoldVersion(bool),
     /// Makes a learner a voter. The learner must have acknowledged entries of the current leader.
     Promote(NodeId),
     /// Makes the newest version that all members support the [active
     /// version](Membership::version). Servers cannot return to a release that does not support it.
     ///
-    /// The leader makes this change itself, unless the version is [held](Self::HoldVersion).
+    /// The leader makes this change itself, unless the version is [pinned](Self::HoldVersion).
     RaiseVersion,
     /// Reaches the [target](Self::SetTarget) in one step (joint consensus). Members that have not
     /// caught up yet may delay commits.
@@ -80,7 +82,7 @@ pub enum Change {
     /// exist, only the role may change.
     ///
     /// The call returns after the first step. The old servers are needed until the target is
-    /// reached. While a new voter cannot catch up, or a majority of the new voters cannot be
+    /// reached. While a new voter cannot catch up, or a quorum of the new voters cannot be
     /// reached, no other learner is promoted. If you
     /// [remove](Self::Remove) such a server, or if no voter of the target is left, the target is
     /// cancelled, and no member leaves. To keep a single marked member, [add](Self::Add) it again.
@@ -150,7 +152,7 @@ pub(crate) struct ChangeOptions {
     pub(crate) planned_on: Option<u64>,
     /// Only checks the change, and returns the membership that it would result in.
     pub(crate) is_preview: bool,
-    /// Makes the change even if the leader could then not reach a majority of the voters.
+    /// Makes the change even if the leader could then not reach a quorum of the voters.
     pub(crate) is_forced: bool,
 }
 

@@ -302,7 +302,7 @@ pub struct Progress {
 #[non_exhaustive]
 pub struct Counters {
     /// Elections that this server has started, because it had no contact to a leader. A server that
-    /// cannot reach a majority starts one after the other.
+    /// cannot reach a quorum starts one after the other.
     pub elections: u64,
     /// Messages and connections that were rejected because they came from another cluster or
     /// group, or were meant for another server.
@@ -329,7 +329,7 @@ pub struct Counters {
     pub log_write_time: Duration,
     /// Commands and other log entries that this server has committed as leader.
     pub commits: u64,
-    /// The total time that they have waited for a majority.
+    /// The total time that they have waited for a quorum.
     pub commit_time: Duration,
     /// Commands and other log entries applied.
     pub entries_applied: u64,
