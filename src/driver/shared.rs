@@ -66,6 +66,8 @@ pub(crate) struct SharedNode {
     pub(super) span: Span,
     /// The address at which other servers reach this one.
     pub(crate) address: String,
+    /// Also part of `local`, but each turn needs it.
+    id: NodeId,
     local: Mutex<Local>,
     /// `None` once the node has stopped. Handles may exist longer, and must not keep the store
     /// locked.
@@ -124,6 +126,7 @@ impl SharedNode {
             store_call: Mutex::new((false, runtime.now())),
             runtime,
             address: config.address.clone(),
+            id: local.node,
             local: Mutex::new(local),
             snapshots: Mutex::new(Some(snapshots)),
             received_bytes: AtomicU64::new(0),
@@ -233,10 +236,7 @@ impl SharedNode {
 
     /// Like [`show`](Self::show), without a notification.
     pub(super) fn show_quietly(&self, change: impl FnOnce(&mut Status)) {
-        self.status.publish(|_, status| {
-            change(status);
-            false
-        });
+        self.status.show_quietly(change);
     }
 
     /// Changes a counter of the status, without a notification.
@@ -386,7 +386,7 @@ impl SharedNode {
     }
 
     pub(crate) fn id(&self) -> NodeId {
-        lock(&self.local).node
+        self.id
     }
 
     pub(super) fn local(&self) -> Local {

@@ -90,6 +90,11 @@ impl StatusCell {
         wakers.into_iter().for_each(Waker::wake);
     }
 
+    /// Changes fields that only the status has. No watcher waits for them.
+    pub(in crate::driver) fn show_quietly(&self, change: impl FnOnce(&mut Status)) {
+        change(&mut lock(&self.state).status);
+    }
+
     /// Adds an event, and notifies watchers. The oldest event is dropped if there are too many. No
     /// event follows after the node has stopped.
     pub(in crate::driver) fn record(&self, event: Event) {
