@@ -75,7 +75,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node }} works alone, or cannot use its witness. Run `kontiki status`."
+          summary: "{{ $labels.node }} is degraded, or cannot use its witness. Run `kontiki status`."
       - alert: RaftStateMachineStalled
         expr: raft_fsm_isStalled == 1
         labels: { severity: critical }

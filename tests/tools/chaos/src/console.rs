@@ -38,7 +38,7 @@ pub(crate) fn run() -> Result<(), String> {
     cluster[0].kill();
     let no_leader = [
         "<li>This server is not ready: waiting for a leader.</li>",
-        "<li>This server reaches no majority of the voters.</li>",
+        "<li>This server reaches no quorum of the voters.</li>",
         "<li>n0 does not respond.</li>",
         r#"<dd id="leader">none</dd>"#,
         r#"<dd id="tolerated" class="">unknown</dd>"#,
