@@ -2,8 +2,9 @@
 //!
 //! Start with [`service`]. The [front page](crate#guide) lists the pages by question.
 
-/// Includes pages of `docs/guide`. A page defines its links to other pages with relative paths,
-/// which work in the repository. The definitions in `guide/links.md` come first, and replace them.
+/// Includes pages of `docs/guide`. A page defines its links to other pages and to the API with
+/// relative paths, which work in the repository. The definitions in `guide/links.md` come first,
+/// and replace them.
 macro_rules! pages {
     ($($name:ident => $file:literal,)+) => {$(
         #[doc = include_str!("guide/links.md")]

@@ -2,12 +2,15 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use crate::{each, fail_with, root, sources};
+use crate::{each, fail_with, has_word, module_of, root, sources};
 
 /// Returns all Markdown files.
 pub(crate) fn pages() -> Vec<(PathBuf, String)> {
     let folders = ["cli", "docs", "examples", "protoc", "sqlite", "tests", "transports"];
-    sources(&[&folders[..], &["CHANGELOG.md", "CONTRIBUTING.md", "README.md"]].concat(), ".md")
+    sources(
+        &[&folders[..], &["CHANGELOG.md", "CONTRIBUTING.md", "README.md", "SECURITY.md"]].concat(),
+        ".md",
+    )
 }
 
 /// Returns the lines outside of code blocks.
@@ -63,8 +66,7 @@ fn broken_links(path: &Path, page: &str) -> Vec<String> {
             .is_ok_and(|other| has_anchor(&other, anchor)),
         None => root.join(resolve(path, link)).exists(),
     };
-    let is_for_rustdoc = |link: &str| link.starts_with("crate") && is_in_the_guide(path);
-    let links = targets(page).filter(|link| !link.starts_with("https://") && !is_for_rustdoc(link));
+    let links = targets(page).filter(|link| !link.starts_with("https://"));
     let labels = between(page, "][", ']');
     let undefined = labels.filter(|label| definitions(page).all(|(known, _)| known != *label));
     links.filter(|link| !works(link)).chain(undefined).map(str::to_owned).collect()
@@ -91,6 +93,21 @@ fn file_of(label: &str) -> Option<PathBuf> {
     Some(resolve(Path::new("docs/guide/README.md"), file))
 }
 
+/// Returns whether a source file is the module, or declares the item, that a path of the API names.
+fn defines(file: &Path, item: &str) -> bool {
+    let name = item.split(['#', '(']).next().unwrap().rsplit("::").next().unwrap();
+    let source = std::fs::read_to_string(root().join(file)).unwrap_or_default();
+    let declares = |line: &str| {
+        let line = line.trim_start();
+        let is_item = ["pub ", "fn ", "async fn ", "const ", "type ", name]
+            .iter()
+            .any(|start| line.starts_with(start));
+        is_item && has_word(line, name)
+    };
+    let module = if name == "crate" { "lib" } else { name };
+    module_of(file).last().is_some_and(|last| last == module) || source.lines().any(declares)
+}
+
 #[test]
 fn links_between_pages_work_in_the_repository_and_in_rustdoc() {
     let for_rustdoc = include_str!("../../src/guide/links.md");
@@ -105,11 +122,18 @@ fn links_between_pages_work_in_the_repository_and_in_rustdoc() {
         let mut problems: Vec<_> =
             inline.map(|link| format!("{link} needs a label; see src/guide.rs")).collect();
         for (label, target) in definitions(page) {
-            let line = format!("[{label}]: crate::guide::{label}\n");
+            let is_api = label.starts_with("crate");
+            let line =
+                format!("[{label}]: {}{label}\n", if is_api { "" } else { "crate::guide::" });
             if !for_rustdoc.contains(&line) {
                 problems.push(format!("src/guide/links.md lacks {line}"));
             }
-            if file_of(label) != target.split('#').next().map(|file| resolve(path, file)) {
+            if is_api {
+                problems.extend(
+                    (!defines(&resolve(path, target), label))
+                        .then(|| format!("{target} does not define {label}")),
+                );
+            } else if file_of(label) != target.split('#').next().map(|file| resolve(path, file)) {
                 problems.push(format!("{target} is not the page {label}"));
             }
         }
