@@ -63,7 +63,7 @@ fn errors_of_commands_agree_with_the_guide() {
             Outcome::Unknown => "unknown",
         };
         assert_eq!(outcome.split(':').next(), Some(expected), "{name}");
-        let status = status.replace("that of the other error", "503");
+        let status = status.replace("the status of the other error", "503");
         assert_eq!(status, error.http_status().as_str(), "{name}");
     }
     assert_eq!(documented, BTreeMap::new(), "these errors do not exist");

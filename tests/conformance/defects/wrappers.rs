@@ -37,7 +37,9 @@ fn each_dropped_result_is_named() {
     let without_constant = ["attach", "snapshot", "Snapshot::size"];
     for (case, method) in methods().filter(|(_, method)| !without_constant.contains(method)) {
         let fixture = || Arc::new(Defect::DropsResult(method)) as _;
-        assert_fails(CASES, fixture, &[(case, &format!("`{method}` resulted in"))]);
+        // Without the decoder, the calls of the decoder itself are missing.
+        let symptom = if method == "decoder" { "was called with" } else { "resulted in" };
+        assert_fails(CASES, fixture, &[(case, &format!("`{method}` {symptom}"))]);
         assert_only_fails(CASES, fixture, &[case]);
     }
 }
