@@ -103,7 +103,7 @@ impl Handler for Front {
         let Some(key) = path.strip_prefix("/kv/") else {
             return self.operator.handle(request).await;
         };
-        match self.host.node(self.group_of(key)) {
+        match self.host.node(group_of(key, self.groups)) {
             Ok(node) => {
                 let operator = Arc::clone(&self.operator);
                 Service { node, operator }.handle(request).await
@@ -121,12 +121,12 @@ impl Front {
         };
         try_join_all((1..=self.groups).map(create)).await.map(drop)
     }
+}
 
-    /// Returns the group of a key, which never changes (FNV-1a).
-    fn group_of(&self, key: &str) -> GroupId {
-        let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        GroupId(1 + key.bytes().fold(0xcbf2_9ce4_8422_2325, add) % self.groups)
-    }
+/// Returns the group of a key, which never changes (FNV-1a).
+pub(crate) fn group_of(key: &str, groups: u64) -> GroupId {
+    let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    GroupId(1 + key.bytes().fold(0xcbf2_9ce4_8422_2325, add) % groups)
 }
 
 /// Returns the response to a request that had no effect.

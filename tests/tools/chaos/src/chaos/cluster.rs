@@ -10,7 +10,7 @@ use super::filter::PEER_PORT;
 use super::machine::Machine;
 use super::network::{self, Network};
 use super::{Failure, Options};
-use crate::kv::Client;
+use crate::kv::{Client, Condition, KvResponse};
 use crate::server::{JoinMode, PROGRAM, Server};
 use crate::{host, wall};
 
@@ -22,8 +22,8 @@ pub(crate) struct Cluster {
     pub(crate) network: Network,
     /// The directory for the outputs and traces of the servers.
     pub(crate) outputs: PathBuf,
-    /// Whether the servers run many groups.
-    pub(crate) has_groups: bool,
+    /// The number of groups, or 0 for servers of a single group.
+    pub(crate) groups: u64,
 }
 
 impl Cluster {
@@ -36,8 +36,8 @@ impl Cluster {
     ) -> Result<Self, Failure> {
         let mut cluster = Self::make(base, machine, count)?;
         options.transport.configure(&mut cluster.servers, &cluster.outputs)?;
-        cluster.has_groups = options.groups > 0;
-        if cluster.has_groups {
+        cluster.groups = options.groups;
+        if cluster.groups > 0 {
             cluster.servers.iter_mut().try_for_each(|one| one.use_groups(options.groups))?;
         }
         let first = cluster.servers[0].peer.clone();
@@ -53,7 +53,7 @@ impl Cluster {
             let shown = kv.get_path(&cluster.servers[0].http, path).map(|(_, body, _)| body);
             let voters = shown.unwrap_or_default().matches("\"Voter\":true").count();
             if voters == count {
-                if cluster.has_groups {
+                if cluster.groups > 0 {
                     host::create_groups(&cluster.servers[0])?;
                 }
                 return Ok(cluster);
@@ -68,7 +68,7 @@ impl Cluster {
         fs::create_dir_all(&outputs).map_err(|error| error.to_string())?;
         let network = Network::build(&format!("c{count}"), count)?;
         let (servers, disks, clocks) = (Vec::new(), Vec::new(), Vec::new());
-        let mut cluster = Self { servers, disks, clocks, network, outputs, has_groups: false };
+        let mut cluster = Self { servers, disks, clocks, network, outputs, groups: 0 };
         for number in 0..count {
             let name = format!("n{number}");
             let directory = match &machine.file_systems[..] {
@@ -120,6 +120,26 @@ impl Cluster {
         })
     }
 
+    /// Returns whether each group acknowledges a write through this server, after a few retries.
+    pub(crate) fn can_write_to_each_group(&self, server: usize) -> bool {
+        let (http, groups) = (&self.servers[server].http, self.groups);
+        let write = |group| {
+            let kv = Client::new(wall::ms(3_000));
+            let mut keys = (0..u64::MAX).map(|number| format!("probe-{number}"));
+            let key = keys.find(|key| host::group_of(key, groups).0 == group).unwrap_or_default();
+            (0..10).any(|_| {
+                wall::pause(100);
+                matches!(kv.put(http, &key, "", &Condition::Always), KvResponse::Done { .. })
+            })
+        };
+        std::thread::scope(|scope| {
+            let clients = (1..=PROBE_CLIENTS as u64).map(|first| {
+                scope.spawn(move || (first..=groups).step_by(PROBE_CLIENTS).all(write))
+            });
+            Vec::from_iter(clients).into_iter().all(|client| client.join().unwrap_or(false))
+        })
+    }
+
     /// Returns a violation if a server process exited by itself.
     pub(crate) fn check_alive(&mut self) -> Result<(), Failure> {
         for server in &mut self.servers {
@@ -163,3 +183,6 @@ const SCALE: &str = "--segment-bytes 65536 --snapshot-after 400 --trailing 200 \
 const RUNTIMES: [&str; 3] = ["smol", "async-std", "tokio"];
 /// The maximum time of a restart, which only has to read a short log.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The number of groups to which `can_write_to_each_group` writes at the same time.
+const PROBE_CLIENTS: usize = 20;

@@ -23,7 +23,7 @@ pub(crate) fn check(cluster: &mut Cluster, recorder: &Recorder) -> Result<String
     }
     check_for_panics(cluster)?;
     let history = recorder.history();
-    if cluster.has_groups {
+    if cluster.groups > 0 {
         // The logs of different groups have no common order.
         return search(&history, "");
     }

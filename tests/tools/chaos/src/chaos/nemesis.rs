@@ -77,6 +77,16 @@ impl Nemesis<'_> {
         self.effects.get(kind).is_some_and(|(times, _)| *times > 0)
     }
 
+    /// Returns whether the other servers continue without a leader whose disk is stuck.
+    fn others_continue(&self, target: usize) -> bool {
+        match self.cluster.groups {
+            0 => self.cluster.leader().is_some_and(|leader| leader != target),
+            // The server may still lead the catalog, which has nothing to write. What matters is
+            // that the groups continue.
+            _ => self.cluster.can_write_to_each_group((target + 1) % self.cluster.servers.len()),
+        }
+    }
+
     fn begin(&mut self, planned: &PlannedFault) -> Result<ActiveFault, Failure> {
         let targets = self.targets(planned.targets);
         let target = targets[0];
@@ -194,7 +204,7 @@ impl Nemesis<'_> {
                 wall::pause(500);
                 // The shared log of many groups has more reserved space than they use in this time.
                 let had_effect = ended
-                    || self.cluster.has_groups
+                    || self.cluster.groups > 0
                     || self.cluster.servers[target].ended().is_some();
                 self.record_effect("disk-full", usize::from(had_effect));
                 self.start_all()?;
@@ -205,12 +215,12 @@ impl Nemesis<'_> {
             }
             ActiveFault::Stopped { target } => self.signal(target, Signal::CONT)?,
             ActiveFault::StuckDisk { target } => {
-                let is_replaced = self.cluster.leader().is_some_and(|leader| leader != target);
+                let continues = self.others_continue(target);
                 let before = self.recorder.acknowledged();
                 wall::pause(500);
                 let is_serving = self.recorder.acknowledged() > before;
                 self.cluster.disks[target].release()?;
-                self.record_effect("stuck-disk", usize::from(is_replaced && is_serving));
+                self.record_effect("stuck-disk", usize::from(continues && is_serving));
             }
             ActiveFault::Traced { kind, target, tracer } => {
                 let affected_calls = tracer.affected_calls();
