@@ -140,11 +140,18 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[test]
 fn unchanged_release_passes_and_data_stays() {
     let server = Server::with(&[("tea", 5), ("milk", 1), ("tea", -2)]);
-    let before = contents(&server.data());
+    // The node's last write of the watermark may follow its shutdown, see `Files::run_then_write`.
+    // The tests with released data show that a rehearsal does not change this file either.
+    let files = || {
+        let mut files = contents(&server.data());
+        files.remove(&server.data().join("log").join("watermark")).unwrap();
+        files
+    };
+    let before = files();
     let recorded = server.record().unwrap();
     assert_eq!(recorded.to_string(), "commands: 3, states: 4, groups: 1");
     assert_eq!(server.compare(&server.rehearsal::<Stock>()).unwrap(), recorded);
-    assert!(contents(&server.data()) == before);
+    assert!(files() == before);
 }
 
 #[test]
