@@ -362,7 +362,7 @@ fn runtime_adapters_and_the_readme_are_short() {
         assert!(text.lines().count() < 150, "{name}");
     }
     let (_, readme) = &sources(&["README.md"], "README.md")[0];
-    assert!(readme.lines().count() < 190);
+    assert!(readme.lines().count() < 150);
     let (_, hello) = &sources(&["examples/hello.rs"], ".rs")[0];
     let program = hello.split_once("\nuse ").unwrap().1;
     assert!(readme.contains(program), "the program in the README differs from examples/hello.rs");

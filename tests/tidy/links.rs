@@ -151,29 +151,27 @@ fn no_file_needs_a_public_address() {
     });
 }
 
-/// Returns the questions of the table "I want to …", with the pages of the guide that they link.
-fn map(path: &str) -> Vec<(String, Vec<PathBuf>)> {
+/// Returns the files that the table with this header links.
+fn linked_by_table(path: &str, header: &str) -> Vec<PathBuf> {
     let (path, page) = &sources(&[path], ".md")[0];
-    let rows = page.lines().skip_while(|line| !line.starts_with("| I want to"));
-    let row = |line: &str| {
-        let inline = between(line, "](", ')').map(|link| resolve(path, link));
-        let files = inline.chain(between(line, "][", ']').filter_map(file_of));
-        let files = files.filter(|file| is_in_the_guide(file));
-        (line.split('|').nth(1).unwrap().to_owned(), files.collect())
+    let rows = page.lines().skip_while(|line| !line.starts_with(header));
+    let files = |row| {
+        let inline = between(row, "](", ')').map(|link| resolve(path, link));
+        inline.chain(between(row, "][", ']').filter_map(file_of))
     };
-    rows.take_while(|line| line.starts_with('|')).map(row).collect()
+    rows.take_while(|line| line.starts_with('|')).flat_map(files).collect()
 }
 
 #[test]
 fn readme_and_front_page_lead_to_every_page() {
-    let in_readme = map("README.md");
-    assert_eq!(in_readme, map("docs/guide/README.md"));
-    let (_, operating) = &sources(&["docs/guide/operating.md"], ".md")[0];
-    let tasks = definitions(operating).filter_map(|(label, _)| file_of(label));
-    let mut linked: Vec<_> = in_readme.into_iter().flat_map(|(_, files)| files).collect();
-    linked.extend(tasks.chain([PathBuf::from("docs/guide/README.md")]));
-    each(sources(&["docs/guide"], ".md"), |path, _| {
-        let is_linked = linked.iter().any(|file| file == path);
-        if is_linked { Vec::new() } else { vec!["the README does not lead here".to_owned()] }
-    });
+    let front_page = "docs/guide/README.md";
+    // Only the pages about failures lead to this last resort.
+    let unlisted = [front_page, "docs/guide/tasks/skip_command.md"].map(PathBuf::from);
+    for (index, header) in [("README.md", "| topic |"), (front_page, "| I want to")] {
+        let linked = linked_by_table(index, header);
+        each(sources(&["docs/guide"], ".md"), |path, _| {
+            let is_linked = linked.iter().chain(&unlisted).any(|file| file == path);
+            if is_linked { Vec::new() } else { vec![format!("{index} does not lead here")] }
+        });
+    }
 }
