@@ -3,36 +3,57 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_sim::{Case, Cause, Plan, Sometimes, run};
+use kontiki_sim::{Cause, Options, Plan, Report, Sometimes, run};
 
 use crate::Failed;
 use crate::seeds::Overrides;
 
-/// Runs `count` seeds without each cause.
+/// Runs `count` seeds without each cause. Prints each failure at once, and continues.
 pub(crate) fn check(count: u64) -> Result<(), Failed> {
     let mut by_cause: BTreeMap<Cause, Vec<&'static str>> = BTreeMap::new();
     for one in Sometimes::all().into_iter().filter(|one| one.cause != Cause::Load) {
         by_cause.entry(one.cause).or_default().push(one.name);
     }
-    let mut wrong = Vec::new();
-    for (cause, names) in by_cause {
-        let mut occurred = BTreeMap::new();
-        for seed in 1..=count {
-            let overrides =
-                if seed.is_multiple_of(4) { Overrides::BYTES } else { Overrides::default() };
-            let Case { mut options, .. } = overrides.case(seed);
+    let (mut violations, mut unexpected) = (0, 0);
+    for seed in 1..=count {
+        let overrides =
+            if seed.is_multiple_of(4) { Overrides::BYTES } else { Overrides::default() };
+        let mut runs = Runs::default();
+        for (cause, names) in &by_cause {
+            let mut options = overrides.case(seed).options;
             cause.switch_off(&mut options);
-            let report = run(&options, &Plan::from_options(&options));
-            if let Some(violation) = report.violation {
-                return Err(Failed::Violation(format!("{cause:?}, seed {seed}: {violation}")));
+            let report = runs.report(options);
+            if let Some(violation) = &report.violation {
+                println!("seed {seed}, without {cause:?}: {violation}");
+                violations += 1;
             }
-            occurred.extend(report.sometimes.into_keys().map(|name| (name, seed)));
+            for name in names.iter().filter(|name| report.sometimes.contains_key(*name)) {
+                println!("seed {seed}, without {cause:?}: {name}");
+                unexpected += 1;
+            }
         }
-        let unexpected = names.iter().filter_map(|name| occurred.get_key_value(name));
-        wrong.extend(
-            unexpected.map(|(name, seed)| format!("{name}, seed {seed}, without {cause:?}")),
-        );
-        println!("without {cause:?}: {count} seeds, {} situations checked", names.len());
     }
-    if wrong.is_empty() { Ok(()) } else { Err(Failed::Unseen(wrong.join("\n"))) }
+    let situations: usize = by_cause.values().map(Vec::len).sum();
+    println!("{count} seeds, {} causes, {situations} situations checked", by_cause.len());
+    match (violations, unexpected) {
+        (0, 0) => Ok(()),
+        (0, _) => Err(Failed::Unseen(format!("{unexpected} situations lacked their cause"))),
+        _ => Err(Failed::Violation(format!("{violations} runs violated an invariant"))),
+    }
+}
+
+/// The runs of one seed. A seed lacks about half of the causes anyway, and these share one run.
+#[derive(Default)]
+struct Runs(Vec<(Options, Report)>);
+
+impl Runs {
+    fn report(&mut self, options: Options) -> &Report {
+        let known = self.0.iter().position(|(known, _)| *known == options);
+        let index = known.unwrap_or_else(|| {
+            let report = run(&options, &Plan::from_options(&options));
+            self.0.push((options, report));
+            self.0.len() - 1
+        });
+        &self.0[index].1
+    }
 }
