@@ -115,7 +115,12 @@ impl Cause {
             Self::Http => options.http = false,
             Self::Kinds(kinds) => options.switch_off(kinds),
             Self::Leases => options.lease_reads = false,
-            Self::Limits => options.limits.clear(),
+            Self::Limits => {
+                options.limits.clear();
+                // The clients overload only a leader with a low limit. Otherwise, latency decides
+                // the shares, and the clients of a follower need two round trips instead of one.
+                options.is_overloaded = false;
+            }
             Self::Number => options.voters = 3,
             Self::Others => {
                 options.switch_off(&Kind::ALL);
@@ -301,7 +306,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("an old message was delivered again", Kinds(&[Message])),
     one("an operator changed the members", Kinds(&[Membership])),
     one("an outcome stayed unknown", Others),
-    one("an overloaded cluster served all servers", Others),
+    one("an overloaded cluster served all servers", Cause::Limits),
     one("an unacknowledged write survived", PROCESS_ENDS),
     one("an unreadable state was reported", Kinds(&[Application])),
     one("autopilot removed a server", Kinds(&[Membership])),
