@@ -168,7 +168,9 @@ fn check_joiner(
         // A new server needs a snapshot whose membership includes it, and would wait forever.
         return Err(MembershipError::StateNotSaved { reason: reason.to_owned() });
     }
-    if has_acknowledged(node, id) { Err(MembershipError::UsedId { id }) } else { Ok(()) }
+    // A removed id can never join, so it must not wait for the member at its address, or evict it.
+    let is_used = node.core.membership().removal(id).is_some() || has_acknowledged(node, id);
+    if is_used { Err(MembershipError::UsedId { id }) } else { Ok(()) }
 }
 
 /// Returns the other member with the address of a joining server, or a silent one with its

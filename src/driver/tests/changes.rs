@@ -104,6 +104,26 @@ fn new_leader_rejects_join_of_wiped_voter() {
     assert_eq!(joined(&server), [Err(MembershipError::UsedId { id: 3.into() })]);
 }
 
+#[test]
+fn removed_id_is_rejected_although_a_member_has_its_address() {
+    let at_address = [
+        Change::Add(Member::learner(4.into(), "a3")),
+        Change::Update(Member::voter(2.into(), "a3")),
+    ];
+    for change in at_address {
+        let server = leader();
+        for change in [Change::Remove(3.into()), change] {
+            let mut call = server.call(|raft| async move { raft.change_membership(change).await });
+            server.wait_for(&mut call).unwrap();
+        }
+        let before = server.raft.status().membership;
+        request_join(&server, 3, 1);
+        confirm(&server);
+        assert_eq!(joined(&server), [Err(MembershipError::UsedId { id: 3.into() })]);
+        assert_eq!(server.raft.status().membership, before);
+    }
+}
+
 /// P26: a learner may send the request again, because the response may have been lost.
 #[test]
 fn wiped_learner_joins_but_is_not_promoted() {
