@@ -28,6 +28,7 @@ struct Access {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     Hangs,
+    NextWriteHangs,
     Off,
     ReadOnly,
     Unmounted,
@@ -42,10 +43,14 @@ impl Access {
         let fault = *self.fault.lock().unwrap();
         match fault {
             Some(Fault::Hangs) => std::future::pending().await,
+            Some(Fault::NextWriteHangs) if writes => {
+                self.set(None);
+                std::future::pending().await
+            }
             Some(Fault::Off) => Err(io::Error::other("no route")),
             Some(Fault::ReadOnly) if writes => Err(io::Error::other("read-only")),
             Some(Fault::Unmounted) => Ok(MemoryWitness::new()),
-            Some(Fault::ReadOnly) | None => Ok(self.objects.clone()),
+            Some(Fault::NextWriteHangs | Fault::ReadOnly) | None => Ok(self.objects.clone()),
         }
     }
 }
@@ -259,6 +264,23 @@ fn fault_of_the_witness_is_found_at_once_on_either_server() {
             });
         }
     }
+}
+
+/// If the write arrived after the stop, the witness would elect only the stopped server.
+#[test]
+fn leader_must_not_stop_while_its_solo_record_is_on_its_way() {
+    run(|machines| async move {
+        let [(_, leader, access), _follower] = pair(&machines).await;
+        access.set(Some(Fault::NextWriteHangs));
+        machines.network.partition(&address(1), &address(2));
+        while access.fault.lock().unwrap().is_some() {
+            machines.pause(SECOND / 100).await;
+        }
+        machines.network.heal();
+        let not_ready = MayStopError::WitnessNotReady(WitnessStatus::NotReady);
+        assert_eq!(leader.may_stop(NOW).await, Err(not_ready));
+        assert_eq!(leader.may_stop(LIMIT).await, Ok(()));
+    });
 }
 
 #[test]

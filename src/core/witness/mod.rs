@@ -85,6 +85,11 @@ impl Core {
         self.engine.proxy().map_or(State::Unknown, |(proxy, view)| proxy.state(&view))
     }
 
+    /// Returns whether this server has sent a solo record, which may take effect at any time.
+    pub(crate) fn may_witness_become_solo(&self) -> bool {
+        self.engine.proxy().is_some_and(|(proxy, _)| proxy.has_unconfirmed_solo())
+    }
+
     /// Returns the record for which the witness refuses to elect this server.
     pub(crate) fn witness_refusal(&self) -> Option<Record> {
         self.engine.proxy()?.0.refusal

@@ -189,6 +189,10 @@ impl WitnessProxy {
         matches!(self.state(view), State::Solo { .. })
     }
 
+    pub(crate) fn has_unconfirmed_solo(&self) -> bool {
+        self.unconfirmed.is_some_and(|record| record.is_solo)
+    }
+
     /// Returns whether the witness acknowledges entries, or probably would if it had to.
     pub(crate) fn is_reachable(&self, view: &View) -> bool {
         self.is_solo(view) || self.highest_number > 0 && !self.has_failed

@@ -132,9 +132,11 @@ impl Witnessing {
             && has_proxy_operation
             && node.core.is_leader()
             && self.health.failures == 0
+            && !node.core.may_witness_become_solo()
         {
             // The state of the record is unknown during a write. Without this, the status would
-            // flap to `NotReady` and back at each of the leader's regular checks.
+            // flap to `NotReady` and back at each of the leader's regular checks. Those replace
+            // one in-sync record with another, so the other server can be elected either way.
             return Next::Nothing;
         }
         self.update_status(node);
