@@ -41,7 +41,7 @@ impl Raft {
     /// Runs a task each time this server becomes the leader. It is dropped when leadership is lost
     /// or the node stops.
     ///
-    /// **Two servers may run their tasks at the same time for about an election timeout.** Pass
+    /// **Two servers may run their tasks at the same time.** Pass
     /// [`Leadership::term`] to external systems as a fencing token; see [`lead`](Self::lead).
     ///
     /// The handle is like that of [`spawn`](Self::spawn). A task that ends or panics starts again

@@ -555,7 +555,8 @@ impl From<ReadError> for ProposeError {
 }
 
 /// The error of [`Raft::transfer_leadership`](crate::Raft::transfer_leadership). The old leader
-/// continues to lead, unless the error is [`Unknown`](Self::Unknown).
+/// may have stepped down if the error is [`TimedOut`](Self::TimedOut) or
+/// [`Unknown`](Self::Unknown).
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {

@@ -18,7 +18,7 @@ impl<S: State> Node<S> {
 
     /// Runs a task each time this server becomes the leader, until it loses its leadership.
     ///
-    /// **Two servers may run their tasks at the same time for about an election timeout**; see
+    /// **Two servers may run their tasks at the same time**; see
     /// [`Raft::spawn_while_leading`](crate::Raft::spawn_while_leading).
     #[doc(alias("LeaderCh", "on_leader_change"))]
     pub fn spawn_while_leading<F>(
