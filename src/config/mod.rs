@@ -248,6 +248,10 @@ pub struct Config {
     /// write at the same moment. A snapshot for a joining server is taken immediately.
     /// So is a [checkpoint](crate::StateMachine::sync) after
     /// [`snapshot_after_bytes`](Self::snapshot_after_bytes).
+    ///
+    /// Keep it above four network round trips, unless [`trailing_entries`](Self::trailing_entries)
+    /// covers the commands of that time. Otherwise, the leader can compact entries that it has yet
+    /// to resend, and a follower receives one snapshot after another for as long as the load lasts.
     pub min_snapshot_interval: Duration,
     /// The number of snapshots to keep. Default: 1. Two [checkpoints](crate::StateMachine::sync)
     /// stay.

@@ -634,7 +634,10 @@ impl Options {
         }
         config.snapshot_after_time = Duration::from_millis(self.snapshot_after_ms);
         config.trailing_entries = self.trailing;
-        config.min_snapshot_interval = Duration::ZERO;
+        // Distant servers need four round trips, as the documentation of this setting says.
+        let is_distant = self.min_delay_us > Self::default().min_delay_us;
+        config.min_snapshot_interval =
+            Duration::from_micros(if is_distant { 8 * self.delay_us } else { 0 });
         config.max_inflight_appends = self.appends_in_flight;
         config.max_append_bytes = self.append_bytes;
         config.max_log_cache_bytes = self.cache_bytes;
