@@ -167,13 +167,19 @@ impl Run {
     pub(crate) fn end_leases(&mut self, clusters: &[Arc<Cluster>]) {
         clusters.iter().for_each(|cluster| cluster.checker.stop_leases());
         let longest = || clusters.iter().filter_map(|one| one.checker.longest_lease()).max();
-        let Some(duration) = longest() else { return };
         let options = &self.cluster.options;
         // A leader that takes a snapshot, or is replaced by a preferred one, loses some time.
         let late = Duration::from_millis(4 * options.snapshot_ms + options.max_lease_ms / 10);
-        if !self.until(duration + late + 20 * options.election_timeout(), |_| longest().is_none()) {
-            let what = format!("a lease of {:?} does not expire", longest().unwrap_or_default());
-            self.violated(Invariant::Progress, &what);
+        let late = late + 20 * options.election_timeout();
+        // A command that is still on its way may begin a longer lease.
+        let mut awaited = Duration::ZERO;
+        while let Some(duration) = longest() {
+            if duration <= awaited {
+                let what = format!("a lease of {duration:?} does not expire");
+                return self.violated(Invariant::Progress, &what);
+            }
+            awaited = duration;
+            self.until(duration + late, |_| longest().is_none());
         }
     }
 
