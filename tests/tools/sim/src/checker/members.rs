@@ -134,17 +134,25 @@ impl Checker {
         });
     }
 
-    /// Checks a removal after which an operator may delete the server. If it was a voter, a
-    /// majority of the remaining ones must remember the removal, so that they do not need its vote.
+    /// Checks a removal after which an operator may delete the server.
     pub(crate) fn removal_reported(&self, id: NodeId) {
-        let mut state = self.lock();
+        let holds = self.may_delete_removed(id);
+        self.lock().check(Invariant::DurableBeforeAck, holds, || {
+            format!("the removal of {id} was reported, but no majority has stored its commit")
+        });
+    }
+
+    /// Returns whether the cluster survives without a removed server. If it was a voter, a majority
+    /// of the remaining ones must remember the removal, so that they do not need its vote.
+    pub(crate) fn may_delete_removed(&self, id: NodeId) -> bool {
+        let state = self.lock();
         let has = |membership: &Membership| {
             membership.members().chain(membership.outgoing_voters()).any(|one| one.id == id)
         };
         let Some((&last, before)) = state.memberships.iter().rfind(|(_, one)| has(one)) else {
-            return;
+            return true;
         };
-        let Some(&removal) = state.changes.range(last + 1..).next() else { return };
+        let Some(&removal) = state.changes.range(last + 1..).next() else { return true };
         let was_voter = before.voters().chain(before.outgoing_voters()).any(|one| one.id == id);
         let knows = |voter| {
             // A state machine or a snapshot may remember more than the log.
@@ -153,10 +161,7 @@ impl Checker {
         };
         let mut later = state.memberships.range(removal..).map(|(_, one)| one).peekable();
         let is_stored = |one| state.is_quorum_in(0, one, knows);
-        let holds = !was_voter || later.peek().is_none() || later.any(is_stored);
-        state.check(Invariant::DurableBeforeAck, holds, || {
-            format!("the removal of {id} was reported, but no majority has stored its commit")
-        });
+        !was_voter || later.peek().is_none() || later.any(is_stored)
     }
 
     /// Returns whether `holds` is true for a known membership with index `since` or later. Always

@@ -563,6 +563,10 @@ impl Run {
                 // A leader that has removed itself must stay until another server leads.
                 return false;
             }
+            if !cluster.checker.may_delete_removed(cluster.id(n)) {
+                // The guide tells the operator to keep the server until the removal is confirmed.
+                return false;
+            }
             // It was removed earlier, so it needs a new id.
             cluster.checker.sometimes("a removed server joined under a new id");
             cluster.kill(n);
