@@ -104,6 +104,8 @@ impl Cause {
     pub fn switch_off(self, options: &mut Options) {
         // These features crash servers, and move groups, whatever the kinds of faults are.
         (options.groups, options.lost_disks, options.witness) = (0, None, false);
+        // So does the end of a full run, which also makes a backup.
+        options.is_short |= matches!(self, Self::AnyFault | Self::Kinds(_) | Self::Snapshots);
         match self {
             Self::AnyFault => options.switch_off(&Kind::ALL),
             Self::Companions => options.companions = false,
@@ -138,8 +140,8 @@ impl Cause {
             Self::Snapshots => {
                 (options.snapshot_after, options.snapshot_after_ms) = (0, 0);
                 options.compare_states = false;
-                // A server without data receives a snapshot too.
-                options.switch_off(&[BitFlip, Membership, Wipe]);
+                // A server without data receives a snapshot too, and a backup is one.
+                options.switch_off(&[BitFlip, Membership, Restore, Wipe]);
             }
         }
     }
@@ -161,13 +163,20 @@ use Kind::{
     Pause, Restart, Restore, SlowDisk, Transfer, Upgrade, Wipe,
 };
 
-const PROCESS_ENDS: Cause =
-    Kinds(&[AimedCrash, Application, BitFlip, Crash, DiskFailure, Membership, Restart, Wipe]);
+/// The faults of the kind `Partition` include a crash at a message.
+#[rustfmt::skip]
+const PROCESS_ENDS: Cause = Kinds(&[
+    AimedCrash, Application, BitFlip, Crash, DiskFailure, Membership, Partition, Restart, Upgrade,
+    Wipe,
+]);
 const CHANGE: Cause = Kinds(&[BitFlip, Membership, Wipe]);
+/// Pinning the version is a membership change, too.
+const CHANGE_OR_PIN: Cause = Kinds(&[BitFlip, Membership, Upgrade, Wipe]);
 const LOST: Cause = Kinds(&[BitFlip, Wipe]);
 
 /// Limits that are also reached at their default values.
-const COMMON_LIMITS: [&str; 3] = ["max_fetches", "max_inbound_per_turn", "max_stream_chunk_bytes"];
+const COMMON_LIMITS: [&str; 4] =
+    ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
 const SOMETIMES: [Sometimes; 162] = [
@@ -193,7 +202,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("a lease expired", Deadlines),
     one("a lease expired while the leader kept changing", Deadlines),
     one("a backup could not be restored", Kinds(&[Restore])),
-    one("a backup formed a new cluster", Others),
+    one("a backup formed a new cluster", Load),
     one("a backup replaced the state", Kinds(&[Restore])),
     one("a bit was flipped on a disk", Kinds(&[BitFlip])),
     one("a call was applied in part", Load),
@@ -210,7 +219,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("a command with an unknown outcome was applied", Others),
     one("a crash lost an unacknowledged write", PROCESS_ENDS),
     one("a damaged disk was detected", Kinds(&[BitFlip])),
-    one("a damaged snapshot was read", Kinds(&[DiskFailure])),
+    one("a damaged snapshot was read", Kinds(&[DiskFailure, Wipe])),
     one("a disk was slow", Kinds(&[SlowDisk])),
     one("a disk was stalled", Kinds(&[SlowDisk])),
     one("a durable state had a part of an entry", PROCESS_ENDS),
@@ -240,8 +249,8 @@ const SOMETIMES: [Sometimes; 162] = [
     one("a log that no snapshot could shorten was full", Kinds(&[Application])),
     one("a log was compacted to its end", Snapshots),
     one("a log was compacted", Snapshots),
-    one("a membership change was rejected", CHANGE),
-    one("a membership was changed", CHANGE),
+    one("a membership change was rejected", CHANGE_OR_PIN),
+    one("a membership was changed", CHANGE_OR_PIN),
     one("a message was misdelivered", Kinds(&[Message])),
     one("a minority had a lasting fault", Others),
     one("a minority stayed down", Kinds(&[Crash])),
@@ -292,7 +301,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("a snapshot was taken", Snapshots),
     one("a stalled disk was detected", Kinds(&[SlowDisk])),
     one("a state machine was restored from a snapshot", Others),
-    one("a survivor formed a new cluster", Others),
+    one("a survivor formed a new cluster", Load),
     one("a sync was made to fail", Kinds(&[DiskFailure])),
     one("a target was reached", Kinds(&[Membership])),
     one("a torn write was dropped", Files),
@@ -305,7 +314,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("an old image led in the term of the real leader", Kinds(&[Wipe])),
     one("an old message was delivered again", Kinds(&[Message])),
     one("an operator changed the members", Kinds(&[Membership])),
-    one("an outcome stayed unknown", Others),
+    one("an outcome stayed unknown", Load),
     one("an overloaded cluster served all servers", Cause::Limits),
     one("an unacknowledged write survived", PROCESS_ENDS),
     one("an unreadable state was reported", Kinds(&[Application])),
@@ -328,9 +337,9 @@ const SOMETIMES: [Sometimes; 162] = [
     one("the operator API returned 400", Http),
     one("the operator API returned 500", Http),
     one("the operator API returned another status", Http),
-    one("the outcome of a membership change stayed unknown", CHANGE),
+    one("the outcome of a membership change stayed unknown", CHANGE_OR_PIN),
     one("the queue of a slow link was full", SlowLinks),
-    one("the voters did not confirm a change in time", CHANGE),
+    one("the voters did not confirm a change in time", CHANGE_OR_PIN),
     one("two servers campaigned in one term", Others),
     one("two servers led at once, in different terms", AnyFault),
 ];
