@@ -3,11 +3,11 @@
 use std::fs;
 
 use kontiki::{DatabaseMismatch, StartError};
-use kontiki_sqlite::{Connection, Error};
+use kontiki_sqlite::Error;
 
 use crate::plain::{self, series};
 use crate::run;
-use crate::servers::{LIMIT, Servers, address};
+use crate::servers::{Servers, address};
 
 const OWN: &str = "CREATE TABLE customers (name); INSERT INTO customers VALUES ('only copy')";
 const COUNT: &str = "SELECT count(*) FROM customers";
@@ -165,6 +165,11 @@ fn server_continues_and_syncs_after_a_vacuum_by_hand() {
 #[test]
 fn linked_file_keeps_its_place_and_its_permissions() {
     use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use kontiki_sqlite::Connection;
+
+    use crate::servers::LIMIT;
+
     run(async |runtime| {
         let mut servers = Servers::new(runtime, 1);
         let (real, other) = (servers.file("real.db"), servers.file("other.db"));
