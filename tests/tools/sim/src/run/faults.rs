@@ -472,6 +472,11 @@ impl Run {
                 return cluster.operate(async move { group.restore(from, to, after_ms).await });
             }
             Fault::SetTarget { ref voters } => {
+                // No server starts during a joint configuration, so the target would wait forever.
+                let needs_start = voters.iter().any(|&n| cluster.state(n) == State::Absent);
+                if needs_start && cluster.checker.membership().is_joint() {
+                    return;
+                }
                 let (operators, voters) = (Arc::clone(&cluster), voters.clone());
                 let missing = voters.iter().copied().filter(|n| self.start_uninitialized(*n));
                 let missing: Vec<u64> = missing.collect();
