@@ -33,6 +33,12 @@ impl Sometimes {
         SOMETIMES.into_iter().chain(limits).collect()
     }
 
+    /// Returns whether some thousand random runs may lack this situation.
+    #[must_use]
+    pub fn is_rare(&self) -> bool {
+        RARE.contains(&self.name)
+    }
+
     /// Returns the situations that occur only if each server has many groups.
     #[must_use]
     pub fn of_groups() -> Vec<Self> {
@@ -173,6 +179,14 @@ const CHANGE: Cause = Kinds(&[BitFlip, Membership, Wipe]);
 /// Pinning the version is a membership change, too.
 const CHANGE_OR_PIN: Cause = Kinds(&[BitFlip, Membership, Upgrade, Wipe]);
 const LOST: Cause = Kinds(&[BitFlip, Wipe]);
+
+/// Situations that other tests must produce, because random runs hardly ever do.
+const RARE: [&str; 2] = [
+    // The saved case of the mutation `SplitBrainUnnoticed` has it.
+    "an old image led in the term of the real leader",
+    // Its minimum leaves room for all paths in use. A unit test of the library reaches it.
+    "max_request_paths",
+];
 
 /// Limits that are also reached at their default values.
 const COMMON_LIMITS: [&str; 4] =

@@ -146,7 +146,7 @@ pub(crate) struct Seeds {
     jobs: usize,
     #[command(flatten)]
     overrides: Overrides,
-    /// Fail unless every known situation occurs.
+    /// Fail unless every known situation occurs, apart from the rare ones.
     #[arg(long)]
     must_see: bool,
     /// Fail unless each supported pair of features occurs in this many runs, and each feature with
@@ -271,8 +271,12 @@ impl Seeds {
             None if self.overrides.witness => Sometimes::of_witness(),
             None => Sometimes::all(),
         };
-        let seen = all.iter().filter(|one| totals.sometimes.contains_key(one.name)).count();
-        println!("{seen} of {} known situations occurred", all.len());
+        let unseen = all.iter().filter(|one| !totals.sometimes.contains_key(one.name));
+        let names: Vec<&str> = unseen.clone().map(|one| one.name).collect();
+        println!("{} of {} known situations occurred", all.len() - names.len(), all.len());
+        if !names.is_empty() {
+            println!("missing: {}", names.join(", "));
+        }
         if let Some(path) = &self.report {
             let text = serde_json::to_string_pretty(totals).map_err(|error| error.to_string())?;
             std::fs::write(path, text).map_err(|error| error.to_string())?;
@@ -284,19 +288,15 @@ impl Seeds {
             return Err(Failed::Violation(all.collect::<Vec<_>>().join("\n")));
         }
         self.pairs.map_or(Ok(()), |min| totals.check_combinations(min))?;
-        let names = all.iter().map(|one| one.name);
-        let unseen: Vec<&str> = names.filter(|name| !totals.sometimes.contains_key(name)).collect();
-        if !unseen.is_empty() {
-            println!("missing: {}", unseen.join(", "));
-        }
         let Overrides { groups, lost_disks, witness, .. } = self.overrides;
         let must_see_pairs = self.must_see && !groups && !witness && lost_disks.is_none();
         if let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| must_see_pairs && **runs == 0)
         {
             return Err(Failed::Unseen(format!("no run has {pair}")));
         }
-        if self.must_see && !unseen.is_empty() {
-            return Err(Failed::Unseen(format!("{} situations did not occur", unseen.len())));
+        let required = unseen.filter(|one| !one.is_rare()).count();
+        if self.must_see && required > 0 {
+            return Err(Failed::Unseen(format!("{required} situations did not occur")));
         }
         Ok(())
     }
