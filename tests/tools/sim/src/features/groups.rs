@@ -91,7 +91,7 @@ impl Run {
         // The other faults expect that each group tolerates a failure.
         for group in 1..=cluster.options.groups {
             let servers = rng.choose_multiple(servers.iter().copied(), 3);
-            self.fault(Fault::PlaceGroup { group, servers }, self.now_ms());
+            cluster.operate(Arc::clone(&cluster).place_group_with_retries(group, servers));
         }
         self.until(MAX_SETTLE_TIME, Self::has_idle_operators);
         self.wait_for_groups();

@@ -25,7 +25,7 @@ impl Cluster {
         match operation {
             Fault::BackUpGroups { server } => self.start_backup(server),
             Fault::CreateGroup { group, servers } => self.create_group(group, &servers).await,
-            Fault::PlaceGroup { group, servers } => self.place_group(group, &servers).await,
+            Fault::PlaceGroup { group, servers } => _ = self.place_group(group, &servers).await,
             Fault::RemoveGroup { group } => self.remove_group(group).await,
             Fault::TransferGroup { group, via, to } => self.transfer_group(group, via, to).await,
             _ => {}
@@ -112,15 +112,26 @@ impl Cluster {
         });
     }
 
-    async fn place_group(&self, group: u64, servers: &[u64]) {
-        let Some(host) = self.any_host() else { return };
+    /// Moves a group, and repeats the request while it may not have reached the catalog.
+    pub(crate) async fn place_group_with_retries(self: Arc<Self>, group: u64, servers: Vec<u64>) {
+        while let Some(Err(GroupError::Propose(_) | GroupError::Read(_))) =
+            self.place_group(group, &servers).await
+        {
+            self.rest().await;
+        }
+    }
+
+    async fn place_group(&self, group: u64, servers: &[u64]) -> Option<Result<(), GroupError>> {
+        let host = self.any_host()?;
         self.groups.change(group, false);
         let servers = self.ids(servers);
         let placing = host.place(GroupId(group), &servers);
         let placed = self.call_within(MAX_OPERATION, host.raft().id(), "a move", placing).await;
+        self.checker.note(|| format!("operator moves group {group} to {servers:?}: {placed:?}"));
         if let Some(Ok(())) = placed {
             self.checker.sometimes("a group was moved");
         }
+        placed
     }
 
     async fn transfer_group(&self, number: u64, via: u64, to: u64) {
