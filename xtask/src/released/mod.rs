@@ -10,6 +10,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::project::target;
 use crate::steps::{cargo, cargo_command, chaos_command, output, packages, run};
 
 /// Compares the public API of each published library with those of the releases.
@@ -29,6 +30,8 @@ pub(crate) fn semver() -> Result<(), String> {
         let mut check =
             cargo_command("semver-checks --release-type minor --only-explicit-features");
         check.args(["--baseline-rev", release, "--package", name]);
+        // Otherwise, each library of each release compiles all dependencies again.
+        check.env("CARGO_BUILD_BUILD_DIR", target()?.join("semver-checks/build"));
         let features = library["features"].as_array().into_iter().flatten();
         check.args(features.filter_map(|name| name.as_str()).flat_map(|name| ["--features", name]));
         if run(&mut check).is_err() {
