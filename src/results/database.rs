@@ -10,12 +10,6 @@ use crate::storage::StorageError;
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DatabaseMismatch {
-    /// A new server of a cluster with several servers has a database that already has content.
-    #[error(
-        "the database has content that the other servers lack; start a single server with it and \
-         let the others join, or give this server an empty database"
-    )]
-    NotEmpty,
     /// The log has lost its last entries, or the database comes from elsewhere. If this server
     /// voted, it could elect a leader that lacks committed commands.
     #[error(
@@ -53,6 +47,12 @@ pub enum DatabaseMismatch {
         /// The oldest position from which the node can continue.
         needed: LogId,
     },
+    /// A new server of a cluster with several servers has a database that already has content.
+    #[error(
+        "the database has content that the other servers lack; start a single server with it and \
+         let the others join, or give this server an empty database"
+    )]
+    NotEmpty,
 }
 
 impl StartError {
