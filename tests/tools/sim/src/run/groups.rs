@@ -148,6 +148,10 @@ impl Run {
         let mut rng = stream(cluster.options.seed, Stream::Minority);
         let (n, number) =
             (rng.u64(1..=cluster.options.voters), rng.u64(1..=cluster.options.groups));
+        // A group is also settled just before a host that has joined gets its missing replica.
+        let is_complete = |one: &Group| one.cluster.checker.membership().voters().count() >= 3;
+        self.until(MAX_SETTLE_TIME, |run| run.cluster.current_groups().iter().all(is_complete));
+        self.wait_for_groups();
         cluster.kill(n);
         // `heal` starts it again.
         self.schedule_at(u64::MAX, Action::Start(n));
