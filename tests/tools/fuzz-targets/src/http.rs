@@ -53,6 +53,10 @@ async fn serve(process: &Arc<SimProcess>, acls: bool) -> Server {
     config.name = "n1".to_owned();
     config.address = "10.0.0.1:4647".to_owned();
     config.seed = Some(1);
+    // Most inputs wait for the timeout of a connection, and the ticks until then would dominate.
+    config.tick = Duration::from_secs(1);
+    config.heartbeat_interval = config.tick;
+    config.election_timeout = 3 * config.tick;
     let parts = Parts {
         config,
         group: GroupId(0),
@@ -390,6 +394,8 @@ const SPECIFIED: &[&str] = &[
     "was not found in the Raft configuration",
     "failed to restore from snapshot",
     "client not enabled",
+    // `agent/health` reports each error in this way, also that of an unknown group.
+    r#"{"server":{"ok":false,"#,
 ];
 const LIMIT: Duration = Duration::from_secs(600);
 const MAX_MEMORY: usize = 16 << 20;
