@@ -3,18 +3,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki::Config;
 use kontiki::storage::StorageError;
 
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::State;
+use crate::options::IDLE_TIMEOUT;
 
 impl Run {
     /// Checks that idle servers have few connections, open files, snapshots and tasks.
-    pub(super) fn check_leaks(&self) {
-        let cluster = &self.cluster;
+    pub(super) fn check_leaks(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
         // Connections to an earlier id or address of a server are closed later.
         let others = cluster.options.servers().count() - 1 + cluster.earlier_identities();
+        if cluster.options.unknown_host_ms > 0 {
+            // An unknown host whose server was down connects later, until its request times out.
+            let has_few = |n| cluster.sim.connections(n) <= MAX_CONNECTIONS * others;
+            let within = Config::default().request_timeout + IDLE_TIMEOUT;
+            self.until(within, |_| cluster.options.servers().all(has_few));
+        }
         for n in cluster.numbers(|state| state == State::Up) {
             // A removed server takes no further snapshots, so it may keep one that the next one
             // would delete.
