@@ -211,12 +211,17 @@ impl Run {
         // A heartbeat that arrives late wakes its receiver.
         self.cluster.keep_message_order();
         let groups = self.cluster.current_groups().into_iter().map(|group| group.cluster);
-        self.end_leases(&groups.collect::<Vec<_>>());
+        let groups: Vec<_> = groups.collect();
+        self.end_leases(&groups);
         self.expire_sessions();
         let timeout = self.cluster.options.election_timeout();
         let are_asleep =
             |run: &Self| run.cluster.current_groups().iter().all(|group| group.cluster.is_asleep());
-        if !self.until(MAX_TIME_AWAKE + 40 * timeout, are_asleep) {
+        let within = MAX_TIME_AWAKE + 40 * timeout;
+        let have_slept = self.until(within, are_asleep);
+        // After an upgrade, the clock of a group may have become active only in the meantime.
+        self.end_leases(&groups);
+        if !have_slept || !self.until(within, are_asleep) {
             let groups = self.cluster.describe_groups();
             return self.violated(Invariant::GroupsSleep, &format!("a group is awake\n{groups}"));
         }
