@@ -45,8 +45,9 @@ impl Run {
         self.crash(n, self.now_ms() + 1);
         let (id, volume) = (cluster.id(n), cluster.unmount_database(n));
         self.until(Duration::from_millis(ms), |_| false);
-        // A server that has joined with the new database may be needed by now.
-        if cluster.id(n) == id && (cluster.raft(n).is_none() || self.can_lose(&[n])) {
+        // A server that has joined with the new database may be needed by now, even if it is down.
+        let is_unused = cluster.raft(n).is_none() && cluster.database(n).current().owner.is_none();
+        if cluster.id(n) == id && (is_unused || self.can_lose(&[n])) {
             self.crash(n, self.now_ms() + 1);
             cluster.mount_database(n, volume);
         } else {
