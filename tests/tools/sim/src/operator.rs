@@ -296,10 +296,13 @@ impl Cluster {
 
     /// Lets autopilot remove failed servers.
     pub(crate) async fn remove_failed_servers(&self, min_quorum: u64) {
+        // A new server must not be removed before it and the leader have found each other. Its
+        // lookups of all other servers may come first.
+        let lookups = |count: usize| Duration::from_millis(count as u64 * self.options.lookup_ms);
+        let joining = lookups(self.options.servers().count() + 2);
         let config = AutopilotConfig {
             cleanup_dead_servers: true,
-            // Otherwise, each new server would be removed before the leader has found it.
-            dead_server_timeout: Duration::from_millis(5_000 + 2 * self.options.lookup_ms),
+            dead_server_timeout: joining.max(Duration::from_secs(5) + lookups(2)),
             min_quorum,
             ..AutopilotConfig::default()
         };
