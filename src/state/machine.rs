@@ -250,7 +250,9 @@ pub trait Snapshot: Send {
         Ok(None)
     }
 
-    /// Writes the state to `sink`. This may take long.
+    /// Writes the state to `sink`. This may take long, but must not block a thread of the runtime:
+    /// a database is read by one call for each lagging follower, and a leader without a free thread
+    /// loses its role. Use [`blocking`](crate::blocking) for synchronous I/O.
     async fn write_to(
         self: Box<Self>,
         sink: &mut (dyn AsyncWrite + Send + Unpin),

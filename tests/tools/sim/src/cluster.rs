@@ -231,8 +231,11 @@ impl Cluster {
         if let Some(max) = self.options.max_descriptors() {
             self.sim.set_max_descriptors(n, max);
         }
-        if self.options.threads > 0 {
-            self.sim.set_threads(n, self.options.threads);
+        let Options { threads, database, .. } = self.options;
+        // Each transfer of the simulated database blocks a thread. One must remain for the node.
+        let min = if threads > 1 && database { self.options.servers().count() } else { 0 };
+        if threads > 0 {
+            self.sim.set_threads(n, threads.max(min));
         }
     }
 
