@@ -170,11 +170,12 @@ impl Patch {
     fn violated(&self, case: &Path, seed: u64) -> Result<Option<String>, String> {
         let violation = replay(case, seed, &self.name)?;
         let Some(invariant) = violation["invariant"].as_str() else { return Ok(None) };
-        if !self.found_by.iter().any(|name| name == invariant) {
-            return Err(format!("seed {seed} violates {invariant} instead: {}", violation["what"]));
-        }
+        let is_expected = self.found_by.iter().any(|name| name == invariant);
         match replay(case, seed, "")? {
-            Value::Null => Ok(Some(invariant.to_owned())),
+            Value::Null if is_expected => Ok(Some(invariant.to_owned())),
+            Value::Null => {
+                Err(format!("seed {seed} violates {invariant} instead: {}", violation["what"]))
+            }
             other => Err(format!("seed {seed} also fails without the defect: {other}")),
         }
     }
@@ -226,10 +227,14 @@ impl Patch {
         tests.current_dir(&copy.0).env("CARGO_TARGET_DIR", target()?).env("PLANTED", &self.name);
         let ended = tests.args(&self.search).output().map_err(|error| error.to_string())?;
         let stdout = String::from_utf8_lossy(&ended.stdout);
-        match stdout.lines().find(|line| line.starts_with("test result: FAILED")) {
-            Some(_) => Ok(format!("found by `cargo test {}`", self.search.join(" "))),
-            None if ended.status.success() => Err("no test fails".to_owned()),
-            None => Err(format!("cannot be built: {}", String::from_utf8_lossy(&ended.stderr))),
+        // A failed assertion in a destructor aborts the tests before they print a result.
+        let has_run = stdout.lines().any(|line| line.starts_with("running "));
+        match (ended.status.success(), has_run) {
+            (true, _) => Err("no test fails".to_owned()),
+            (false, true) => Ok(format!("found by `cargo test {}`", self.search.join(" "))),
+            (false, false) => {
+                Err(format!("cannot be built: {}", String::from_utf8_lossy(&ended.stderr)))
+            }
         }
     }
 }
