@@ -20,6 +20,8 @@ pub(crate) fn search(options: &[&str]) -> Result<(), String> {
     let step = changes.checked_div(count).ok_or("--count must not be 0")?.max(1);
     let mut search = mutants(paths);
     search.args(["--sharding", "round-robin", "--shard", &format!("0/{step}")]);
+    // The run without a change ignores `--test-package`.
+    search.arg("--cargo-arg=--package=kontiki-tests");
     search.args(["--cargo-arg=--lib", "--cargo-arg=--test=api", "--", "--"]);
     search.args(SLOW_TESTS.iter().flat_map(|name| ["--skip", name])).env("RUST_BACKTRACE", "0");
     match search.status().map_err(|error| error.to_string())?.code() {
