@@ -271,7 +271,7 @@ impl Checker {
             expected.take(&batch, prefix_of);
             matches = expected.same_as(&found);
         }
-        *model = found.clone();
+        let before = std::mem::replace(model, found.clone());
         state.learn_batches(id);
         // No status after this start may have a lower commit index.
         let commit = state.position(found.commit);
@@ -287,6 +287,8 @@ impl Checker {
         let damaged = state.damaged.contains(&id);
         if damaged && !matches && found.is_prefix_of(&expected) {
             state.sometimes("damage at the end looked like a torn write");
+            // As with an erased disk, a leader may still receive and count its acknowledgements.
+            state.disks.insert(id, before);
             return false;
         }
         let invariant = if damaged { Invariant::DamageFound } else { Invariant::DurableBeforeAck };

@@ -37,12 +37,16 @@ impl Cluster {
             let id = self.id(n);
             let runs = self.raft(n).is_some_and(|raft| raft.status().stop_reason.is_none());
             let cannot_look = self.has_slow_disk(n) || self.checker.was_paused(id, now);
+            // A node that has stopped waits for its state machine before it reports the reason.
+            let cannot_report = self.application.hangs(id);
             let max = MAX_TIME_TO_NOTICE + Duration::from_millis(self.options.snapshot_ms);
             let replaced_at = self.losses().replaced_at.get(&id).copied();
             match replaced_at {
                 None => {}
                 Some(_) if !runs => drop(self.losses().replaced_at.remove(&id)),
-                Some(_) if cannot_look => drop(self.losses().replaced_at.insert(id, now)),
+                Some(_) if cannot_look || cannot_report => {
+                    self.losses().replaced_at.insert(id, now);
+                }
                 Some(at) => {
                     self.checker.lock().check(Invariant::DirectoryWatched, now <= at + max, || {
                         format!("server {n} still runs in a directory that is gone or hidden")
