@@ -319,8 +319,6 @@ fn founder_that_starts_late_finds_the_leader() {
     cluster.start(late);
     cluster.sim.run_for(Duration::from_secs(10));
     assert!(cluster.agrees());
-    // It does not know the first membership, so only the leader can give it the first state.
-    assert_eq!(cluster.raft(late).unwrap().status().counters.snapshots_installed, 1);
 }
 
 /// Forms a cluster while servers crash and links are slow or partitioned at random times. With

@@ -221,7 +221,7 @@ impl Patch {
         Path::new(CASES).join(format!("{}.json", self.name))
     }
 
-    /// Runs tests with the defect. One must fail.
+    /// Runs tests. One must fail with the defect, and none without it.
     fn find_with_tests(&self, copy: &Copy) -> Result<String, String> {
         let mut tests = cargo_command("test --quiet --workspace --all-features");
         tests.current_dir(&copy.0).env("CARGO_TARGET_DIR", target()?).env("PLANTED", &self.name);
@@ -231,6 +231,9 @@ impl Patch {
         let has_run = stdout.lines().any(|line| line.starts_with("running "));
         match (ended.status.success(), has_run) {
             (true, _) => Err("no test fails".to_owned()),
+            (false, true) if output(tests.env("PLANTED", "")).is_err() => {
+                Err("the tests also fail without the defect".to_owned())
+            }
             (false, true) => Ok(format!("found by `cargo test {}`", self.search.join(" "))),
             (false, false) => {
                 Err(format!("cannot be built: {}", String::from_utf8_lossy(&ended.stderr)))
