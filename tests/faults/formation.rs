@@ -287,13 +287,16 @@ fn server_with_wrong_address_does_not_join() {
 /// Forms a cluster in which one founder crashes after others have formed the cluster, and before it
 /// has stored the cluster. Returns the number of this server.
 fn form_without_one() -> (Cluster, u64) {
-    let cluster = Cluster::new(4);
-    (1..=3).for_each(|n| cluster.start(n));
+    let (cluster, late) = (Cluster::new(4), 3);
+    // It misses the others in its first round, and they form the cluster before its second one.
+    cluster.start(late);
+    cluster.sim.run_for(Duration::from_millis(100));
+    (1..late).for_each(|n| cluster.start(n));
     let has_cluster = |n: u64| cluster.raft(n).is_some_and(|raft| !raft.status().cluster.is_nil());
     while !(1..=3).any(has_cluster) {
         cluster.sim.run_for(Duration::from_millis(1));
     }
-    let late = (1..=3).find(|n| !has_cluster(*n)).unwrap();
+    assert!(!has_cluster(late));
     cluster.kill(late);
     cluster.run_until("the others vote", |cluster| {
         (1..=3).filter(|n| *n != late).all(|n| cluster.is_voter(n))
@@ -319,6 +322,8 @@ fn founder_that_starts_late_finds_the_leader() {
     cluster.start(late);
     cluster.sim.run_for(Duration::from_secs(10));
     assert!(cluster.agrees());
+    // It does not know the first membership, so only the leader can give it the first state.
+    assert_eq!(cluster.raft(late).unwrap().status().counters.snapshots_installed, 1);
 }
 
 /// Forms a cluster while servers crash and links are slow or partitioned at random times. With
