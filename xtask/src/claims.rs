@@ -14,7 +14,7 @@ fn numbers_about_ci_equal_the_code() -> Result<(), String> {
     // `Canary` only tests the simulator itself.
     let invariants =
         variants(include_str!("../../tests/tools/sim/src/checker/mod.rs"), "Invariant") - 1;
-    let seeds: usize = FULL_RUNS.iter().chain(&SHORT_RUNS).map(|(_, count)| count).sum();
+    let runs: usize = FULL_RUNS.iter().chain(&SHORT_RUNS).map(|(_, count)| count).sum();
     let patches = patches()?;
     let in_ci = patches.iter().filter(|text| !text.contains("Found by: tests")).count();
     let pitfalls =
@@ -24,7 +24,7 @@ fn numbers_about_ci_equal_the_code() -> Result<(), String> {
     for claim in [
         format!(" {faults} kinds of faults"),
         format!(" {invariants} invariants"),
-        format!(" {},{:03} seeds", seeds / 1_000, seeds % 1_000),
+        format!(" {},{:03} simulations", runs / 1_000, runs % 1_000),
         format!(" {in_ci} deliberate defects"),
         format!(" {tested} of {} have a test", pitfalls.count()),
     ] {
