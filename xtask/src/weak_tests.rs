@@ -22,6 +22,8 @@ pub(crate) fn search(options: &[&str]) -> Result<(), String> {
     search.args(["--sharding", "round-robin", "--shard", &format!("0/{step}")]);
     // The run without a change ignores `--test-package`.
     search.arg("--cargo-arg=--package=kontiki-tests");
+    // CI turns this off, and each change would then cost a whole build of the library.
+    search.env("CARGO_INCREMENTAL", "1");
     search.args(["--cargo-arg=--lib", "--cargo-arg=--test=api", "--", "--"]);
     search.args(SLOW_TESTS.iter().flat_map(|name| ["--skip", name])).env("RUST_BACKTRACE", "0");
     match search.status().map_err(|error| error.to_string())?.code() {
