@@ -238,7 +238,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("a disk was stalled", Kinds(&[SlowDisk])),
     one("a durable state had a part of an entry", PROCESS_ENDS),
     one("a durable state machine kept its state", PROCESS_ENDS),
-    one("a failing disk stopped its server", Kinds(&[BitFlip, DiskFailure])),
+    one("a failing disk stopped its server", Kinds(&[BitFlip, DiskFailure, Wipe])),
     one("a file was lost", Kinds(&[BitFlip])),
     one("a full disk had room again", Kinds(&[DiskFailure])),
     one("a hanging command was detected", Kinds(&[Application])),
