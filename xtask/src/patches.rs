@@ -231,10 +231,10 @@ impl Patch {
         let has_run = stdout.lines().any(|line| line.starts_with("running "));
         match (ended.status.success(), has_run) {
             (true, _) => Err("no test fails".to_owned()),
-            (false, true) if output(tests.env("PLANTED", "")).is_err() => {
-                Err("the tests also fail without the defect".to_owned())
-            }
-            (false, true) => Ok(format!("found by `cargo test {}`", self.search.join(" "))),
+            (false, true) => match output(tests.env("PLANTED", "")) {
+                Ok(_) => Ok(format!("found by `cargo test {}`", self.search.join(" "))),
+                Err(why) => Err(format!("the tests also fail without the defect: {why}")),
+            },
             (false, false) => {
                 Err(format!("cannot be built: {}", String::from_utf8_lossy(&ended.stderr)))
             }
