@@ -51,6 +51,17 @@ struct Table {
     directory: Option<Arc<File>>,
 }
 
+impl Drop for Table {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process that another thread is spawning briefly shares the
+        // descriptor, and so the lock.
+        if let Some(file) = &self.lock {
+            // After an error, the lock still ends with the last descriptor.
+            let _ = fs4::fs_std::FileExt::unlock(file);
+        }
+    }
+}
+
 impl OsFiles {
     /// Creates a handle for the directory at `path`. The directory need not exist yet.
     ///
@@ -497,6 +508,18 @@ mod tests {
             drop(files);
             OsFiles::new(directory.path()).unwrap().lock().await.unwrap();
             end.send(()).expect("the write has not ended");
+        });
+    }
+
+    #[test]
+    fn directory_is_unlocked_although_a_child_process_shares_the_descriptor() {
+        futures::executor::block_on(async {
+            let directory = tempfile::tempdir().unwrap();
+            let files = OsFiles::new(directory.path()).unwrap();
+            files.lock().await.unwrap();
+            let _inherited = lock(&files.table).lock.as_ref().unwrap().try_clone().unwrap();
+            drop(files);
+            OsFiles::new(directory.path()).unwrap().lock().await.unwrap();
         });
     }
 

@@ -196,7 +196,9 @@ impl<M: BlockingStateMachine> Adapter<M> {
         let (sender, result) = oneshot::channel();
         let work = runtime.spawn_blocking(Box::new(move || {
             let _entered = applying::enter(applying);
-            let call = || call(&mut *lock(&machine)?);
+            // `move` releases the machine before the result is sent. Otherwise, its database could
+            // still be open when a shutdown returns.
+            let call = move || call(&mut *lock(&machine)?);
             // The node may not wait any more.
             let _ = sender.send(catch_unwind(AssertUnwindSafe(call)));
         }));
@@ -318,3 +320,6 @@ impl Snapshot for Captured {
 fn lock<M>(machine: &Mutex<M>) -> Result<MutexGuard<'_, M>, BoxError> {
     machine.lock().map_err(|_| "an earlier call panicked".into())
 }
+
+#[cfg(test)]
+mod tests;
