@@ -275,19 +275,16 @@ fn late_acknowledgement_causes_no_second_snapshot() {
     assert_eq!(cluster.streams.unwrap(), []);
 }
 
-/// The link reorders appends, so the follower rejects one after each acknowledgement.
-#[test]
-fn rejections_shrink_the_window_and_acknowledgements_restore_it() {
-    let config = Config { max_append_bytes: 1, ..Config::default() };
-    let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
+/// Elects server 1, which then appends entries that server 2 does not receive. Returns a function
+/// that accepts or rejects one of them, and counts the appends that this response causes.
+fn lagging_follower(cluster: &mut Cluster) -> impl FnMut(u64, bool) -> usize {
     cluster.campaign(1, true);
     let first = cluster.node(1).last();
     cluster.isolated.insert(2);
     for _ in 0..200 {
         cluster.propose(1, "x");
     }
-    // Returns the number of appends that a response causes.
-    let mut respond = |offset, reject| {
+    move |offset, reject| {
         let (term, index) = (first.term, first.index + offset);
         let (kind, log_id) = (RaftKind::AppendResponse, LogId { term, index });
         let reject_hint = if reject { index - 1 } else { 0 };
@@ -295,7 +292,15 @@ fn rejections_shrink_the_window_and_acknowledgements_restore_it() {
             RaftMessage { kind, term, log_id, reject, reject_hint, ..Default::default() };
         cluster.node(1).handle_message(2, response);
         std::mem::take(&mut cluster.node(1).output().messages).len()
-    };
+    }
+}
+
+/// The link reorders appends, so the follower rejects one after each acknowledgement.
+#[test]
+fn rejections_shrink_the_window_and_acknowledgements_restore_it() {
+    let config = Config { max_append_bytes: 1, ..Config::default() };
+    let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
+    let mut respond = lagging_follower(&mut cluster);
     let windows = [1, 2, 3, 4, 5, 6].map(|offset| {
         respond(offset, true);
         respond(offset, false)
@@ -305,4 +310,21 @@ fn rejections_shrink_the_window_and_acknowledgements_restore_it() {
     // Each acknowledgement replaces one append, and adds one until the window is full.
     let appends: Vec<usize> = (7..47).map(|offset| respond(offset, false)).collect();
     assert_eq!(appends, [&[2; 31][..], &[1; 9]].concat());
+}
+
+#[test]
+fn window_is_full_again_in_the_next_term() {
+    let config = Config { max_append_bytes: 1, ..Config::default() };
+    let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
+    lagging_follower(&mut cluster)(1, true);
+    cluster.isolated.clear();
+    for (from, to) in [(1, 3), (3, 1)] {
+        cluster.node(from).handle_transfer(to);
+        cluster.tick(3 * config.ticks().unwrap().election);
+        assert!(cluster.node(to).is_leader());
+    }
+
+    let mut respond = lagging_follower(&mut cluster);
+    respond(1, true);
+    assert_eq!(respond(1, false), config.max_inflight_appends / 2);
 }

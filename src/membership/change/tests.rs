@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::common::position::Positions;
 use crate::membership::MAX_TEXT_BYTES;
+use crate::membership::witness::WitnessStep;
 
 fn three() -> Membership {
     let member = |n: u64| Member::voter(n.into(), format!("a{n}")).with_name(format!("n{n}"));
@@ -348,4 +349,22 @@ fn beginning_of_batches_stays_the_same() {
     assert_eq!(end, [&[0_u8][..], &7_u64.to_le_bytes()].concat());
     let wrong = [&left.encode()[..left.encode().len() - 8], &9_u64.to_le_bytes()].concat();
     assert!(Membership::decode(wrong.into()).is_err(), "a missing field has this meaning");
+}
+
+#[test]
+fn removed_witness_has_no_vote_in_a_later_joint_configuration() {
+    let version = Version { kontiki: Version::WITNESS, application: 1 };
+    let voter = |n: u64| Member { version, ..Member::voter(n.into(), format!("a{n}")) };
+    let apply = |from: &Membership, record: Option<ChangeRecord>| {
+        from.after(record.as_ref(), from.index + 1).unwrap()
+    };
+    let change = |from: &Membership, change| apply(from, from.plan(&change).unwrap());
+    let pair = Membership { version, ..Membership::first([voter(1), voter(2)]) };
+    let pair = change(&pair, Change::Add(Member { role: Role::Learner, ..voter(3) }));
+    let with = apply(&pair, pair.plan_witness(WitnessStep::Add(9)).unwrap());
+    let without = change(&with, Change::RemoveWitness);
+    for (before, witness) in [(with, Some(9)), (without, None)] {
+        let joint = change(&before, Change::Replace { old: 2.into(), new: voter(3) });
+        assert_eq!((joint.is_joint(), joint.outgoing_witness()), (true, witness));
+    }
 }

@@ -186,3 +186,25 @@ fn read_only_store_gives_a_steady_status_and_raises_no_terms() {
         assert_eq!(write(&second).await, 2);
     });
 }
+
+/// The object returns after the leader has created its successor, but before the other server has
+/// found that one.
+#[test]
+fn object_that_returns_in_time_is_not_exchanged() {
+    run(|machines| async move {
+        let (store, [(a, first), (_, second)]) = machines.pair().await;
+        machines.network.set_faults(delay(200));
+        machines.pause(3 * SECOND).await;
+        let (name, before) = (store.names().remove(0), first.status().membership);
+        let (content, _) = store.read(&name).await.unwrap().unwrap();
+        store.erase();
+        while store.names().len() == 1 {
+            machines.pause(SECOND / 100).await;
+        }
+        assert!(store.replace(&name, None, content).await.unwrap());
+        machines.pause(LIMIT).await;
+        assert_eq!(until(&first, WitnessStatus::Ready).await.membership, before);
+        machines.sim.kill(a);
+        assert_eq!(write(&second).await, 2);
+    });
+}

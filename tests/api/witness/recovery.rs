@@ -33,6 +33,24 @@ fn image_from_before_the_last_check_gets_no_vote() {
     });
 }
 
+/// The record names this server itself, so the status must not take the name from it.
+#[test]
+fn image_of_the_server_that_has_worked_alone_waits_for_the_other_one() {
+    run(|machines| async move {
+        let (store, [(a, first), (b, _second)]) = machines.pair().await;
+        machines.pause(SECOND).await;
+        machines.take_image(a).await;
+        write(&first).await;
+        machines.pause(CHECK + SECOND).await;
+        machines.sim.kill(b);
+        write(&first).await;
+
+        machines.restore_image(a);
+        let old = machines.with_witness(a, &store).await;
+        until(&old, WitnessStatus::Waits { server: address(b) }).await;
+    });
+}
+
 #[test]
 fn recovery_stops_the_server_that_has_worked_alone() {
     run(|machines| async move {
