@@ -19,7 +19,8 @@ pub(crate) fn measure() -> Vec<Goal> {
          features = [\"runtime-tokio\", \"storage-file\"] }}\n\
          kontiki-transport-tcp = {{ path = \"{root}/transports/tcp\" }}"
     );
-    let costs = [&kontiki, "openraft = \"=0.10.0-alpha.37\""].map(build);
+    // The prerelease of the other benchmarks compiles only with a lock file.
+    let costs = [&kontiki, "openraft = \"=0.10.2\""].map(build);
     let [Some(kontiki), Some(openraft)] = costs else {
         eprintln!("the cost of a build is not measured, because a build failed");
         return Vec::new();
@@ -55,7 +56,12 @@ fn build(dependencies: &str) -> Option<Cost> {
         let mut command = Command::new("cargo");
         command.args(arguments).current_dir(&directory);
         let output = command.env("CARGO_TARGET_DIR", directory.path().join("target")).output();
-        output.ok().filter(|output| output.status.success()).map(|output| output.stdout)
+        let output = output.ok()?;
+        if !output.status.success() {
+            eprintln!("{}", String::from_utf8_lossy(&output.stderr));
+            return None;
+        }
+        Some(output.stdout)
     };
     cargo(&["fetch"])?;
     let began = children_seconds()?;
