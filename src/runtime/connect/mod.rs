@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use futures::channel::oneshot;
 use futures::future::{Either, select};
 
@@ -25,6 +26,9 @@ use crate::common::lock::lock;
 /// alternating between IPv6 and IPv4. While an attempt is pending, the next one begins after 250
 /// ms. The first connection that succeeds is used, and for a minute, connections to this name begin
 /// with the same address.
+///
+/// If a lookup takes longer than 250 ms, and the last connection to this name has succeeded, the
+/// connector uses the same addresses again. The result of that lookup serves the next connection.
 ///
 /// ```
 /// use std::future::ready;
@@ -48,6 +52,16 @@ pub struct Connector {
     /// For each name with several addresses: the one with which the next connection begins, and the
     /// end of this preference.
     preferred: Mutex<BTreeMap<String, (String, Instant)>>,
+    /// The result of the last lookup of each name, unless a connection has failed since.
+    resolved: Mutex<BTreeMap<String, Resolved>>,
+}
+
+/// The last known addresses of a name.
+struct Resolved {
+    addresses: Vec<String>,
+    /// A lookup that was too slow for its connection. The next connection polls it, because a task
+    /// would keep the sockets of the [`Net`] open after the connector is dropped.
+    refresh: Option<BoxFuture<'static, io::Result<Vec<String>>>>,
 }
 
 /// A connection could not be opened.
@@ -95,7 +109,7 @@ impl From<ConnectError> for io::Error {
 impl Connector {
     /// Creates a connector that uses the sockets of `net`.
     pub fn new(runtime: Arc<dyn Runtime>, net: Arc<dyn Net>) -> Self {
-        Self { runtime, net, preferred: Mutex::default() }
+        Self { runtime, net, preferred: Mutex::default(), resolved: Mutex::default() }
     }
 
     /// Connects to `address`, performs `handshake` on the new connection, and returns its result.
@@ -118,8 +132,25 @@ impl Connector {
     where
         F: Future<Output = io::Result<T>> + Send,
     {
+        let connected = self.try_connect(address, limit, handshake).await;
+        if connected.is_err() {
+            // The server may have moved, so the next connection waits for its lookup.
+            lock(&self.resolved).remove(address);
+        }
+        connected
+    }
+
+    async fn try_connect<T, F>(
+        &self,
+        address: &str,
+        limit: Duration,
+        handshake: impl FnOnce(BoxStream) -> F + Send,
+    ) -> Result<T, ConnectError>
+    where
+        F: Future<Output = io::Result<T>> + Send,
+    {
         let Self { runtime, net, .. } = self;
-        let found = within(&**runtime, LOOKUP_TIMEOUT, net.lookup(address)).await;
+        let found = self.resolve(address).await;
         let ordered =
             found.and_then(|found| Ok((in_order(found.clone(), self.preferred(address))?, found)));
         let (addresses, found) = ordered
@@ -140,6 +171,38 @@ impl Connector {
         let next = if done.is_ok() { at_lookup } else { (at_lookup + 1) % found.len() };
         self.prefer(address, &found, next);
         done.map_err(|source| ConnectError::Handshake { address: used(at), source })
+    }
+
+    /// Returns the addresses of a name, or its earlier ones if the lookup is slow.
+    ///
+    /// A joining server needs several short-lived connections at once. If each of them waited for
+    /// a slow lookup, one could always be missing.
+    async fn resolve(&self, name: &str) -> io::Result<Vec<String>> {
+        let take = |it: &mut Resolved| (it.addresses.clone(), it.refresh.take());
+        let (mut addresses, mut refresh) =
+            lock(&self.resolved).get_mut(name).map(take).unwrap_or_default();
+        if let Some(found) = refresh.as_mut().and_then(|lookup| lookup.now_or_never()) {
+            // This result may be old by now, so another lookup follows.
+            (addresses, refresh) = (found.unwrap_or(addresses), None);
+        }
+        let lookup = refresh.unwrap_or_else(|| {
+            let (runtime, net, name) = (self.runtime.clone(), self.net.clone(), name.to_owned());
+            Box::pin(async move { within(&*runtime, LOOKUP_TIMEOUT, net.lookup(&name)).await })
+        });
+        let (addresses, refresh) = if addresses.is_empty() {
+            (lookup.await?, None)
+        } else {
+            match select(lookup, self.runtime.timer(self.runtime.now() + MAX_LOOKUP_DELAY)).await {
+                Either::Left((found, _)) => (found?, None),
+                Either::Right(((), lookup)) => (addresses, Some(lookup)),
+            }
+        };
+        let mut resolved = lock(&self.resolved);
+        if resolved.len() >= MAX_PREFERRED && !resolved.contains_key(name) {
+            resolved.pop_first();
+        }
+        resolved.insert(name.to_owned(), Resolved { addresses: addresses.clone(), refresh });
+        Ok(addresses)
     }
 
     fn preferred(&self, name: &str) -> Option<String> {
@@ -335,10 +398,12 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The maximum duration of a lookup. glibc tries up to three name servers twice, for five seconds
 /// each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which a connection waits for a lookup, if earlier addresses are known.
+const MAX_LOOKUP_DELAY: Duration = Duration::from_millis(250);
 /// The time for which a working address is preferred. Another server may belong to the first one by
 /// then.
 const PREFERRED_FOR: Duration = Duration::from_secs(60);
-/// The maximum number of names whose working address is remembered.
+/// The maximum number of names whose addresses are remembered.
 const MAX_PREFERRED: usize = 1_000;
 
 #[cfg(test)]

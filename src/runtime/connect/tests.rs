@@ -86,8 +86,35 @@ fn slow_lookup_only_delays_the_connection() {
             "there is nothing to look up"
         );
         sim.set_lookup_time(2 * LOOKUP_TIMEOUT);
-        let error = connect(&connector, "db-1:1").await.err().unwrap();
-        assert_eq!(text(&error), "the lookup of db-1:1 failed: timed out");
+        let error = connect(&connector, "db-1:2").await.err().unwrap();
+        assert_eq!(text(&error), "the lookup of db-1:2 failed: timed out");
+    });
+}
+
+#[test]
+fn known_addresses_are_used_while_a_slow_lookup_refreshes_them() {
+    with_connector(|sim, connector| async move {
+        serve(&sim.process(3), "new:1", b"y");
+        sim.set_lookup_time(2 * LIMIT);
+        assert_eq!(duration(&sim, &connector, "db-1:1").await, 6_000);
+        assert_eq!(duration(&sim, &connector, "db-1:1").await, 250);
+
+        sim.set_addresses("db-1", &["new"]);
+        connector.runtime.timer(connector.runtime.now() + 2 * LIMIT).await;
+        let mut greeting = [0];
+        connect(&connector, "db-1:1").await.unwrap().read_exact(&mut greeting).await.unwrap();
+        assert_eq!(&greeting, b"y");
+    });
+}
+
+#[test]
+fn addresses_that_have_failed_are_not_used_again() {
+    with_connector(|sim, connector| async move {
+        sim.set_lookup_time(2 * LIMIT);
+        sim.set_addresses("db", &["nowhere"]);
+        assert!(connect(&connector, "db:1").await.is_err());
+        sim.set_addresses("db", &["10.0.0.1"]);
+        assert_eq!(duration(&sim, &connector, "db:1").await, 6_000);
     });
 }
 
