@@ -61,6 +61,11 @@ pub enum StopReason {
     /// The application on this server is older than the active version of the cluster.
     #[error(transparent)]
     UnsupportedVersion(#[from] UnsupportedVersion),
+    /// The cluster has rejected the random id of this empty server, usually because it added and
+    /// removed the server before the server learned of either change. The id of a running node
+    /// never changes, so the node has stored a new one for its next start.
+    #[error("the id of this empty server was used before; start it again to join with a new id")]
+    UsedId,
 }
 
 impl PartialEq for StopReason {

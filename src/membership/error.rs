@@ -113,7 +113,7 @@ pub enum MembershipError {
     #[error(transparent)]
     UnsupportedVersion(#[from] UnsupportedVersion),
     /// The server was removed earlier, or the first eight bytes of its id belong to another member.
-    /// It needs a new id.
+    /// It needs a new id. A joining server with a random id [gets one](crate::StopReason::UsedId).
     #[error("id {id} was used before; a server that lost its log needs a new id")]
     UsedId {
         /// The id.

@@ -103,7 +103,7 @@ pub trait LogReader: Send + Sync + 'static {
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::exhaustive_structs, reason = "stores take it apart, tests build it by literal")]
 pub struct WriteBatch {
-    /// The identity of this server. Set once, by the first write.
+    /// The identity of this server. It may be replaced until it names a cluster.
     pub identity: Option<Identity>,
     /// Discards the whole log. The new log begins after this entry, which is the last one in a
     /// snapshot.

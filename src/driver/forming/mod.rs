@@ -41,7 +41,7 @@ use super::messages::{
 };
 use super::report::reporter::Source;
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId};
+use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
 use crate::membership::{
@@ -50,7 +50,7 @@ use crate::membership::{
 };
 use crate::results::operations::{BootstrapError, JoinError};
 use crate::results::wire::{ReplacementPending, Retry};
-use crate::storage::{Base, HardState, Recovered, SnapshotMeta, WriteBatch};
+use crate::storage::{Base, HardState, Identity, Recovered, SnapshotMeta, WriteBatch};
 use crate::transport::{Peer, Rejection, Reply, RequestBody};
 
 /// What must be written before this server is part of a cluster. `dispatch.rs` starts the write.
@@ -345,8 +345,22 @@ impl Forming {
         };
         // The caller finds the step in the status.
         self.report_replacement(node, pending);
+        let is_used =
+            matches!(error, JoinError::Rejected { source: MembershipError::UsedId { .. }, .. });
         self.fail_joining(node, error);
-        None
+        (is_used && node.env.config.id.is_none()).then(|| self.replace_id(node))
+    }
+
+    /// Stores another random id, and stops the node, because its transport and its application
+    /// know the old one. The log has no cluster, and so neither a vote nor an entry of the old id.
+    fn replace_id(&mut self, node: &mut NodeContext) -> FirstWrite {
+        // A tick in this turn must not begin another write. The shutdown waits for this one.
+        self.search = None;
+        node.shutdown.fail(StopReason::UsedId);
+        let runtime = &node.env.runtime;
+        let id = NodeId::from_random(runtime.random() | 1 << 63, runtime.random());
+        let identity = Some(Identity { node: id, ..node.env.identity(ClusterId::NIL) });
+        FirstWrite::Log(Box::new(WriteBatch { identity, sync: true, ..WriteBatch::default() }))
     }
 
     /// Publishes what this server waits for before it gets the place of a voter.

@@ -7,7 +7,7 @@ use kontiki::membership::AutopilotConfig;
 use kontiki::runtime::{FileOp, Files as _, OpenMode};
 use kontiki::{
     Builder, Change, Config, EventKind, JoinError, LostDiskStep, Member, MembershipError, Node,
-    Raft, Role, Status,
+    Raft, Role, Status, StopReason,
 };
 
 use crate::harness::{Journal, address};
@@ -106,6 +106,25 @@ fn empty_server_takes_its_place_after_two_minutes() {
         });
         let expected = [LostDiskStep::Waiting { remaining: WAIT }, LostDiskStep::Vacant];
         assert_eq!(reported.collect::<Vec<_>>(), expected);
+    });
+}
+
+#[test]
+fn empty_server_whose_id_was_removed_joins_with_another_one() {
+    run(|machines| async move {
+        let nodes = machines.led_by_first(3, |_| {}).await;
+        let id = machines.builder(4, Journal::default()).start().await.unwrap().raft().id();
+        machines.sim.kill(4);
+        for change in [Change::Add(Member::voter(id, address(4))), Change::Remove(id)] {
+            nodes[0].raft().change_membership(change).await.unwrap();
+        }
+        let rejected = machines.one_of(4, 3).start().await.unwrap();
+        machines.pause(10 * SECOND).await;
+        assert_eq!(rejected.status().stop_reason, Some(StopReason::UsedId));
+
+        machines.sim.kill(4);
+        let new = machines.one_of(4, 3).start().await.unwrap();
+        assert_ne!(new.raft().wait_until(LIMIT, votes).await.unwrap().id, id);
     });
 }
 
