@@ -13,6 +13,8 @@ pub(super) struct Health {
     pub(super) failures: u32,
     /// The number of consecutive replacements of the record that have ended with an error.
     failed_writes: u32,
+    /// The number of consecutive tests in which the store has ignored a condition.
+    failed_tests: u32,
     /// The first tick at which the next operation may start.
     pub(super) resume_at: u64,
 }
@@ -31,7 +33,7 @@ impl Health {
         self.problem = result.as_ref().err().cloned();
     }
 
-    /// Pauses after repeated failures, for at most one election `timeout`.
+    /// Pauses after repeated failures, for at most one election `timeout` unless a test has failed.
     pub(super) fn update_backoff(
         &mut self,
         result: &Result<Outcome, Problem>,
@@ -40,10 +42,14 @@ impl Health {
     ) {
         match result {
             Ok(Outcome::Read(..)) => {}
-            Ok(Outcome::Replaced) => self.failures = 0,
+            Ok(Outcome::Replaced) => (self.failures, self.failed_tests) = (0, 0),
             Err(Problem::IgnoresConditions) => {
                 self.problem = Some(Problem::IgnoresConditions);
-                self.resume_at = now + QUIET_TIMEOUTS * timeout;
+                // A correct share also fails if it is unmounted during the test. There is no
+                // failover during the pause, so the first one is short.
+                let timeouts = 2_u64.saturating_pow(self.failed_tests).min(QUIET_TIMEOUTS);
+                self.resume_at = now + timeouts * timeout;
+                self.failed_tests = self.failed_tests.saturating_add(1);
             }
             Ok(Outcome::Unknown) | Err(_) => {
                 // The first failure causes no pause. A compare-and-swap normally fails once after
@@ -73,5 +79,5 @@ impl Health {
     }
 }
 
-/// The election timeouts after which failures are forgotten, and a failed test is repeated.
+/// The election timeouts after which failures are forgotten, and the longest pause between tests.
 const QUIET_TIMEOUTS: u64 = 60;

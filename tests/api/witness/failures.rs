@@ -208,3 +208,15 @@ fn object_that_returns_in_time_is_not_exchanged() {
         assert_eq!(write(&second).await, 2);
     });
 }
+
+#[test]
+fn one_failed_test_of_the_store_delays_a_failover_only_briefly() {
+    run(|machines| async move {
+        let (store, [_, (b, _)]) = machines.pair().await;
+        [1, 2].into_iter().for_each(|n| machines.sim.kill(n));
+        store.ignores_condition.store(true, Relaxed);
+        let second = machines.with_witness(b, &store).await;
+        second.raft().wait_until(10 * SECOND, |one| one.can_serve).await.unwrap();
+        assert!(statuses(&second).iter().any(|one| matches!(one, WitnessStatus::Lost { .. })));
+    });
+}

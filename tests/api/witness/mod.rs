@@ -31,6 +31,8 @@ struct Store {
     operations: Arc<AtomicU64>,
     is_off: Arc<AtomicBool>,
     is_read_only: Arc<AtomicBool>,
+    /// Whether the next write with an outdated tag succeeds, as in a share that is just unmounted.
+    ignores_condition: Arc<AtomicBool>,
     /// The time that each operation takes, and its clock.
     latency: Arc<OnceLock<(Arc<SimProcess>, Duration)>>,
     /// The names of the witnesses' objects that were written through this handle.
@@ -94,7 +96,8 @@ impl Witness for Store {
             return Err(io::Error::other("read-only"));
         }
         self.names.lock().unwrap().extend((!name.ends_with("test")).then(|| name.to_owned()));
-        objects.replace(name, tag, content).await
+        Ok(objects.replace(name, tag, content).await?
+            || self.ignores_condition.swap(false, Relaxed))
     }
 }
 
