@@ -354,6 +354,13 @@ async fn record_numbers(
     let files = match (log_directory, &env.server.data_dir) {
         _ if env.config.witness.is_none() => None,
         (None, Some(data_dir)) => Some(data_dir.files("")?),
+        (None, None) => {
+            tracing::warn!(
+                "this server has a witness but no data directory, so it cannot recognize an old \
+                 copy of the witness's object after a restart; set Builder::data_dir"
+            );
+            None
+        }
         (log_directory, _) => log_directory,
     };
     RecordNumbers::load(files).await

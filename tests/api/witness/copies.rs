@@ -1,9 +1,11 @@
 //! Old copies of the object, and split brain.
 
+use kontiki::transport::Bound;
 use kontiki::{ClusterId, StopReason};
 
 use super::recovery::stopped;
 use super::*;
+use crate::logs;
 
 fn outdated() -> WitnessStatus {
     let reason = "its object is an old copy; check that the right store is mounted".to_owned();
@@ -133,5 +135,18 @@ fn image_from_before_the_removal_of_the_witness_gets_no_vote() {
         let old = machines.with_witness(b, &store).await;
         let _ = old.raft().wait_until(LIMIT, |one| one.can_serve).await;
         assert_eq!(old.status().stop_reason, Some(StopReason::Recovered));
+    });
+}
+
+#[test]
+fn witness_without_a_data_directory_causes_a_warning() {
+    logs::install();
+    run(|machines| async move {
+        let _first = machines.with_witness(1, &Store::default()).await;
+        assert!(!logs::take_warnings().contains("no data directory"));
+        let transport = Bound::new(machines.network.endpoint(address(2)), address(2));
+        let builder = Node::builder(machines.sim.process(2), Journal::default()).in_memory();
+        builder.transport(transport).witness(Store::default()).start().await.unwrap();
+        assert!(logs::take_warnings().contains("no data directory"));
     });
 }
