@@ -51,6 +51,8 @@ impl Exchange {
         nonces: &mut Nonces,
     ) {
         let (core, members) = (&node.core, node.core.membership());
+        // A new witness would let the outdated voters of a retired one continue.
+        let problem = problem.filter(|problem| **problem != Problem::Retired);
         let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
         // An id that the membership has had is never used again. A new object under an old id would
         // forget that a server has committed alone, and elect the server that lacks these entries.
@@ -145,7 +147,9 @@ impl Exchange {
         }
         let (store, id) = open(node, old.id)?;
         let outcome = |is_done| if is_done { Outcome::Replaced } else { Outcome::Unknown };
-        Some((Purpose::Retire(old.id), async move { store.retire(id).await.map(outcome) }.boxed()))
+        let voters = node.core.membership().voters().map(|voter| voter.id.raft_id()).collect();
+        let retire = async move { store.retire(id, voters).await.map(outcome) };
+        Some((Purpose::Retire(old.id), retire.boxed()))
     }
 
     /// Handles the result of [`retire`](Self::retire).

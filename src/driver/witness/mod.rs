@@ -23,7 +23,7 @@ use futures::future::select;
 use self::exchange::{Exchange, cancel_without_store};
 use self::health::Health;
 use self::numbers::RecordNumbers;
-use self::object::Problem;
+use self::object::{Problem, is_retired_without};
 use self::operation::{
     Nonces, Pending, Purpose, check_ticks, health_read_ticks, is_voter, open, test,
 };
@@ -239,6 +239,18 @@ impl Witnessing {
             // The store of a removed witness may be gone for good, which is no problem.
             return self.exchange.retired(node, id, matches!(result, Ok(Outcome::Replaced)));
         }
+        // A final record stops a voter, because its data is outdated. But a server that was removed
+        // while it was cut off has only missed its removal. It gets no vote, and waits until
+        // a member tells it. A solo leader must still stop, because it commits without any vote.
+        let may_wait = is_voter(node) && !matches!(node.core.witness_state(), State::Solo { .. });
+        let result = match result {
+            Ok(Outcome::Read(one, _))
+                if may_wait && is_retired_without(&one, node.core.raft_id()) =>
+            {
+                Err(Problem::Retired)
+            }
+            result => result,
+        };
         self.note_health(node, why, &result);
         match (why, &result) {
             (Purpose::Proxy(id, Some(number)), Ok(Outcome::Replaced)) => {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::{Either, select};
 
 use crate::common::error_chain::Chain;
-use crate::common::id::ClusterId;
+use crate::common::id::{ClusterId, LogId};
 use crate::core::witness::{ObjectId, Operation, Outcome, Record};
 use crate::driver::jobs::caught;
 use crate::runtime::{BoxFuture, Runtime};
@@ -28,6 +28,8 @@ pub(crate) enum Problem {
     IgnoresConditions,
     Missing,
     Outdated,
+    /// The record is final, and this server was no voter any more when it was written.
+    Retired,
     Unreachable(String),
 }
 
@@ -86,7 +88,8 @@ impl Store {
     }
 
     /// Writes the final record of a removed witness. Returns `true` if no retry is needed.
-    pub(super) async fn retire(&self, id: ObjectId) -> Result<bool, Problem> {
+    /// `voters` are the Raft ids of the servers that continue without it.
+    pub(super) async fn retire(&self, id: ObjectId, voters: Vec<u64>) -> Result<bool, Problem> {
         let (old, _, tag) = match self.read(id).await {
             // The network share may only be unmounted. The real object would grant votes again
             // after the mount, so the caller must retry.
@@ -94,8 +97,10 @@ impl Store {
             Err(problem) if problem.needs_new_object() => return Ok(true),
             read => read?,
         };
-        let (number, nonce) = (old.number + 1, self.runtime.random());
-        let record = Record { number, nonce, server: 0, is_solo: true, ..old };
+        let voter = |at| voters.get(at).map_or(0, |id| id & SHORT_ID);
+        let end = LogId { term: voter(0) | voter(1) << 32, index: voter(2) | voter(3) << 32 };
+        let (number, nonce) = (old.number + 1, LISTS_VOTERS);
+        let record = Record { number, nonce, server: 0, is_solo: true, end, ..old };
         Ok(old.is_final() || self.replace(id, Some(&tag), &record).await?)
     }
 
@@ -177,6 +182,10 @@ impl Problem {
             Self::IgnoresConditions => "the store has ignored the condition of a replacement",
             Self::Missing => "its object is missing",
             Self::Outdated => "its object is an old copy; check that the right store is mounted",
+            Self::Retired => {
+                "the cluster has removed it, and continues with other voters; \
+                 reconnect this server, so that it learns whether it is still a member"
+            }
             Self::Unreachable(reason) => reason,
         }
     }
@@ -186,6 +195,19 @@ impl Problem {
     }
 }
 
+/// Returns whether a record is the final one of a removed witness, and does not list this server as
+/// a remaining voter. The final record of a disaster recovery has no list.
+pub(super) fn is_retired_without(record: &Record, raft_id: u64) -> bool {
+    let LogId { term, index } = record.end;
+    let voters = [term, term >> 32, index, index >> 32].map(|id| id & SHORT_ID);
+    record.is_final() && record.nonce == LISTS_VOTERS && !voters.contains(&(raft_id & SHORT_ID))
+}
+
+/// The nonce of a final record whose `end` lists up to four voters. Earlier releases reject a
+/// record with further fields, but ignore these two in a final one.
+const LISTS_VOTERS: u64 = 0;
+/// The bits of each id in that list.
+const SHORT_ID: u64 = 0xffff_ffff;
 /// The beginning of the content that replaces an old copy of a record.
 const INVALID: &[u8] = b"KTKSTALE";
 const MAX_ATTEMPTS: usize = 10;

@@ -252,3 +252,22 @@ fn waiting_server_reports_that_the_other_one_has_lost_its_disk() {
         assert!(text.contains("kontiki data recover"), "{text}");
     });
 }
+
+#[test]
+fn server_that_was_removed_while_cut_off_waits_for_its_removal() {
+    run(|machines| async move {
+        let (_store, [(a, first), (b, second)]) = machines.pair().await;
+        machines.network.partition(&address(a), &address(b));
+        machines.sim.pause(b);
+        write(&first).await;
+        let removal = Change::RemoveWithWitness(second.raft().id());
+        first.raft().change_membership(removal).await.unwrap();
+        machines.sim.resume(b);
+        assert!(second.raft().wait_until(LIMIT, |one| one.can_serve).await.is_err());
+        assert_eq!(second.status().stop_reason, None);
+        assert!(matches!(second.status().witness, Some(WitnessStatus::Lost { .. })));
+
+        machines.network.heal();
+        second.raft().wait_until(LIMIT, |one| one.removed.is_some()).await.unwrap();
+    });
+}
