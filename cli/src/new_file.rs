@@ -29,12 +29,13 @@ impl NewFile {
         self.file.write_all(bytes).map_err(failed(&self.path))
     }
 
-    /// Makes the content durable, and gives the file its name.
+    /// Gives the file its name, and makes the content and the name durable.
     pub(crate) fn finish(mut self) -> Result<(), String> {
         self.file.sync_all().map_err(failed(&self.path))?;
         fs::rename(temporary(&self.path), &self.path).map_err(failed(&self.path))?;
         self.unfinished.0 = None;
-        Ok(())
+        // The operator may delete an older backup next, and a power failure could undo the rename.
+        sync_name(&self.path).map_err(failed(&self.path))
     }
 }
 
@@ -48,6 +49,25 @@ impl Drop for Unfinished {
     }
 }
 
+/// Fsyncs the directory that contains `path`.
+pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    if cfg!(windows) {
+        // Windows has no operation that fsyncs a directory.
+        return Ok(());
+    }
+    let directory = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    match File::open(directory).and_then(|directory| directory.sync_all()) {
+        // Some network file systems lack the operation, and a directory may be write-only.
+        Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported) => {
+            let directory = directory.display();
+            eprintln!("warning: cannot fsync {directory}: {error}; run `sync` instead");
+            Ok(())
+        }
+        synced => synced,
+    }
+}
+
 fn temporary(path: &Path) -> PathBuf {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
@@ -56,4 +76,15 @@ fn temporary(path: &Path) -> PathBuf {
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> String {
     move |error| format!("cannot write {}: {error}", path.display())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_of_a_relative_path_is_fsynced() {
+        assert!(sync_name(Path::new("backup.tgz")).is_ok());
+        assert!(sync_name(Path::new("missing/backup.tgz")).is_err());
+    }
 }

@@ -9,6 +9,7 @@ use kontiki::backup::RestoreError;
 use kontiki::recovery::{self, StoppedServer};
 use kontiki::runtime::Smol;
 
+use crate::new_file::sync_name;
 use crate::witness::Store;
 
 /// Create the data of a new server from a backup.
@@ -70,6 +71,8 @@ pub(super) async fn reset(directory: &Path) -> Result<(), Box<dyn Error>> {
     if directory.join("keep").exists() {
         // It protects the old data, not that of the new member.
         fs::rename(directory.join("keep"), old.join("keep"))?;
+        sync_name(&old.join("keep"))?;
+        sync_name(&directory.join("keep"))?;
     }
     println!("moved the data to {}", old.display());
     println!("The server joins as a new one at its next start.");
