@@ -4,6 +4,8 @@ mod features;
 mod messages;
 mod requests;
 
+use bytes::Bytes;
+
 use super::Driver;
 use super::context::NodeContext;
 use super::forming::FirstWrite;
@@ -12,7 +14,7 @@ use super::log::writer::{LogWriter, Write};
 use super::log_time::LogClock;
 use super::machine::Machine;
 use super::members::Members;
-use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next};
+use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next, Responder};
 use super::peers::replies::progress_result;
 use super::reads::Reads;
 use super::report::reporter::Source;
@@ -39,6 +41,9 @@ impl Driver {
         } = self;
         let deadline = node.now + node.env.config.request_timeout;
         match call {
+            Call::AppendAfter { last, commands, responder } => {
+                self.append_after(last, commands, responder);
+            }
             Call::Bootstrap { members, token, responder } => {
                 write_first(forming.bootstrap(node, members, &token, responder), log, machine);
             }
@@ -80,6 +85,22 @@ impl Driver {
             }
             // It has woken the node like every call.
             Call::Wake => {}
+        }
+    }
+
+    /// Bypasses the queue, in which other commands could come first, and which forwards its
+    /// commands to the next leader.
+    fn append_after(&mut self, last: u64, commands: Vec<Bytes>, responder: Responder<u64>) {
+        let Self { node, log, machine, snapshots, .. } = self;
+        let may_append = node.core.last().index == last
+            && node.core.can_propose()
+            && !node.core.awaits_batches()
+            && !log.is_full()
+            && !machine.replacement.rejects_commands(node.now)
+            && snapshots.full_log(node).is_none();
+        if may_append && node.core.handle_commands(None, EntryKind::Application, commands).is_some()
+        {
+            responder.respond_locally(node.core.last().index);
         }
     }
 

@@ -40,6 +40,17 @@ pub(crate) type StateDigest = [u8; 32];
 /// A call of a handle, with the receiver of its result.
 #[derive(Debug)]
 pub(crate) enum Call {
+    /// Appends commands only if this server leads, and its log ends at the position `last`. The
+    /// response is the new end of the log. Otherwise, the responder is dropped.
+    #[cfg_attr(
+        not(all(feature = "storage-file", feature = "typed")),
+        expect(dead_code, reason = "only hosts use it")
+    )]
+    AppendAfter {
+        last: u64,
+        commands: Vec<Bytes>,
+        responder: Responder<u64>,
+    },
     Bootstrap {
         members: Vec<Member>,
         token: String,
@@ -152,7 +163,7 @@ impl Call {
             Self::Shutdown | Self::Wake => {}
             Self::Snapshot(responder) => responder.fail(reason),
             // Its caller notices that the responder is dropped.
-            Self::TestPeer(..) => {}
+            Self::AppendAfter { .. } | Self::TestPeer(..) => {}
             Self::Transfer { responder, .. } => responder.fail(reason),
         }
     }

@@ -272,6 +272,15 @@ impl Raft {
         response.await.unwrap_or(Err(crate::ProposeError::Unknown))
     }
 
+    /// Appends commands if this server leads, and its log ends at the position `last`. Returns the
+    /// new end, which is not committed yet.
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) async fn append_after(&self, last: u64, commands: Vec<crate::Bytes>) -> Option<u64> {
+        let (responder, end) = driver::Responder::local();
+        self.shared().calls.push(Call::AppendAfter { last, commands, responder }).ok()?;
+        end.await.ok()
+    }
+
     /// Returns the reason why the node has stopped. Returns [`StopReason::Shutdown`] if the runtime
     /// has dropped its task.
     pub(super) fn stop_reason(&self) -> StopReason {

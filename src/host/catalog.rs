@@ -171,6 +171,14 @@ impl Catalog {
         members.collect()
     }
 
+    /// Returns whether a command keeps the replicas of its group, and only changes their order.
+    pub(crate) fn only_changes_leader(&self, command: &CatalogCommand) -> bool {
+        let CatalogCommand::Place { group, replicas, .. } = command else { return false };
+        self.groups.get(group).is_some_and(|known| {
+            known.replicas.len() == replicas.len() && missing(replicas, &known.replicas).is_empty()
+        })
+    }
+
     fn create(&mut self, number: u64, new: GroupPlan) -> Result<(), CatalogRejection> {
         if let Some(known) = self.groups.get(&number) {
             return if known.token == new.token { Ok(()) } else { Err(CatalogRejection::Exists) };

@@ -89,7 +89,7 @@ impl Host {
         Err(GroupError::Pending { group })
     }
 
-    /// Returns `false` if the leader of the catalog has undone the move.
+    /// Returns `false` if a leader of the catalog with release 0.1.3 or older has undone the move.
     ///
     /// It selects the preferred leaders with the same command, which names all replicas. If it has
     /// planned that command just before this one, a group that only grows loses its new replicas.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, try_join_all};
 use futures::{StreamExt as _, stream};
 
 use super::catalog::{Catalog, CatalogCommand};
@@ -32,6 +32,7 @@ pub(super) async fn run(guard: EndGuard) {
         let began = shared.runtime.now();
         // Before the catalog, which is at least as new.
         let is_current = shared.is_current.load(Ordering::Acquire);
+        let applied = shared.catalog.raft().with_state(|node| node.applied);
         let catalog = shared.catalog.read_stale(Catalog::clone);
         shared.update_servers(&catalog);
         shared.open_replicas(&catalog, is_current);
@@ -40,7 +41,7 @@ pub(super) async fn run(guard: EndGuard) {
         shared.update_priorities(&catalog);
         shared.hold_version(is_current);
         shared.settle_groups(&catalog);
-        shared.plan(&catalog, &mut planned);
+        shared.plan(&catalog, applied, &mut planned);
         shared.answer_waiting();
         // With many groups, changes can follow each other faster than they are compared.
         let now = shared.runtime.now();
@@ -270,7 +271,8 @@ impl SharedHost {
 
     /// Lets the leader of the catalog replace the replicas of removed servers, and spread the
     /// leaders of the groups. `planned` is the state for which nothing remains to be done.
-    fn plan(self: &Arc<Self>, catalog: &Catalog, planned: &mut Option<Planned>) {
+    /// `catalog` contains all commands up to the position `applied`.
+    fn plan(self: &Arc<Self>, catalog: &Catalog, applied: u64, planned: &mut Option<Planned>) {
         let (can_serve, members) =
             self.catalog.raft().with_state(|node| (node.can_serve, node.membership.index()));
         let servers = self.member_ids();
@@ -284,20 +286,47 @@ impl SharedHost {
         let commands = placement::plan(catalog, &servers, &now.failed, MAX_PLANNED, new_id);
         if commands.is_empty() {
             *planned = Some(now);
+            self.outdated_plans.store(0, Ordering::Relaxed);
             return;
         }
         self.is_executing.store(true, Ordering::Release);
-        self.runtime.spawn(Box::pin(Arc::clone(self).execute(commands)));
+        // A catalog that changes without a pause may delay leader balancing, but not repairs.
+        let is_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
+            && commands.iter().any(|command| !catalog.only_changes_leader(command));
+        let after = (!is_overdue).then_some(applied);
+        self.runtime.spawn(Box::pin(Arc::clone(self).execute(commands, after)));
     }
 
-    /// Executes a plan. The next one contains what has failed.
-    async fn execute(self: Arc<Self>, commands: Vec<CatalogCommand>) {
-        let proposed = join_all(commands.iter().map(|command| self.catalog.propose(command))).await;
-        if proposed.iter().any(Result::is_err) {
-            self.runtime.timer(self.runtime.now() + self.config.election_timeout).await;
+    /// Executes a plan, unless the log continues `after` the position for which it was made. The
+    /// next plan contains what has failed.
+    async fn execute(self: Arc<Self>, commands: Vec<CatalogCommand>, after: Option<u64>) {
+        let pause = match after {
+            Some(last) if self.append_after(last, &commands).await.is_some() => {
+                self.outdated_plans.store(0, Ordering::Relaxed);
+                None
+            }
+            Some(_) => {
+                self.outdated_plans.fetch_add(1, Ordering::Relaxed);
+                Some(self.config.heartbeat_interval)
+            }
+            None => {
+                let proposed = join_all(commands.iter().map(|one| self.catalog.propose(one))).await;
+                proposed.iter().any(Result::is_err).then_some(self.config.election_timeout)
+            }
+        };
+        if let Some(pause) = pause {
+            self.runtime.timer(self.runtime.now() + pause).await;
         }
         self.is_executing.store(false, Ordering::Release);
         self.work.set();
+    }
+
+    /// Appends commands directly after the position `last`, or not at all. A planned command names
+    /// all replicas of its group, so it would undo a `Host::place` that came in between.
+    async fn append_after(&self, last: u64, commands: &[CatalogCommand]) -> Option<()> {
+        let encoded = try_join_all(commands.iter().map(|one| self.catalog.encode(one))).await;
+        let end = self.catalog.raft().append_after(last, encoded.ok()?).await?;
+        self.catalog.raft().ensure_fresh(Freshness::AtIndex(end)).await.ok().map(drop)
     }
 
     /// Returns the servers that can have replicas.
@@ -340,3 +369,5 @@ const MAX_OPENING: usize = 64;
 const MAX_STOPPING: usize = 64;
 /// The maximum number of changes that follow from one plan.
 const MAX_PLANNED: usize = 16;
+/// The number of consecutive outdated plans after which repairs are proposed unconditionally.
+const MAX_OUTDATED_PLANS: u64 = 50;

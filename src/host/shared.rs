@@ -61,6 +61,8 @@ pub(super) struct SharedHost {
     pub(super) waiting: Waiting,
     /// Whether this server is executing a plan.
     pub(super) is_executing: AtomicBool,
+    /// The number of consecutive plans that were dropped, because the catalog had changed.
+    pub(super) outdated_plans: AtomicU64,
     /// Whether this server is reporting deleted replicas to the catalog.
     pub(super) is_reporting: AtomicBool,
     /// Whether this server is replacing the catalog, to cancel a move.
@@ -146,6 +148,7 @@ impl SharedHost {
             on_deleted,
             waiting: Waiting::default(),
             is_executing: AtomicBool::new(false),
+            outdated_plans: AtomicU64::new(0),
             is_reporting: AtomicBool::new(false),
             is_replacing: AtomicBool::new(false),
         }

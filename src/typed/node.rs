@@ -257,7 +257,7 @@ impl<S: State> Node<S> {
     }
 
     /// Encodes a command, after all servers support it.
-    pub(super) async fn encode(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
+    pub(crate) async fn encode(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
         let needs = S::needs(command);
         let bytes = match S::FORMAT {
             Format::Json => self.encode_as(Format::Json, command)?,

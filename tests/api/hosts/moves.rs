@@ -117,3 +117,32 @@ fn groups_grow_while_their_leaders_are_spread() {
         });
     }
 }
+
+/// The calls are dropped once the catalog has their commands, so they cannot repeat them.
+#[test]
+fn leader_balancing_does_not_undo_a_placement() {
+    for millis in 0..12 {
+        run(|machines| async move {
+            let hosts = machines.start_all(3).await;
+            let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
+            for group in 1..=6 {
+                hosts[0].create_on(GroupId(group), "journal", &ids[..2]).await.unwrap();
+            }
+            let grow = async |group: u64| {
+                let host = &hosts[group as usize % 3];
+                machines.pause(Duration::from_millis(millis * group)).await;
+                let is_placed = Box::pin(async {
+                    while status(host, group).is_settled {
+                        machines.pause(Duration::from_micros(200)).await;
+                    }
+                });
+                select(Box::pin(host.place(GroupId(group), &ids)), is_placed).await;
+            };
+            join_all((1..=6).map(grow)).await;
+            machines.pause(LIMIT / 10).await;
+            for group in 1..=6 {
+                assert_eq!(status(&hosts[0], group).servers.len(), 3, "{millis} ms, group {group}");
+            }
+        });
+    }
+}
