@@ -56,7 +56,8 @@ impl Host {
     ///
     /// # Errors
     ///
-    /// See [`create`](Self::create).
+    /// Returns [`GroupError::Invalid`] if there are fewer than three servers, and one of them does
+    /// not respond. See [`create`](Self::create) for the other errors.
     pub async fn create_on(
         &self,
         group: GroupId,
@@ -64,6 +65,10 @@ impl Host {
         servers: &[NodeId],
     ) -> Result<(), GroupError> {
         size(self.shared(), kind)?;
+        // Servers repeat their creations at each start, and expect `Exists`.
+        if self.shared().find(group).is_none() {
+            self.shared().check_small_group(servers)?;
+        }
         self.shared().create(group, kind, servers.to_vec(), servers.len()).await
     }
 
@@ -76,11 +81,13 @@ impl Host {
     ///
     /// # Errors
     ///
-    /// After [`GroupError::Pending`], the group is still moving. See [`GroupError`] for the other
-    /// errors.
+    /// After [`GroupError::Pending`], the group is still moving. Returns [`GroupError::Invalid`] if
+    /// there are fewer than three servers, and one of them does not respond. See [`GroupError`] for
+    /// the other errors.
     pub async fn place(&self, group: GroupId, servers: &[NodeId]) -> Result<(), GroupError> {
         let shared = self.shared();
         shared.check_servers(servers)?;
+        shared.check_small_group(servers)?;
         for _ in 0..MAX_PLACEMENTS {
             if self.place_once(group, servers).await? {
                 return Ok(());
@@ -194,6 +201,20 @@ impl SharedHost {
             return Err(GroupError::Invalid { reason });
         }
         Ok(())
+    }
+
+    /// Rejects a silent member for a group that needs each of its replicas for a quorum.
+    fn check_small_group(&self, servers: &[NodeId]) -> Result<(), GroupError> {
+        let mut silent = self.failed_servers(&self.member_ids()).into_iter();
+        let Some(server) = silent.find(|one| servers.len() < 3 && servers.contains(one)) else {
+            return Ok(());
+        };
+        let reason = format!(
+            "{} does not respond, and a group with fewer than three replicas has no quorum \
+             without it; select other servers, or retry when it is back",
+            self.server(server).label()
+        );
+        Err(GroupError::Invalid { reason })
     }
 
     async fn propose(&self, group: GroupId, command: CatalogCommand) -> Result<(), GroupError> {

@@ -159,9 +159,12 @@ fn groups_return_if_their_new_server_is_removed_and_none_is_free() {
             hosts[0].create_on(GroupId(group), "journal", &servers).await.unwrap();
             write(&hosts[0], group, "before").await;
         }
-        machines.kill(3, ids[2], &hosts[..2]).await;
-        for group in 1..=4 {
-            hosts[0].place(GroupId(group), &ids[2..]).await.unwrap_err();
+        hosts[0].raft().transfer_leadership(ids[0]).await.unwrap();
+        // The moves begin before the others notice the failure.
+        machines.sim.kill(3);
+        let moves = (1..=4).map(|group| hosts[0].place(GroupId(group), &ids[2..]));
+        for placed in futures::future::join_all(moves).await {
+            assert!(matches!(placed, Err(kontiki::host::GroupError::Pending { .. })), "{placed:?}");
         }
         hosts[0].raft().change_membership(Change::Remove(ids[2])).await.unwrap();
         machines.until(|| (1..=4).all(|group| status(&hosts[0], group).is_settled)).await;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{join_all, select};
-use kontiki::host::{Host, StoppedHost};
+use kontiki::host::{GroupError, Host, StoppedHost};
 use kontiki::runtime::Runtime as _;
 use kontiki::{ClusterId, GroupId, NodeId};
 
@@ -145,4 +145,20 @@ fn leader_balancing_does_not_undo_a_placement() {
             }
         });
     }
+}
+
+#[test]
+fn small_group_is_not_placed_on_a_silent_server() {
+    run(|machines| async move {
+        let hosts = machines.start_all(3).await;
+        let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
+        hosts[0].create_on(GROUP, "journal", &ids).await.unwrap();
+        machines.sim.kill(3);
+        machines.pause(LIMIT / 10).await;
+        let created = hosts[0].create_on(GroupId(2), "journal", &ids[2..]).await;
+        for result in [created, hosts[0].place(GROUP, &ids[1..]).await] {
+            assert!(matches!(result, Err(GroupError::Invalid { .. })), "{result:?}");
+        }
+        hosts[0].place(GROUP, &ids[..2]).await.unwrap();
+    });
 }

@@ -87,10 +87,11 @@ fn learner_that_an_unsettled_group_needs_stays() {
             let hosts = machines.four_hosts(2).await;
             let ids: Vec<_> = hosts.iter().map(|host| host.raft().id()).collect();
             hosts[0].raft().change_membership(Change::Demote(ids[1])).await.unwrap();
+            hosts[0].raft().transfer_leadership(ids[0]).await.unwrap();
             machines.sim.pause(4);
-            machines.pause(5 * SECOND).await;
             let target: Vec<_> = target.iter().map(|at| ids[*at]).collect();
             hosts[0].place(GROUP, &target).await.unwrap_err();
+            assert!(!hosts[0].groups()[0].is_settled);
             machines.sim.exit(2);
             machines.sim.move_directory(2, "data", "disk");
             let empty = machines.one_host(2).await;
