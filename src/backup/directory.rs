@@ -173,6 +173,15 @@ impl AsyncWrite for NewFile {
     }
 }
 
+/// Removes all unfinished files. The caller must hold the lock of the directory.
+pub(crate) async fn remove_unfinished(files: &dyn Files) -> io::Result<()> {
+    // Waits for the operations of a dropped backup, which may still create or rename a file.
+    files.run(Vec::new()).await?;
+    let names = files.list().await?.into_iter().map(|(name, _)| name);
+    let names = names.filter(|name| name.starts_with(&unfinished("group")));
+    files.run(names.map(|name| FileOp::Remove { name }).collect()).await
+}
+
 fn file_name(group: GroupId) -> String {
     format!("group-{group}.tgz")
 }

@@ -7,12 +7,14 @@ use futures::{StreamExt as _, stream};
 
 use super::{GroupError, Host};
 use crate::Error;
-use crate::backup::directory::GroupBackups;
+use crate::backup::directory::{GroupBackups, remove_unfinished};
 use crate::backup::{ArchiveError, BackupError, RestoreError};
 use crate::common::id::{GroupId, NodeId};
+use crate::common::oneshot;
 use crate::results::operations::ProposeError;
+use crate::runtime::{Files, Runtime};
 use crate::state::machine::BoxError;
-use crate::storage::lock_directory;
+use crate::storage::{StorageError, lock_directory};
 
 /// What [`Host::backup`] or [`Host::restore`] has done with each group.
 #[derive(Clone, Debug)]
@@ -33,7 +35,7 @@ impl Host {
     /// Groups that the directory already contains are skipped, so repeat the call if it was
     /// interrupted. If some groups are only on other servers, [`GroupResults::missing`] contains
     /// them. Call this method there, too. Either use the same directory, or copy the files of all
-    /// servers into one.
+    /// servers into one. A call that is dropped removes its unfinished files in the background.
     ///
     /// The backup of a group contains every command that was acknowledged before it began. **The
     /// backups of different groups are from different moments.** Each file is an ordinary backup,
@@ -47,14 +49,11 @@ impl Host {
         // Other servers may just have created groups.
         self.raft().catch_up().await?;
         let files = self.raft().runtime().directory(directory.as_ref()).map_err(Arc::new)?;
-        lock_directory(&*files, "opening the directory for the backup").await?;
-        let to = GroupBackups::open(files).await.map_err(Arc::new)?;
-        let groups = self.groups();
-        let listed = groups.iter().map(|group| (group.id, group.kind.clone())).collect();
-        to.write_list(self.raft().id(), listed).await.map_err(Arc::new)?;
-        let to = &to;
-        let save = |id| async move { (id, self.save(id, to).await) };
-        Ok(GroupResults::of(groups.iter().map(|group| save(group.id)).collect()).await)
+        self.lock_backups(&*files).await?;
+        let mut cleanup = Cleanup::new(&*self.shared().runtime, Arc::clone(&files));
+        let results = self.save_all(files).await;
+        cleanup.0 = None;
+        results
     }
 
     /// Creates all groups of a [backup](Self::backup) in a new cluster, and restores their state.
@@ -74,6 +73,29 @@ impl Host {
         let groups = from.groups().await.map_err(ArchiveError::from)?;
         let restore = |id, kind| async move { (id, self.restore_group(id, kind, from).await) };
         Ok(GroupResults::of(groups.iter().map(|(id, kind)| restore(*id, kind)).collect()).await)
+    }
+
+    /// Locks a directory. Retries for an election timeout, because the [`Cleanup`] of a dropped
+    /// call may still hold the lock.
+    async fn lock_backups(&self, files: &dyn Files) -> Result<(), StorageError> {
+        let deadline = self.raft().runtime().now() + self.raft().election_timeout();
+        loop {
+            let locked = lock_directory(files, "opening the directory for the backup").await;
+            let is_busy = matches!(locked, Err(StorageError::Busy { .. }));
+            if !is_busy || !self.raft().pause_before_check(deadline).await {
+                return locked;
+            }
+        }
+    }
+
+    async fn save_all(&self, files: Arc<dyn Files>) -> Result<GroupResults, BackupError> {
+        let to = GroupBackups::open(files).await.map_err(Arc::new)?;
+        let groups = self.groups();
+        let listed = groups.iter().map(|group| (group.id, group.kind.clone())).collect();
+        to.write_list(self.raft().id(), listed).await.map_err(Arc::new)?;
+        let to = &to;
+        let save = |id| async move { (id, self.save(id, to).await) };
+        Ok(GroupResults::of(groups.iter().map(|group| save(group.id)).collect()).await)
     }
 
     /// Saves a group, unless the directory already contains it.
@@ -143,6 +165,34 @@ impl GroupResults {
             }
         }
         Self { done, missing }
+    }
+}
+
+/// Removes the unfinished files of a backup when it is dropped. The directory stays locked until
+/// then, so that the files of the next backup are safe.
+struct Cleanup(Option<(oneshot::Sender<Directory>, Directory)>);
+
+type Directory = Arc<dyn Files>;
+
+impl Cleanup {
+    fn new(runtime: &dyn Runtime, files: Directory) -> Self {
+        let (sender, dropped) = oneshot::channel::<Directory>();
+        // The task begins now, because the drop may be part of the runtime's shutdown.
+        runtime.spawn(Box::pin(async move {
+            let Ok(files) = dropped.await else { return };
+            if let Err(error) = remove_unfinished(&*files).await {
+                tracing::warn!(%error, "cannot remove the unfinished files of a backup");
+            }
+        }));
+        Self(Some((sender, files)))
+    }
+}
+
+impl Drop for Cleanup {
+    fn drop(&mut self) {
+        if let Some((sender, files)) = self.0.take() {
+            sender.send(files);
+        }
     }
 }
 

@@ -162,3 +162,23 @@ fn small_group_is_not_placed_on_a_silent_server() {
         hosts[0].place(GROUP, &ids[..2]).await.unwrap();
     });
 }
+
+#[test]
+fn dropped_backup_leaves_no_unfinished_file_and_can_be_repeated_at_once() {
+    run(|machines| async move {
+        let hosts = machines.start_all(3).await;
+        hosts[0].create(GROUP, "journal").await.unwrap();
+        for step in 0..80 {
+            let directory = format!("backup-{step}");
+            let pause = Box::pin(machines.pause(Duration::from_micros(250 * step)));
+            select(Box::pin(hosts[0].backup(&directory)), pause).await;
+            if step % 2 == 0 {
+                assert_eq!(hosts[0].backup(&directory).await.unwrap().done, [GROUP]);
+            }
+            machines.pause(Duration::from_millis(100)).await;
+            let files = machines.sim.process(1).directory(Path::new(&directory)).unwrap();
+            let names = files.list().await.unwrap_or_default();
+            assert!(names.iter().all(|(name, _)| name.starts_with("group")), "{names:?}");
+        }
+    });
+}
