@@ -33,8 +33,12 @@ pub(crate) trait Groups: Send + Sync {
     fn are_settled(&self) -> bool;
 
     /// Returns whether each group with a replica on `server` is settled, and has a quorum without
-    /// that replica.
-    fn can_lose(&self, server: NodeId) -> bool;
+    /// that replica. Of the other servers, only those count whose `replicas_work`.
+    fn can_lose(&self, server: NodeId, replicas_work: &dyn Fn(NodeId) -> bool) -> bool;
+
+    /// Returns whether the replicas of this server run and have a leader, in all groups that also
+    /// have a replica on `server`.
+    fn replicas_work_beside(&self, server: NodeId) -> bool;
 
     /// Returns whether all groups are settled with as many replicas as they can have.
     fn are_fully_replicated(&self) -> bool;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use super::catalog::{GroupPlan, PlannedReplica};
 use super::shared::SharedHost;
-use crate::common::id::NodeId;
+use crate::common::id::{GroupId, NodeId};
 use crate::driver::Groups;
 use crate::runtime::BoxFuture;
 use crate::state::machine::BoxError;
@@ -28,8 +28,13 @@ impl Groups for SharedHost {
     /// A group that grows from two replicas to three still needs both old ones, and a leaving
     /// replica votes until the move has ended. So a server with any replica of an unsettled group
     /// is not removed.
-    fn can_lose(&self, server: NodeId) -> bool {
-        let members = self.member_ids();
+    fn can_lose(&self, server: NodeId, replicas_work: &dyn Fn(NodeId) -> bool) -> bool {
+        let mut members = self.member_ids();
+        // A server that responds may have a replica that is corrupt, and will never vote again.
+        members.retain(|one| match *one == self.id() {
+            true => self.replicas_work_beside(server),
+            false => replicas_work(*one),
+        });
         let failed = self.failed_servers(&members);
         let works = |one: &NodeId| *one != server && members.contains(one) && !failed.contains(one);
         self.all_groups(|group| {
@@ -38,6 +43,21 @@ impl Groups for SharedHost {
             let has_quorum = servers.filter(works).count() > group.replicas.len() / 2;
             !is_affected || group.is_settled && has_quorum
         })
+    }
+
+    fn replicas_work_beside(&self, server: NodeId) -> bool {
+        // Before the catalog, which is at least as new.
+        let is_current = self.is_current.load(Ordering::Acquire);
+        let is_on = |group: &GroupPlan, id| group.replicas.iter().any(|one| one.server == id);
+        let shared: Vec<GroupId> = self.catalog.read_stale(|all| {
+            let both =
+                all.groups.iter().filter(|(_, it)| is_on(it, server) && is_on(it, self.id()));
+            both.map(|(number, _)| GroupId(*number)).collect()
+        });
+        let works = |group| {
+            self.running(group).is_ok_and(|one| one.raft.with_state(|node| node.leader.is_some()))
+        };
+        is_current && shared.into_iter().all(works)
     }
 
     fn are_fully_replicated(&self) -> bool {

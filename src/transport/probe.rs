@@ -93,9 +93,11 @@ probes! {
     Replacement(ReplacementMessage) {
         /// From the leader. The receiver shows the `step` in its status.
         [7, since 5, Extensible] Request { old: NodeId, asked_at: u64, step: LostDiskStep },
-        /// For how long the sender has received no message from `old`.
+        /// For how long the sender has received no message from `old`, and whether one of its
+        /// replicas does not work in a group that also has a replica on `old`.
         [8, since 5, Extensible] Response {
             old: NodeId, asked_at: u64, silent_for: Duration as Nanos,
+            has_failed_replica: bool as Appended,
         },
     }
 
@@ -148,6 +150,20 @@ impl Length {
 struct NotZero;
 /// The layout of an optional number that is never 0.
 struct ZeroIsNone;
+/// The layout of a last flag that earlier releases lack: the byte 1, or nothing.
+struct Appended;
+
+impl Field<Appended> for bool {
+    fn write(&self, out: &mut Encoder) {
+        if *self {
+            out.put(&1_u8);
+        }
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        Ok(matches!(read::<u8>(bytes), Ok(1)))
+    }
+}
 
 conversions! {
     bool as NotZero => u8 { |flag| u8::from(*flag), |byte| Ok(byte != 0) }

@@ -113,9 +113,18 @@ impl Members {
     /// Removes a learner at once, because no quorum of this cluster depends on it.
     fn remove_learner(&mut self, node: &mut NodeContext, id: NodeId, joiner: NodeId) -> Conflict {
         // On a host, a learner of this cluster can still run voters of groups.
-        if !node.env.server.check_groups(|groups| groups.can_lose(id)) {
+        let [can_lose, may_lose] = [false, true].map(|without_report| {
+            let works =
+                |one| self.replacements.replicas_work(node, id, one).unwrap_or(without_report);
+            node.env.server.check_groups(|groups| groups.can_lose(id, &works))
+        });
+        if !can_lose {
             self.replacements.wait_for_groups(node, id, joiner);
-            return Conflict::AwaitsReplacement(id, LostDiskStep::GroupsNeedIt);
+            return match may_lose {
+                // Only the responses to the probes are missing.
+                true => Conflict::Clearing(Next::Nothing),
+                false => Conflict::AwaitsReplacement(id, LostDiskStep::GroupsNeedIt),
+            };
         }
         // On a host, an entry that is not applied yet may assign a replica of a group to the
         // learner.

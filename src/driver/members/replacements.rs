@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::autopilot::duration_of_ticks;
 use crate::common::id::NodeId;
+use crate::common::version::Version;
 use crate::core::witness::WitnessVote;
 use crate::driver::context::NodeContext;
 use crate::driver::server_env::Groups;
@@ -45,7 +46,7 @@ struct ReplacementRequest {
     last_join_at: u64,
     last_probe_at: Option<u64>,
     step: LostDiskStep,
-    /// The newest report of each other voter.
+    /// The newest report of each other member.
     silence_reports: BTreeMap<NodeId, SilenceReport>,
 }
 
@@ -63,12 +64,14 @@ struct ReportedStep {
     received_at: u64,
 }
 
-/// For how long another voter has received no message from the old voter.
+/// For how long another member has received no message from the old voter.
 #[derive(Debug)]
 struct SilenceReport {
     /// The tick at which this leader sent the probe. The report is at least as recent.
     asked_at: u64,
     silent_for: Duration,
+    /// On a host: whether a replica of the sender has failed in a group of the old voter.
+    has_failed_replica: bool,
 }
 
 impl PendingReplacements {
@@ -111,10 +114,27 @@ impl PendingReplacements {
     /// would wait for the server forever, while the server waits for the group.
     pub(super) fn wait_for_groups(&mut self, node: &NodeContext, old: NodeId, joiner: NodeId) {
         let request = ReplacementRequest::new(joiner, node.core.term(), node.core.ticks());
-        // Keeps the time of the last probe, so that not each request to join causes a new probe.
-        let last_probe_at = self.requests.get(&old).and_then(|earlier| earlier.last_probe_at);
+        // Keeps the probes and their responses, so that not each request to join causes new ones.
+        let earlier = self.requests.remove(&old).map(|it| (it.last_probe_at, it.silence_reports));
+        let (last_probe_at, silence_reports) = earlier.unwrap_or_default();
         let step = LostDiskStep::GroupsNeedIt;
-        self.requests.insert(old, ReplacementRequest { step, last_probe_at, ..request });
+        let request = ReplacementRequest { step, last_probe_at, silence_reports, ..request };
+        self.requests.insert(old, request);
+    }
+
+    /// Returns whether `server` has recently reported that its replicas work in the groups of
+    /// `old`, or `None` if there is no such report.
+    pub(super) fn replicas_work(
+        &self,
+        node: &NodeContext,
+        old: NodeId,
+        server: NodeId,
+    ) -> Option<bool> {
+        // Servers before this version do not respond to the probe.
+        if node.core.membership().version().kontiki < Version::VOTER_SLOTS {
+            return Some(true);
+        }
+        Some(!self.requests.get(&old)?.recent_report(node, server)?.has_failed_replica)
     }
 
     /// Handles a request to join while there is no leader. If the lost disk has caused quorum loss,
@@ -149,10 +169,12 @@ impl PendingReplacements {
                 let received_at = node.core.ticks();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
                 let silent_for = duration_of_ticks(node.env.config.tick, silent_ticks(node, old));
-                Some(ReplacementMessage::Response { old, asked_at, silent_for })
+                let has_failed_replica =
+                    !node.env.server.check_groups(|groups| groups.replicas_work_beside(old));
+                Some(ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica })
             }
-            ReplacementMessage::Response { old, asked_at, silent_for }
-                if membership.is_voter(from) =>
+            ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica }
+                if membership.member(from).is_some() =>
             {
                 let request = self.requests.get_mut(&old)?;
                 let is_newer =
@@ -160,7 +182,8 @@ impl PendingReplacements {
                 // A delayed response must not replace a newer one. A tick in the future is from
                 // before a restart of this server, and would make an old report look recent.
                 if is_newer && asked_at <= node.core.ticks() {
-                    request.silence_reports.insert(from, SilenceReport { asked_at, silent_for });
+                    let report = SilenceReport { asked_at, silent_for, has_failed_replica };
+                    request.silence_reports.insert(from, report);
                 }
                 None
             }
@@ -272,7 +295,9 @@ impl ReplacementRequest {
         // for its quorum would never recover, even if the disk returned. An entry that is not
         // applied yet may create such a group.
         let is_applied = core.applied().index == core.last().index;
-        let can_lose = |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old);
+        let works = |id| self.recent_report(node, id).is_some_and(|it| !it.has_failed_replica);
+        let can_lose =
+            |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old, &works);
         if !node.env.server.check_groups(can_lose) {
             return Verdict::Wait(LostDiskStep::GroupsNeedIt);
         }
@@ -282,15 +307,17 @@ impl ReplacementRequest {
     /// Returns whether all other reachable voters have recently reported that `old` was silent for
     /// the whole waiting time.
     fn is_silence_confirmed(&self, node: &NodeContext, old: NodeId) -> bool {
-        let (core, max_age) =
-            (&node.core, MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64);
-        let confirms = |SilenceReport { asked_at, silent_for }: &SilenceReport| {
-            core.ticks() - asked_at <= max_age && *silent_for >= node.env.config.replace_lost_after
-        };
+        let core = &node.core;
+        let confirms = |it: &SilenceReport| it.silent_for >= node.env.config.replace_lost_after;
         let others = core.membership().voters().map(|voter| voter.id);
         let others = others.filter(|id| *id != old && *id != node.env.id);
         let mut responding = others.filter(|id| core.is_reachable(id.raft_id()));
-        responding.all(|id| self.silence_reports.get(&id).is_some_and(confirms))
+        responding.all(|id| self.recent_report(node, id).is_some_and(confirms))
+    }
+
+    fn recent_report(&self, node: &NodeContext, from: NodeId) -> Option<&SilenceReport> {
+        let max_age = MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
+        self.silence_reports.get(&from).filter(|it| node.core.ticks() - it.asked_at <= max_age)
     }
 }
 

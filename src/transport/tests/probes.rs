@@ -24,7 +24,12 @@ fn all_probes() -> Vec<Probe> {
         Probe::Sleep(SleepMessage::Request { number: 7, last, failed: vec![1.into(), 2.into()] }),
         Probe::Sleep(SleepMessage::Response { number: 7, agrees: true }),
         Probe::Replacement(ReplacementMessage::Request { old, asked_at: 4, step }),
-        Probe::Replacement(ReplacementMessage::Response { old, asked_at: 4, silent_for: time }),
+        Probe::Replacement(ReplacementMessage::Response {
+            old,
+            asked_at: 4,
+            silent_for: time,
+            has_failed_replica: false,
+        }),
         Probe::Witness(WitnessMessage::Report { witness: 1, nonce: Some(2), is_ready: true }),
         Probe::Witness(WitnessMessage::Report { witness: 1, nonce: None, is_ready: false }),
         Probe::Witness(WitnessMessage::Found { witness: 1, is_found: true }),

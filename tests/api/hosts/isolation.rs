@@ -12,7 +12,7 @@ use futures::io::{AsyncWrite, AsyncWriteExt as _};
 use kontiki::host::{Host, Kind, ReplicaState};
 use kontiki::runtime::{ByteReader, Files as _, Runtime};
 use kontiki::storage::{FileStoreConfig, SnapshotMeta};
-use kontiki::{BoxError, Command, GroupId, NodeId, ProposeError, Snapshot, StateMachine};
+use kontiki::{BoxError, Change, Command, GroupId, NodeId, ProposeError, Snapshot, StateMachine};
 
 use super::{LIMIT, Machines, open, run, status, write};
 use crate::harness::address;
@@ -198,4 +198,34 @@ fn files_in_use_are_removed_later() {
         write(&host, 1, "d").await;
         machines.until(|| count("log") <= 6).await;
     });
+}
+
+/// The failed replica is on the leader of the catalog, or on a follower.
+#[test]
+fn lost_server_is_not_replaced_while_another_replica_of_its_group_has_failed() {
+    for (failed, is_learner) in [(0, false), (1, false), (1, true)] {
+        run(|machines| async move {
+            let (hosts, ids, behaviours) = start(&machines).await;
+            let catalog = hosts[0].raft();
+            hosts[0].create_on(GroupId(1), "own", &ids).await.unwrap();
+            machines.until(|| sleeps(&hosts, 1)).await;
+            catalog.transfer_leadership(ids[0]).await.unwrap();
+            if is_learner {
+                catalog.change_membership(Change::Demote(ids[2])).await.unwrap();
+            }
+            behaviours[failed].fails.store(true, Ordering::Relaxed);
+            hosts[failed].group(GroupId(1)).unwrap().shutdown().await.unwrap();
+            machines.sim.kill(3);
+            machines.sim.remove_directory(3, "data");
+            let _empty = machines.builder(3).start().await.unwrap();
+            machines.pause(3 * LIMIT / 2).await;
+            assert!(catalog.status().membership.member(ids[2]).is_some());
+
+            behaviours[failed].fails.store(false, Ordering::Relaxed);
+            catalog
+                .wait_until(4 * LIMIT, |it| it.membership.member(ids[2]).is_none())
+                .await
+                .unwrap();
+        });
+    }
 }
