@@ -93,9 +93,9 @@ pub(crate) struct Upload {
     pub(super) first: EntryIndex,
     /// The position of that entry.
     pub(super) begun_at: LogId,
-    /// The state of a database before that entry, if the database has changed since. The mutex
-    /// only makes it `Sync`.
-    pub(super) old_state: Option<Mutex<Box<dyn Snapshot>>>,
+    /// Captures of a database from before that entry, if the database has changed since, and no
+    /// file has that state yet.
+    pub(super) old_states: Arc<Mutex<Vec<Box<dyn Snapshot>>>>,
     /// The encoded sessions before this entry.
     pub(super) sessions: Bytes,
     /// Whether the state machine has begun to check the state.
@@ -106,8 +106,8 @@ pub(crate) struct Upload {
 
 impl Upload {
     fn new(id: u64, first: EntryIndex, begun_at: LogId, sessions: Bytes) -> Self {
-        let current = Arc::default();
-        Self { id, first, begun_at, old_state: None, sessions, is_checked: false, current }
+        let (current, old_states) = (Arc::default(), Arc::default());
+        Self { id, first, begun_at, old_states, sessions, is_checked: false, current }
     }
 }
 

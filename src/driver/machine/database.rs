@@ -6,12 +6,13 @@
 //! An *upload* restores a backup into a running cluster. The backup travels through the log in many
 //! entries, and replaces the state at the last one. No command is applied in between.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use super::applier::{Applier, Database};
 use super::disk_failure::{disk_failed, is_disk_failure};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
+use crate::common::lock::lock;
 use crate::common::version::Version;
 use crate::driver::jobs::{call_application, spawn_job};
 use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UploadEvent};
@@ -107,7 +108,7 @@ impl Applier {
         copies: usize,
     ) -> Result<JobDone, StopReason> {
         self.report_changes().await?;
-        if self.write_old_state(&meta) {
+        if self.export_old_state(&meta, copies) {
             return Ok(JobDone::ApplierIdle);
         }
         let states = match self.capture_copies(meta.log_id, copies).await {
@@ -135,11 +136,11 @@ impl Applier {
     /// A follower that needs a snapshot must start before the upload, or it would miss parts of the
     /// backup. If the quorum needs this follower, the upload cannot end without it. So if the
     /// earlier state were gone, the cluster would be stuck. That state is therefore written to an
-    /// ordinary snapshot.
+    /// ordinary snapshot. A capture can be read only once, so there are spare ones for failures.
     pub(super) async fn capture_pre_upload_state(
         &mut self,
         at: LogId,
-    ) -> Option<Box<dyn Snapshot>> {
+    ) -> Option<Vec<Box<dyn Snapshot>>> {
         let begun_at = self.upload.as_ref().map(|it| it.begun_at).filter(|begun| *begun < at)?;
         let applied = call_application(self.machine.lock().await.applied()).await.ok()?;
         // A state in memory already has a snapshot from before the upload. If the database has
@@ -147,34 +148,57 @@ impl Applier {
         if applied == LogId::default() || applied > begun_at {
             return None;
         }
-        let captured = self.capture_machine().await;
-        captured.inspect_err(|reason| tracing::warn!(reason, "cannot capture the state")).ok()
+        let mut states = Vec::new();
+        for _ in 0..MAX_OLD_STATES {
+            match self.capture_machine().await {
+                Ok(state) => states.push(state),
+                Err(reason) => tracing::warn!(reason, "cannot capture the state"),
+            }
+        }
+        (!states.is_empty()).then_some(states)
     }
 
     /// Keeps the result of [`capture_pre_upload_state`](Self::capture_pre_upload_state) until it is
     /// written to a file. Drops it if the database has not changed after all.
-    pub(super) async fn keep_old_state_if_changed(&mut self, before: Option<Box<dyn Snapshot>>) {
-        let (Some(state), Some(upload)) = (before, &mut self.upload) else { return };
+    pub(super) async fn keep_old_state_if_changed(
+        &mut self,
+        before: Option<Vec<Box<dyn Snapshot>>>,
+    ) {
+        let (Some(states), Some(upload)) = (before, &mut self.upload) else { return };
         let applied = call_application(self.machine.lock().await.applied()).await;
         if !applied.is_ok_and(|applied| applied < upload.begun_at) {
-            upload.old_state = Some(Mutex::new(state));
+            *lock(&upload.old_states) = states;
             self.shared.job_done(JobDone::Upload(UploadEvent::OldStateKept(upload.id)));
         }
     }
 
     /// Starts to write the state from before the upload, and returns `false` if none was kept.
     /// Unlike the captured state, the file serves several transfers, and survives a restart.
-    fn write_old_state(&mut self, meta: &SnapshotMeta) -> bool {
-        let Some(upload) = &mut self.upload else { return false };
-        let Some(state) = upload.old_state.take() else { return false };
-        let state = state.into_inner().unwrap_or_else(PoisonError::into_inner);
+    ///
+    /// After a failure, the disk may stay full, so later attempts stream the state if they can.
+    fn export_old_state(&mut self, meta: &SnapshotMeta, copies: usize) -> bool {
+        let Some(upload) = &self.upload else { return false };
+        let mut kept = lock(&upload.old_states);
+        let is_first = kept.len() == MAX_OLD_STATES;
+        // A backup that reads the state twice must not use up what a follower needs.
+        let Some(state) = kept.pop_if(|_| is_first || copies == 1) else { return false };
+        let spare = Arc::downgrade(&upload.old_states);
         let (meta, sessions, kind) = (meta.clone(), upload.sessions.clone(), SnapshotKind::Copy);
         // As in `export`, the newest snapshot must not go back.
         self.database.pending_checkpoint = None;
         let (snapshots, shared) = (Arc::clone(&self.snapshots), Arc::clone(&self.shared));
         spawn_job(&*self.runtime, &self.shared, async move {
-            let written = write_snapshot(&*snapshots, &shared, meta, sessions, state, kind).await;
-            JobDone::SnapshotTaken(written)
+            let done = if is_first {
+                let written = write_snapshot(&*snapshots, &shared, meta, sessions, state, kind);
+                JobDone::SnapshotTaken(written.await)
+            } else {
+                export(&*snapshots, &shared, meta, sessions, vec![state]).await
+            };
+            if let (JobDone::SnapshotTaken(Ok(_)), Some(spare)) = (&done, spare.upgrade()) {
+                // Each capture keeps the database from reusing space.
+                lock(&spare).clear();
+            }
+            done
         });
         true
     }
@@ -242,3 +266,6 @@ fn stop_reason(method: &str, error: &BoxError) -> StopReason {
         false => StopReason::StateMachine(problem.into()),
     }
 }
+
+/// The number of attempts to export the state from before an upload.
+const MAX_OLD_STATES: usize = 4;

@@ -78,6 +78,28 @@ fn lagging_follower_gets_the_state_after_a_membership_change_during_a_restore() 
     }
 }
 
+#[test]
+fn lagging_follower_gets_the_state_from_before_a_restore_after_its_file_has_failed() {
+    for hides_size in [false, true] {
+        run(|machines| async move {
+            let databases = [(); 3].map(|()| Database::default());
+            databases.iter().for_each(|one| one.disk().records_changes = true);
+            let ([leader, _second], backup) = machines.lagging_third(&databases).await;
+            databases[0].disk().hides_size = hides_size;
+            let change = async {
+                machines.pause(SECOND).await;
+                machines.sim.set_free_disk_bytes(1, Some(80_000));
+                leader.change_membership(Change::HoldVersion(true)).await.unwrap();
+                machines.pause(SECOND).await;
+                assert!(leader.status().snapshot_error.is_some());
+                machines.sim.set_free_disk_bytes(1, None);
+            };
+            select(pin!(leader.restore(backup)), pin!(change)).await;
+            machines.continue_with_third(&databases, b'm').await;
+        });
+    }
+}
+
 /// The leader appends the deadline before it has applied the first entry of the restore.
 #[test]
 fn lagging_follower_gets_the_state_after_a_deadline_during_a_restore() {
