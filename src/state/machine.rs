@@ -251,7 +251,7 @@ pub trait Snapshot: Send {
     }
 
     /// Writes the state to `sink`. This may take long, but must not block a thread of the runtime:
-    /// a database is read by one call for each lagging follower, and a leader without a free thread
+    /// a database is read for two lagging followers at a time, and a leader without a free thread
     /// loses its role. Use [`blocking`](crate::blocking) for synchronous I/O.
     async fn write_to(
         self: Box<Self>,

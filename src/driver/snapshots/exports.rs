@@ -44,6 +44,9 @@ impl Snapshots {
         position: impl FnOnce(&NodeContext) -> Option<LogId>,
     ) -> Option<ApplyTask> {
         self.export_file(node);
+        if self.live.is_full(node.now) && !self.exports.skip_transfers() {
+            return None;
+        }
         let copies = self.exports.next_copies()?;
         let meta = self.schedule.start_export(node, position(node)?)?;
         self.exports.capture_started();

@@ -27,6 +27,8 @@ struct LiveTransfer {
     delivered_bytes: u64,
     /// The time at which the state is dropped, unless another attempt makes progress.
     expires_at: Instant,
+    /// The bytes that the database had delivered at the last tick, and since when.
+    progress: (u64, Instant),
 }
 
 impl LiveTransfers {
@@ -39,9 +41,9 @@ impl LiveTransfers {
         state: ByteReader,
     ) {
         let state = LiveState::new(state, node.shared.limits.clone());
-        let expires_at = node.now + RESUME_TIMEOUT;
+        let (expires_at, progress) = (node.now + RESUME_TIMEOUT, (0, node.now));
         let transfer =
-            LiveTransfer { meta, state, is_paused: true, delivered_bytes: 0, expires_at };
+            LiveTransfer { meta, state, is_paused: true, delivered_bytes: 0, expires_at, progress };
         self.transfers.insert(to, transfer);
     }
 
@@ -82,6 +84,9 @@ impl LiveTransfers {
     /// database from reusing space, so its files would grow without a limit.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
         self.transfers.retain(|&to, transfer| {
+            if transfer.state.written() != transfer.progress.0 {
+                transfer.progress = (transfer.state.written(), node.now);
+            }
             let at = transfer.meta.log_id;
             let is_log_compacted = at.index < node.core.base().index;
             if is_log_compacted {
@@ -108,6 +113,13 @@ impl LiveTransfers {
         self.transfers.clear();
     }
 
+    /// Returns whether another transfer must wait. A stalled one does not count, because the quorum
+    /// may need the follower that waits.
+    pub(super) fn is_full(&self, now: Instant) -> bool {
+        let active = self.transfers.values().filter(|it| now < it.progress.1 + STALL_TIMEOUT);
+        active.count() >= MAX_TRANSFERS
+    }
+
     pub(super) fn contains(&self, to: u64) -> bool {
         self.transfers.contains_key(&to)
     }
@@ -119,3 +131,8 @@ impl LiveTransfers {
 
 /// The time for which an interrupted transfer can continue.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
+/// The maximum number of transfers that read the database at the same time. Each may occupy a
+/// thread, and keeps up to `max_resent_bytes` in memory.
+const MAX_TRANSFERS: usize = 2;
+/// The time without progress after which a transfer no longer counts.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -37,6 +37,14 @@ impl PendingExports {
         }
     }
 
+    /// Moves the first request that is no transfer to the front. Returns `false` if none can begin.
+    pub(super) fn skip_transfers(&mut self) -> bool {
+        let at = self.requests.iter().position(|it| !matches!(it, Request::Transfer { .. }));
+        let Some(at) = at.filter(|_| !self.is_capturing_first) else { return false };
+        self.requests.make_contiguous()[..=at].rotate_right(1);
+        true
+    }
+
     pub(super) fn capture_started(&mut self) {
         self.is_capturing_first = true;
     }

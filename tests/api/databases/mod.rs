@@ -472,3 +472,24 @@ fn stored_marks_of_version_4_open() {
         assert_eq!(database.content(), b"abcd");
     });
 }
+
+#[test]
+fn database_is_sent_to_two_followers_at_a_time() {
+    run(|machines| async move {
+        let databases = [(); 5].map(|()| Database::default());
+        let leader = machines.alone(&databases[0]).await;
+        write(&leader, 250).await;
+        leader.configure(|settings| settings.max_snapshot_rate = 100_000).unwrap();
+        let joins = (2..).zip(&databases[1..]).map(|(n, database)| machines.joined(n, database));
+        let observe = async {
+            machines.pause(2 * SECOND).await;
+            let progress = leader.status().progress;
+            assert_eq!(progress.iter().filter(|one| one.snapshot_bytes > 0).count(), 2);
+            let began = machines.sim.elapsed();
+            leader.backup(&mut Vec::new()).await.unwrap();
+            assert!(machines.sim.elapsed() < began + SECOND, "a backup does not wait");
+        };
+        let _followers = futures::future::join(futures::future::join_all(joins), observe).await;
+        assert!(databases.iter().all(|one| one.content() == databases[0].content()));
+    });
+}
