@@ -20,6 +20,9 @@ pub(crate) struct NodeState {
     /// The newest membership that this server still knows to be committed after a restart. The core
     /// may already use a newer one.
     pub(crate) membership: Membership,
+    /// The newest membership that a quorum has confirmed to this leader, or with which this server
+    /// has followed another one. It is updated at each tick, and 0 after a start.
+    pub(super) confirmed_membership: u64,
     pub(crate) commit: u64,
     pub(crate) applied: u64,
     /// At most this many commands are committed, but not applied.
@@ -49,6 +52,7 @@ impl NodeState {
             leader: None,
             can_serve: false,
             membership: Membership::default(),
+            confirmed_membership: 0,
             commit: 0,
             applied: 0,
             lag: 0,
@@ -90,6 +94,19 @@ impl NodeState {
     pub(super) fn update_joined(&mut self) {
         self.has_joined = self.has_joined
             || self.membership.member(self.id).is_some() && self.applied >= self.membership.index();
+    }
+
+    /// Returns whether the server `id` must not learn of its removal yet.
+    ///
+    /// A server that the leader has removed gives up its data and its vote as soon as it knows. If
+    /// only the leader knew of the commit, and failed then, the other two of four voters would wait
+    /// for that vote.
+    pub(super) fn withholds_removal(&self, id: NodeId) -> bool {
+        self.membership.removal(id).is_some_and(|removed| {
+            removed.by_autopilot
+                && removed.index >= self.membership.index()
+                && removed.index > self.confirmed_membership
+        })
     }
 
     /// Copies the fields that users see to `status`.

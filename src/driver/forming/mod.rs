@@ -532,6 +532,9 @@ impl Forming {
             if !membership.is_first() {
                 *membership = membership.only(sender.id);
             }
+            if node.shared.with_state(|state| state.withholds_removal(sender.id)) {
+                membership.tombstones.clear();
+            }
             // A member must learn that it has lost its disk, also if no new server may join.
             let known = membership.member(sender.id);
             needs_approval = known.is_none_or(|member| member.address != sender.address);

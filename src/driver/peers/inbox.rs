@@ -68,6 +68,7 @@ impl Inbox for SharedNode {
             return Admission::Rejected;
         }
         match self.removal(node).filter(|_| !uninitialized) {
+            Some(_) if self.with_state(|it| it.withholds_removal(node)) => Admission::Accepted,
             Some(removed) => Admission::Removed(removed),
             None => Admission::Accepted,
         }

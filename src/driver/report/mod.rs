@@ -77,7 +77,14 @@ impl NodeContext {
 
     /// Publishes the progress of the members, the durations and the metrics. Called at every tick.
     pub(super) fn publish_progress(&mut self, progress: Vec<Progress>, timings: &Timings) {
+        let is_confirmed = match self.core.is_leader() {
+            true => self.core.is_membership_confirmed(),
+            false => self.core.leader() != 0,
+        };
         self.shared.status.publish(|node, status| {
+            if is_confirmed {
+                node.confirmed_membership = node.membership.index();
+            }
             let active = progress.iter().filter(|member| member.recently_active);
             node.active_members.clear();
             node.active_members.extend(active.map(|member| member.id));

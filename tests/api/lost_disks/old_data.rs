@@ -197,3 +197,43 @@ fn old_disk_learns_of_its_removal_from_new_servers() {
         old.raft().wait_until(LIMIT, is_replaced).await.unwrap();
     });
 }
+
+/// The leader is cut off from the other two voters before they learn that the removal is committed.
+#[test]
+fn removed_fourth_voter_keeps_its_vote_while_the_others_need_it() {
+    run(|machines| async move {
+        let nodes = machines.led_by_first(4, |_| {}).await;
+        let (leader, id) = (nodes[0].raft(), nodes[3].raft().id());
+        let (cleanup_dead_servers, dead_server_timeout) = (true, 10 * SECOND);
+        let config =
+            AutopilotConfig { cleanup_dead_servers, dead_server_timeout, ..Default::default() };
+        leader.change_membership(Change::SetAutopilot(config)).await.unwrap();
+        machines.pause(SECOND).await;
+        machines.sim.kill(4);
+        let mut events = leader.events();
+        while events.try_next().is_none_or(|it| it.kind != EventKind::RemovingFailedServer { id }) {
+            machines.pause(SECOND / 10_000).await;
+        }
+        machines.sim.pause(1);
+        machines.pause(SECOND / 10).await;
+        [2, 3].into_iter().for_each(|n| machines.network.partition(&address(1), &address(n)));
+        machines.sim.resume(1);
+        leader.wait_until(SECOND, |it| it.membership.member(id).is_none()).await.unwrap();
+        assert!(nodes[1..3].iter().all(|node| node.status().membership.member(id).is_some()));
+
+        [2, 3].into_iter().for_each(|n| machines.sim.pause(n));
+        let application = async {
+            let old = machines.one_of(4, 4).start().await.unwrap();
+            old.raft().wait_until(LIMIT, |it| it.removed.is_some()).await.unwrap();
+            machines.join_again(4).await.unwrap();
+            start(machines.one_of(4, 4)).await
+        };
+        let failure = async {
+            machines.pause(5 * SECOND).await;
+            machines.sim.kill(1);
+            [2, 3].into_iter().for_each(|n| machines.sim.resume(n));
+        };
+        let (new, ()) = futures::future::join(application, failure).await;
+        assert_eq!(new.propose(&"y".to_owned()).await.unwrap(), 2);
+    });
+}
