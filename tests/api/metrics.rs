@@ -69,7 +69,7 @@ fn metrics_show_elections_writes_and_positions() {
     assert_eq!(applied.iter().filter(|index| **index == applied[1].max(applied[2])).count(), 2);
 }
 
-/// `tests/tools/released/metrics.txt` lists the metrics of 0.1.0.
+/// The files list the metrics of 0.1.0, and those that 0.1.3 added.
 #[test]
 fn released_metrics_exist() {
     let recorder = PrometheusBuilder::new().build_recorder();
@@ -87,7 +87,11 @@ fn released_metrics_exist() {
     };
     let run = || sim.run_until(Duration::from_secs(600), test).unwrap();
     let text = metrics::with_local_recorder(&recorder, run);
-    for metric in include_str!("../../tests/tools/released/metrics.txt").lines() {
+    let releases = [
+        include_str!("../tools/released/metrics.txt"),
+        include_str!("../tools/released/0b3a334/metrics.txt"),
+    ];
+    for metric in releases.into_iter().flat_map(str::lines) {
         assert!(text.lines().any(|line| line == metric), "no {metric} in\n{text}");
     }
 }

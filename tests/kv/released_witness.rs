@@ -178,7 +178,11 @@ fn released_probes_exist() {
         let api =
             OperatorApi::new(node.raft().clone(), Arc::new(AllowAll::new()), ApiConfig::default());
         let api = api.with_prometheus(String::new);
-        for route in include_str!("../tools/released/de1bf6b/routes.txt").lines() {
+        let releases = [
+            include_str!("../tools/released/de1bf6b/routes.txt"),
+            include_str!("../tools/released/0b3a334/routes.txt"),
+        ];
+        for route in releases.into_iter().flat_map(str::lines) {
             let (method, uri) = route.split_once(' ').unwrap();
             let request = http::Request::builder().method(method).uri(uri).body(Body::empty());
             assert_eq!(api.handle(request.unwrap()).await.status(), 200, "{route}");

@@ -58,9 +58,13 @@ pub(crate) fn fail(arguments: &[&str]) -> String {
 
 #[test]
 fn data_of_earlier_commits_is_inspected_and_recovered() {
-    for (commit, snapshot) in
-        [("de1bf6b", "2:143364"), ("276ef79", "2:139268"), ("96d5771", "2:42"), ("a75416e", "2:5")]
-    {
+    for (commit, snapshot) in [
+        ("0b3a334", "2:1769480"),
+        ("de1bf6b", "2:143364"),
+        ("276ef79", "2:139268"),
+        ("96d5771", "2:42"),
+        ("a75416e", "2:5"),
+    ] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
         copy(commit, directory.path());
@@ -78,7 +82,7 @@ fn data_of_earlier_commits_is_inspected_and_recovered() {
 
 #[test]
 fn backups_of_earlier_commits_are_restored() {
-    for commit in ["de1bf6b", "276ef79", "96d5771"] {
+    for commit in ["0b3a334", "de1bf6b", "276ef79", "96d5771"] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
         run(&["restore", &format!("{RELEASED}/{commit}/backup.tgz"), path]);

@@ -23,7 +23,12 @@ pub(crate) fn semver() -> Result<(), String> {
     let libraries = libraries.iter().filter(|dependency| dependency["path"].is_string());
     for (library, release) in libraries.flat_map(|one| RELEASES.map(|release| (one, release))) {
         let name = library["name"].as_str().unwrap_or_default();
-        if name == "kontiki-sqlite" && RELEASES[..FIRST_WITH_WITNESS].contains(&release) {
+        let first = match name {
+            "kontiki-sqlite" => FIRST_WITH_WITNESS,
+            "kontiki-transport-grpc" => FIRST_WITH_GRPC,
+            _ => 0,
+        };
+        if RELEASES[..first].contains(&release) {
             continue;
         }
         // Additions and deprecated names are allowed in a minor release.
@@ -102,8 +107,10 @@ fn build(release: &str, part: &str) -> Result<PathBuf, String> {
 }
 
 /// The commits whose programs and data count as released, the oldest first.
-const RELEASES: [&str; 3] = ["96d5771", "276ef79", "de1bf6b"];
+const RELEASES: [&str; 4] = ["96d5771", "276ef79", "de1bf6b", "0b3a334"];
 /// The first release with a witness and with `kontiki-sqlite`, as an index of [`RELEASES`].
 const FIRST_WITH_WITNESS: usize = 2;
+/// The first release with `kontiki-transport-grpc`, as an index of [`RELEASES`].
+const FIRST_WITH_GRPC: usize = 3;
 /// The releases with the current version of kontiki's data, which still start after an upgrade.
-const SAME_VERSION: [&str; 1] = ["de1bf6b"];
+const SAME_VERSION: [&str; 2] = ["de1bf6b", "0b3a334"];

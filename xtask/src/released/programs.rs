@@ -128,6 +128,8 @@ const SETTINGS: &str = "
 [features]
 # Selects code in the example `three_nodes`.
 encryption = []
+# Selects code in the example `kv`.
+grpc = []
 
 [lints.rust]
 # Old names are deprecated, and keep working.

@@ -21,7 +21,14 @@ pub(crate) fn run(old: &str, has_same_version: bool) -> Result<(), String> {
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
     let mut cluster = start(old, 3, directory.path(), &[])?;
     let load = Load::start(&cluster);
-    let installed = upgrade(&mut cluster, old, &load);
+    let mut installed = upgrade(&mut cluster, old, &load);
+    if has_same_version {
+        // The upgrade has activated nothing new, so all servers can be rolled back without a pin.
+        for program in [old, PROGRAM] {
+            let install = |server| install(server, program, &load);
+            installed = installed.and_then(|()| cluster.iter_mut().try_for_each(install));
+        }
+    }
     let (acknowledged, _) = load.stop()?;
     installed?;
     check(&mut cluster, &acknowledged)?;
