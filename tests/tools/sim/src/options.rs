@@ -558,14 +558,6 @@ impl Options {
         self.max_connection_time() + Duration::from_millis(4 * self.snapshot_ms)
     }
 
-    /// Returns how long a connection of a joining server or an unknown host lasts.
-    pub(crate) fn unidentified_timeout(&self) -> Duration {
-        // A join needs up to three connections at once. If they lasted only twice as long as a
-        // lookup, one of them could always be waiting for its next lookup.
-        let lookups = if self.network == NetworkKind::Streams { 3 } else { 0 };
-        IDLE_TIMEOUT.max(Duration::from_millis(lookups * self.lookup_ms))
-    }
-
     /// Returns the maximum delay of a message.
     pub(crate) fn max_message_delay(&self) -> Duration {
         let has_late_messages = self.has(Kind::Message) || self.has(Kind::Partition);

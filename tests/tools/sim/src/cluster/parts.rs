@@ -144,7 +144,7 @@ impl Cluster {
         config.max_queue_bytes = self.options.queue_bytes;
         // Unused connections must be closed before the end of the run, which checks for leaks.
         config.idle_timeout = IDLE_TIMEOUT;
-        config.unidentified_timeout = self.options.unidentified_timeout();
+        config.unidentified_timeout = IDLE_TIMEOUT;
         config.max_unidentified_connections = 8;
         if self.options.spare_descriptors > 0 {
             // Unknown hosts must not use the descriptors that members need.

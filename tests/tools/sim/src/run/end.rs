@@ -18,6 +18,7 @@ use crate::features::witness::is_changing;
 use crate::history::History;
 use crate::ledger::complete;
 use crate::linearizable::{Budget, CheckResult, check, check_log_order};
+use crate::options::IDLE_TIMEOUT;
 use crate::random::{Stream, stream};
 use crate::trials::Trial;
 
@@ -318,8 +319,7 @@ impl Run {
             self.stop_changes();
             // By then, all pending requests have ended, all delayed messages have arrived, and the
             // connections of unknown hosts are closed.
-            let pause =
-                options.max_message_delay().max(10 * timeout).max(options.unidentified_timeout());
+            let pause = options.max_message_delay().max(10 * timeout).max(IDLE_TIMEOUT);
             self.until(pause + comparison, |_| false);
         }
         // A command that was still pending may have got a lease.

@@ -9,6 +9,7 @@ use kontiki::storage::StorageError;
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::State;
+use crate::options::IDLE_TIMEOUT;
 
 impl Run {
     /// Checks that idle servers have few connections, open files, snapshots and tasks.
@@ -19,7 +20,7 @@ impl Run {
         if cluster.options.unknown_host_ms > 0 {
             // An unknown host whose server was down connects later, until its request times out.
             let has_few = |n| cluster.sim.connections(n) <= MAX_CONNECTIONS * others;
-            let within = Config::default().request_timeout + cluster.options.unidentified_timeout();
+            let within = Config::default().request_timeout + IDLE_TIMEOUT;
             self.until(within, |_| cluster.options.servers().all(has_few));
         }
         for n in cluster.numbers(|state| state == State::Up) {
