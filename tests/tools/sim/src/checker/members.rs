@@ -402,6 +402,8 @@ impl State {
                 self.sometimes("a command failed on a server");
                 self.failed_commands.iter().any(|at| text.contains(&at.to_string()))
             }
+            // Only an empty server may give up its id. Its supervisor starts it again.
+            StopReason::UsedId => self.disks.get(&id).is_none_or(|disk| disk.last() == 0),
             StopReason::UnsupportedVersion(error) => {
                 self.sometimes("a server with an old release stopped");
                 self.has_announced(id, error.active)

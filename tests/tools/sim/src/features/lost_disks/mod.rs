@@ -8,17 +8,16 @@ mod plan;
 mod strangers;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use kontiki::{JoinError, MembershipError, NodeId};
+use kontiki::NodeId;
 
 pub use self::plan::{Disturbance, Loss, LossLimit, LossStep};
 pub(crate) use self::strangers::Detour;
 use self::strangers::Stranger;
 use super::Plugin;
-use crate::cluster::{Cluster, State};
+use crate::cluster::Cluster;
 use crate::options::{DiskKind, Kind, Options};
 use crate::run::Run;
 
@@ -32,10 +31,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
         "the directory of a running server was deleted",
     ],
     draw_faults: plan::draw_faults,
-    check: |run| {
-        run.cluster.check_directories();
-        run.erase_used_ids();
-    },
+    check: |run| run.cluster.check_directories(),
     check_after_healing: Run::check_places,
 };
 
@@ -65,24 +61,6 @@ pub(crate) struct Losses {
     stranger: Option<Stranger>,
     /// An operator has changed the members, although the run has no such kind of faults.
     has_operator: bool,
-}
-
-impl Run {
-    /// Empties the directories of servers that were removed before they had any data, as the guide
-    /// tells the operator.
-    fn erase_used_ids(&mut self) {
-        let cluster = Arc::clone(&self.cluster);
-        for n in cluster.numbers(|state| state == State::Up) {
-            let error = cluster.raft(n).and_then(|raft| raft.status().join_error);
-            if let Some(JoinError::Rejected { source: MembershipError::UsedId { .. }, .. }) = error
-                && !cluster.uses_path(n)
-            {
-                cluster.kill(n);
-                cluster.wipe(n);
-                cluster.start(n);
-            }
-        }
-    }
 }
 
 impl Cluster {
