@@ -154,14 +154,7 @@ impl Run {
             self.violated(Invariant::WitnessTruthful, "the end of the record does not move");
         }
         let all_know = |run: &Self| servers.iter().all(|&n| run.cluster.has_ready_witness(n));
-        // If the share is unmounted during the test of the store, the test fails. The guide names
-        // the time until it is repeated.
-        let has_failed_test = servers.iter().filter_map(|&n| cluster.raft(n)).any(|raft| {
-            let status = raft.status().witness;
-            matches!(status, Some(WitnessStatus::Lost { reason }) if reason.contains("condition"))
-        });
-        let pause = u32::from(has_failed_test) * 60 * cluster.options.election_timeout();
-        if !self.until(pause + time + 2 * READ_INTERVAL, all_know) {
+        if !self.until(time + 2 * READ_INTERVAL, all_know) {
             self.violated(Invariant::ReportedResults, "a member does not report the witness");
         }
     }
