@@ -408,11 +408,6 @@ impl State {
                 self.sometimes("a server with an old release stopped");
                 self.has_announced(id, error.active)
             }
-            // A removed voter may read the final record before it hears of its removal.
-            StopReason::Recovered => {
-                let newest = self.memberships.values().next_back();
-                newest.is_some_and(|one| one.member(id).is_none()) || self.damaged.contains(&id)
-            }
             _ => self.damaged.contains(&id),
         };
         if matches!(fatal, StopReason::Storage(_)) && excused {
