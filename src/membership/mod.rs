@@ -105,6 +105,15 @@ impl Membership {
         }
     }
 
+    /// Returns the members after the change in the payload of an entry, without outgoing voters.
+    /// Returns `None` for the end of a joint configuration. Only the simulator uses this.
+    #[cfg(feature = "runtime-sim")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_change(payload: bytes::Bytes) -> Option<Self> {
+        ChangeRecord::decode(payload).ok().map(|record| record.after)
+    }
+
     /// Returns this membership with only one of its members, or with its removal.
     pub(crate) fn only(&self, id: NodeId) -> Self {
         let removal = self.tombstones.iter().filter(|removed| removed.id == id.raft_id());

@@ -243,6 +243,8 @@ pub(crate) struct State {
     appended: BTreeMap<(u64, u64), u64>,
     /// Indexes at which a log has a membership change.
     changes: BTreeSet<u64>,
+    /// The members after each change in any log, or `None` if it ends a joint configuration.
+    logged_members: BTreeMap<LogId, Option<Membership>>,
     /// Indexes and terms of the changes after which entries can have several commands.
     raises: BTreeSet<(u64, u64)>,
     /// The committed one of them.
@@ -352,6 +354,7 @@ impl Checker {
             busy: BTreeMap::new(),
             appended: BTreeMap::new(),
             changes: BTreeSet::new(),
+            logged_members: BTreeMap::new(),
             raises: BTreeSet::new(),
             batches_after: None,
             memberships: BTreeMap::new(),

@@ -2,7 +2,7 @@
 //! contain entries. `docs/formats.md` describes how both belong together.
 
 use kontiki::storage::{Entry, WriteBatch};
-use kontiki::{LogId, NodeId};
+use kontiki::{LogId, Membership, NodeId};
 
 use super::{Checker, State};
 use crate::log::is_batch;
@@ -55,6 +55,10 @@ impl State {
                 self.sometimes("an entry had several commands");
             }
             self.envelopes.follow(entry);
+            if entry.is_change() {
+                let after = || Membership::after_change(entry.payload().clone());
+                self.logged_members.entry(entry.log_id()).or_insert_with(after);
+            }
             if entry.is_change() && version_after(entry) >= Some(2) {
                 self.raises.insert((entry.log_id().index, entry.log_id().term));
             }

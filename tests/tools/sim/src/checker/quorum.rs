@@ -106,14 +106,29 @@ impl State {
             return;
         }
         // A status shows only the last of several changes that follow each other quickly.
-        let previous = candidates.get(1).map_or(newest, |one| self.entry(one.index()));
-        let is_missed = self.changes.range(previous..newest).any(|&change| change > previous);
-        self.check(Invariant::CommittedOnQuorum, is_missed && newest == index, || {
+        let has_quorum = newest == index && self.is_quorum_before(&first);
+        self.check(Invariant::CommittedOnQuorum, has_quorum, || {
             let FirstApply { by, at, holders } = &first;
             format!(
                 "server {by} committed {at}, which only {holders:?} of {candidates:?} had on disk"
             )
         });
+    }
+
+    /// Returns whether the holders of an entry are a quorum of the membership before it in the log.
+    fn is_quorum_before(&self, FirstApply { at, holders, .. }: &FirstApply) -> bool {
+        let is_held =
+            |change| holders.iter().any(|id| self.disks.get(id).is_some_and(|it| it.holds(change)));
+        let earlier = self.logged_members.range(..at).rev();
+        let earlier = earlier.filter(|(change, _)| change.index < at.index && is_held(**change));
+        let mut changes = earlier.map(|(_, members)| members.as_ref()).peekable();
+        let has_left_joint = changes.peek() == Some(&None);
+        let mut members = changes.flatten().chain(self.memberships.values().next());
+        let (Some(new), Some(old)) = (members.next(), members.next()) else { return false };
+        let voters = |one: &Membership| one.voters().map(|it| it.id).collect::<BTreeSet<_>>();
+        let is_joint = !has_left_joint && (&voters(new) ^ &voters(old)).len() > 1;
+        let is_quorum = |one| self.is_quorum_in(at.term, one, |id| holders.contains(&id));
+        is_quorum(new) && (!is_joint || is_quorum(old))
     }
 }
 
