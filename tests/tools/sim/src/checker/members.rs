@@ -375,8 +375,10 @@ impl State {
         let newest = self.memberships.values().rev().find_map(|membership| membership.member(id));
         let first = self.memberships.values().find_map(|membership| membership.member(id));
         let is_unchecked = |first: &Member| first.version.is_unknown() && first.role != Role::Voter;
-        // The members of a group are known only with a delay.
-        newest.is_none_or(|member| {
+        // The statuses show the members of a group only with a delay, but the logs have them.
+        let logged = || self.logged_members.values().flatten().filter_map(|one| one.member(id));
+        let first = first.or_else(|| logged().next());
+        newest.or_else(|| logged().next_back()).is_some_and(|member| {
             member.version.includes(version)
                 || member.role != Role::Voter && first.is_some_and(is_unchecked)
         })
