@@ -19,6 +19,8 @@ use bytes::Bytes;
 ///
 /// Execute calls of [`run`](Files::run) one at a time in call order, and return only after all
 /// their operations are done. Dropping the future does not undo or stop the operations.
+///
+/// A type that wraps another `Files` should also forward the methods that have a default.
 #[async_trait]
 pub trait Files: Debug + Send + Sync + 'static {
     /// Locks the directory for this process and creates it if it does not exist. The lock is held
@@ -68,6 +70,38 @@ pub trait Files: Debug + Send + Sync + 'static {
     /// [`require_mount`](crate::Builder::require_mount) and
     /// [`join_again_on`](crate::recovery::join_again_on) return errors.
     fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
+        None
+    }
+
+    /// Returns the number of bytes that this process can still use on the disk. The default
+    /// implementation returns `None`, so a log notices a full disk only when it cannot create its
+    /// next segment.
+    async fn free_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Fsyncs the completed writes to a file, without delaying calls of [`run`](Files::run). The
+    /// default implementation does delay them.
+    async fn sync_concurrently(&self, file: FileId) -> io::Result<()> {
+        self.run(vec![FileOp::SyncData { file }]).await
+    }
+
+    /// Deletes a file like [`FileOp::Remove`], but may free its space later and in steps. After a
+    /// crash, the file may therefore exist with only a part of its content.
+    async fn discard(&self, name: &str) -> io::Result<()> {
+        self.run(vec![FileOp::Remove { name: name.to_owned() }]).await
+    }
+
+    /// Drops the first `len` bytes of a file from the page cache, so that the next reads test the
+    /// disk. The default implementation does nothing.
+    async fn drop_cache(&self, file: FileId, len: u64) {
+        let _ = (file, len);
+    }
+
+    /// Returns an unpredictable number for the first record of a new log, so that no client can
+    /// imitate records. The default implementation returns `None`. The log then overwrites each
+    /// segment with zeros before it reuses it.
+    fn random(&self) -> Option<u64> {
         None
     }
 }

@@ -21,11 +21,15 @@ mod connect;
 mod files;
 mod net;
 #[cfg(feature = "storage-file")]
+mod os_deletion;
+#[cfg(feature = "storage-file")]
 mod os_directory;
 #[cfg(feature = "storage-file")]
 mod os_file_system;
 #[cfg(feature = "storage-file")]
 mod os_files;
+#[cfg(feature = "storage-file")]
+mod os_worker;
 #[cfg(feature = "runtime-sim")]
 pub mod sim;
 #[cfg(feature = "runtime-smol")]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{DirEntry, File, OpenOptions};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 #[cfg(unix)]
 use std::io::{IoSlice, Seek as _, SeekFrom, Write as _};
@@ -15,16 +16,18 @@ use fs4::fs_std::FileExt as _;
 use futures::channel::oneshot;
 
 use super::files::{FileId, FileOp, FileSystem, Files, OpenMode};
+use super::os_deletion::Deleter;
 use super::os_directory::{self, Owner, failed};
 use super::os_file_system::OsFileSystem;
+use super::os_worker::{Job, LazyWorker, worker};
 use crate::common::lock::lock;
 
 /// A directory in the file system.
 ///
 /// It starts two threads, one for changes and one for reads, so that reads never wait for a sync,
-/// and so that changes are executed in order. The threads end when the last handle is dropped. The
-/// queues need no limit, because each caller waits for its operation and a store makes one change
-/// at a time.
+/// and so that changes are executed in order. Two more start on demand, for concurrent fsyncs and
+/// to delete large files. The threads end when the last handle is dropped. The queues need no
+/// limit, because each caller waits for its operation and a store makes one change at a time.
 pub struct OsFiles {
     directory: PathBuf,
     /// The same path, which stays valid if the process changes its working directory.
@@ -32,14 +35,14 @@ pub struct OsFiles {
     owner: Owner,
     changes: mpsc::Sender<Job>,
     reads: mpsc::Sender<Job>,
+    syncs: LazyWorker,
+    deleter: Arc<Deleter>,
     table: Arc<Mutex<Table>>,
     /// Whether [`Files::run_then_write`] waits for its last write. That write keeps its file open,
     /// and Windows cannot move a directory with an open file, which `join_again` does directly
     /// after a shutdown.
     waits_for_last_write: bool,
 }
-
-type Job = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct Table {
@@ -76,6 +79,8 @@ impl OsFiles {
             owner: Owner::default(),
             changes: worker("kontiki-files")?,
             reads: worker("kontiki-reads")?,
+            syncs: LazyWorker::default(),
+            deleter: Arc::default(),
             table: Arc::default(),
             waits_for_last_write: cfg!(windows),
         })
@@ -126,19 +131,6 @@ impl OsFiles {
         // A panic of the job drops the sender.
         response.await.unwrap_or_else(|_| Err(thread_ended()))
     }
-}
-
-/// Starts a thread for file operations, because they block.
-fn worker(name: &str) -> io::Result<mpsc::Sender<Job>> {
-    let (jobs, queue) = mpsc::channel::<Job>();
-    let run = move || {
-        for job in queue {
-            // If a job panics, its caller gets an error and the thread continues with the next job.
-            let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(job));
-        }
-    };
-    std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
-    Ok(jobs)
 }
 
 /// Prints only the directory, for use in error messages.
@@ -248,7 +240,8 @@ impl Files for OsFiles {
     }
 
     fn close(&self, file: FileId) {
-        lock(&self.table).open.remove(&file.0);
+        let file = lock(&self.table).open.remove(&file.0);
+        file.into_iter().for_each(|file| self.deleter.close(file));
     }
 
     async fn is_replaced(&self) -> bool {
@@ -264,6 +257,43 @@ impl Files for OsFiles {
 
     fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
         Some(Arc::new(OsFileSystem))
+    }
+
+    async fn free_bytes(&self) -> Option<u64> {
+        let path = self.absolute.clone();
+        let stats = self.on(&self.reads, move |_, _| fs4::statvfs(path)).await.ok()?;
+        // A file system without a size, such as ramfs, reports only zeros.
+        (stats.total_space() > 0).then(|| stats.available_space())
+    }
+
+    async fn sync_concurrently(&self, file: FileId) -> io::Result<()> {
+        let worker = self.syncs.jobs("kontiki-syncs").unwrap_or_else(|| self.changes.clone());
+        self.on(&worker, move |_, table| find(table, file)?.sync_data()).await
+    }
+
+    async fn discard(&self, name: &str) -> io::Result<()> {
+        let (name, deleter) = (name.to_owned(), Arc::clone(&self.deleter));
+        self.on(&self.changes, move |directory, table| {
+            check_own(directory, table)?;
+            deleter.discard(&path(directory, &name)?)
+        })
+        .await
+    }
+
+    #[cfg(target_os = "linux")]
+    async fn drop_cache(&self, file: FileId, len: u64) {
+        use rustix::fs::{Advice, fadvise};
+        // The kernel keeps a page of which the range covers only a part.
+        let len = std::num::NonZero::new(len.next_multiple_of(MAX_PAGE_BYTES));
+        let advise = move |_: &Path, table: &Mutex<Table>| {
+            Ok(fadvise(&*find(table, file)?, 0, len, Advice::DontNeed)?)
+        };
+        // After an error, the reads use the cache.
+        let _ = self.on(&self.reads, advise).await;
+    }
+
+    fn random(&self) -> Option<u64> {
+        Some(RandomState::new().hash_one(0_u8))
     }
 }
 
@@ -368,15 +398,38 @@ fn path(directory: &Path, name: &str) -> io::Result<PathBuf> {
 /// Truncates a file, or extends it and reserves the space. Later writes then do not fail because
 /// the disk is full.
 fn set_len(file: &File, len: u64) -> io::Result<()> {
+    let old = file.metadata()?.len();
     while len > file.metadata()?.len() {
-        match file.allocate(len) {
+        match allocate(file, old, len) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if is_disk_full(&error) => return Err(error),
+            Err(error) if is_disk_full(&error) => {
+                // ext4 keeps the part that did fit, and would leave no space for anything else.
+                let _ = file.set_len(old);
+                return Err(error);
+            }
             // Not every file system can reserve space.
             _ => break,
         }
     }
     file.set_len(len)
+}
+
+/// Reserves only the new part of a file. XFS demands free space for the whole range of a call, even
+/// if most of it is allocated already.
+#[cfg(target_os = "linux")]
+fn allocate(file: &File, old: u64, len: u64) -> io::Result<()> {
+    Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), old, len - old)?)
+}
+
+/// macOS demands free space for `len` further bytes. If that fails, zeros reserve the new part.
+#[cfg(not(target_os = "linux"))]
+fn allocate(file: &File, old: u64, len: u64) -> io::Result<()> {
+    match file.allocate(len) {
+        Err(error) if old > 0 && is_disk_full(&error) => {
+            write_at(file, old, &vec![0; usize::try_from(len - old).map_err(|_| error)?])
+        }
+        allocated => allocated,
+    }
 }
 
 /// Returns whether an operation failed because the disk is full, or the quota of the user.
@@ -438,6 +491,9 @@ fn write_some_at(file: &File, bytes: &[u8], at: u64) -> io::Result<usize> {
 }
 
 const LOCK_NAME: &str = ".lock";
+/// The size of the largest pages in the page cache.
+#[cfg(target_os = "linux")]
+const MAX_PAGE_BYTES: u64 = 2 << 20;
 /// The minimum length of parts that are not joined.
 const MIN_LONG_BYTES: usize = 16 << 10;
 

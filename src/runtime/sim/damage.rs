@@ -7,21 +7,18 @@ impl SimFiles {
     /// files are empty or missing.
     pub fn flip_bit(&self, prefix: &str) -> bool {
         self.at_rest(|disk, rng| {
-            let lens = disk.durable_lens(prefix);
-            let total: usize = lens.iter().map(|(_, len)| len).sum();
-            if total == 0 {
-                return false;
-            }
-            let mut at = rng.usize(..total);
-            for (node, len) in lens {
-                if at < len {
-                    let bit = 1 << rng.u8(..8);
-                    disk.change(node, at, |byte| byte ^ bit);
-                    return true;
-                }
-                at -= len;
-            }
-            false
+            let found = disk.random_bit(prefix, rng);
+            found.map(|(node, at, bit)| disk.change(node, at, |byte| byte ^ bit)).is_some()
+        })
+    }
+
+    /// Like [`flip_bit`](Self::flip_bit), but the page cache keeps the right content. Only the
+    /// simulator uses it. Not part of the API.
+    #[doc(hidden)]
+    pub fn flip_bit_below_cache(&self, prefix: &str) -> bool {
+        self.at_rest(|disk, rng| {
+            let Some((node, at, bit)) = disk.random_bit(prefix, rng) else { return false };
+            disk.nodes.get_mut(&node).map(|node| node.durable[at] ^= bit).is_some()
         })
     }
 
@@ -60,6 +57,20 @@ impl SimFiles {
 }
 
 impl Disk {
+    /// Selects a file, an offset and a bit in the files whose names begin with `prefix`.
+    fn random_bit(&self, prefix: &str, rng: &mut fastrand::Rng) -> Option<(u64, usize, u8)> {
+        let lens = self.durable_lens(prefix);
+        let total: usize = lens.iter().map(|(_, len)| len).sum();
+        let mut at = (total > 0).then(|| rng.usize(..total))?;
+        for (node, len) in lens {
+            if at < len {
+                return Some((node, at, 1 << rng.u8(..8)));
+            }
+            at -= len;
+        }
+        None
+    }
+
     /// Returns the files whose names begin with `prefix`, and the number of durable bytes of each.
     fn durable_lens(&self, prefix: &str) -> Vec<(u64, usize)> {
         let named = self.names.iter().filter(|(name, _)| name.starts_with(prefix));

@@ -34,6 +34,7 @@ pub(super) struct Disk {
     /// Completes when the last [`Files::run`] is done.
     last_run: Option<oneshot::Receiver<()>>,
     fail_next_sync: bool,
+    fail_next_directory_sync: bool,
     fail_next_read: bool,
     /// Files whose names contain this text cannot be removed or renamed.
     pub(super) in_use: Option<String>,
@@ -106,12 +107,17 @@ impl Disk {
         self.cancel_pending_faults();
     }
 
+    pub(super) fn parent(&self) -> Option<&str> {
+        Some(self.path.as_ref()?.rsplit_once('/')?.0)
+    }
+
     pub(super) fn open_files(&self) -> usize {
         self.open.len()
     }
 
     pub(super) fn cancel_pending_faults(&mut self) {
         self.fail_next_sync = false;
+        self.fail_next_directory_sync = false;
         self.fail_next_read = false;
     }
 
@@ -178,6 +184,9 @@ impl Disk {
                 }
                 node.sync();
             }
+            FileOp::SyncDir if std::mem::take(&mut self.fail_next_directory_sync) => {
+                return Err(io::Error::other("injected sync failure of a directory"));
+            }
             FileOp::SyncDir => {
                 self.name_changes.clear();
                 self.durable_names.clone_from(&self.names);
@@ -196,10 +205,24 @@ impl Disk {
         Ok(())
     }
 
+    fn free(&self, on_disk: Option<u64>) -> Option<u64> {
+        let here = self.max_bytes.map(|max| max.saturating_sub(self.used()));
+        on_disk.into_iter().chain(here).min()
+    }
+
+    /// Truncates a file durably unless it is open, as a deletion in steps does.
+    fn shrink(&mut self, name: &str) {
+        let is_closed = |id: &&u64| self.open.values().all(|(open, _)| open != *id);
+        let id = self.names.get(name).filter(is_closed);
+        if let Some(node) = id.and_then(|id| self.nodes.get_mut(id)) {
+            node.set_len(node.data.len() / 2);
+            node.sync();
+        }
+    }
+
     /// Returns how many of `len` bytes at offset `at` fit on the disk.
     fn room(&mut self, file: FileId, at: u64, len: u64, free: Option<u64>) -> io::Result<u64> {
-        let free_here = self.max_bytes.map(|max| max.saturating_sub(self.used()));
-        let Some(free) = free.into_iter().chain(free_here).min() else { return Ok(len) };
+        let Some(free) = self.free(free) else { return Ok(len) };
         let end = self.node(file, true)?.data.len() as u64 + free;
         Ok(len.min(end.saturating_sub(at)))
     }
@@ -233,6 +256,15 @@ impl Inode {
             if range.start < range.end {
                 self.durable[range.clone()].copy_from_slice(&self.data[range]);
             }
+        }
+    }
+
+    /// Replaces the clean sectors among the first `len` bytes by their content on the disk.
+    fn drop_cache(&mut self, len: usize) {
+        let len = len.min(self.durable.len()).min(self.shortest.unwrap_or(self.data.len()));
+        for start in (0..len).step_by(SECTOR).filter(|at| !self.dirty.contains(&(at / SECTOR))) {
+            let range = start..len.min(start + SECTOR);
+            self.data[range.clone()].copy_from_slice(&self.durable[range]);
         }
     }
 
@@ -304,6 +336,19 @@ impl SimFiles {
     /// Makes the next sync fail.
     pub fn fail_next_sync(&self) {
         self.directory.change(|disk| disk.fail_next_sync = true);
+    }
+
+    /// Makes the next sync of the directory fail. Only the simulator uses it. Not part of the API.
+    #[doc(hidden)]
+    pub fn fail_next_directory_sync(&self) {
+        self.directory.change(|disk| disk.fail_next_directory_sync = true);
+    }
+
+    /// Returns the content of a file at once. Only the simulator uses it. Not part of the API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn content(&self, name: &str) -> Option<Vec<u8>> {
+        self.at_rest(|disk, _| Some(disk.nodes.get(disk.names.get(name)?)?.data.clone()))
     }
 
     /// Makes the next read of a file fail.
@@ -416,7 +461,7 @@ impl SimDirectory {
                 (state.faults.count_operation(self.process.id), state.rng.bool())
             };
             if !killed_now || done {
-                let free = self.process.sim.lock().free_disk_bytes(self.process.id);
+                let free = self.process.sim.lock().free_disk_bytes(&self.key);
                 self.with(|disk| disk.run(op, free))?;
             }
             if killed_now {
@@ -518,6 +563,29 @@ impl Files for SimFiles {
 
     fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
         Some(self.directory.process.clone())
+    }
+
+    async fn free_bytes(&self) -> Option<u64> {
+        let free = self.directory.process.sim.lock().free_disk_bytes(&self.directory.key);
+        self.directory.with(|disk| Ok(disk.free(free))).ok()?
+    }
+
+    async fn sync_concurrently(&self, file: FileId) -> io::Result<()> {
+        self.directory.run(vec![FileOp::SyncData { file }]).await
+    }
+
+    async fn discard(&self, name: &str) -> io::Result<()> {
+        self.directory.with(|disk| disk.check_unused(name).map(|()| disk.shrink(name)))?;
+        self.run(vec![FileOp::Remove { name: name.to_owned() }]).await
+    }
+
+    async fn drop_cache(&self, file: FileId, len: u64) {
+        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        let _ = self.directory.with(|disk| disk.node(file, false).map(|node| node.drop_cache(len)));
+    }
+
+    fn random(&self) -> Option<u64> {
+        Some(self.directory.process.random())
     }
 }
 

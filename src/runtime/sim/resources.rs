@@ -16,6 +16,7 @@ pub(super) struct Resources {
     threads: BTreeMap<u64, usize>,
     /// The maximum number of bytes in all directories of a process.
     disk_bytes: BTreeMap<u64, u64>,
+    volume_bytes: BTreeMap<u64, u64>,
     /// The times at which the busy threads of a process become free.
     busy: BTreeMap<u64, Vec<Duration>>,
     exhausted: u64,
@@ -55,9 +56,17 @@ impl SimState {
     }
 
     /// Returns how many more bytes fit on the disk of a process, or `None` without a limit.
-    pub(super) fn free_disk_bytes(&self, process: u64) -> Option<u64> {
-        let max = *self.resources.disk_bytes.get(&process)?;
-        Some(max.saturating_sub(self.directories(process).map(Disk::used).sum()))
+    pub(super) fn free_disk_bytes(&self, directory: &(u64, String)) -> Option<u64> {
+        let process = directory.0;
+        let on_disk = self.resources.disk_bytes.get(&process);
+        let on_disk =
+            on_disk.map(|max| max.saturating_sub(self.directories(process).map(Disk::used).sum()));
+        let on_volume = self.resources.volume_bytes.get(&process).map(|max| {
+            let volume = self.disks.get(directory).and_then(Disk::parent);
+            let siblings = self.directories(process).filter(|disk| disk.parent() == volume);
+            max.saturating_sub(siblings.map(Disk::used).sum())
+        });
+        on_disk.into_iter().chain(on_volume).min()
     }
 
     pub(super) fn directories(&self, process: u64) -> impl Iterator<Item = &Disk> {
@@ -106,6 +115,13 @@ impl Sim {
             Some(free) => state.resources.disk_bytes.insert(process, used + free),
             None => state.resources.disk_bytes.remove(&process),
         };
+    }
+
+    /// Gives the directories of a process that have the same parent a common size. Only the
+    /// simulator uses it. Not part of the API.
+    #[doc(hidden)]
+    pub fn set_volume_bytes(&self, process: u64, bytes: u64) {
+        self.lock().resources.volume_bytes.insert(process, bytes);
     }
 
     /// Limits the number of threads that run the tasks of a process. Without a limit, each task has
