@@ -22,8 +22,8 @@ use crate::storage::StorageError;
 pub enum StopReason {
     /// This server has lost data that it had acknowledged, it has commands that a majority has
     /// lost, or it has met another leader of its own term (split brain). The text says which. The
-    /// node deletes nothing. After split brain, it does not start again until an operator has
-    /// [chosen the surviving data](crate::guide::tasks::recover).
+    /// node deletes nothing, and does not start again until an operator has
+    /// [reset or recovered it](crate::guide::tasks::recover).
     #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
     /// The state of this server differs from that of a majority. Either the state machine is not

@@ -152,6 +152,9 @@ async fn inspect(
     if let Some(object) = server.witness_object() {
         println!("witness     votes, with the object {object}");
     }
+    if let Some(loss) = server.data_loss() {
+        println!("data loss   {loss}");
+    }
     let mut damage = None;
     for snapshot in server.snapshots().await? {
         files.remove(&format!(

@@ -38,8 +38,10 @@ pub(crate) use self::apply::ApplyJob;
 use self::confirmations::Confirmations;
 #[cfg(test)]
 pub(crate) use self::engine::tests::check_config as check_engine;
+pub(crate) use self::engine::{
+    DataLoss, Fetch, HeadStart, WriteJob, is_valid_snapshot, take_won_term,
+};
 use self::engine::{Engine, Proposal};
-pub(crate) use self::engine::{Fetch, HeadStart, WriteJob, check_split_brain, is_valid_snapshot};
 pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;

@@ -14,11 +14,6 @@ impl Core {
         self.engine.status().stop_reason
     }
 
-    /// Returns whether the node has stopped because of split brain. Its last write records this.
-    pub(crate) fn has_split_brain(&self) -> bool {
-        self.engine.status().has_split_brain
-    }
-
     pub(crate) fn is_only_voter(&self) -> bool {
         self.engine.is_only_voter()
     }

@@ -29,6 +29,13 @@ impl Driver {
             append_final_time(&mut self.node, &mut self.log_time);
             self.node.announce_shutdown().await;
         }
+        if matches!(reason, StopReason::DataLoss(_)) {
+            // The application may end its process as soon as it sees the reason, so the write that
+            // forbids further starts comes first. `finish` waits longer for a slow disk.
+            let timeout = self.node.env.config.election_timeout;
+            let mut deadline = self.node.env.runtime.timer(start + timeout);
+            self.finish_writes(true, &mut deadline).await;
+        }
         self.node.shared.record(EventKind::Stopped(reason.clone()));
         self.node.shared.set_stop_reason(reason.clone());
         // Pending writes can take a while to finish, but this server no longer leads.
@@ -75,8 +82,9 @@ impl Driver {
     /// Writes everything that is pending. After a failure, only waits for the current write, which
     /// uses the store.
     async fn finish_writes(&mut self, has_failed: bool, deadline: &mut ShutdownDeadline) {
-        // Only the last write prevents that the server returns as a follower of the other leader.
-        let has_failed = has_failed && !self.node.core.has_split_brain();
+        // Only the last write prevents that a server with data loss takes part again.
+        let has_loss = matches!(self.node.core.stop_reason(), Some(StopReason::DataLoss(_)));
+        let has_failed = has_failed && !has_loss || self.log.has_failed();
         if !has_failed {
             self.node.core.flush();
         }

@@ -37,7 +37,7 @@ use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, Ticks};
 use crate::core::witness::WitnessVote;
-use crate::core::{Core, HeadStart, Start, check_split_brain, committed_membership};
+use crate::core::{Core, DataLoss, HeadStart, Start, committed_membership};
 use crate::error::Removed;
 use crate::format_0;
 use crate::membership::Membership;
@@ -64,11 +64,10 @@ pub(crate) async fn start(
         (parts.config.max_inflight_appends, parts.log.is_in_memory());
     fit_to_transport(&mut parts)?;
     let mut recovered = parts.log.recover().await?;
-    check_split_brain(recovered.hard_state).map_err(StartError::Inconsistent)?;
     // The catalog of a host compares the log of all groups.
     let log_directory = own_directory(parts.log.directory().filter(|_| host.is_none())).await?;
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
-    supported_membership(&parts.config, &recovered, None)?;
+    check_data_loss(&recovered, &supported_membership(&parts.config, &recovered, None)?)?;
     let identity = identify(&mut parts, &recovered).await?;
     server.check_old_data(identity.cluster)?;
     check_imported_state(&parts.config, identity, companion.as_deref())?;
@@ -144,6 +143,19 @@ fn start_removed(
     let shared = Arc::new(shared);
     spawn_removed(&shared, &runtime, log, removed);
     Ok(shared)
+}
+
+/// Returns an error if this server has stopped with `DataLoss`, and was not recovered since.
+fn check_data_loss(recovered: &Recovered, membership: &Membership) -> Result<(), StartError> {
+    let state = recovered.hard_state;
+    let Some((loss, identity)) = DataLoss::stored_in(state).zip(recovered.identity) else {
+        return Ok(());
+    };
+    let Identity { cluster, node, group } = identity;
+    let text = loss.describe(state.term, node.raft_id(), membership);
+    Err(StartError::Inconsistent(format!(
+        "server {node} of cluster {cluster} has stopped with data loss in group {group}: {text}"
+    )))
 }
 
 /// Returns an error if this server would form a cluster with others although only its own database

@@ -174,7 +174,7 @@ impl StoppedHost {
     pub async fn recover(&mut self, cluster: ClusterId) -> Result<(), RecoveryError> {
         let server = self.server().await?;
         // After an interrupted call, this server is already alone.
-        if server.others().next().is_some() {
+        if server.others().next().is_some() || server.data_loss().is_some() {
             server.recover(cluster).await?;
         }
         self.cluster.servers = Arc::new(BTreeSet::from([self.cluster.id.to_string()]));

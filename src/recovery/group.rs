@@ -10,19 +10,20 @@ impl StoppedServer {
     /// Returns an error if this is a group of a host that can continue without a recovery, because
     /// most of its replicas are on servers that belong to the cluster.
     ///
-    /// After a command was [skipped](Self::skip), the replica on this server does not count: the
-    /// recovery is possible if the others cannot continue without it.
+    /// After a command was [skipped](Self::skip), or after [data loss](Self::data_loss), the
+    /// replica on this server does not count: the recovery is possible if the others cannot
+    /// continue without it.
     ///
     /// # Errors
     ///
     /// Returns [`RecoveryError::HasMajority`] in this case.
     pub fn ensure_majority_lost(&self) -> Result<(), RecoveryError> {
         let Some(servers) = &self.servers else { return Ok(()) };
-        let skips = self.skipped.first().is_some();
+        let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some();
         let can_continue = |id: u64| {
             let member = self.membership.by_raft_id(id);
             let is_left = member.is_some_and(|member| servers.contains(&member.address));
-            is_left && !(skips && id == self.identity.node.raft_id())
+            is_left && !(is_stuck && id == self.identity.node.raft_id())
         };
         match self.membership.has_majority(can_continue) {
             true => Err(RecoveryError::HasMajority { group: self.identity.group }),

@@ -52,7 +52,7 @@ pub use self::skip::{SkipError, SkippedCommand, SkippedKind};
 pub use self::witness::RecoveryLoss;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::position::{EntryIndex, Positions};
-use crate::core::membership_at;
+use crate::core::{DataLoss, membership_at, take_won_term};
 use crate::format_0;
 use crate::membership::{Change, ChangeRecord, Member, Membership, MembershipError, Role};
 use crate::runtime::{LONGEST, Runtime};
@@ -217,9 +217,23 @@ impl StoppedServer {
     /// may be higher.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
-        let stored = self.recovered.hard_state;
+        let mut stored = self.recovered.hard_state;
+        take_won_term(&mut stored, self.id().raft_id());
         let commit = self.positions().of(EntryIndex(stored.commit()));
         HardState { commit, ..stored }
+    }
+
+    /// Returns who has lost data and what to do, if the server has stopped with
+    /// [`DataLoss`](crate::StopReason::DataLoss). It does not start until it is
+    /// [recovered](Self::recover) or reset.
+    #[must_use]
+    pub fn data_loss(&self) -> Option<String> {
+        let state = self.recovered.hard_state;
+        Some(DataLoss::stored_in(state)?.describe(
+            state.term,
+            self.id().raft_id(),
+            &self.membership,
+        ))
     }
 
     /// Returns the snapshots, newest first.

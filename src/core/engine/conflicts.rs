@@ -7,8 +7,8 @@
 
 use raft::ProgressState;
 
-use super::Engine;
 use super::inspect::Inspection;
+use super::{DataLoss, Engine};
 use crate::common::id::LogId;
 use crate::membership::Membership;
 use crate::transport::{RaftKind, RaftMessage};
@@ -34,12 +34,11 @@ impl Engine {
             // Nothing is lost yet if this server wins the next election.
             return Inspection::UncommittedConflict(conflict.index);
         }
-        Inspection::DataLoss(format!(
-            "this server has commands that the others have lost: the leader of term {} has \
-             committed another entry {} than this server; keep this data directory, which may be \
-             their only copy",
+        let evidence = format!(
+            "the leader of term {} has committed another entry {} than this server",
             message.term, conflict.index
-        ))
+        );
+        Inspection::DataLoss(DataLoss::Others, Some(evidence))
     }
 
     /// Logs once in each term that this server ignores the leader, which may then commit nothing.

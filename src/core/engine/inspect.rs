@@ -3,10 +3,9 @@
 
 use raft::{ProgressState, StateRole};
 
-use super::{Engine, convert};
+use super::{DataLoss, Engine, convert};
 use crate::common::id::LogId;
 use crate::common::version::{UnsupportedVersion, Version};
-use crate::error::StopReason;
 use crate::membership::{ChangeRecord, Membership};
 use crate::storage::{Entry, EntryKind, MAX_INDEX};
 use crate::transport::{RaftKind, RaftMessage};
@@ -27,10 +26,8 @@ pub(crate) enum Inspection {
     /// The leader has another entry at this index than this node has committed, but has not
     /// committed it. The message is dropped.
     UncommittedConflict(u64),
-    /// The message proves that this node or a majority has lost entries that it acknowledged.
-    DataLoss(String),
-    /// The sender leads in a term in which this server has led.
-    SplitBrain,
+    /// The message proves that acknowledged data was lost. The text is the evidence.
+    DataLoss(DataLoss, Option<String>),
     /// The cluster uses a version that this node does not support.
     UnsupportedVersion(UnsupportedVersion),
 }
@@ -55,8 +52,7 @@ impl Engine {
             Inspection::Committed(at) => engine.learn_commit(at),
             Inspection::Conflict(index) => engine.probe_at(from, index),
             Inspection::UncommittedConflict(index) => engine.report_conflict(message.term, index),
-            Inspection::DataLoss(text) => engine.stop_reason = Some(StopReason::DataLoss(text)),
-            Inspection::SplitBrain => engine.stop_for_split_brain(),
+            Inspection::DataLoss(loss, evidence) => engine.stop_for(loss, evidence),
             Inspection::UnsupportedVersion(error) => engine.stop_reason = Some(error.into()),
         });
     }
@@ -85,7 +81,7 @@ impl Engine {
             RaftKind::Append if !is_valid_append(message) => Inspection::Malformed,
             RaftKind::Snapshot if !is_valid_snapshot(message) => Inspection::Malformed,
             RaftKind::Append | RaftKind::Heartbeat | RaftKind::Snapshot
-                if message.term == self.led_term && message.term == self.raw.raft.term =>
+                if message.term == self.won_term && message.term == self.raw.raft.term =>
             {
                 self.inspect_other_leader(from)
             }
@@ -123,10 +119,11 @@ impl Engine {
         if message.term < self.raw.raft.term || message.commit <= last {
             return Inspection::Valid;
         }
-        Inspection::DataLoss(format!(
+        let evidence = format!(
             "the leader of term {} knows that this server had entry {}, but its log ends at {last}",
             message.term, message.commit
-        ))
+        );
+        Inspection::DataLoss(DataLoss::Own, Some(evidence))
     }
 
     /// Uses the commit index of a rejected vote from an earlier term, which the engine would

@@ -16,7 +16,7 @@
 //! - W6: a failed write is final. No input reports it; the driver stops the node.
 //! - W7: a server that has lost acknowledged data stops and reports the loss (`start.rs`,
 //!   `inspect.rs`). So does one with committed entries that a majority has lost (`conflicts.rs`),
-//!   and one of two leaders of a term (`split_brain.rs`).
+//!   and one of two leaders of a term (`data_loss.rs`). None of them starts again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -26,12 +26,12 @@ use raft::{ProgressState, RawNode, Ready, SnapshotStatus};
 mod change;
 mod conflicts;
 mod convert;
+mod data_loss;
 mod election;
 mod inspect;
 mod log;
 mod probes;
 mod ready;
-mod split_brain;
 mod start;
 mod status;
 #[cfg(test)]
@@ -41,12 +41,12 @@ mod witness;
 mod writes;
 
 pub(super) use self::convert::Proposal;
+pub(crate) use self::data_loss::{DataLoss, take_won_term};
 pub(crate) use self::election::HeadStart;
 pub(crate) use self::inspect::is_valid_snapshot;
 pub(crate) use self::log::Fetch;
 pub(super) use self::log::LogCache;
 use self::probes::Probes;
-pub(crate) use self::split_brain::check_split_brain;
 use self::window::Windows;
 use self::witness::Witness;
 pub(crate) use self::writes::WriteJob;
@@ -78,7 +78,9 @@ pub(super) struct Engine {
     is_campaign_held: bool,
     /// The last term in which this process has led, or 0.
     led_term: u64,
-    has_split_brain: bool,
+    /// Like `led_term`, but it survives a restart. Only the check for split brain may use it: the
+    /// witness relies on a commit index that only the process that has led knows.
+    won_term: u64,
     /// The membership at each index of the log.
     history: History,
     writes: Writes,
@@ -276,7 +278,9 @@ impl Engine {
     }
 
     pub(crate) fn take_write(&mut self) -> Option<WriteJob> {
-        self.writes.take()
+        let mut job = self.writes.take()?;
+        job.batch.hard_state.iter_mut().for_each(|state| self.mark_won_election(state));
+        Some(job)
     }
 
     /// Appends entries as the leader. Returns `None` if the engine rejects them.

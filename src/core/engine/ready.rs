@@ -54,6 +54,7 @@ impl Engine {
         let entries = ready.take_entries();
         if ready.must_sync() {
             let entries_to_write = entries.iter().map(convert::entry_from_engine).collect();
+            let hard_state = self.note_won_election().or(hard_state);
             let replaces = self.writes.add(number, entries_to_write, hard_state);
             self.writes.must_sync();
             self.raw.mut_store().append(entries);

@@ -6,6 +6,7 @@ use raft::RawNode;
 
 use super::{
     Contacts, Engine, History, LogCache, Output, Probes, Promises, Windows, Writes, convert,
+    take_won_term,
 };
 use crate::common::id::LogId;
 use crate::core::Start;
@@ -22,6 +23,7 @@ impl Engine {
         if commit > last.index {
             return Err(format!("entry {commit} is committed, but the log ends at {last}"));
         }
+        let won_term = take_won_term(&mut recovered.hard_state, id);
         let (term, vote) = (recovered.hard_state.term, recovered.hard_state.vote);
         if term < last.term {
             return Err(format!("the term is {term}, but the log ends at {last}"));
@@ -51,7 +53,7 @@ impl Engine {
             head_start: None,
             is_campaign_held: false,
             led_term: 0,
-            has_split_brain: false,
+            won_term,
             history,
             writes: Writes::new(last.index, Arc::clone(&config.limits)),
             durable: 0,

@@ -23,7 +23,6 @@ pub(crate) struct Status<'a> {
     /// The last commit index that this leader has sent to all followers.
     pub(crate) announced: u64,
     pub(crate) is_installing: bool,
-    pub(crate) has_split_brain: bool,
     pub(crate) stop_reason: Option<&'a StopReason>,
     pub(crate) history: &'a History,
     pub(crate) contacts: &'a Contacts,
@@ -56,7 +55,6 @@ impl Engine {
             committed: raft.raft_log.committed,
             announced: self.announced,
             is_installing: self.installing.is_some(),
-            has_split_brain: self.has_split_brain,
             stop_reason: self.stop_reason.as_ref(),
             history: &self.history,
             contacts: &self.contacts,

@@ -92,7 +92,7 @@ fn conflict_is_ignored_until_the_leader_has_committed_it() {
     let (old, new) = (node.last().term, node.term() + 1);
     let id = |term, index| LogId { term, index };
     let inspect = |mut message| node.engine.inspection(leader, &mut message);
-    let is_loss = |inspection| matches!(inspection, Inspection::DataLoss(_));
+    let is_loss = |inspection| matches!(inspection, Inspection::DataLoss(..));
     let entries = [id(old, 4), id(new, 5)];
     assert_eq!(inspect(append(new, id(old, 3), 4, &entries)), Inspection::UncommittedConflict(5));
     assert!(is_loss(inspect(append(new, id(old, 3), 5, &entries))), "an entry in the message");

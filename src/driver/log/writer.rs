@@ -19,6 +19,8 @@ pub(crate) struct LogWriter {
     write: Write,
     /// `true` if the store had little space after the last write.
     is_full: bool,
+    /// W6: the store gets no further write.
+    has_failed: bool,
     /// The time at which the store last checked whether it has space again.
     space_checked_at: Option<Instant>,
     /// The beginning of the current write of a job, and the time that a slow disk may need for it.
@@ -54,6 +56,7 @@ impl LogWriter {
             state: StoreState::Idle(log),
             write: Write::Initialization,
             is_full: false,
+            has_failed: false,
             space_checked_at: None,
             current: None,
             reported_stall: None,
@@ -110,6 +113,7 @@ impl LogWriter {
             }
         };
         self.is_full = log.is_full();
+        self.has_failed |= result.is_err();
         self.state = StoreState::Idle(log);
         self.current = None;
         Poll::Ready(result.map(|()| std::mem::replace(&mut self.write, Write::Initialization)))
@@ -125,6 +129,10 @@ impl LogWriter {
     pub(crate) fn stalled_since(&self, now: Instant, timeout: Duration) -> Option<Instant> {
         let (since, allowed) = self.current?;
         (now.saturating_duration_since(since) >= timeout + allowed).then_some(since)
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     pub(crate) fn is_idle(&self) -> bool {

@@ -1,0 +1,132 @@
+//! Stops a server that has detected data loss, and remembers this across restarts.
+//!
+//! A supervisor restarts the server. If it has lost entries, it would then elect a leader that
+//! lacks them. If the others have lost entries, their leader could replace the only copy.
+//!
+//! Split brain is the third case: a leader hears from another leader of its own term. Raft excludes
+//! this unless a vote was forgotten, by an old image of a disk, or by an old copy of the object of
+//! a witness. The engine ignores such messages, so both leaders would acknowledge writes
+//! indefinitely. Neither may become the follower of the other, not even after a restart. Their
+//! entries have the same terms and indexes, so the two different logs would seem to match.
+//!
+//! A healthy leader never stops here. Only an elected server sends appends, heartbeats and
+//! snapshots, and they name the term of its election. A late or repeated one therefore has an
+//! earlier term, and the driver drops those of other clusters and groups, and for other receivers.
+//!
+//! The stop and a won election are stored as special votes in the hard state. In this place, every
+//! log store keeps them, they move with the log, and they concern only the cluster, server and
+//! group of its identity. A recovery replaces the vote. A release that does not know such a vote
+//! takes it for the id of another server, and so does not vote again in that term.
+
+use super::Engine;
+use super::inspect::Inspection;
+use crate::error::StopReason;
+use crate::membership::Membership;
+use crate::storage::HardState;
+
+/// Who has lost acknowledged data.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum DataLoss {
+    /// A quorum has lost commands that this server has committed.
+    Others,
+    Own,
+    SplitBrain,
+}
+
+impl DataLoss {
+    /// Returns the loss with which a server has stopped, if any.
+    pub(crate) fn stored_in(state: HardState) -> Option<Self> {
+        let all = [Self::Others, Self::Own, Self::SplitBrain];
+        all.into_iter().find(|loss| loss.vote() == state.vote)
+    }
+
+    /// Says who has lost data in `term`, and what the operator of the server `id` must do.
+    pub(crate) fn describe(self, term: u64, id: u64, membership: &Membership) -> String {
+        // A leader has reported the loss, so a membership with one voter is outdated.
+        let is_needed =
+            membership.voters().count() > 1 && !membership.has_majority(|voter| voter != id);
+        match self {
+            Self::Others => "this server has commands that the others have lost; keep this data \
+                 directory, which may be their only copy; to continue with it, stop the other \
+                 servers, and run `kontiki data recover` on this one"
+                .to_owned(),
+            Self::Own if is_needed => {
+                "this server has lost commands that it had acknowledged, and \
+                 the others have no quorum without it; keep its data, and run \
+                 `kontiki data recover` on the intact server"
+                    .to_owned()
+            }
+            Self::Own => "this server has lost commands that it had acknowledged; only if the \
+                 others have a quorum and a leader without it, run `kontiki data reset` on this \
+                 one; otherwise, keep its data, and run `kontiki data recover` on an intact server"
+                .to_owned(),
+            Self::SplitBrain => format!(
+                "split brain: this server and another one have both led in term {term}; \
+                 choose the data that survives, run `kontiki data recover` on that server, \
+                 and `kontiki data reset` on all others"
+            ),
+        }
+    }
+
+    fn vote(self) -> u64 {
+        u64::from_le_bytes(match self {
+            Self::Others => *b"KTKAHEAD",
+            Self::Own => *b"KTKLOST!",
+            Self::SplitBrain => *b"KTKSPLIT",
+        })
+    }
+}
+
+impl Engine {
+    /// Judges a message of another leader of a term in which this server has led.
+    pub(super) fn inspect_other_leader(&self, from: u64) -> Inspection {
+        // A removed server, for example one that a recovery has left behind, must not stop the
+        // cluster. It learns of its removal when it connects, and then rejects all requests.
+        match self.history.current().removal(from.into()) {
+            Some(_) => Inspection::Outdated,
+            None => Inspection::DataLoss(DataLoss::SplitBrain, None),
+        }
+    }
+
+    /// Stops the engine, and plans the write that forbids further starts.
+    pub(super) fn stop_for(&mut self, loss: DataLoss, evidence: Option<String>) {
+        let raft = &self.raw.raft;
+        let (term, commit) = (raft.term, raft.raft_log.committed);
+        let state = HardState { term, vote: loss.vote(), commit };
+        self.writes.add(self.writes.last_taken, Vec::new(), Some(state));
+        self.writes.must_sync();
+        let evidence = evidence.map(|text| format!("{text}: ")).unwrap_or_default();
+        let text = evidence + &loss.describe(term, raft.id, self.history.current());
+        self.stop_reason = Some(StopReason::DataLoss(text));
+    }
+
+    /// Returns the hard state if this server has just won an election. It is written together with
+    /// the first entry of the term, so it costs no fsync, and precedes all entries of this leader.
+    pub(super) fn note_won_election(&mut self) -> Option<HardState> {
+        let raft = &self.raw.raft;
+        (self.is_leader() && self.won_term != raft.term).then(|| {
+            self.won_term = raft.term;
+            HardState { term: raft.term, vote: raft.vote, commit: raft.raft_log.committed }
+        })
+    }
+
+    /// Marks the vote with which this server has won. Defeated candidates have voted for
+    /// themselves, too.
+    pub(super) fn mark_won_election(&self, state: &mut HardState) {
+        if (state.term, state.vote) == (self.won_term, self.raw.raft.id) {
+            state.vote = WON_ELECTION;
+        }
+    }
+}
+
+/// Turns the mark of a won election into the vote of the server `id` for itself. Returns the term
+/// of that election, or 0.
+pub(crate) fn take_won_term(state: &mut HardState, id: u64) -> u64 {
+    if state.vote != WON_ELECTION {
+        return 0;
+    }
+    state.vote = id;
+    state.term
+}
+
+const WON_ELECTION: u64 = u64::from_le_bytes(*b"KTKLEADS");
