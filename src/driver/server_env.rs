@@ -19,6 +19,10 @@ pub(crate) struct ServerEnv {
     /// The cluster of the data that `join_again` has moved aside in this directory. The server must
     /// rejoin that cluster, and must never form a new, empty one.
     pub(crate) old_cluster: Option<Box<Cluster>>,
+    /// Whether the directory had old data when the builder examined it.
+    pub(crate) had_old_data: Option<bool>,
+    /// Whether this server must never form a cluster.
+    pub(crate) joins_only: bool,
     /// The reason why the old data cannot be read.
     pub(crate) old_data_error: Option<StorageError>,
     /// Exists if this node replicates the catalog of a host, which is the list of its groups. The
@@ -51,6 +55,18 @@ pub(crate) trait Groups: Send + Sync {
 }
 
 impl ServerEnv {
+    /// Returns an error if another process has moved the stores aside before this one locked them.
+    /// The server would not know its old data, and could form an empty cluster.
+    pub(super) async fn check_not_moved(&self) -> Result<(), StorageError> {
+        let (Some(directory), Some(had_old_data)) = (&self.data_dir, self.had_old_data) else {
+            return Ok(());
+        };
+        match directory.is_moving().await? || !had_old_data && directory.has_old_data().await? {
+            true => Err(StorageError::Busy { location: directory.path().display().to_string() }),
+            false => Ok(()),
+        }
+    }
+
     /// Returns an error if the old data is unreadable, and the server has not joined a `cluster`
     /// since. It would not know which cluster to rejoin, and could form an empty one.
     pub(super) fn check_old_data(&self, cluster: ClusterId) -> Result<(), StorageError> {

@@ -66,6 +66,7 @@ pub(crate) async fn start(
     let mut recovered = parts.log.recover().await?;
     // The catalog of a host compares the log of all groups.
     let log_directory = own_directory(parts.log.directory().filter(|_| host.is_none())).await?;
+    server.check_not_moved().await?;
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
     check_data_loss(&recovered, &supported_membership(&parts.config, &recovered, None)?)?;
     let identity = identify(&mut parts, &recovered).await?;

@@ -99,10 +99,22 @@ impl<H> Builder<H> {
     ///
     /// A directory below the mount point and a bind mount of the same device do not count. A btrfs
     /// subvolume counts although nothing is mounted there, and so does every volume of a container.
-    /// On Windows, the start always fails.
+    /// On Windows, the start always fails. Use [`require_marker_file`](Self::require_marker_file)
+    /// in these cases.
     #[must_use]
     pub fn require_mount(mut self) -> Self {
-        self.stores.requires_mount = true;
+        self.stores.mount.requires_mount = true;
+        self
+    }
+
+    /// Lets the start fail unless a file exists, which proves that the volume with the data is
+    /// mounted. A relative path begins at the [data directory](Self::data_dir).
+    ///
+    /// Create the file once, when you set the volume up. kontiki never creates, moves or deletes
+    /// it. A start script must not create it either, because it would do so without the volume.
+    #[must_use]
+    pub fn require_marker_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.stores.mount.marker = Some(path.into());
         self
     }
 
@@ -181,6 +193,19 @@ impl<H> Builder<H> {
     #[must_use]
     pub fn single_server(mut self) -> Self {
         self.is_single = true;
+        self
+    }
+
+    /// Forbids this server to form a cluster. Without data, it waits until it can join one.
+    ///
+    /// Call this on all servers once the cluster exists. If all of them lose their volumes, or
+    /// start without them, they then report [`JoinsOnly`](crate::FormationProblem::JoinsOnly)
+    /// instead of serving an empty state. With [`single_server`](Self::single_server), a start
+    /// without data fails, and so does [`Raft::bootstrap`].
+    #[must_use]
+    #[doc(alias("initial-cluster-state"))]
+    pub fn never_form_cluster(mut self) -> Self {
+        self.stores.joins_only = true;
         self
     }
 
@@ -359,6 +384,7 @@ impl Builder<Raft> {
             (self.stores.ignored(), self.stores.server_env(&self.runtime).await?);
         // A server with old data looks for its cluster instead.
         let forms_cluster = self.is_single && server.old_cluster.is_none();
+        let joins_only = server.joins_only;
         // Opens the directory first. If another process uses the same directory and address, the
         // error names the directory.
         let (log, snapshots) = self.stores.open(&*self.runtime).await?;
@@ -389,6 +415,12 @@ impl Builder<Raft> {
         let raft = Raft::start_with((self.wrap)(parts), None, server).await?;
         raft.handle.net.get_or_init(|| self.net);
         raft.shared().warn_of_ignored(&ignored);
+        if self.is_single && raft.node_state().membership.members().count() > 1 && !joins_only {
+            tracing::warn!(
+                "this server has peers, but would form a second cluster after the loss of its \
+                 disk; replace Builder::single_server by Builder::cluster"
+            );
+        }
         if forms_cluster {
             form_cluster(&raft, name).await?;
         }

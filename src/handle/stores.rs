@@ -24,9 +24,29 @@ pub(super) struct StoreOptions {
     /// Where the other stores are.
     pub(super) location: Option<Location>,
     pub(super) file_config: Option<FileStoreConfig>,
-    pub(super) requires_mount: bool,
+    pub(super) mount: MountChecks,
+    pub(super) joins_only: bool,
     /// Set by a host, which has opened both stores.
     pub(super) server: Option<ServerEnv>,
+}
+
+/// How a start proves that the volume of the data directory is mounted.
+#[derive(Default)]
+pub(crate) struct MountChecks {
+    pub(crate) requires_mount: bool,
+    pub(crate) marker: Option<PathBuf>,
+}
+
+impl MountChecks {
+    /// Returns an error if a check is requested although there is no data directory.
+    pub(crate) fn check_unused(&self) -> Result<(), ConfigError> {
+        let rule = match self {
+            Self { requires_mount: true, .. } => "must be set for require_mount",
+            Self { marker: Some(_), .. } => "must be set for require_marker_file",
+            _ => return Ok(()),
+        };
+        Err(ConfigError { field: "data_dir", rule })
+    }
 }
 
 pub(super) enum Location {
@@ -62,16 +82,15 @@ impl StoreOptions {
         &mut self,
         runtime: &Arc<dyn Runtime>,
     ) -> Result<ServerEnv, StartError> {
+        let joins_only = self.joins_only;
         let Some(Location::Directory(path)) = &self.location else {
-            return match self.requires_mount {
-                true => Err(MOUNT_WITHOUT_DIRECTORY.into()),
-                false => Ok(self.server.take().unwrap_or_default()),
-            };
+            self.mount.check_unused()?;
+            return Ok(ServerEnv { joins_only, ..self.server.take().unwrap_or_default() });
         };
         let has_store = self.log.is_none() || self.snapshots.is_none();
         // The application's own stores may be in this directory, too.
-        let server = inspect_data_dir(runtime, path, self.requires_mount).await?;
-        Ok(ServerEnv { path: has_store.then(|| path.clone()), ..server })
+        let server = inspect_data_dir(runtime, path, &self.mount).await?;
+        Ok(ServerEnv { path: has_store.then(|| path.clone()), joins_only, ..server })
     }
 
     /// Opens the stores that the application does not provide, and returns both. If they are in
@@ -134,15 +153,22 @@ impl StoreOptions {
 pub(crate) async fn inspect_data_dir(
     runtime: &Arc<dyn Runtime>,
     path: &Path,
-    requires_mount: bool,
+    mount: &MountChecks,
 ) -> Result<ServerEnv, StartError> {
+    if mount.marker.as_ref().is_some_and(|marker| marker.file_name().is_none()) {
+        return Err(ConfigError { field: "require_marker_file", rule: "must name a file" }.into());
+    }
     let runtime = Arc::clone(runtime);
     let examined = async {
         let directory = DataDir::new(path, move |path| runtime.directory(path))?;
-        if requires_mount {
+        if mount.requires_mount {
             directory.check_mount().await?;
         }
+        if let Some(marker) = &mount.marker {
+            directory.check_marker(marker).await?;
+        }
         directory.finish_moves().await?;
+        let had_old_data = Some(directory.has_old_data().await?);
         let (old_cluster, old_data_error) = match former_cluster(&directory).await {
             Ok(old_cluster) => (old_cluster.map(Box::new), None),
             Err(error) => (None, Some(error)),
@@ -153,14 +179,13 @@ pub(crate) async fn inspect_data_dir(
             data_dir: Some(Arc::new(directory)),
             old_cluster,
             old_data_error,
-            groups: None,
+            had_old_data,
+            ..ServerEnv::default()
         })
     };
     examined.await.map_err(|source| StartError::DataDir { path: path.to_owned(), source })
 }
 
-pub(crate) const MOUNT_WITHOUT_DIRECTORY: ConfigError =
-    ConfigError { field: "data_dir", rule: "must be set for require_mount" };
 /// The time that a node may need to stop. The documentation of
 /// [`Builder::start`](super::builder::Builder::start) contains it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -16,7 +16,7 @@ use crate::common::id::NodeId;
 use crate::config::{Config, ConfigError};
 use crate::driver::{Groups, HostShare, ServerEnv};
 use crate::handle::builder::Builder;
-use crate::handle::stores::{MOUNT_WITHOUT_DIRECTORY, inspect_data_dir};
+use crate::handle::stores::{MountChecks, inspect_data_dir};
 use crate::results::operations::StartError;
 use crate::runtime::{BoxFuture, Net, Runtime};
 use crate::storage::FileStoreConfig;
@@ -33,7 +33,7 @@ pub struct HostBuilder {
     runtime: Arc<dyn Runtime>,
     catalog: Builder<Node<Catalog>>,
     location: Option<DataLocation>,
-    requires_mount: bool,
+    mount: MountChecks,
     store_config: FileStoreConfig,
     transport: Option<Box<dyn Bind>>,
     kinds: Vec<Kind>,
@@ -61,7 +61,7 @@ impl HostBuilder {
             catalog: Node::builder(Arc::clone(&runtime), Catalog::default()),
             runtime,
             location: None,
-            requires_mount: false,
+            mount: MountChecks::default(),
             store_config: FileStoreConfig::default(),
             transport: None,
             kinds: Vec::new(),
@@ -81,7 +81,14 @@ impl HostBuilder {
     /// [`Builder::require_mount`].
     #[must_use]
     pub fn require_mount(mut self) -> Self {
-        self.requires_mount = true;
+        self.mount.requires_mount = true;
+        self
+    }
+
+    /// Lets the start fail unless a file exists; see [`Builder::require_marker_file`].
+    #[must_use]
+    pub fn require_marker_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.mount.marker = Some(path.into());
         self
     }
 
@@ -128,6 +135,13 @@ impl HostBuilder {
     #[must_use]
     pub fn single_server(self) -> Self {
         self.with(Builder::single_server)
+    }
+
+    /// Forbids this server to form a cluster of servers; see [`Builder::never_form_cluster`]. It
+    /// can still create groups.
+    #[must_use]
+    pub fn never_form_cluster(self) -> Self {
+        self.with(Builder::never_form_cluster)
     }
 
     /// Sets the name of this server; see [`Builder::name`].
@@ -196,13 +210,13 @@ impl HostBuilder {
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
         let (stores, server) = match self.location.ok_or_else(|| missing("data_dir"))? {
             DataLocation::Directory(path) => {
-                let server = inspect_data_dir(&self.runtime, &path, self.requires_mount).await?;
+                let server = inspect_data_dir(&self.runtime, &path, &self.mount).await?;
                 (Stores::in_directory(&self.runtime, &path, self.store_config).await?, server)
             }
-            DataLocation::Memory if self.requires_mount => {
-                return Err(MOUNT_WITHOUT_DIRECTORY.into());
+            DataLocation::Memory => {
+                self.mount.check_unused()?;
+                (Stores::Memory(Mutex::default()), ServerEnv::default())
             }
-            DataLocation::Memory => (Stores::Memory(Mutex::default()), ServerEnv::default()),
         };
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();

@@ -157,6 +157,13 @@ pub enum FormationProblem {
         /// The cluster of the old data.
         cluster: ClusterId,
     },
+    /// No listed server has a cluster, and this one
+    /// [must not form one](crate::Builder::never_form_cluster).
+    #[error(
+        "no listed server has a cluster, and this one must never form one; \
+         mount the volumes, restore a backup, or start once without Builder::never_form_cluster"
+    )]
+    JoinsOnly,
 }
 
 /// Returns the message for a server that must not form a cluster with its database.

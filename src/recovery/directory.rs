@@ -5,7 +5,6 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::join_again::lock_stores;
 use super::{RecoveryError, StoppedLog, StoppedServer};
 use crate::runtime::{Files, OsFiles};
 use crate::storage::{DataDir, LOG, SNAPSHOTS, StorageError, open_for_tool};
@@ -83,7 +82,7 @@ async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
     if !is_interrupted && !has_stores && !directory.has_old_data().await? {
         return Err(RecoveryError::Uninitialized);
     }
-    let _locks = lock_stores(directory).await?;
+    let _locks = directory.lock_stores().await?;
     Ok(directory.archive_all().await?)
 }
 
@@ -173,6 +172,29 @@ mod tests {
             });
             assert_eq!(fs::read_dir(data).unwrap().count(), 1);
             assert!([LOG, SNAPSHOTS].iter().all(|name| data.join("old-1").join(name).is_dir()));
+        }
+    }
+
+    /// Another process has moved the snapshots, and is about to move the log.
+    #[test]
+    fn move_of_a_running_process_is_not_completed() {
+        for staging in ["old.moving", "replaced.discarding", "replaced.moving"] {
+            let directory = tempfile::tempdir().unwrap();
+            let data = directory.path();
+            fs::create_dir(data.join(LOG)).unwrap();
+            futures::executor::block_on(async {
+                let other = OsFiles::new(data.join(staging).join(SNAPSHOTS)).unwrap();
+                other.lock().await.unwrap();
+                let errors = [
+                    data_dir(data, |_| {}).finish_moves().await.unwrap_err().into(),
+                    move_aside(data).await.unwrap_err(),
+                    crate::recovery::join_again(data).await.unwrap_err(),
+                ];
+                for error in errors {
+                    assert!(matches!(error, RecoveryError::Storage(StorageError::Busy { .. })));
+                }
+            });
+            assert!(data.join(LOG).is_dir());
         }
     }
 

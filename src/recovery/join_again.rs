@@ -11,8 +11,7 @@ use crate::runtime::{Files, OsFiles, Runtime};
 #[cfg(feature = "typed")]
 use crate::storage::shared::{LogKey, SharedLog};
 use crate::storage::{
-    DataDir, FileLogStore, FileStoreConfig, LOG, LogStore as _, REPLACED, Recovered, SNAPSHOTS,
-    StorageError, lock_directory,
+    DataDir, FileLogStore, FileStoreConfig, LOG, LogStore as _, REPLACED, Recovered, StorageError,
 };
 
 /// Prepares a stopped server or host that [the leader has removed](crate::Removed::by_autopilot) to
@@ -77,24 +76,6 @@ pub(crate) async fn former_cluster(directory: &DataDir) -> Result<Option<Cluster
     Ok(stored.map(|stored| stored.cluster))
 }
 
-/// Locks the existing stores until the result is dropped. Otherwise, a supervisor could start the
-/// server, and its stores would move while it writes to them.
-pub(super) async fn lock_stores(directory: &DataDir) -> Result<Vec<Arc<dyn Files>>, StorageError> {
-    let mut locks = Vec::new();
-    for store in [LOG, SNAPSHOTS] {
-        if directory.has(store).await? {
-            let files = directory.files(store)?;
-            lock_directory(&*files, "locking the old data").await?;
-            locks.push(files);
-        }
-    }
-    if cfg!(windows) {
-        // Windows cannot rename a directory that contains an open file, such as the lock file.
-        locks.clear();
-    }
-    Ok(locks)
-}
-
 async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
     // A server that has detected data loss may have the only copy of a committed command, and
     // rejoining would eventually delete that copy.
@@ -107,7 +88,7 @@ async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
         return former.map(drop).ok_or(RecoveryError::Uninitialized);
     }
     let current = LogSummary::read(directory.files(LOG)?).await?;
-    let _locks = lock_stores(directory).await?;
+    let _locks = directory.lock_stores().await?;
     let Some(current) = current else {
         // The log belongs to no cluster. Change nothing: the snapshots may be the only data left.
         return former.map(drop).ok_or(RecoveryError::Uninitialized);

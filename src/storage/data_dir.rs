@@ -57,6 +57,14 @@ impl DataDir {
         if is_mounted { Ok(()) } else { Err(StorageError::NotMounted) }
     }
 
+    /// Returns an error unless the file exists with which the operator has marked the volume.
+    pub(crate) async fn check_marker(&self, marker: &Path) -> Result<(), StorageError> {
+        let path = self.path.join(marker);
+        let exists = async { self.system()?.exists(&path).await };
+        let exists = exists.await.map_err(StorageError::io("looking for the marker file"))?;
+        if exists { Ok(()) } else { Err(StorageError::MarkerMissing { path }) }
+    }
+
     /// Returns whether [`REPLACED`] has the stores that this server used under its previous id.
     pub(crate) async fn has_old_data(&self) -> Result<bool, StorageError> {
         self.has(Path::new(REPLACED).join(LOG)).await
@@ -130,7 +138,14 @@ impl DataDir {
     /// Completes the operations that a crash has interrupted. Call this before the stores are
     /// opened. After a crash between the two renames, the server would otherwise find a log without
     /// its snapshots, and never start again.
+    ///
+    /// Returns [`StorageError::Busy`] if the process that has begun a move is still at work.
+    #[cfg(feature = "storage-file")]
     pub(crate) async fn finish_moves(&self) -> Result<(), StorageError> {
+        if !self.is_moving().await? {
+            return self.finish_deletion().await;
+        }
+        let _locks = self.lock_stores().await?;
         self.finish_deletion().await?;
         if self.has(MOVING_DIR).await? {
             self.move_stores_aside().await?;
@@ -142,6 +157,41 @@ impl DataDir {
             self.archive_all().await?;
         }
         Ok(())
+    }
+
+    /// Locks the existing stores until the result is dropped, also those in a staging directory.
+    /// Otherwise, a supervisor could start the server, and its stores would move while it writes to
+    /// them.
+    #[cfg(feature = "storage-file")]
+    pub(crate) async fn lock_stores(&self) -> Result<Vec<Arc<dyn Files>>, StorageError> {
+        let mut locks = Vec::new();
+        for store in [LOG, SNAPSHOTS] {
+            // A store that exists in both places was created again, and does not move.
+            for parent in STAGING_DIRS.into_iter().chain([""]) {
+                let path = Path::new(parent).join(store);
+                if self.has(&path).await? {
+                    let files = self.files(path)?;
+                    super::lock_directory(&*files, "locking the old data").await?;
+                    locks.push(files);
+                    break;
+                }
+            }
+        }
+        if cfg!(windows) {
+            // Windows cannot rename a directory that contains an open file, such as the lock file.
+            locks.clear();
+        }
+        Ok(locks)
+    }
+
+    /// Returns whether a move of the stores has begun, and is not complete.
+    pub(crate) async fn is_moving(&self) -> Result<bool, StorageError> {
+        for staging in STAGING_DIRS {
+            if self.has(staging).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn archive_name(&self) -> Result<String, StorageError> {
@@ -203,5 +253,6 @@ const DISCARDING_DIR: &str = "replaced.discarding";
 const DELETING_DIR: &str = "replaced.deleting";
 /// The staging directory that is renamed to `old-N` once it has all data.
 const ARCHIVING_DIR: &str = "old.moving";
+const STAGING_DIRS: [&str; 3] = [ARCHIVING_DIR, DISCARDING_DIR, MOVING_DIR];
 /// The marker file that forbids deleting data.
 const KEEP_FILE: &str = "keep";

@@ -4,6 +4,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -370,6 +371,17 @@ pub enum StorageError {
     Replaced {
         /// The directory.
         location: String,
+    },
+    /// The file of [`Builder::require_marker_file`](crate::Builder::require_marker_file) does not
+    /// exist. Nothing was changed.
+    #[error(
+        "the marker file {} is missing; mount the volume, and create the file only if the volume \
+         is new",
+        path.display()
+    )]
+    MarkerMissing {
+        /// The path of the file.
+        path: PathBuf,
     },
 }
 

@@ -84,6 +84,12 @@ impl Forming {
     fn search(&mut self, node: &mut NodeContext) -> Option<FirstWrite> {
         let search = self.search.as_mut()?;
         let decision = match (search.next_step(node.now)?, self.orphan) {
+            // Such a server reports no list, so the lists also differ if all servers are like it.
+            (Decision::Create(_) | Decision::Wait(FormationProblem::DifferentLists { .. }), _)
+                if node.env.server.joins_only =>
+            {
+                Decision::Wait(FormationProblem::JoinsOnly)
+            }
             (Decision::Create(_), Some(applied)) => {
                 Decision::Wait(FormationProblem::StateWithoutLog { applied })
             }
@@ -188,6 +194,8 @@ impl Forming {
             BootstrapError::AlreadyInitialized
         } else if let Some(applied) = self.orphan {
             BootstrapError::StateWithoutLog { applied }
+        } else if node.env.server.joins_only {
+            BootstrapError::Membership("this server has no data, and must never form a cluster")
         } else if self.search.is_some() {
             // The other listed servers may be forming a cluster with this one.
             BootstrapError::Membership("the servers in Config::cluster form the cluster themselves")
@@ -541,7 +549,8 @@ impl Forming {
         }
         let listed = self.search.as_ref().map(|search| search.formation.addresses());
         // With another list, the others do not form a cluster with this server.
-        let addresses = listed.filter(|_| self.orphan.is_none()).unwrap_or_default().to_vec();
+        let may_form = self.orphan.is_none() && !node.env.server.joins_only;
+        let addresses = listed.filter(|_| may_form).unwrap_or_default().to_vec();
         let introduction = Introduction { id: node.env.id, addresses, cluster };
         (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
     }
