@@ -19,8 +19,8 @@ use crate::common::lock::lock;
 use crate::membership::{ChangeRecord, Member, Membership, Tombstone};
 use crate::runtime::ByteReader;
 use crate::storage::{
-    Entry, LogReader, LogStore, Recovered, SnapshotMeta, SnapshotSink, SnapshotStore, StorageError,
-    WriteBatch,
+    Entry, LogReader, LogStore, Maintenance, Recovered, SnapshotMeta, SnapshotSink, SnapshotStore,
+    StorageError, WriteBatch,
 };
 
 /// Returns stores that also read version 0, and converts the data that `log` has recovered.
@@ -84,6 +84,10 @@ impl LogStore for ConvertedLog {
     fn is_full(&self) -> bool {
         self.0.is_full()
     }
+
+    fn maintenance(&self) -> Option<Maintenance> {
+        self.0.maintenance()
+    }
 }
 
 struct Entries(Arc<dyn LogReader>);
@@ -142,6 +146,10 @@ impl SnapshotStore for Snapshots {
             }
             state => Ok(Box::pin(Cursor::new(sessions).chain(state?))),
         }
+    }
+
+    async fn drop_cache(&self, meta: &SnapshotMeta) {
+        self.store.drop_cache(meta).await;
     }
 
     async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {

@@ -47,7 +47,9 @@ use crate::results::status::Status;
 use crate::runtime::Files;
 use crate::state::companion::Companion;
 use crate::state::machine::StateMachine;
-use crate::storage::{Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch};
+use crate::storage::{
+    DROPPED_WRITE, Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch,
+};
 use crate::transport::Local;
 
 /// Starts a node, which may be one of several in a [`Host`](crate::Host). Returns the state that
@@ -179,7 +181,7 @@ fn budget(config: &Config, host: Option<&HostShare>) -> Arc<Budget> {
 
 fn log_dropped_write(node: NodeId, bytes: u64) {
     if bytes > 0 {
-        tracing::info!(%node, bytes, "an incomplete last write was dropped");
+        tracing::warn!(%node, bytes, "{DROPPED_WRITE}");
     }
 }
 

@@ -23,6 +23,8 @@ mod entry;
 #[cfg(feature = "storage-file")]
 #[cfg_attr(not(feature = "typed"), allow(dead_code, reason = "only `shared` uses some functions"))]
 mod file;
+#[cfg_attr(not(feature = "storage-file"), allow(dead_code, reason = "only files have it"))]
+mod maintenance;
 mod memory;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) mod shared;
@@ -38,6 +40,8 @@ pub(crate) use self::file::OpenFile;
 pub use self::file::{FileLogStore, FileSnapshotStore, FileStoreConfig};
 #[cfg(feature = "storage-file")]
 pub(crate) use self::file::{lock_directory, open_for_tool};
+pub use self::maintenance::Maintenance;
+pub(crate) use self::maintenance::{Claim, Maintain, Pace, Room};
 pub use self::memory::{MemoryLogStore, MemorySnapshotStore};
 
 /// The log of one group on one server, together with the hard state and the server's identity.
@@ -68,9 +72,9 @@ pub trait LogStore: Send + 'static {
     /// Returns whether the disk is full, so that only a few more writes will succeed. The default
     /// implementation returns `false`.
     ///
-    /// The leader then rejects commands if the cluster could not continue without it. While the
-    /// result is `true`, the node writes an empty batch every second, so that the store can check
-    /// whether there is space again.
+    /// The node then stores no further commands, and compacts its log. While the result is `true`,
+    /// it writes an empty batch every second, so that the store can check whether there is space
+    /// again.
     fn is_full(&self) -> bool {
         false
     }
@@ -85,6 +89,12 @@ pub trait LogStore: Send + 'static {
     /// Returns the directory that contains the log. The node stops if it is
     /// [replaced](Files::is_replaced). The default implementation returns `None`.
     fn directory(&self) -> Option<Arc<dyn Files>> {
+        None
+    }
+
+    /// Returns the background work of a log in files. A store that wraps one must forward this
+    /// call. The default implementation returns `None`.
+    fn maintenance(&self) -> Option<Maintenance> {
         None
     }
 }
@@ -172,6 +182,10 @@ impl WriteBatch {
     }
 }
 
+/// The warning of a start that has dropped bytes.
+pub(crate) const DROPPED_WRITE: &str = "an incomplete last write was dropped; this is normal after \
+                                        a crash, and otherwise a sign of a failing disk";
+
 /// Upper limit for indexes. No log reaches it, and adding to a lower index cannot overflow.
 pub(crate) const MAX_INDEX: u64 = u64::MAX / 2;
 
@@ -218,7 +232,7 @@ pub struct Recovered {
     /// store does not know it. Used only to decide when to take a snapshot and to compact the log.
     pub bytes: u64,
     /// The number of bytes that were dropped because the last write was incomplete. That write was
-    /// never acknowledged.
+    /// never acknowledged, unless the disk has [corrupted it](crate::Config::fsync_watermark).
     pub dropped_bytes: u64,
 }
 
@@ -264,6 +278,12 @@ pub trait SnapshotStore: Debug + Send + Sync + 'static {
     /// Opens a snapshot for reading from byte `from` on. The reader returns an error if the data is
     /// corrupt. It stays usable if the snapshot is removed while it is being read.
     async fn open(&self, meta: &SnapshotMeta, from: u64) -> Result<ByteReader, StorageError>;
+
+    /// Drops a snapshot from all caches, so that [scrubbing](crate::Config::scrub_every) reads it
+    /// from the disk. The default implementation does nothing.
+    async fn drop_cache(&self, meta: &SnapshotMeta) {
+        let _ = meta;
+    }
 
     /// Deletes a snapshot. Succeeds if it does not exist.
     async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError>;

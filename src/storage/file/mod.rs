@@ -6,10 +6,15 @@
 //! While batches are large, this would cost more than it saves, so segments are only extended.
 //! Compacted segments are recycled. Each checksum includes the number of the segment, so records
 //! from an earlier use of the file are never valid.
+//!
+//! `maintenance.rs` is the work between the writes: `watermark.rs` proves where the log ends,
+//! `space.rs` divides the disk, and `scrub.rs` finds corruption.
 
 mod config;
 mod directory;
+mod flag;
 pub(super) mod index;
+pub(super) mod maintenance;
 pub(super) mod metadata;
 pub(super) mod reader;
 pub(super) mod record;
@@ -18,14 +23,17 @@ mod renaming;
 mod replacement;
 mod reserve;
 pub(super) mod scan;
+mod scrub;
 pub(super) mod segment;
 mod snapshot;
+mod space;
 mod store;
 #[cfg(test)]
 pub(super) mod tests;
 mod tool;
 mod unfinished;
 mod usage;
+mod watermark;
 pub(super) mod writer;
 
 pub use self::config::FileStoreConfig;

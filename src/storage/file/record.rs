@@ -203,14 +203,77 @@ pub(super) fn find(
     let blocks = (from..=end).step_by(ZEROS.len());
     let blocks = blocks.filter(|&block| !segment[block..].starts_with(&ZEROS));
     let locations = blocks.flat_map(|block| (block..block + ZEROS.len()).step_by(ALIGNMENT));
-    locations.take_while(|at| *at <= end).find_map(|at| {
+    // If a client can guess the numbers, whatever lies within another record is its content.
+    let is_guessable = is_guessable(sequence);
+    let mut content = from + 1..from;
+    if is_guessable {
+        content.end = torn_end(segment, number, from, sequence).unwrap_or(from);
+    }
+    for at in locations.take_while(|at| *at <= end) {
+        let head = unverified_head(segment, at).filter(|_| !content.contains(&at));
+        let Some((found, len)) = head else { continue };
         // The number excludes most data that only looks like a record, because only a limited
         // number of records fits in between.
         let between = lost + ((at - from) / LEN_MIN) as u64;
-        let (found, _) = unverified_head(segment, at)?;
-        let possible = found >= sequence && found - sequence <= between;
-        (possible && read(segment, number, at).is_some()).then_some((at, found))
-    })
+        if found >= sequence && found - sequence <= between && read(segment, number, at).is_some() {
+            return Some((at, found));
+        }
+        // A record from an earlier use of the file. Its own checksum needs the former number of
+        // the segment, but those of its entries do not.
+        if is_guessable && found < sequence && payload(segment, at).and_then(decode).is_some() {
+            content = at..at + len as usize;
+        }
+    }
+    None
+}
+
+/// Returns whether a client can guess the numbers of later records, because the log has begun at 1.
+pub(super) fn is_guessable(sequence: u64) -> bool {
+    sequence < MIN_RANDOM_SEQUENCE
+}
+
+/// Returns the number of the first record of a new log.
+pub(super) fn first_sequence(random: Option<u64>) -> u64 {
+    // Far below the highest possible number.
+    random.map_or(1, |random| (random >> 2).max(MIN_RANDOM_SEQUENCE))
+}
+
+/// Returns the length of the invalid record `sequence` at `at`, if a part of it was written.
+pub(super) fn incomplete_len(
+    segment: &Bytes,
+    number: u64,
+    at: usize,
+    sequence: u64,
+) -> Option<u64> {
+    let (found, len) = unverified_head(segment, at)?;
+    // The number itself may be the part that is missing.
+    let is_record =
+        found == sequence || has_checksum(segment, number, at, sequence, &payload(segment, at)?);
+    is_record.then_some(len.min((segment.len() - at) as u64))
+}
+
+/// Returns the end of the incomplete record `sequence` at `at`, if its header can be trusted.
+fn torn_end(segment: &Bytes, number: u64, at: usize, sequence: u64) -> Option<usize> {
+    let (_, len) = unverified_head(segment, at).filter(|(found, _)| *found == sequence)?;
+    // If only the length is corrupt, it could hide later records. The batch is complete then.
+    let all = segment.slice(at + RECORD_HEAD..);
+    let mut rest = all.clone();
+    let is_complete = take_batch(&mut rest).is_some()
+        && has_checksum(segment, number, at, sequence, &all[..all.len() - rest.len()]);
+    let end = at.checked_add(usize::try_from(len).ok()?)?;
+    (!is_complete && end <= segment.len()).then_some(end)
+}
+
+/// Returns the payload of the record at `at`, without verifying it.
+fn payload(segment: &Bytes, at: usize) -> Option<Bytes> {
+    let (head, rest) = segment.get(at..)?.split_at_checked(RECORD_HEAD)?;
+    Some(segment.slice_ref(rest.get(..usize::try_from(parse_head(head).0).ok()?)?))
+}
+
+/// Returns whether the header at `at` has the checksum of a record with this content.
+fn has_checksum(segment: &Bytes, number: u64, at: usize, sequence: u64, payload: &[u8]) -> bool {
+    let expected = |len| checksum(len, number, sequence, std::iter::once(payload));
+    u32::try_from(payload.len()).map(expected) == Ok(parse_head(&segment[at..]).1)
 }
 
 fn parse_head(mut head: &[u8]) -> (u32, u32, u64) {
@@ -256,6 +319,8 @@ pub(super) const LEN_MIN: usize = 24;
 /// Records begin at multiples of this number of bytes.
 pub(super) const ALIGNMENT: usize = 8;
 pub(super) const WATERMARK_LEN: usize = 12;
+/// No log that has begun at 1 reaches this number.
+const MIN_RANDOM_SEQUENCE: u64 = 1 << 48;
 static ZEROS: [u8; 4096] = [0; 4096];
 /// More than the parts of a batch without its entries and bases.
 const MAX_HEAD_BYTES: u64 = 1 << 10;

@@ -31,6 +31,7 @@ struct LogScan {
     metadata: Metadata,
     index: Index,
     segments: SegmentUse,
+    closed: Vec<CurrentSegment>,
     /// The last segment that was read, and the end of its records.
     last: Option<(CurrentSegment, SegmentEnd)>,
     /// A segment whose creation was interrupted by a crash. It has no acknowledged records.
@@ -53,16 +54,18 @@ pub(super) async fn open(
         let last = at + 1 == numbers.len();
         log.read(&*files, number, last).await?;
     }
-    let sequence = log.sequence().unwrap_or(1);
-    scan::check_watermark(&*files, sequence, log.end()).await?;
+    log.check_end()?;
+    scan::check_watermark(&*files, log.sequence().unwrap_or(1), log.end()).await?;
+    let sequence = log.sequence().unwrap_or_else(|| record::first_sequence(files.random()));
     log.check_entries()?;
-    let LogScan { metadata, index, segments, last, unfinished } = log;
-    let (current, end) = last.unzip();
+    let LogScan { metadata, index, segments, closed, last, unfinished } = log;
+    let (mut current, end) = last.unzip();
     let dropped_bytes = end.as_ref().map_or(0, |end| end.dropped_bytes);
-    scan::repair(&*files, &listed, current.as_ref().zip(end), unfinished).await?;
+    scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
     let reader = LogFileReader::new(OpenSegments::new(Arc::clone(&files)), index);
     let (format, len) = (Format::Single, config.segment_bytes);
     let mut writer = SegmentWriter::open(files, format, len, current, sequence).await?;
+    closed.into_iter().for_each(|old| writer.add_closed(old.number, old.len, Some(old.offset)));
     if current.is_none() {
         writer.create(&record::encode(&metadata.batch())).await?;
     }
@@ -81,6 +84,7 @@ impl LogScan {
     ) -> Result<(), StorageError> {
         let segment = SegmentScan::read(files, number, Format::Single).await?;
         let Some(start) = segment.start else {
+            self.check_end()?;
             let follows = last && (number == 1 || self.last.is_some());
             segment.check_unfinished(self.sequence().unwrap_or(1), follows)?;
             segment.close(files);
@@ -88,12 +92,14 @@ impl LogScan {
             return Ok(());
         };
         if self.sequence().is_some_and(|expected| expected != start.sequence) {
+            self.check_end()?;
             let (before, offset) = self.end();
             return Err(corrupt(before, offset, "records before the next segment are missing"));
         }
         if let Some((before, _)) = self.last.take() {
             files.close(before.file);
             self.segments.close_current(before);
+            self.closed.push(before);
         }
         let end = segment.replay(start, |record| {
             self.apply(&record, number)?;
@@ -125,6 +131,10 @@ impl LogScan {
     /// Returns the segment and the offset at which the log ends.
     fn end(&self) -> (u64, u64) {
         self.last.as_ref().map_or((1, 0), |(current, _)| (current.number, current.offset))
+    }
+
+    fn check_end(&self) -> Result<(), StorageError> {
+        self.last.as_ref().map_or(Ok(()), |(current, end)| end.check(current.number))
     }
 
     /// Checks that no entry is missing.

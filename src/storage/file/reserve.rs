@@ -6,44 +6,43 @@
 
 use std::sync::{Arc, Mutex};
 
-use super::directory::remove_file;
 use super::segment::SpareSegment;
 use crate::common::lock::lock;
-use crate::runtime::{FileOp, Files, OpenMode};
+use crate::runtime::{Files, OpenMode};
 
 /// Used segments of the usual length. They are not open, and the next start removes them.
 pub(super) struct Reserve {
     files: Arc<dyn Files>,
+    len: u64,
     names: Mutex<Vec<String>>,
 }
 
 impl Reserve {
-    pub(super) fn new(files: Arc<dyn Files>) -> Arc<Self> {
-        Arc::new(Self { files, names: Mutex::default() })
+    pub(super) fn new(files: Arc<dyn Files>, len: u64) -> Arc<Self> {
+        Arc::new(Self { files, len, names: Mutex::default() })
     }
 
-    /// Takes a segment out of the log. Returns `false` if it must be removed instead.
-    pub(super) async fn keep(&self, segment: &str) -> bool {
-        if lock(&self.names).len() >= MAX_SEGMENTS {
-            return false;
-        }
-        // All releases remove files with this prefix when they start.
-        let name = format!("spare-{segment}");
-        let rename = FileOp::Rename { from: segment.to_owned(), to: name.clone() };
-        let is_kept = self.files.run(vec![rename]).await.is_ok();
-        lock(&self.names).extend(is_kept.then_some(name));
+    /// Keeps a segment whose new name is durable. Returns `false` if it must be removed instead.
+    pub(super) fn keep(&self, name: &str) -> bool {
+        let mut names = lock(&self.names);
+        let is_kept = names.len() < MAX_SEGMENTS;
+        names.extend(is_kept.then(|| name.to_owned()));
         is_kept
     }
 
-    /// Opens a segment of `len` bytes, if there is one.
-    pub(super) async fn take(&self, len: u64) -> Option<SpareSegment> {
+    pub(super) fn bytes(&self) -> u64 {
+        lock(&self.names).len() as u64 * self.len
+    }
+
+    /// Opens a segment, if there is one. `sequence` is the number of the next record.
+    pub(super) async fn take(&self, sequence: u64) -> Option<SpareSegment> {
         let name = lock(&self.names).pop()?;
         let Ok(file) = self.files.open(&name, OpenMode::Write).await else {
             // A new segment needs its space.
             self.remove(name).await;
             return None;
         };
-        Some(SpareSegment { name, file, filled: len })
+        Some(SpareSegment::recycled(name, file, self.len, sequence))
     }
 
     /// Removes all segments. Returns `false` if there are none.
@@ -57,9 +56,9 @@ impl Reserve {
         found
     }
 
-    async fn remove(&self, name: String) {
+    pub(super) async fn remove(&self, name: String) {
         // If this fails, the next start removes the file.
-        let _ = remove_file(&*self.files, name).await;
+        let _ = self.files.discard(&name).await;
     }
 }
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::directory::remove_file;
 use super::record;
 use super::segment::{self, CurrentSegment, Format, Header, SegmentStart};
-use super::writer::WATERMARK_NAME;
-use crate::runtime::{FileId, FileOp, Files, OpenMode};
+use super::watermark::WATERMARK_NAME;
+use crate::runtime::{FileId, FileOp, Files, OpenMode, is_disk_full};
 use crate::storage::StorageError;
 
 /// The content of a segment.
@@ -38,6 +38,20 @@ pub(crate) struct SegmentEnd {
     last_record: (u64, Bytes),
     /// The length of an incomplete record at the end.
     pub(crate) dropped_bytes: u64,
+    /// The number of a valid record after the end.
+    later: Option<u64>,
+    /// Whether bytes follow the end that a client may have chosen to look like later records.
+    has_unsafe_rest: bool,
+}
+
+impl SegmentEnd {
+    /// Returns an error if a record is corrupt instead of incomplete, because a later one exists.
+    pub(crate) fn check(&self, segment: u64) -> Result<(), StorageError> {
+        let Some(later) = self.later else { return Ok(()) };
+        let reason =
+            format!("record {} is corrupt, but the later record {later} is valid", self.sequence);
+        Err(corrupt(segment, self.offset, &reason))
+    }
 }
 
 impl SegmentScan {
@@ -86,7 +100,8 @@ impl SegmentScan {
         Ok(())
     }
 
-    /// Passes all records to `apply`, and returns their end.
+    /// Passes all records to `apply`, and returns their end. The caller must
+    /// [check](SegmentEnd::check) it, unless the next segment continues there.
     pub(crate) fn replay(
         &self,
         start: SegmentStart,
@@ -110,18 +125,20 @@ impl SegmentScan {
             expected += 1;
             at += len;
         }
-        if let Some((_, sequence)) = record::find(bytes, number, at, expected, 0) {
-            let reason =
-                format!("record {expected} is corrupt, but the later record {sequence} is valid");
-            return Err(corrupt(number, at as u64, &reason));
-        }
-        let dropped_bytes = match record::unverified_head(bytes, at) {
-            Some((sequence, len)) if sequence == expected => len.min((bytes.len() - at) as u64),
-            _ => 0,
-        };
+        let later = record::find(bytes, number, at, expected, 0).map(|(_, sequence)| sequence);
+        let dropped_bytes = record::incomplete_len(bytes, number, at, expected).unwrap_or(0);
+        let rest = bytes.get(at..).unwrap_or_default();
+        let has_unsafe_rest = record::is_guessable(expected) && !segment::is_zeros(rest);
         // The file may end within the padding.
         let last_record = (from as u64, bytes.slice(from..at.min(bytes.len())));
-        Ok(SegmentEnd { offset: at as u64, sequence: expected, last_record, dropped_bytes })
+        Ok(SegmentEnd {
+            offset: at as u64,
+            sequence: expected,
+            last_record,
+            dropped_bytes,
+            later,
+            has_unsafe_rest,
+        })
     }
 
     /// Continues this segment after its last record.
@@ -172,17 +189,12 @@ pub(crate) async fn check_watermark(
 pub(crate) async fn repair(
     files: &dyn Files,
     listed: &[(String, u64)],
-    last: Option<(&CurrentSegment, SegmentEnd)>,
+    last: Option<(&mut CurrentSegment, SegmentEnd)>,
     unfinished: Option<u64>,
 ) -> Result<(), StorageError> {
-    let mut ops = Vec::new();
-    if let Some((&CurrentSegment { file, .. }, end)) = last {
-        let (at, record) = end.last_record;
-        let torn = usize::try_from(end.dropped_bytes).expect("a segment fits memory");
-        ops.push(FileOp::Write { file, at, parts: vec![record, vec![0; torn].into()] });
-        ops.push(FileOp::SyncData { file });
+    if let Some((current, end)) = last {
+        repair_end(files, current, end).await.map_err(StorageError::io("repairing the log"))?;
     }
-    files.run(ops).await.map_err(StorageError::io("repairing the log"))?;
     let spares = listed.iter().map(|(name, _)| name).filter(|name| name.starts_with("spare-"));
     for file in spares.cloned().chain(unfinished.map(segment::name)) {
         // A file that stays is replaced when the log needs its name, or removed at the next start.
@@ -191,6 +203,29 @@ pub(crate) async fn repair(
         }
     }
     files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))
+}
+
+async fn repair_end(
+    files: &dyn Files,
+    current: &mut CurrentSegment,
+    end: SegmentEnd,
+) -> io::Result<()> {
+    let (CurrentSegment { file, offset, len, .. }, (at, record)) = (*current, end.last_record);
+    let torn = if end.has_unsafe_rest { 0 } else { end.dropped_bytes };
+    let zeros = vec![0; usize::try_from(torn).expect("a segment fits memory")];
+    let write = FileOp::Write { file, at, parts: vec![record, zeros.into()] };
+    let sync = FileOp::SyncData { file };
+    if !end.has_unsafe_rest {
+        return files.run(vec![write, sync]).await;
+    }
+    // A truncation is atomic. After a crash while zeros are written, the header of an old record
+    // could be gone, and the next start would examine the command in it.
+    files.run(vec![write, FileOp::SetLen { file, len: offset }, sync.clone()]).await?;
+    match files.run(vec![FileOp::SetLen { file, len }]).await {
+        Err(error) if is_disk_full(&error) => current.len = offset,
+        extended => extended?,
+    }
+    files.run(vec![sync]).await
 }
 
 async fn read_watermark(files: &dyn Files) -> Result<Option<u64>, StorageError> {

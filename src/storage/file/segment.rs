@@ -40,7 +40,7 @@ pub(super) async fn new_spare(
     let name = spare_name(number);
     let file = files.open(&name, OpenMode::Create).await;
     let file = file.map_err(StorageError::io("creating a segment"))?;
-    let spare = SpareSegment { name, file, filled: 0 };
+    let spare = SpareSegment { name, file, len, filled: 0, must_clear: false };
     match files.run(vec![FileOp::SetLen { file, len }]).await {
         Ok(()) => Ok(spare),
         Err(error) => {
@@ -56,7 +56,7 @@ pub(super) async fn discard(files: &dyn Files, spare: SpareSegment) {
     let _ = files.run(vec![FileOp::Remove { name: spare.name }]).await;
 }
 
-/// Fills a spare file of `len` bytes with up to `max_bytes` of zeros. Fsyncs it after each
+/// Fills a spare file with up to `max_bytes` of zeros. Fsyncs it after each
 /// [`FSYNC_STEP_BYTES`], and when it is full.
 ///
 /// Without `zeros`, nothing is written. Each later sync then also has to write the location of new
@@ -64,10 +64,10 @@ pub(super) async fn discard(files: &dyn Files, spare: SpareSegment) {
 pub(super) async fn fill(
     files: &dyn Files,
     spare: &mut SpareSegment,
-    len: u64,
     max_bytes: u64,
     zeros: bool,
 ) -> Result<(), StorageError> {
+    let (len, zeros) = (spare.len, zeros || spare.must_clear);
     if spare.filled >= len {
         return Ok(());
     }
@@ -126,6 +126,10 @@ pub(super) fn first_parts(number: u64, start: SegmentStart, first: &Payload) -> 
     (parts, HEADER_LEN as u64 + record::framed_len(first.len()))
 }
 
+pub(super) fn is_zeros(bytes: &[u8]) -> bool {
+    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
+}
+
 fn header(number: u64, start: SegmentStart) -> Bytes {
     let mut out = Encoder::default();
     out.put(MAGIC).put(&(start.format as u32)).put(&number);
@@ -142,12 +146,26 @@ pub(crate) struct CurrentSegment {
     pub(crate) len: u64,
 }
 
-/// The next segment. It is ready when it has its full length.
+/// The next segment. It is ready when it is filled.
 #[derive(Clone, Debug)]
 pub(crate) struct SpareSegment {
     pub(super) name: String,
     pub(super) file: FileId,
+    pub(super) len: u64,
     pub(super) filled: u64,
+    /// Whether the old content must be overwritten.
+    must_clear: bool,
+}
+
+impl SpareSegment {
+    /// Reuses a compacted segment in a log whose next record has the number `sequence`.
+    ///
+    /// Its old commands will follow the end of the log. If a client can guess the numbers of
+    /// records, a command may look like one, and a start would accept it or report corruption.
+    pub(super) fn recycled(name: String, file: FileId, len: u64, sequence: u64) -> Self {
+        let must_clear = record::is_guessable(sequence);
+        Self { name, file, len, filled: if must_clear { 0 } else { len }, must_clear }
+    }
 }
 
 /// The content of the records. The number is the format version of the segment.

@@ -118,8 +118,27 @@ impl FileSnapshotStore {
         Ok(names)
     }
 
+    fn temporary_name(&self, name: &str) -> String {
+        format!("tmp-{}-{name}", self.next_number.fetch_add(1, Ordering::Relaxed))
+    }
+
     async fn remove_file(&self, name: String) -> Result<(), StorageError> {
-        match self.files.run(vec![FileOp::Remove { name }, FileOp::SyncDir]).await {
+        // The file may shrink in steps. A crash must then leave a name that every release deletes,
+        // and no truncated snapshot.
+        let tmp = self.temporary_name(&name);
+        let rename = FileOp::Rename { from: name.clone(), to: tmp.clone() };
+        let removed = async {
+            if self.files.run(vec![rename]).await.is_err() {
+                // On a full disk, even a new name may not fit.
+                return self.files.run(vec![FileOp::Remove { name }, FileOp::SyncDir]).await;
+            }
+            let discarded = match self.files.run(vec![FileOp::SyncDir]).await {
+                Ok(()) => self.files.discard(&tmp).await,
+                failed => failed,
+            };
+            discarded.inspect_err(|_| self.unfinished.add_abandoned(tmp))
+        };
+        match removed.await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             done => done.map_err(StorageError::io("removing a snapshot")),
         }
@@ -214,8 +233,7 @@ impl SnapshotStore for FileSnapshotStore {
         }
         let removed = self.unfinished.remove_abandoned().await;
         removed.map_err(StorageError::io("removing an unfinished snapshot"))?;
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let tmp = format!("tmp-{number}-{}", name(meta.log_id));
+        let tmp = self.temporary_name(&name(meta.log_id));
         let mut id = self.files.open(&tmp, OpenMode::Create).await;
         if id.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             self.create_directory_again().await?;
@@ -260,6 +278,17 @@ impl SnapshotStore for FileSnapshotStore {
         };
         let chunks = read_chunks(Arc::new(file), meta.log_id, from..meta.size_bytes);
         Ok(Box::pin(chunks.into_async_read()))
+    }
+
+    async fn drop_cache(&self, meta: &SnapshotMeta) {
+        let name = name(meta.log_id);
+        // The read that follows reports errors.
+        if let Ok(Some(len)) = self.len(&name).await
+            && let Ok(id) = self.files.open(&name, OpenMode::Read).await
+        {
+            let file = OpenFile { files: Arc::clone(&self.files), id };
+            self.files.drop_cache(file.id, len).await;
+        }
     }
 
     async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {

@@ -11,13 +11,12 @@ use super::metadata::Metadata;
 use super::reader::LogFileReader;
 use super::record;
 use super::recovery::{self, OpenedLog};
-use super::reserve::Reserve;
 use super::snapshot::FileSnapshotStore;
 use super::usage::SegmentUse;
 use super::writer::{SegmentWriter, Written};
 use crate::common::lock::lock;
 use crate::runtime::Files;
-use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
+use crate::storage::{LogReader, LogStore, Maintenance, Recovered, StorageError, WriteBatch};
 
 /// A durable log in files.
 ///
@@ -27,9 +26,8 @@ use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
 /// continues in the current one. If an old segment cannot be removed, for example because a virus
 /// scanner has opened it, it stays with all later ones until the next compaction.
 ///
-/// The space of a segment is reserved before its first use. If the disk is full, the log first
-/// frees the space of [unfinished snapshots](Self::with_snapshots). If that is not enough, it
-/// reports this ([`is_full`](LogStore::is_full)) as soon as half of the current segment is used.
+/// The space of a segment is reserved before its first use. Segments become shorter when the disk
+/// fills, and the log [is full](LogStore::is_full) while a small reserve is still left.
 ///
 /// Every write is synced, even if `WriteBatch::sync` is not set. A disk may persist a later write
 /// and lose an earlier one, and this would be indistinguishable from damage. Almost every write
@@ -70,18 +68,18 @@ impl FileLogStore {
         })
     }
 
-    /// Lets the log use the space of unfinished snapshots if the disk is full. These snapshots then
-    /// fail, and the node takes others later. Call this if the snapshots are on the same disk.
+    /// Lets the log leave space for the next snapshot. Call this if the snapshots are on the same
+    /// disk. If a write does not fit otherwise, it takes the space of unfinished snapshots, which
+    /// then fail.
     ///
     /// The log then also keeps up to 16 compacted segments, because reusing a file is faster than
     /// replacing it. It removes those that are still unused when the next snapshot begins.
     #[must_use]
     pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
         snapshots.add_unfinished_to(self.writer.snapshots());
-        let files = Arc::clone(&self.writer.files);
-        snapshots.set_log_directory(Arc::downgrade(&files));
-        let reserve = self.writer.reserved.get_or_insert_with(|| Reserve::new(files));
-        *lock(&snapshots.log_reserve) = Arc::downgrade(reserve);
+        snapshots.set_log_directory(Arc::downgrade(&self.writer.files));
+        *lock(&snapshots.log_reserve) = Arc::downgrade(&self.writer.maintenance.recycled);
+        self.writer.keeps_segments = true;
         self
     }
 
@@ -113,12 +111,14 @@ impl FileLogStore {
         self.reader.lock().check(&batch)?;
         // Every write is synced, so there is nothing to write for an empty batch.
         let len = if batch.is_empty() { 0 } else { self.append(&batch).await? };
-        // On a full disk, no further compaction may follow.
-        if batch.compact_to.is_some() || batch.reset_to.is_some() || self.writer.is_full() {
-            let unused = self.segments.take_unused(self.metadata.base.log_id.index);
-            unused.iter().for_each(|segment| self.reader.segments().release(segment.number));
-            self.writer.release(unused).await?;
+        if self.writer.should_end_segment() {
+            self.rotate(0).await?;
         }
+        let unused = self.segments.take_unused(self.metadata.base.log_id.index);
+        unused.iter().for_each(|segment| self.reader.segments().release(segment.number));
+        let compacts = batch.compact_to.is_some() || batch.reset_to.is_some();
+        let has_backlog = self.writer.release(unused, compacts).await?;
+        self.writer.maintenance.set_backlog(has_backlog);
         self.writer.prepare_next(len).await
     }
 }
@@ -151,6 +151,10 @@ impl LogStore for FileLogStore {
 
     fn directory(&self) -> Option<Arc<dyn Files>> {
         Some(Arc::clone(&self.writer.files))
+    }
+
+    fn maintenance(&self) -> Option<Maintenance> {
+        Some(self.writer.maintenance.for_node(Arc::clone(&self.reader), self.writer.keeps_segments))
     }
 }
 

@@ -20,6 +20,15 @@ impl UnfinishedSnapshots {
         stores.push(Arc::downgrade(unfinished));
     }
 
+    /// Frees the space of those that have failed.
+    pub(super) async fn remove_abandoned(&self) {
+        let stores: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+        for store in stores {
+            // The next snapshot reports the error.
+            let _ = store.remove_abandoned().await;
+        }
+    }
+
     /// Frees their space. Returns `false` if there are none.
     pub(super) async fn discard(&self) -> bool {
         let stores: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
@@ -60,7 +69,7 @@ impl Unfinished {
         Arc::new(UnfinishedFile { all: Arc::clone(self), name })
     }
 
-    /// Adds the file of a snapshot that an earlier process has not finished.
+    /// Adds a file that an earlier process has not finished, or that could not be deleted.
     pub(super) fn add_abandoned(&self, name: String) {
         lock(&self.stages).insert(name, Stage::Abandoned);
     }

@@ -13,6 +13,8 @@ pub(super) struct SegmentUse {
     pub(super) older: VecDeque<ClosedSegment>,
     /// The highest index in the current segment. Zero after a reset of the log.
     last_index: u64,
+    /// The index of the entry that was written last.
+    newest: u64,
 }
 
 /// A segment that is complete.
@@ -31,9 +33,14 @@ impl SegmentUse {
             self.last_index = 0;
             self.older.iter_mut().for_each(|segment| segment.last_index = 0);
         }
-        if let Some(last) = batch.entries.last() {
-            self.last_index = self.last_index.max(last.log_id.index);
+        let Some((first, last)) = batch.entries.first().zip(batch.entries.last()) else { return };
+        if first.log_id.index <= self.newest {
+            // Replaced entries must not keep their segments: a full log may never reach their
+            // indexes again.
+            let kept = first.log_id.index - 1;
+            self.older.iter_mut().for_each(|older| older.last_index = older.last_index.min(kept));
         }
+        (self.last_index, self.newest) = (last.log_id.index, last.log_id.index);
     }
 
     /// Records that the current segment was followed by a new one.

@@ -128,6 +128,16 @@ impl Directory {
         Ok(())
     }
 
+    async fn discard(&self, name: String) -> io::Result<()> {
+        let _turn = self.turn.lock().await;
+        let was_complete = lock(&self.names).begin_change();
+        self.files()?.discard(&name).await?;
+        let mut names = lock(&self.names);
+        names.apply(FileOp::Remove { name });
+        names.is_complete = was_complete;
+        Ok(())
+    }
+
     async fn open_for_writing(&self, name: String, mode: OpenMode) -> io::Result<FileId> {
         let _turn = self.turn.lock().await;
         let was_complete = lock(&self.names).begin_change();
@@ -274,6 +284,16 @@ impl Files for Part {
 
     async fn read(&self, file: FileId, at: u64, len: usize) -> io::Result<Bytes> {
         self.directory.files()?.read(file, at, len).await
+    }
+
+    async fn discard(&self, name: &str) -> io::Result<()> {
+        self.directory.discard(self.full(name)).await
+    }
+
+    async fn drop_cache(&self, file: FileId, len: u64) {
+        if let Ok(files) = self.directory.files() {
+            files.drop_cache(file, len).await;
+        }
     }
 
     fn close(&self, file: FileId) {

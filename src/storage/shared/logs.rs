@@ -11,6 +11,7 @@ use super::key::LogKey;
 use super::usage::Usage;
 use crate::common::lock::lock;
 use crate::storage::file::index::{EntryLocation, Index};
+use crate::storage::file::maintenance::LogMaintenance;
 use crate::storage::file::metadata::Metadata;
 use crate::storage::file::reader::{LogFileReader, OpenSegments, read_each};
 use crate::storage::file::record;
@@ -18,6 +19,7 @@ use crate::storage::{Entry, LogReader, Recovered, StorageError, WriteBatch};
 
 pub(super) struct Logs {
     pub(super) segments: Arc<OpenSegments>,
+    pub(super) maintenance: Arc<LogMaintenance>,
     by_key: Mutex<BTreeMap<LogKey, Arc<GroupLog>>>,
     is_full: AtomicBool,
     /// The error that has made the log unusable.
@@ -27,11 +29,18 @@ pub(super) struct Logs {
 impl Logs {
     pub(super) fn new(
         segments: Arc<OpenSegments>,
+        maintenance: Arc<LogMaintenance>,
         found: impl IntoIterator<Item = (LogKey, LogState)>,
     ) -> Self {
         let log = |(key, state)| (key, GroupLog::new(key, state, Arc::clone(&segments)));
         let by_key = Mutex::new(found.into_iter().map(log).collect());
-        Self { segments, by_key, is_full: AtomicBool::new(false), failure: OnceLock::new() }
+        Self {
+            segments,
+            maintenance,
+            by_key,
+            is_full: AtomicBool::new(false),
+            failure: OnceLock::new(),
+        }
     }
 
     /// Returns the log with this key. Creates an empty one if there is none.
@@ -81,7 +90,7 @@ impl Logs {
 pub(super) struct GroupLog {
     pub(super) key: LogKey,
     metadata: Mutex<Metadata>,
-    reader: LogFileReader,
+    pub(super) reader: Arc<LogFileReader>,
 }
 
 /// A change that is written to the log of one group.
@@ -102,7 +111,7 @@ pub(super) struct LogState {
 impl GroupLog {
     fn new(key: LogKey, state: LogState, segments: Arc<OpenSegments>) -> Arc<Self> {
         let LogState { metadata, index } = state;
-        let reader = LogFileReader::new(segments, index);
+        let reader = Arc::new(LogFileReader::new(segments, index));
         Arc::new(Self { key, metadata: Mutex::new(metadata), reader })
     }
 

@@ -15,7 +15,7 @@ use crate::storage::file::record;
 use crate::storage::file::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
 use crate::storage::file::segment::{self, CurrentSegment, Format};
 use crate::storage::file::writer::SegmentWriter;
-use crate::storage::{FileStoreConfig, StorageError, WriteBatch};
+use crate::storage::{DROPPED_WRITE, FileStoreConfig, StorageError, WriteBatch};
 
 /// What the segments contain. Nothing is changed on the disk until all were checked.
 #[derive(Default)]
@@ -23,6 +23,8 @@ struct SharedLogScan {
     logs: BTreeMap<LogKey, LogState>,
     /// The older segments with entries, and the number of the record after the last one of each.
     ends: BTreeMap<u64, u64>,
+    /// The offset at which the records of these segments end.
+    end_offsets: BTreeMap<u64, u64>,
     /// The last segment, and the end of its records.
     last: Option<(CurrentSegment, SegmentEnd)>,
     /// A segment whose creation was interrupted by a crash. It has no acknowledged records.
@@ -49,16 +51,13 @@ pub(super) async fn open(
     scan::check_watermark(&*files, sequence, end).await?;
     log.read_older(&*files, &lengths).await?;
 
-    let SharedLogScan { logs, ends, last, unfinished } = log;
-    let (current, end) = last.unzip();
+    let SharedLogScan { logs, ends, end_offsets, last, unfinished } = log;
+    let (mut current, end) = last.unzip();
     if let Some(bytes) = end.as_ref().map(|end| end.dropped_bytes).filter(|bytes| *bytes > 0) {
-        tracing::info!(bytes, "an incomplete last write was dropped");
+        tracing::warn!(bytes, "{DROPPED_WRITE}");
     }
-    scan::repair(&*files, &listed, current.as_ref().zip(end), unfinished).await?;
+    scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
     let mut usage = Usage::default();
-    for (&number, &len) in lengths.range(..current.map_or(0, |current| current.number)) {
-        usage.close(number, len, ends.get(&number).copied().unwrap_or(0));
-    }
     for (&key, log) in &logs {
         for (_, location) in log.index.iter() {
             usage.add(key, location.segment, u64::from(location.len));
@@ -68,10 +67,15 @@ pub(super) async fn open(
     let open_segments = OpenSegments::new(Arc::clone(&files));
     let sequence = if current.is_some() { sequence } else { first_record };
     let mut writer = SegmentWriter::open(files, format, len, current, sequence).await?;
+    for (&number, &len) in lengths.range(..writer.current.number) {
+        usage.close(number, len, ends.get(&number).copied().unwrap_or(0));
+        writer.add_closed(number, len, end_offsets.get(&number).copied());
+    }
     if current.is_none() {
         writer.create(&format::encode_first(usage.ends(), std::iter::empty())).await?;
     }
-    Ok((writer, Logs::new(open_segments, logs), usage))
+    let logs = Logs::new(open_segments, Arc::clone(&writer.maintenance), logs);
+    Ok((writer, logs, usage))
 }
 
 impl SharedLogScan {
@@ -162,6 +166,7 @@ impl SharedLogScan {
             if self.ends.get(&number) != Some(&end.sequence) {
                 return Err(corrupt(number, end.offset, "records at the end are missing"));
             }
+            self.end_offsets.insert(number, end.offset);
             segment.close(files);
         }
         let mut locations = self.logs.values().flat_map(|log| log.index.iter());
@@ -205,5 +210,6 @@ fn replay(
     mut apply: impl FnMut(&Record) -> Result<(), StorageError>,
 ) -> Result<SegmentEnd, StorageError> {
     let damaged = || corrupt(segment.number, 0, "the start of the segment is corrupt");
-    segment.replay(segment.start.ok_or_else(damaged)?, |record| apply(&record))
+    let end = segment.replay(segment.start.ok_or_else(damaged)?, |record| apply(&record))?;
+    end.check(segment.number).map(|()| end)
 }

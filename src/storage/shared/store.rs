@@ -9,7 +9,7 @@ use super::logs::{GroupLog, LogChange, Logs};
 use super::writer::QueuedChange;
 use crate::common::oneshot;
 use crate::runtime::Files;
-use crate::storage::{LogReader, LogStore, Recovered, StorageError, WriteBatch};
+use crate::storage::{LogReader, LogStore, Maintenance, Recovered, StorageError, WriteBatch};
 
 /// Sends changes to the task that writes.
 pub(super) struct WriterHandle {
@@ -68,5 +68,9 @@ impl LogStore for Store {
 
     fn directory(&self) -> Option<Arc<dyn Files>> {
         self.files.upgrade()
+    }
+
+    fn maintenance(&self) -> Option<Maintenance> {
+        Some(self.client.logs.maintenance.for_node(Arc::clone(&self.log.reader), true))
     }
 }

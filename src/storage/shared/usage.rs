@@ -99,6 +99,15 @@ impl Usage {
         (2 * live(&emptiest) < segment_bytes).then_some(emptiest)
     }
 
+    /// Like [`mostly_unused`](Self::mostly_unused), for a disk on which each segment counts.
+    pub(super) fn any_half_unused(&self) -> Option<u64> {
+        let is_sparse = |(number, segment): &(&u64, &OlderSegment)| {
+            !segment.is_damaged && 2 * self.live_bytes(**number) < segment.len
+        };
+        let sparse = self.older.iter().filter(is_sparse).map(|(number, _)| *number);
+        sparse.min_by_key(|number| self.live_bytes(*number))
+    }
+
     pub(super) fn live_bytes(&self, segment: u64) -> u64 {
         self.live.get(&segment).map_or(0, |live| live.bytes)
     }

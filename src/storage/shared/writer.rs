@@ -85,11 +85,17 @@ impl SharedWriter {
         let record = self.next_record();
         let compacts = record.compacts();
         let len = self.write(record).await?;
-        self.release_unused(compacts).await?;
+        if self.segments.should_end_segment() {
+            self.begin_segment(0).await?;
+        }
+        let has_unused = self.release_unused(compacts).await?;
         self.segments.prepare_next(len).await?;
         self.logs.set_full(self.segments.is_full());
         self.callers.drain(..).for_each(|caller| caller.send(Ok(())));
         self.read_copies(len).await;
+        // On a full disk, no record may follow that would take the copies along.
+        let has_copies = !self.copies.changes.is_empty() && self.segments.tight_space().is_some();
+        self.segments.maintenance.set_backlog(has_unused || has_copies);
         Ok(())
     }
 
@@ -186,6 +192,7 @@ impl SharedWriter {
                 // The next attempt may succeed.
                 Err(error) if error.is_out_of_files() => return,
                 Err(error) => {
+                    self.segments.maintenance.note_corruption(&error);
                     let (log, error) = (log.key, Chain(&error));
                     tracing::warn!(%log, %error, "a segment of the log cannot be removed");
                     self.usage.set_damaged(from);
@@ -198,24 +205,23 @@ impl SharedWriter {
 
     /// Returns the older segment whose entries are copied next, if there is space for them.
     fn copied_segment(&self) -> Option<u64> {
-        let from = self.usage.mostly_unused(self.segments.segment_bytes)?;
-        let has_space = match self.segments.is_full() {
+        match self.segments.tight_space() {
             // Most of the remaining space is for new entries.
-            true => 4 * self.usage.live_bytes(from) <= self.segments.free_bytes(),
-            false => self.segments.has_space(MAX_COPIED_BYTES),
-        };
-        has_space.then_some(from)
+            Some(left) => {
+                self.usage.any_half_unused().filter(|from| 4 * self.usage.live_bytes(*from) <= left)
+            }
+            None => {
+                let from = self.usage.mostly_unused(self.segments.segment_bytes);
+                from.filter(|_| self.segments.has_space(MAX_COPIED_BYTES))
+            }
+        }
     }
 
-    /// Removes or recycles the segments without entries. `compacts` states whether the last record
-    /// has removed entries. Not every record makes another attempt with a file that is in use.
-    pub(super) async fn release_unused(&mut self, compacts: bool) -> Result<(), StorageError> {
+    /// [Releases](SegmentWriter::release) the segments without entries.
+    pub(super) async fn release_unused(&mut self, compacts: bool) -> Result<bool, StorageError> {
         let unused = self.usage.take_unused();
-        if unused.is_empty() && !compacts && !self.segments.is_full() {
-            return Ok(());
-        }
         unused.iter().for_each(|segment| self.logs.segments.release(segment.number));
-        self.segments.release(unused).await
+        self.segments.release(unused, compacts).await
     }
 }
 

@@ -1,0 +1,249 @@
+//! The state that the writer of a log shares with its nodes, and the task in the background.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::future::select;
+
+use super::flag::Flag;
+use super::reader::LogFileReader;
+use super::reserve::Reserve;
+use super::scrub::Scrubber;
+use super::segment::{self, Format};
+use super::space::Space;
+use super::unfinished::UnfinishedSnapshots;
+use super::watermark::Watermark;
+use crate::common::lock::lock;
+use crate::runtime::{BoxFuture, Files, Runtime};
+use crate::storage::{Claim, Maintain, Maintenance, Pace, Room, StorageError};
+
+pub(crate) struct LogMaintenance {
+    files: Arc<dyn Files>,
+    pub(super) watermark: Watermark,
+    pub(super) scrubber: Scrubber,
+    pub(super) recycled: Arc<Reserve>,
+    /// Unfinished snapshots on the same disk.
+    pub(super) snapshots: UnfinishedSnapshots,
+    space: Mutex<Space>,
+    /// Whether the writer has left work for its next call.
+    has_backlog: AtomicBool,
+    has_started: AtomicBool,
+    stopped: Flag,
+    /// Set when a write that waits for space should make another attempt.
+    measured: Flag,
+    next_node: AtomicU64,
+    wakers: Mutex<BTreeMap<u64, Arc<dyn Fn() + Send + Sync>>>,
+}
+
+impl LogMaintenance {
+    pub(super) fn new(
+        files: Arc<dyn Files>,
+        format: Format,
+        segment_bytes: u64,
+        watermark: Watermark,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            watermark,
+            scrubber: Scrubber::new(Arc::clone(&files), format),
+            recycled: Reserve::new(Arc::clone(&files), segment_bytes),
+            snapshots: UnfinishedSnapshots::default(),
+            space: Mutex::new(Space::new(segment_bytes)),
+            has_backlog: false.into(),
+            has_started: false.into(),
+            stopped: Flag::default(),
+            measured: Flag::default(),
+            next_node: 0.into(),
+            wakers: Mutex::default(),
+            files,
+        })
+    }
+
+    /// Returns the access for the node whose entries `reader` reads. `has_snapshots` states whether
+    /// its snapshots are on the same disk.
+    pub(crate) fn for_node(
+        self: &Arc<Self>,
+        reader: Arc<LogFileReader>,
+        has_snapshots: bool,
+    ) -> Maintenance {
+        let id = self.next_node.fetch_add(1, Ordering::Relaxed);
+        Maintenance(Arc::new(NodeAccess { log: Arc::clone(self), id, reader, has_snapshots }))
+    }
+
+    pub(crate) fn set_backlog(&self, has_backlog: bool) {
+        self.has_backlog.store(has_backlog, Ordering::Relaxed);
+    }
+
+    /// Records a corrupt segment.
+    pub(crate) fn note_corruption(&self, error: &StorageError) -> bool {
+        let StorageError::Corrupt { location, .. } = error else { return false };
+        let number = segment::parse_name(location);
+        number.inspect(|number| self.scrubber.note(*number, error.clone())).is_some()
+    }
+
+    pub(super) fn space(&self) -> MutexGuard<'_, Space> {
+        lock(&self.space)
+    }
+
+    /// Returns whether the task runs, and a node calls the writer again if it has a backlog.
+    pub(super) fn is_running(&self) -> bool {
+        self.has_started.load(Ordering::Relaxed) && !self.stopped.is_set()
+    }
+
+    /// Waits until there may be space again. Returns `false` at once if no task measures it.
+    pub(super) async fn wait_for_space(&self) -> bool {
+        self.measured.take();
+        if !self.is_running() {
+            return false;
+        }
+        self.measured.wait().await;
+        true
+    }
+
+    pub(super) fn should_end_segment(&self) -> bool {
+        self.scrubber.is_current_corrupt() || self.space().is_current_too_long()
+    }
+
+    async fn run(&self, runtime: &dyn Runtime) -> Result<(), StorageError> {
+        let (has_changed, mut pressure) = (&self.watermark.has_changed, (false, false, None));
+        while !self.stopped.is_set() {
+            let pause = if self.space().is_full() { WATERMARK_DELAY } else { MEASURE_INTERVAL };
+            let mut timer = runtime.timer(runtime.now() + pause);
+            poll_fn(|cx| match (has_changed.poll_set(cx), self.stopped.poll_set(cx)) {
+                (Poll::Pending, Poll::Pending) => timer.as_mut().poll(cx),
+                _ => Poll::Ready(()),
+            })
+            .await;
+            // The flag is cleared before the delay. A watermark that is written just too late for
+            // this fsync therefore causes another one.
+            if has_changed.take() {
+                timer.as_mut().reset(runtime.now() + WATERMARK_DELAY);
+                select(timer, pin!(self.stopped.wait())).await;
+                match self.stopped.is_set() {
+                    true => has_changed.set(),
+                    false => self.watermark.sync().await?,
+                }
+            }
+            self.measure().await;
+            pressure = self.wake_nodes(pressure);
+        }
+        if has_changed.take() { self.watermark.flush().await } else { Ok(()) }
+    }
+
+    async fn measure(&self) {
+        if self.space().is_full() {
+            self.snapshots.remove_abandoned().await;
+        }
+        let measurements = self.space().measurements;
+        let free = self.files.free_bytes().await;
+        let mut space = self.space();
+        if space.measurements == measurements {
+            (space.free, space.log.recycled) = (free, self.recycled.bytes());
+        }
+        self.measured.set();
+    }
+
+    /// Wakes sleeping groups if there is a new reason to compact their logs.
+    fn wake_nodes(&self, before: Pressure) -> Pressure {
+        let corrupt = self.scrubber.newest_corrupt();
+        let space = self.space();
+        let now = (space.is_tight(), space.is_full(), corrupt);
+        drop(space);
+        if now.0 && !before.0 || now.1 && !before.1 || corrupt.is_some() && corrupt != before.2 {
+            let wakers: Vec<_> = lock(&self.wakers).values().cloned().collect();
+            wakers.iter().for_each(|wake| wake());
+        }
+        now
+    }
+}
+
+/// Whether space is tight, whether the disk is full, and the newest corrupt segment.
+type Pressure = (bool, bool, Option<u64>);
+
+struct NodeAccess {
+    log: Arc<LogMaintenance>,
+    id: u64,
+    reader: Arc<LogFileReader>,
+    has_snapshots: bool,
+}
+
+#[async_trait]
+impl Maintain for NodeAccess {
+    fn run(
+        &self,
+        runtime: Arc<dyn Runtime>,
+        fsync_watermark: bool,
+    ) -> BoxFuture<'static, Result<(), StorageError>> {
+        let log = Arc::clone(&self.log);
+        log.has_started.store(true, Ordering::Relaxed);
+        if fsync_watermark {
+            log.watermark.await_from_now_on();
+        }
+        Box::pin(async move { log.run(&*runtime).await })
+    }
+
+    fn stop(&self) {
+        // The last writes of a shutdown follow the end of the task.
+        self.log.watermark.await_from_now_on();
+        self.log.stopped.set();
+        self.log.measured.set();
+    }
+
+    fn on_pressure(&self, wake: Arc<dyn Fn() + Send + Sync>) {
+        lock(&self.log.wakers).insert(self.id, wake);
+    }
+
+    fn claim(&self, claim: Claim) -> Option<Room> {
+        let snapshot_bytes = if self.has_snapshots { claim.snapshot_bytes } else { 0 };
+        let mut space = self.log.space();
+        space.set_claim(self.id, Some(Claim { snapshot_bytes, ..claim }));
+        space.room()
+    }
+
+    fn needs_write(&self) -> bool {
+        self.log.has_backlog.load(Ordering::Relaxed)
+            || self.log.should_end_segment()
+            || self.log.space().has_excess()
+    }
+
+    async fn scrub(&self, pace: &Pace) {
+        self.log.scrubber.run(pace).await;
+    }
+
+    fn note_corruption(&self, error: &StorageError) -> bool {
+        self.log.note_corruption(error)
+    }
+
+    fn take_findings(&self) -> Vec<StorageError> {
+        self.log.scrubber.take_findings()
+    }
+
+    fn is_corrupt(&self) -> bool {
+        self.log.scrubber.newest_corrupt().is_some()
+    }
+
+    fn blocks_healing(&self) -> bool {
+        // The log of one group removes its segments in order, so earlier ones count, too.
+        self.log.scrubber.newest_corrupt().is_some_and(|corrupt| {
+            self.reader.lock().iter().any(|(_, location)| location.segment <= corrupt)
+        })
+    }
+}
+
+impl Drop for NodeAccess {
+    fn drop(&mut self) {
+        self.log.space().set_claim(self.id, None);
+        lock(&self.log.wakers).remove(&self.id);
+    }
+}
+
+/// The time for which the watermark of a record may lack an fsync. `Config::fsync_watermark` and
+/// the guide state this number.
+const WATERMARK_DELAY: Duration = Duration::from_millis(100);
+/// The time between two measurements of a disk while the log is idle.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,162 @@
+//! Verifies the segments of a running log. A start reads all their records, also compacted ones,
+//! and fails if one is corrupt.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use bytes::{Buf as _, Bytes};
+
+use super::directory::OpenFile;
+use super::record;
+use super::scan::corrupt;
+use super::segment::{self, Format, Header};
+use crate::common::lock::lock;
+use crate::runtime::{Files, OpenMode};
+use crate::storage::{Pace, StorageError};
+
+pub(super) struct Scrubber {
+    files: Arc<dyn Files>,
+    format: Format,
+    segments: Mutex<Segments>,
+}
+
+#[derive(Default)]
+struct Segments {
+    /// The end of the fsynced records in each segment. The bytes before it never change.
+    ends: BTreeMap<u64, u64>,
+    corrupt: BTreeSet<u64>,
+    /// One error for each corrupt segment that was not reported yet.
+    findings: Vec<StorageError>,
+}
+
+impl Scrubber {
+    pub(super) fn new(files: Arc<dyn Files>, format: Format) -> Self {
+        Self { files, format, segments: Mutex::default() }
+    }
+
+    pub(super) fn set_end(&self, number: u64, end: u64) {
+        lock(&self.segments).ends.insert(number, end);
+    }
+
+    /// Ignores a segment that is about to be renamed or removed, and returns its end.
+    pub(super) fn exclude(&self, number: u64) -> Option<u64> {
+        lock(&self.segments).ends.remove(&number)
+    }
+
+    /// Records that no start will read a segment.
+    pub(super) fn removed(&self, number: u64) {
+        lock(&self.segments).corrupt.remove(&number);
+    }
+
+    pub(super) fn is_corrupt(&self, number: u64) -> bool {
+        lock(&self.segments).corrupt.contains(&number)
+    }
+
+    pub(super) fn newest_corrupt(&self) -> Option<u64> {
+        lock(&self.segments).corrupt.last().copied()
+    }
+
+    /// Returns whether the segment is corrupt to which the log is written.
+    pub(super) fn is_current_corrupt(&self) -> bool {
+        let Segments { ends, corrupt, .. } = &*lock(&self.segments);
+        corrupt.last().is_some_and(|newest| ends.keys().next_back() == Some(newest))
+    }
+
+    /// Records a corrupt segment, unless it has left the log: its file may be reused already.
+    pub(super) fn note(&self, number: u64, error: StorageError) {
+        let mut segments = lock(&self.segments);
+        if segments.ends.contains_key(&number) && segments.corrupt.insert(number) {
+            segments.findings.push(error);
+        }
+    }
+
+    pub(super) fn take_findings(&self) -> Vec<StorageError> {
+        std::mem::take(&mut lock(&self.segments).findings)
+    }
+
+    /// Verifies the records that exist now.
+    pub(super) async fn run(&self, pace: &Pace) {
+        let ends = lock(&self.segments).ends.clone();
+        for (number, end) in ends {
+            if (pace.is_cancelled)() {
+                return;
+            }
+            // One failed read does not prove that the data is lost.
+            if self.verify(number, end, pace).await.is_err()
+                && let Err(error) = self.verify(number, end, pace).await
+                && !error.is_out_of_files()
+            {
+                self.note(number, error);
+            }
+        }
+    }
+
+    async fn verify(&self, number: u64, end: u64, pace: &Pace) -> Result<(), StorageError> {
+        let id = self.files.open(&segment::name(number), OpenMode::Read).await;
+        let id = id.map_err(StorageError::io("opening a segment"))?;
+        let file = OpenFile { files: Arc::clone(&self.files), id };
+        self.files.drop_cache(id, end).await;
+        let mut window = Window { file, number, end, at: 0, bytes: Bytes::new(), pace };
+        if !window.load(segment::HEADER_LEN as u64).await? {
+            return Ok(());
+        }
+        let Header::Valid(start) = segment::read_header(&window.bytes, number, self.format) else {
+            return Err(corrupt(number, 0, "the start of the segment is corrupt"));
+        };
+        window.advance(segment::HEADER_LEN as u64);
+        let mut expected = start.sequence;
+        while window.at < end && window.load(record::RECORD_HEAD as u64).await? {
+            let len = record::unverified_head(&window.bytes, 0).map_or(0, |(_, len)| len);
+            if !window.load(len).await? {
+                break;
+            }
+            if record::read(&window.bytes, number, 0).is_none_or(|(found, _)| found != expected) {
+                return Err(corrupt(number, window.at, "a record fails its checksum"));
+            }
+            window.advance(len);
+            expected += 1;
+        }
+        Ok(())
+    }
+}
+
+/// The part of a segment that is being verified. It has one record and one read at most.
+struct Window<'a> {
+    file: OpenFile,
+    number: u64,
+    end: u64,
+    /// The offset of `bytes`.
+    at: u64,
+    bytes: Bytes,
+    pace: &'a Pace,
+}
+
+impl Window<'_> {
+    /// Reads until `len` bytes are available. Returns `false` if scrubbing is cancelled.
+    async fn load(&mut self, len: u64) -> Result<bool, StorageError> {
+        if len <= self.bytes.len() as u64 {
+            return Ok(true);
+        }
+        let mut bytes = self.bytes.to_vec();
+        while (bytes.len() as u64) < len {
+            let from = self.at + bytes.len() as u64;
+            let wanted = (self.end - from).min(Pace::STEP_BYTES as u64) as usize;
+            let read = self.file.files.read(self.file.id, from, wanted).await;
+            let read = read.map_err(StorageError::io("reading a segment"))?;
+            if read.is_empty() || self.at + len > self.end {
+                return Err(corrupt(self.number, self.at, "a record is incomplete"));
+            }
+            if !self.pace.continues_after(read.len()).await {
+                return Ok(false);
+            }
+            bytes.extend_from_slice(&read);
+        }
+        self.bytes = bytes.into();
+        Ok(true)
+    }
+
+    fn advance(&mut self, len: u64) {
+        self.at += len;
+        self.bytes.advance(len as usize);
+    }
+}

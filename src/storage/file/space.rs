@@ -1,0 +1,157 @@
+//! Divides the space of the disk. It goes to these uses, in this order:
+//!
+//! 1. The *reserve* is allocated in the log, so that no other program can take it. Votes, internal
+//!    entries and compactions use it.
+//! 2. The next snapshot. Without it, a full log could never be compacted.
+//! 3. The *margin*, for commands in flight and for the errors of all estimates.
+//! 4. Commands get the rest, the *slack*.
+//!
+//! Only whole segments can be freed, so they become shorter together with the slack.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::storage::{Claim, Room};
+
+#[derive(Default)]
+pub(super) struct Space {
+    segment_bytes: u64,
+    /// The last measurement of the disk, or `None` if it cannot be measured.
+    pub(super) free: Option<u64>,
+    /// Counts the measurements of the writer, which outdate those that are in progress.
+    pub(super) measurements: u64,
+    pub(super) log: LogUse,
+    claims: BTreeMap<u64, Claim>,
+    /// The claims for snapshots by size, each with its node.
+    snapshots: BTreeSet<(u64, u64)>,
+    pending_bytes: u64,
+}
+
+/// The bytes that the files of the log occupy.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LogUse {
+    /// Segments before the current one.
+    pub(super) closed: u64,
+    /// The header and the first record of the current segment.
+    pub(super) first_record: u64,
+    /// Its other records.
+    pub(super) current: u64,
+    /// The rest of the current segment, and the next one.
+    pub(super) allocated: u64,
+    /// Compacted segments that wait to be reused.
+    pub(super) recycled: u64,
+    /// Whether the disk has refused space that seemed free, for example because of a quota.
+    pub(super) is_refused: bool,
+}
+
+impl Space {
+    pub(super) fn new(segment_bytes: u64) -> Self {
+        Self { segment_bytes, ..Self::default() }
+    }
+
+    /// Replaces the claim of a node. `None` removes the node.
+    pub(super) fn set_claim(&mut self, node: u64, claim: Option<Claim>) {
+        let old = match claim {
+            Some(claim) => self.claims.insert(node, claim),
+            None => self.claims.remove(&node),
+        };
+        let (old, new) = (old.unwrap_or_default(), claim.unwrap_or_default());
+        self.pending_bytes = self.pending_bytes + new.pending_bytes - old.pending_bytes;
+        if old.snapshot_bytes != new.snapshot_bytes {
+            self.snapshots.remove(&(old.snapshot_bytes, node));
+            self.snapshots.extend((new.snapshot_bytes > 0).then_some((new.snapshot_bytes, node)));
+        }
+    }
+
+    pub(super) fn room(&self) -> Option<Room> {
+        let usable = self.usable().filter(|_| !self.log.is_refused)?;
+        Some(Room {
+            for_commands: self.slack()?.saturating_sub_unsigned(self.pending_bytes),
+            total: usable.saturating_sub(self.reserve() + self.pending_bytes),
+            margin: self.margin(),
+            log_bytes: self.log_bytes(),
+            recommended: self.snapshot() + RECOMMENDED_SEGMENTS * self.segment_bytes,
+            nodes: self.claims.len().max(1) as u64,
+        })
+    }
+
+    /// Returns whether commands have no space.
+    pub(super) fn is_full(&self) -> bool {
+        self.slack_part(1) == 0
+    }
+
+    /// Returns whether the log has used more space than is left for it.
+    pub(super) fn is_tight(&self) -> bool {
+        self.log_bytes() >= self.slack_part(1)
+    }
+
+    /// Returns the length of new segments.
+    pub(super) fn segment_len(&self) -> u64 {
+        self.slack_part(8).max(self.min_segment_len()).min(self.segment_bytes)
+    }
+
+    /// Returns the length of a new segment that fits now. Unless it `is_needed`, it must leave the
+    /// space of the next snapshot free.
+    pub(super) fn fitting_len(&self, is_needed: bool) -> Option<u64> {
+        let (free, len, min) =
+            (self.free.unwrap_or(u64::MAX), self.segment_len(), self.min_segment_len());
+        match free.saturating_sub(self.snapshot()) >= len {
+            true => Some(len),
+            false => (is_needed && free >= min).then_some(min),
+        }
+    }
+
+    /// Returns whether the log should return space that it has allocated in advance. The next
+    /// snapshot needs it to be free, and may be larger than the last one.
+    pub(super) fn has_excess(&self) -> bool {
+        let unused = self.log.allocated + self.log.recycled;
+        unused.saturating_sub(2 * self.min_segment_len()) > self.slack_part(2)
+    }
+
+    /// Returns whether the current segment should end early, so that a compaction can free it.
+    pub(super) fn is_current_too_long(&self) -> bool {
+        self.log.current > self.slack_part(4).max(self.min_used_bytes())
+    }
+
+    pub(super) fn reserve(&self) -> u64 {
+        (self.segment_bytes / 16).clamp(1 << 10, 1 << 20)
+    }
+
+    fn margin(&self) -> u64 {
+        (self.segment_bytes / 8).clamp(16 << 10, 8 << 20)
+    }
+
+    /// Returns the largest claim. Groups whose snapshots do not fit together retry one by one.
+    fn snapshot(&self) -> u64 {
+        self.snapshots.last().map_or(0, |(bytes, _)| *bytes)
+    }
+
+    fn usable(&self) -> Option<u64> {
+        Some(self.free?.saturating_add(self.log.allocated + self.log.recycled))
+    }
+
+    fn slack(&self) -> Option<i64> {
+        let usable = i64::try_from(self.usable()?).unwrap_or(i64::MAX);
+        Some(usable.saturating_sub_unsigned(self.reserve() + self.snapshot() + self.margin()))
+    }
+
+    /// Returns a part of the slack, which has no limit if it is unknown.
+    fn slack_part(&self, divisor: u64) -> u64 {
+        self.slack().map_or(u64::MAX, |slack| slack.max(0).unsigned_abs() / divisor)
+    }
+
+    fn log_bytes(&self) -> u64 {
+        let LogUse { closed, current, .. } = self.log;
+        closed + if current > self.min_used_bytes() { current } else { 0 }
+    }
+
+    /// Returns the length of records below which another segment would cost more than it frees.
+    fn min_used_bytes(&self) -> u64 {
+        self.reserve().max(4 * self.log.first_record)
+    }
+
+    fn min_segment_len(&self) -> u64 {
+        (2 * self.reserve() + self.log.first_record).max(4 << 10).min(self.segment_bytes)
+    }
+}
+
+const RECOMMENDED_SEGMENTS: u64 = 4;
