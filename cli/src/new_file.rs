@@ -56,7 +56,8 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
         // Windows has no operation that fsyncs a directory.
         return Ok(());
     }
-    let directory = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
+    let directory = directory.unwrap_or_else(|| Path::new("."));
     match File::open(directory).and_then(|directory| directory.sync_all()) {
         // Some network file systems lack the operation, and a directory may be write-only.
         Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported) => {

@@ -96,13 +96,14 @@ fn known_addresses_are_used_while_a_slow_lookup_refreshes_them() {
     with_connector(|sim, connector| async move {
         serve(&sim.process(3), "new:1", b"y");
         sim.set_lookup_time(2 * LIMIT);
-        assert_eq!(duration(&sim, &connector, "db-1:1").await, 6_000);
-        assert_eq!(duration(&sim, &connector, "db-1:1").await, 250);
+        sim.set_addresses("db", &["10.0.0.1"]);
+        assert_eq!(duration(&sim, &connector, "db:1").await, 6_000);
+        sim.set_addresses("db", &["new"]);
+        assert_eq!(duration(&sim, &connector, "db:1").await, 250);
 
-        sim.set_addresses("db-1", &["new"]);
         connector.runtime.timer(connector.runtime.now() + 2 * LIMIT).await;
         let mut greeting = [0];
-        connect(&connector, "db-1:1").await.unwrap().read_exact(&mut greeting).await.unwrap();
+        connect(&connector, "db:1").await.unwrap().read_exact(&mut greeting).await.unwrap();
         assert_eq!(&greeting, b"y");
     });
 }
