@@ -17,6 +17,7 @@ pub(in crate::storage) mod damage;
 mod descriptors;
 pub(in crate::storage) mod fixtures;
 mod in_use;
+mod lookalikes;
 pub(in crate::storage) mod reads;
 mod replacement;
 mod snapshots;
@@ -40,6 +41,13 @@ pub(in crate::storage) fn base(term: u64, index: u64) -> Option<Base> {
 
 async fn open(files: &Arc<SimFiles>) -> Result<FileLogStore, StorageError> {
     FileLogStore::open(Arc::clone(files) as Arc<dyn Files>, SMALL).await
+}
+
+/// Opens a log that begins with the record 1 if it is new, as in releases up to 0.1.3.
+async fn open_old(files: &Arc<SimFiles>) -> Result<FileLogStore, StorageError> {
+    // These files offer no random number.
+    let files = crash::FaultyFiles::new(Arc::clone(files), u64::MAX, crash::Fault::Once);
+    FileLogStore::open(files, SMALL).await
 }
 
 /// Recovers a store and reads all its entries.

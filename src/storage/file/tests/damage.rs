@@ -377,7 +377,7 @@ fn torn_last_record_is_dropped_and_log_continues() {
             let mut store = reopen().await;
             let recovered = store.recover().await.unwrap();
             assert_eq!(recovered.last, LogId { term: 1, index: 1 }, "{keep} bytes of {torn}");
-            assert_eq!(recovered.dropped_bytes > 0, keep > 8, "{keep} bytes");
+            assert_eq!(recovered.dropped_bytes > 0, keep >= record::RECORD_HEAD, "{keep} bytes");
             drop(store);
             let mut store = reopen().await;
             assert_eq!(store.recover().await.unwrap().dropped_bytes, 0, "repaired");

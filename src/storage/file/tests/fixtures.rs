@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::damage::{Contents, read_files, write_files};
-use super::{SMALL, contents, entry, in_sim, open};
+use super::{SMALL, contents, entry, in_sim, open, open_old};
 use crate::common::id::{ClusterId, GroupId, LogId};
 use crate::membership::{Change, Member, Membership};
 use crate::runtime::Files;
@@ -52,7 +52,7 @@ fn files_of_version_1_are_readable() {
 }
 
 async fn write_all(log: Arc<SimFiles>, snapshots: Arc<SimFiles>) -> Contents {
-    let mut store = open(&log).await.unwrap();
+    let mut store = open_old(&log).await.unwrap();
     store.recover().await.unwrap();
     store.write(batch()).await.unwrap();
     let store = FileSnapshotStore::open(Arc::clone(&snapshots) as Arc<dyn Files>).await.unwrap();
