@@ -105,7 +105,9 @@ pub use self::results::operations::{
     Applied, BootstrapError, Freshness, JoinError, Outcome, ProposeError, ReadError, SnapshotError,
     StartError, TransferError,
 };
-pub use self::results::status::{Counters, Health, Progress, RaftRole, Status, WaitError};
+pub use self::results::status::{
+    Counters, DiskSpace, Health, Progress, RaftRole, Status, WaitError,
+};
 #[cfg(feature = "typed")]
 pub use self::results::subscription::SubscriptionError;
 pub use self::state::blocking;

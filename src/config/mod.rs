@@ -189,9 +189,15 @@ pub struct Config {
     ///
     /// - have as many bytes as that snapshot, or
     /// - took twice as long to apply as that snapshot took to write or to restore, or
-    /// - fill half of [`max_log_bytes`](Self::max_log_bytes).
+    /// - fill half of [`max_log_bytes`](Self::max_log_bytes), or
+    /// - would no longer stay in the log for [older snapshots](Self::snapshots_to_keep).
     ///
-    /// Any other value is obeyed, whatever a snapshot costs.
+    /// The state may have shrunk, so the wait also ends when commands pause for two seconds, and
+    /// after ten minutes or fifty times the duration of a snapshot, whichever is longer. After each
+    /// pause that finds no smaller state, the next one needs twice as many commands.
+    ///
+    /// Any other value is obeyed, whatever a snapshot costs. Unless it is 0, a node also takes a
+    /// snapshot before its log [fills the disk](crate::guide::sizing#when-the-disk-is-full).
     pub snapshot_after_entries: u64,
     /// The size of applied entries after which a snapshot is taken. Default: 256 MiB. Each entry
     /// counts 128 bytes more than its commands. With 0, only
@@ -248,10 +254,6 @@ pub struct Config {
     /// write at the same moment. A snapshot for a joining server is taken immediately.
     /// So is a [checkpoint](crate::StateMachine::sync) after
     /// [`snapshot_after_bytes`](Self::snapshot_after_bytes).
-    ///
-    /// Keep it above four network round trips, unless [`trailing_entries`](Self::trailing_entries)
-    /// covers the commands of that time. Otherwise, the leader can compact entries that it has yet
-    /// to resend, and a follower receives one snapshot after another for as long as the load lasts.
     pub min_snapshot_interval: Duration,
     /// The number of snapshots to keep. Default: 1. Two [checkpoints](crate::StateMachine::sync)
     /// stay.
@@ -268,10 +270,27 @@ pub struct Config {
     /// Entries count as for [`snapshot_after_bytes`](Self::snapshot_after_bytes).
     ///
     /// It limits [`trailing_entries`](Self::trailing_entries), and the entries that a leader keeps
-    /// while it sends a snapshot to a follower. Without these entries, the follower would need
-    /// another snapshot afterwards. A state of 2 GB takes 16 s over a link of 1 Gbit/s, so the
-    /// default is enough for 32 MB of commands per second.
+    /// for followers that respond. For one that receives a snapshot, it counts from the start of
+    /// the transfer. Without these entries, the follower would need another snapshot afterwards. A
+    /// state of 2 GB takes 16 s over a link of 1 Gbit/s, so the default is enough for 32 MB of
+    /// commands per second. On a nearly full disk, fewer entries stay.
     pub max_trailing_bytes: u64,
+    /// Whether each write to a log in files also waits for an fsync of its watermark, which records
+    /// where the log ends. Default: `false`. In a [`Host`](crate::Host), it applies to all groups.
+    ///
+    /// By default, that fsync follows about 100 ms later. If the power fails in between, and the
+    /// disk also corrupts the newest record, the server takes it for an incomplete write, and can
+    /// [lose an acknowledged command](crate::guide::guarantees#data-loss-and-split-brain). With
+    /// `true`, it reports the corruption instead, but each write needs two fsyncs in a row.
+    pub fsync_watermark: bool,
+    /// The maximum time between two verifications of the snapshots, and of a log in files. Default:
+    /// one day. Zero switches scrubbing off.
+    ///
+    /// Each pass begins at a random time in the second half of the interval, and reads at most
+    /// 16 MiB per second. The node replaces [corrupt files](crate::EventKind::CorruptionFound) by
+    /// a snapshot of its state. It does not verify the database of a state machine.
+    #[doc(alias("bit rot", "scrubbing"))]
+    pub scrub_every: Duration,
     /// The seed of all random decisions of the node. Default: `None`, which takes it from the
     /// runtime. Set it for reproducible tests.
     pub seed: Option<u64>,
@@ -325,6 +344,8 @@ impl Default for Config {
             snapshots_to_keep: 1,
             trailing_entries: 10_240,
             max_trailing_bytes: 512 << 20,
+            fsync_watermark: false,
+            scrub_every: DAY,
             seed: None,
             limits: Arc::default(),
             kontiki_version: Version::WITNESS,
@@ -541,6 +562,7 @@ impl Config {
                 let seconds = self.sessions.timeout.as_secs();
                 (1..=365 * 24 * 3600).contains(&seconds) && self.sessions.max_sessions > 0
             }),
+            ("scrub_every", "must be at most a year", self.scrub_every <= 365 * DAY),
             ("snapshots_to_keep", "must not be zero", self.snapshots_to_keep > 0),
             ("max_append_bytes", "must not be zero", self.max_append_bytes > 0),
             ("max_inflight_appends", "must not be zero", self.max_inflight_appends > 0),

@@ -29,6 +29,7 @@ mod promises;
 mod sizes;
 mod sleep;
 mod snapshots;
+mod space;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,8 @@ pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;
 use self::promises::Leases;
+use self::snapshots::Transfer;
+pub(crate) use self::space::disk_bytes;
 use crate::common::id::{LogId, NodeId};
 use crate::common::limits::Limits;
 use crate::common::position::{EntryIndex, Positions};
@@ -61,6 +64,8 @@ pub(crate) struct Core {
     supported_version: Version,
     max_append_bytes: u64,
     max_trailing_bytes: u64,
+    /// What the disk permits of the entries before a snapshot, whatever followers need.
+    max_kept_bytes: u64,
     positions: Positions,
     /// The last index passed to the state machine.
     applying: u64,
@@ -68,8 +73,8 @@ pub(crate) struct Core {
     applied: LogId,
     /// Other servers wait until they can apply the log up to this entry.
     awaited_commit: u64,
-    /// The index of the snapshot last sent to each peer, until the peer has caught up.
-    catching_up: BTreeMap<u64, u64>,
+    /// The snapshot that was last sent to each peer, until the peer has caught up.
+    catching_up: BTreeMap<u64, Transfer>,
     confirmations: Confirmations,
     leases: Leases,
 }
@@ -119,6 +124,7 @@ impl Core {
             applied: LogId { term, index: applied_index },
             awaited_commit: 0,
             catching_up: BTreeMap::new(),
+            max_kept_bytes: u64::MAX,
             confirmations: Confirmations::default(),
             leases: Leases::default(),
         };
@@ -230,7 +236,8 @@ impl Core {
             *at = self.positions.of(EntryIndex(*at));
         }
         for (peer, meta) in output.snapshots.iter().skip(old_snapshots) {
-            self.catching_up.insert(*peer, self.positions.entry(meta.log_id.index).0);
+            let snapshot = self.positions.entry(meta.log_id.index).0;
+            self.catching_up.insert(*peer, Transfer { snapshot, began: self.applied.index });
         }
         result
     }

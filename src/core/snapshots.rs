@@ -4,6 +4,16 @@ use super::Core;
 use crate::storage::SnapshotMeta;
 use crate::transport::RaftMessage;
 
+/// A state that a follower receives.
+#[derive(Clone, Copy)]
+pub(super) struct Transfer {
+    /// The last entry in the state.
+    pub(super) snapshot: u64,
+    /// The last applied entry when the transfer began. The limit for the log counts from here,
+    /// because the snapshot of a large state may be further back than that limit.
+    pub(super) began: u64,
+}
+
 impl Core {
     /// Records that a local snapshot is durable. `keep` commands before it stay in the log.
     pub(crate) fn handle_snapshot_taken(&mut self, meta: SnapshotMeta, keep: u64) {
@@ -39,14 +49,16 @@ impl Core {
             let first = self.engine.log().sizes.first_within(entry, max_bytes);
             first.max(entry.saturating_sub(MAX_TRAILING_ENTRIES))
         });
-        let to = self.needed_by_followers(default, min).min(older);
+        let to = self.needed_by_followers(entry, default, min).min(older);
         self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
     }
 
     /// Keeps the log after the position of a state that `peer` receives, within the limits.
     pub(crate) fn keep_log_for(&mut self, peer: u64, position: u64) {
         let entry = self.positions.entry(position).0;
-        self.catching_up.entry(peer).and_modify(|kept| *kept = entry.min(*kept)).or_insert(entry);
+        let new = Transfer { snapshot: entry, began: entry };
+        let transfer = self.catching_up.entry(peer).or_insert(new);
+        transfer.snapshot = entry.min(transfer.snapshot);
     }
 
     /// Ends the effect of [`keep_log_for`](Self::keep_log_for).
@@ -89,6 +101,17 @@ impl Core {
         self.step(|engine| engine.compact(to));
     }
 
+    /// Removes all entries up to a durable snapshot at `position`, even if followers need them.
+    pub(crate) fn compact_fully(&mut self, position: u64) {
+        let to = self.positions.entry(position).0.min(self.applied.index);
+        self.step(|engine| engine.compact(to));
+    }
+
+    /// Limits the entries that stay before later snapshots to what fits on the disk.
+    pub(crate) fn limit_kept_log(&mut self, max_bytes: u64) {
+        self.max_kept_bytes = max_bytes;
+    }
+
     /// Returns whether the log has many entries before the newest snapshot, and these are larger
     /// than the snapshot.
     pub(crate) fn has_long_log(&self) -> bool {
@@ -107,23 +130,32 @@ impl Core {
     fn compaction_index(&mut self, at: u64, keep: u64) -> u64 {
         let default = self.engine.log().commands.before_last(at, keep);
         let min = self.engine.log().sizes.first_within(at, self.max_trailing_bytes);
-        self.needed_by_followers(default, min)
+        self.needed_by_followers(at, default, min)
     }
 
-    /// Returns the entry after which the log must stay: `default`, or an earlier one for a follower
-    /// that receives a snapshot. It is never before `min`.
-    fn needed_by_followers(&mut self, default: u64, min: u64) -> u64 {
-        let (leads, mut to) = (self.is_leader(), default);
-        self.catching_up.retain(|&peer, &mut snapshot| {
+    /// Returns the entry after which the log must stay before a snapshot `at`: `default`, or an
+    /// earlier one for a follower. `min` limits this.
+    fn needed_by_followers(&mut self, at: u64, default: u64, min: u64) -> u64 {
+        let (leads, log) = (self.is_leader(), self.engine.log());
+        let (base, fitting) = (log.base().index, log.sizes.first_within(at, self.max_kept_bytes));
+        // A distant follower would otherwise get one snapshot after another, for entries that are
+        // still on their way.
+        let members = self.membership().all_members().map(|member| member.id.raft_id());
+        let followers = members.filter(|peer| leads && self.is_reachable(*peer));
+        let matched = followers.filter_map(|peer| Some(self.engine.progress(peer)?.matched));
+        let matched = matched.filter(|matched| *matched >= min.max(base));
+        let mut to = matched.fold(default.max(min), u64::min);
+        self.catching_up.retain(|&peer, &mut Transfer { snapshot, began }| {
             let Some(progress) = self.engine.progress(peer) else { return false };
             let (matched, received) = (progress.matched, progress.matched.max(snapshot));
-            let needs_log = leads && received >= min && (matched <= snapshot || matched < default);
+            let is_within = received.max(began) >= min && received >= fitting;
+            let needs_log = leads && is_within && (matched <= snapshot || matched < default);
             if needs_log {
                 to = to.min(received);
             }
             needs_log
         });
-        to.max(min)
+        to.max(fitting)
     }
 }
 

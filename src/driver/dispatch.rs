@@ -141,6 +141,7 @@ impl Driver {
                     node.shared.record(event);
                 }
             }
+            JobDone::Pruned(at, result) => snapshots.pruned(node, at, result),
             JobDone::Restored { log_id, kind, cost } => {
                 machine.restored(node, log_id);
                 // Responses to commands in the snapshot are not available.
@@ -148,11 +149,12 @@ impl Driver {
                 snapshots.restored(node, log_id, kind, cost);
                 self.send_confirmed();
             }
+            JobDone::Scrubbed(corrupt) => snapshots.scrubbed(node, corrupt),
             JobDone::SnapshotSent { peer, number, arrived } => {
                 snapshots.sent(node, peer, number, arrived)
             }
             JobDone::SnapshotTaken(result) if forming.is_founding() => {
-                result.iter().for_each(|taken| snapshots.first_taken(taken));
+                result.iter().for_each(|taken| snapshots.first_taken(node, taken));
                 write_first(forming.first_snapshot_taken(node, result), log, machine);
             }
             JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(node, error),
@@ -189,6 +191,7 @@ impl Driver {
 
     /// Handles a write to the log that is durable.
     pub(super) fn handle_written(&mut self, write: Write) {
+        self.space.log_written(self.log.is_full());
         let Self { node, commands, forming, machine, snapshots, .. } = self;
         match write {
             Write::Initialization => {
@@ -214,16 +217,20 @@ impl Driver {
 
     /// Proposes the commands in the queues, or forwards them to the leader.
     pub(super) fn propose_queued(&mut self) {
-        let Self { node, commands, leadership, log, log_time, machine, snapshots, .. } = self;
+        let Self { node, commands, leadership, log_time, machine, snapshots, space, .. } = self;
         leadership.begin_transfer(node, |node| append_final_time(node, log_time));
         if !node.core.can_propose() {
-            return commands.forward(node);
+            return commands.forward(node, space.refuses_appends());
         }
         if node.core.awaits_batches() {
             return;
         }
+        if !commands.has_queued() {
+            return;
+        }
+        let mut allowance = space.allowance(node);
         let mut clock = Some(log_time);
-        while let Some(proposal) = commands.next_proposal(node, log.is_full()) {
+        while let Some(proposal) = commands.next_proposal(node, &mut allowance) {
             let (kind, config) = (proposal.kind, &node.env.config);
             if kind.is_command() && machine.replacement.rejects_commands(node.now) {
                 proposal.reject(node, &ProposeError::StateReplaced, Rejection::StateReplaced);
@@ -241,6 +248,7 @@ impl Driver {
                 commands.propose(node, time, proposal);
             }
         }
+        allowance.refused.into_iter().for_each(|bytes| space.proposal_refused(node, bytes));
     }
 
     /// Passes the next work to the state machine's task, if it is free.
@@ -279,7 +287,7 @@ impl Driver {
     /// Rejects the commands and reads of callers in this process, because the cluster has removed
     /// this server.
     pub(super) fn reject_pending(&mut self, removed: Removed) {
-        self.commands.own.reject_queued(removed);
+        self.commands.own.reject_queued(&removed.into());
         self.reads.reject_local(&mut self.node, removed);
     }
 

@@ -8,7 +8,7 @@ use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::config::{Config, Ticks};
 use crate::membership::Member;
 use crate::runtime::Runtime;
-use crate::storage::{Identity, SnapshotStore};
+use crate::storage::{Identity, Maintain, SnapshotStore};
 
 /// Stays the same while the node runs, except for the settings in `config`.
 pub(super) struct Env {
@@ -22,12 +22,19 @@ pub(super) struct Env {
     pub(super) incarnation: u64,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) snapshots: Arc<dyn SnapshotStore>,
+    /// `None` unless the log is in files.
+    pub(super) maintenance: Option<Arc<dyn Maintain>>,
     /// `None` if this node does not run in a [`Host`](crate::Host).
     pub(super) host: Option<Arc<HostShare>>,
     pub(super) server: ServerEnv,
 }
 
 impl Env {
+    /// Returns the maintenance of the log if this node runs it. In a host, the catalog does.
+    pub(super) fn own_maintenance(&self) -> Option<&Arc<dyn Maintain>> {
+        self.maintenance.as_ref().filter(|_| self.host.is_none())
+    }
+
     /// Returns the entry that this server should have in the membership.
     pub(super) fn member(&self) -> Member {
         self.config.member(self.id)

@@ -547,11 +547,15 @@ pub(super) enum JobDone {
         last_change: LogId,
     },
     OldDataDeleted(Result<Deletion, StorageError>),
+    /// All snapshots before this one were removed, unless there was an error.
+    Pruned(LogId, Result<(), PruneError>),
     Restored {
         log_id: LogId,
         kind: SnapshotKind,
         cost: Cost,
     },
+    /// A pass of scrubbing has ended, and has found these corrupt snapshots.
+    Scrubbed(Vec<(LogId, StorageError)>),
     SnapshotSent {
         peer: u64,
         number: u64,
@@ -569,6 +573,14 @@ pub(super) enum JobDone {
     /// Whether the state can be saved. `None` if the test was cancelled.
     StateTested(Option<Result<(), String>>),
     Upload(UploadEvent),
+}
+
+/// The reason why older snapshots stay.
+#[derive(Debug)]
+pub(super) enum PruneError {
+    /// The newest one is corrupt.
+    Corrupt(StorageError),
+    Failed,
 }
 
 /// The result of an attempt to delete the data that a server had before it joined again.

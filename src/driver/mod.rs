@@ -42,6 +42,7 @@ mod members;
 mod messages;
 mod node_state;
 mod peers;
+mod pressure;
 pub(crate) mod queries;
 mod reads;
 mod recent_responses;
@@ -52,6 +53,7 @@ mod shared;
 mod shutdown;
 mod sleep;
 mod snapshots;
+mod space;
 pub(crate) mod start;
 mod task;
 #[cfg(test)]
@@ -97,6 +99,7 @@ use self::snapshots::Snapshots;
 pub(crate) use self::snapshots::checked_write::Inspect;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::snapshots::save::read_sessions;
+use self::space::Space;
 use self::witness::Witnessing;
 pub(crate) use self::witness::object::Store as WitnessStore;
 use crate::error::StopReason;
@@ -116,6 +119,7 @@ struct Driver {
     reads: Reads,
     sleep: Sleep,
     snapshots: Snapshots,
+    space: Space,
     witness: Witnessing,
     event_loop: EventLoop,
 }
@@ -291,6 +295,7 @@ impl Driver {
         self.snapshots.start_transfers(&mut self.node, sends);
         let fetches = mem::take(&mut self.node.core.output().fetches);
         self.log.fetch_entries(&self.node, fetches);
+        self.space.publish_claim(&self.node);
         self.write_log();
         // The write begins now, and not after the other tasks have run. Only `poll_log` takes its
         // result, so W4 holds also if the write ends at once.

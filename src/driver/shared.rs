@@ -77,6 +77,8 @@ pub(crate) struct SharedNode {
     store_call: Mutex<(bool, Instant)>,
     /// The size of all parts of snapshots that this server has received.
     pub(super) received_bytes: AtomicU64,
+    /// The size of the written part of the snapshot that this server is taking.
+    pub(super) written_bytes: AtomicU64,
     /// The last position whose effects the state may show, or `u64::MAX` if it shows all applied
     /// entries. Only the event loop uses it.
     max_readable: AtomicU64,
@@ -130,6 +132,7 @@ impl SharedNode {
             local: Mutex::new(local),
             snapshots: Mutex::new(Some(snapshots)),
             received_bytes: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
             max_readable: AtomicU64::new(u64::MAX),
             stop_reason: OnceLock::new(),
         }

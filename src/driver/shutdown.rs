@@ -73,6 +73,7 @@ impl Driver {
         let detach = self.node.network.transport().detach(self.node.env.group);
         select(join(detach, keep), &mut deadline).await;
         deadline.as_mut().reset(start + timeout);
+        self.log.stop_maintenance();
         self.finish_writes(has_failed, &mut deadline).await;
         self.snapshots.cancel_transfers();
         self.machine.queue.stop();

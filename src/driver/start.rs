@@ -30,7 +30,7 @@ use super::witness::numbers::RecordNumbers;
 use super::{
     Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership,
     LogClock, LogWriter, Machine, Members, NodeContext, Reads, RequestDeduplicator, ServerEnv,
-    SharedNode, Sleep, Snapshots, Timings, Witnessing,
+    SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
 };
 use crate::Parts;
 use crate::common::id::{ClusterId, LogId, NodeId};
@@ -228,6 +228,10 @@ fn ignored_settings(
         let reason = "equal states of this state machine have different snapshots";
         ignored.push(format!("Config::compare_states_every is ignored: {reason}"));
     }
+    if parts.config.fsync_watermark && parts.log.maintenance().is_none() {
+        let reason = "the log is not in files, or its wrapper does not forward `maintenance`";
+        ignored.push(format!("Config::fsync_watermark is ignored: {reason}"));
+    }
     ignored
 }
 
@@ -315,6 +319,7 @@ async fn spawn(
     restored: Restored,
     shared: &Arc<SharedNode>,
 ) -> Result<(), StartError> {
+    let maintenance = parts.log.maintenance().map(|maintenance| maintenance.0);
     let (runtime, log, apply_queue) = (parts.runtime, LogWriter::new(parts.log), ApplyQueue::new());
     let now = runtime.now();
     let env = Env {
@@ -326,6 +331,7 @@ async fn spawn(
         incarnation: runtime.random(),
         runtime: Arc::clone(&runtime),
         snapshots: parts.snapshots,
+        maintenance,
         host,
         server,
     };
@@ -392,11 +398,13 @@ struct First {
 /// Creates the features.
 fn new_driver(
     mut node: NodeContext,
-    (log, log_directory): (LogWriter, Option<Arc<dyn Files>>),
+    (mut log, log_directory): (LogWriter, Option<Arc<dyn Files>>),
     apply_queue: ApplyQueue,
     witness: Witnessing,
     first: First,
 ) -> Box<Driver> {
+    log.start_maintenance(&node);
+    let snapshots = Snapshots::new(&node, first.state, first.kind, first.cost);
     let directory = Directory::new(&node, log_directory);
     node.report_lost_disks(Source::Directory, directory.lost_disks(&node));
     let NodeContext { core, env, now, shared, .. } = &node;
@@ -411,7 +419,8 @@ fn new_driver(
         members: Members::new(&node),
         reads: Reads::new(),
         sleep: Sleep::new(env.incarnation),
-        snapshots: Snapshots::new(&node, first.state, first.kind, first.cost),
+        space: Space::new(&node, snapshots.disk_use(&node)),
+        snapshots,
         witness,
         event_loop: EventLoop {
             clock: Clock::new(&*env.runtime, *now, env.config.tick),

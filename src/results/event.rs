@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::SystemTime;
 
+use super::status::DiskSpace;
 use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::Version;
@@ -208,6 +209,17 @@ pub enum EventKind {
         /// The learner.
         id: NodeId,
     },
+    /// [`Status::disk_space`](crate::Status::disk_space) has changed. In a [`Host`](crate::Host),
+    /// only the cluster of the servers reports this.
+    DiskSpace(DiskSpace),
+    /// A snapshot or a segment of the log is corrupt. The node continues, and replaces the file by
+    /// a snapshot of its state. The disk may be failing.
+    CorruptionFound {
+        /// The file, and what is wrong.
+        reason: String,
+    },
+    /// No corrupt file is left, so the server can restart.
+    CorruptionHealed,
 }
 
 /// The reason why a server may not join.
@@ -273,6 +285,8 @@ impl EventKind {
             Self::Witness(WitnessStatus::NotAdded | WitnessStatus::NotReady)
             | Self::Witness(WitnessStatus::Ready) => Severity::Info,
             Self::Removed(_)
+            | Self::CorruptionFound { .. }
+            | Self::DiskSpace(DiskSpace::Full)
             | Self::Witness(WitnessStatus::Lost { .. } | WitnessStatus::NotConfigured)
             | Self::StateMachineProblem { .. }
             | Self::StateMachineStalled { .. }
@@ -280,6 +294,7 @@ impl EventKind {
             | Self::StatesDiffer { .. }
             | Self::Stopped(_) => Severity::Error,
             Self::DiskStalled
+            | Self::DiskSpace(DiskSpace::Low)
             | Self::JoinRejected { .. }
             | Self::LostDisk(_)
             | Self::MajorityLost { .. }
@@ -299,6 +314,9 @@ impl EventKind {
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::CorruptionFound { reason } => write!(f, "replacing a corrupt file: {reason}"),
+            Self::CorruptionHealed => f.write_str("all corrupt files are replaced"),
+            Self::DiskSpace(space) => write!(f, "{space}"),
             Self::DiskStalled => f.write_str("the disk does not respond to a write of the log"),
             Self::DiskResponds => f.write_str("the disk responds again"),
             Self::Elected { term, transferred_by } => write_election(f, *term, *transferred_by),

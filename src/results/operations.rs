@@ -353,9 +353,9 @@ pub enum ProposeError {
     /// The node has stopped, and the command was not proposed.
     #[error(transparent)]
     Stopped(#[from] StopReason),
-    /// The disk of this server is full, and the cluster could not continue without it. Reads still
-    /// work. Commands succeed again when there is space. At other servers, this is reported as
-    /// [`Overloaded`](Self::Overloaded).
+    /// The command was not appended, because this server or a quorum has
+    /// [no space](crate::guide::sizing#when-the-disk-is-full) for it. Commands succeed again when
+    /// there is space.
     #[error("the disk is full")]
     StorageFull,
     /// Another leader replaced the command in the log before it was committed.

@@ -85,6 +85,11 @@ impl Batch {
         (total == rest.len() as u64).then_some(Self { kind, lengths, commands: rest })
     }
 
+    /// Returns whether an internal entry has the type of a batch.
+    pub(crate) fn has_type(content: &[u8]) -> bool {
+        content.first() == Some(&TYPE)
+    }
+
     /// Returns the number of commands in an internal entry. Entries that are no batches count as
     /// one.
     pub(crate) fn count(content: &[u8]) -> u64 {

@@ -127,6 +127,18 @@ probes! {
         [14, since 7, Exact] Query { number: u64, content: Bytes as Rest },
         [15, since 7, Exact] Response { number: u64, content: Bytes as Rest },
     }
+
+    /// Lets the leader accept only commands that a quorum can store.
+    Space(SpaceMessage) {
+        /// To the leader, with each heartbeat: the sender has no space for further commands, at
+        /// least until its compaction ends. If needed, it can store `spare_bytes` nevertheless.
+        [16, since 8, Extensible] Full { is_compacting: bool, spare_bytes: u64 },
+        /// To the leader: the sender has space again.
+        [17, since 8, Extensible] Available,
+        /// From a leader that accepts no commands: the receiver should use its spare bytes for the
+        /// log up to the position `last`.
+        [18, since 8, Extensible] Needed { last: LogId },
+    }
 }
 
 /// What a receiver does if bytes follow the last field of a probe.

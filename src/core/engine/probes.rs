@@ -76,6 +76,10 @@ impl Probes {
 }
 
 impl Engine {
+    pub(crate) fn resume_probes(&mut self, peer: u64) {
+        self.probes.end(peer);
+    }
+
     /// Passes a message to the engine.
     ///
     /// If a follower has the maximum number of appends in flight, its heartbeat responses cause at

@@ -77,6 +77,11 @@ impl ForwardedCommands {
         Some(*next)
     }
 
+    /// Returns the commands of the next request of a server.
+    pub(crate) fn peek(&self, server: NodeId) -> Option<&[Bytes]> {
+        Some(&self.queues.get(&server)?.requests.front()?.commands)
+    }
+
     /// Removes the next request of a server.
     pub(crate) fn take(&mut self, server: NodeId) -> Option<ForwardedRequest> {
         let queue = self.queues.get_mut(&server)?;
@@ -97,7 +102,7 @@ impl ForwardedCommands {
         self.remove_if(|request| request.expires_at <= now)
     }
 
-    /// Removes all requests, because this server does not lead any more.
+    /// Removes all requests.
     pub(crate) fn clear(&mut self) -> Vec<RequestId> {
         let all = self.remove_if(|_| true);
         self.queues.clear();

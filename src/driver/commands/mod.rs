@@ -18,15 +18,20 @@ use self::forwarded::{ForwardedCommands, ForwardedRequest, memory_of};
 use self::own::OwnCommands;
 use super::context::NodeContext;
 use super::messages::{Bundle, ProposeCaller, RequestKind};
+use super::pressure::Allowance;
 use crate::common::position::{EntryIndex, Run};
+use crate::core::disk_bytes;
 use crate::error::{NoLeader, Removed};
 use crate::results::operations::ProposeError;
+use crate::results::wire::storage_full;
 use crate::storage::EntryKind;
 use crate::transport::{Rejection, Reply, RequestBody, RequestId};
 
 pub(super) struct Commands {
     pub(super) own: OwnCommands,
     forwarded: ForwardedCommands,
+    /// The time since which commands wait for disk space.
+    lacks_space_since: Option<Instant>,
 }
 
 /// Commands of one server that the leader appends or rejects together.
@@ -55,24 +60,33 @@ impl Commands {
     pub(super) fn new(node: &NodeContext) -> Self {
         let applying = Arc::clone(&node.shared.applying_callers);
         let own = OwnCommands::new(node.core.applied().index, applying);
-        Self { own, forwarded: ForwardedCommands::default() }
+        Self { own, forwarded: ForwardedCommands::default(), lacks_space_since: None }
     }
 
     /// Returns the commands that this leader proposes next, unless it has reached a limit.
     pub(super) fn next_proposal(
         &mut self,
         node: &mut NodeContext,
-        is_log_full: bool,
+        allowance: &mut Allowance,
     ) -> Option<Proposal> {
-        while self.own.has_queued() || !self.forwarded.is_empty() {
-            if lacks_space(node, is_log_full) || reached_limit(node).is_some() {
+        while self.has_queued() {
+            if reached_limit(node).is_some() {
                 return None;
             }
             let me = self.own.has_queued().then_some(node.env.id);
             let next = self.forwarded.next_server(me)?;
+            if let Some(bytes) = self.forwarded.peek(next).map(disk_bytes_of)
+                && !self.note_space(node, allowance.take(bytes))
+            {
+                return None;
+            }
             let Some(ForwardedRequest { id, kind, commands, .. }) = self.forwarded.take(next)
             else {
-                let bundle = self.own.next_bundle(&node.env.config)?;
+                let bundle = self.own.next_bundle(&node.env.config, allowance.bytes)?;
+                if !self.note_space(node, allowance.take(disk_bytes_of(&bundle.commands))) {
+                    self.own.put_back(bundle);
+                    return None;
+                }
                 let (kind, timeout) = (bundle.kind(), node.env.config.request_timeout);
                 node.metrics.queue_time.record(bundle.waited(node.now, timeout));
                 let from = Proposer::Callers(bundle.callers);
@@ -114,18 +128,19 @@ impl Commands {
     }
 
     /// Forwards the commands of callers in this process to the leader, and rejects those of other
-    /// servers.
-    pub(super) fn forward(&mut self, node: &mut NodeContext) {
+    /// servers. Commands wait while this server `is_full`.
+    pub(super) fn forward(&mut self, node: &mut NodeContext, is_full: bool) {
         for id in self.forwarded.clear() {
             node.respond_to(id, Err(Rejection::NotLeader));
         }
         let is_needed = self.own.has_queued() && !node.core.is_leader();
-        if !is_needed || node.core.is_installing() || node.requests.is_paused() {
+        let has_space = self.note_space(node, !(is_needed && is_full));
+        if !is_needed || !has_space || node.core.is_installing() || node.requests.is_paused() {
             return;
         }
         let Some(leader) = node.network.leader(&node.core) else { return };
         while node.requests.may_forward(node.now)
-            && let Some(bundle) = self.own.next_bundle(&node.env.config)
+            && let Some(bundle) = self.own.next_bundle(&node.env.config, u64::MAX)
         {
             let waited = bundle.waited(node.now, node.env.config.request_timeout);
             let Some(permit) = node.requests.reserve(memory_of(&bundle.commands)) else {
@@ -232,36 +247,58 @@ impl Commands {
         }
     }
 
-    /// Fails the commands whose deadline has passed.
-    pub(super) fn expire(&mut self, node: &mut NodeContext, is_log_full: bool) {
+    /// Fails the commands whose deadline has passed. Unless space `may_recover` without an operator,
+    /// also fails those that have waited for it.
+    pub(super) fn expire(
+        &mut self,
+        node: &mut NodeContext,
+        may_recover: impl Fn(&NodeContext) -> bool,
+    ) {
+        let max_wait = SPACE_TIMEOUTS * node.env.config.election_timeout;
+        if self.lacks_space_since.is_some_and(|since| since + max_wait <= node.now)
+            && !may_recover(node)
+        {
+            self.own.reject_queued(&ProposeError::StorageFull);
+            for id in self.forwarded.clear() {
+                node.respond_to(id, Err(storage_full()));
+            }
+        }
+        let lacks_space = self.lacks_space_since.is_some();
         let limit = reached_limit(node).filter(|_| node.core.is_leader());
         let limit = limit.or_else(|| node.requests.leader_limit());
         for id in self.forwarded.expire(node.now) {
             let limit = limit.unwrap_or_else(|| node.env.config.limits.max_forwarded_bytes.max());
-            node.respond_to(id, Err(Rejection::Expired { limit }));
+            let rejection = if lacks_space { storage_full() } else { Rejection::Expired { limit } };
+            node.respond_to(id, Err(rejection));
         }
         let reason = match limit {
-            _ if lacks_space(node, is_log_full) => ProposeError::StorageFull,
+            _ if lacks_space => ProposeError::StorageFull,
             Some(limit) => ProposeError::Overloaded { limit },
             None => ProposeError::NoLeader(NoLeader::default()),
         };
         let hangs = node.shared.with_state(|state| state.stalled_at.is_some());
         let commit = if hangs { 0 } else { node.core.commit() };
         self.own.expire(node.now, commit, &reason);
+        self.lacks_space_since = self.lacks_space_since.filter(|_| self.has_queued());
     }
 
     pub(super) fn is_busy(&self) -> bool {
         !self.own.is_empty() || !self.forwarded.is_empty()
     }
+
+    pub(super) fn has_queued(&self) -> bool {
+        self.own.has_queued() || !self.forwarded.is_empty()
+    }
+
+    /// Records whether the next commands have space, and returns that.
+    fn note_space(&mut self, node: &NodeContext, has_space: bool) -> bool {
+        self.lacks_space_since = (!has_space).then(|| self.lacks_space_since.unwrap_or(node.now));
+        has_space
+    }
 }
 
-/// Returns whether this server leads and accepts no commands, because its disk is full and the
-/// others could not continue without it. The rest of the space is for entries of the cluster
-/// itself. If the others can continue, this server accepts commands until a write fails, and
-/// stops then. In a host, this would stop all groups, so it lets another server lead instead.
-fn lacks_space(node: &NodeContext, is_log_full: bool) -> bool {
-    let is_needed = || node.env.host.is_some() || !node.is_replaceable();
-    is_log_full && node.core.is_leader() && is_needed()
+fn disk_bytes_of(commands: &[Bytes]) -> u64 {
+    commands.iter().map(|command| disk_bytes(command)).sum()
 }
 
 /// Returns the limit that this leader has reached if it accepts no further commands, because
@@ -281,3 +318,7 @@ fn reached_limit(node: &NodeContext) -> Option<usize> {
     let max_bytes = max_cache_bytes.unwrap_or(usize::MAX).max(config.max_pending_bytes);
     (core.cached_bytes() > max_bytes as u64).then_some(max_bytes)
 }
+
+/// The number of election timeouts for which commands wait on full disks. By then, the leader has
+/// heard of all space that was freed before their call.
+const SPACE_TIMEOUTS: u32 = 2;

@@ -10,12 +10,12 @@ use super::appended_callers::AppendedCallers;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Run};
 use crate::config::Config;
-use crate::core::ApplyJob;
+use crate::core::{ApplyJob, disk_bytes};
 use crate::driver::applying_callers::ApplyingCallers;
 use crate::driver::messages::{Bundle, ProposeCaller};
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::shared::SharedNode;
-use crate::error::{Removed, StopReason};
+use crate::error::StopReason;
 use crate::results::operations::ProposeError;
 
 /// Tracks commands and their callers from the queue through the log to the state machine.
@@ -57,17 +57,19 @@ impl OwnCommands {
 
     /// Takes as many commands from the queue as fit into one proposal. Atomic batches stay
     /// complete.
-    pub(crate) fn next_bundle(&mut self, config: &Config) -> Option<Bundle> {
+    pub(crate) fn next_bundle(&mut self, config: &Config, max_disk_bytes: u64) -> Option<Bundle> {
         let max_commands = config.limits.max_bundle_commands.cap(self.queued.len());
         let max_bytes = config.max_proposal_bytes();
         let kind = self.queued.front()?.1.kind;
-        let (mut bytes, mut complete) = (0, 0);
+        let (mut bytes, mut on_disk, mut complete) = (0, 0, 0);
         let end = self.queued.iter().enumerate().find_map(|(at, (command, caller))| {
             if !caller.continues_atomic_batch {
                 complete = at;
             }
             bytes += command.len() as u64;
-            let fits = at < max_commands && bytes <= max_bytes && caller.kind == kind;
+            on_disk += disk_bytes(command);
+            let is_short = bytes <= max_bytes && on_disk <= max_disk_bytes;
+            let fits = at < max_commands && is_short && caller.kind == kind;
             (complete > 0 && !fits).then_some(complete)
         });
         let (commands, callers) = self.queued.drain(..end.unwrap_or(self.queued.len())).unzip();
@@ -199,10 +201,10 @@ impl OwnCommands {
         }
     }
 
-    /// Rejects the commands in the queue, because the cluster has removed this server.
-    pub(crate) fn reject_queued(&mut self, removed: Removed) {
+    /// Rejects the commands in the queue.
+    pub(crate) fn reject_queued(&mut self, error: &ProposeError) {
         for (_, caller) in self.queued.drain(..) {
-            caller.respond(Err(removed.into()));
+            caller.respond(Err(error.clone()));
         }
     }
 

@@ -25,7 +25,7 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             node, commands, directory, forming, leadership, log, log_time, machine, members, reads,
-            snapshots, witness, event_loop, sleep: _,
+            snapshots, space, witness, event_loop, sleep: _,
         } = self;
         if let Some(config) = node.shared.take_changed_config() {
             node.env.config = config;
@@ -36,7 +36,10 @@ impl Driver {
         node.core.note_awaited_commit();
         node.requests.resume();
 
-        commands.expire(node, log.is_full());
+        let pressure = space.tick(node, snapshots.disk_use(node));
+        snapshots.scrub(node);
+        snapshots.reclaim(node, pressure);
+        commands.expire(node, |node| space.may_recover(node));
         reads.expire(node);
         for request in node.requests.expire(node.now) {
             match request {
@@ -56,15 +59,16 @@ impl Driver {
         leadership.watch_state_machine(node);
         pass(members.run_autopilot(node), node, leadership, members, reads);
         let is_changing = members.is_changing() || machine.replacement.blocks_snapshots();
-        pass(leadership.prefer_leader(node, is_changing), node, leadership, members, reads);
+        let must_stay = is_changing || space.is_preferred_leader_full(node);
+        space.successor(node).into_iter().for_each(|id| leadership.hand_over(node, id));
+        pass(leadership.prefer_leader(node, must_stay), node, leadership, members, reads);
         pass(members.raise_version(node), node, leadership, members, reads);
         pass(witness.tick(node), node, leadership, members, reads);
         node.witness_vote = witness.vote_availability(node);
         machine.cancel_upload(node);
         append_time(node, log_time, machine.replacement.blocks_snapshots());
         machine.compare_states(node);
-        let is_full_host = log.is_full_host(node);
-        pass(members.update_own_entry(node, is_full_host), node, leadership, members, reads);
+        pass(members.update_own_entry(node), node, leadership, members, reads);
         write_first(forming.tick(node, machine.queue.is_busy()), log, machine);
         if node.probe_members() {
             Forming::locate_moved_members(node);
@@ -84,6 +88,7 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             node, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
+            space,
             // `max_sleep` wakes the node for its next entry.
             event_loop: _, log_time: _,
             // Only groups sleep, and their host watches the directory. They have no witness.
@@ -98,8 +103,9 @@ impl Driver {
             || leadership.is_busy()
             || log.is_full()
             || machine.is_busy(node)
-            || members.is_busy(node, log.is_full_host(node))
+            || members.is_busy(node)
             || reads.is_busy(node)
+            || space.is_busy()
             || snapshots.is_busy(node, sleep.is_near(node.env.ticks.election))
     }
 
@@ -110,6 +116,7 @@ impl Driver {
             node, commands, forming, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
+            space: _,
         } = self;
         for call in node.shared.calls.close() {
             call.fail(reason);
@@ -145,12 +152,15 @@ impl Driver {
         !node.core.can_serve() || Members::has_duties(node) || Leadership::has_duties(node)
     }
 
-    /// Returns the time after which a sleeping node must wake, if there is any: to append time, or
-    /// to take a snapshot.
+    /// Returns the time after which a sleeping node must wake, if there is any: to append time, to
+    /// take a snapshot, or to scrub.
     pub(crate) fn max_sleep(&self) -> Option<Duration> {
         let Self { node, log_time, snapshots, .. } = self;
         let step = log_time.time_to_entry(node.now).filter(|_| node.core.is_leader());
-        step.into_iter().chain(snapshots.time_to_snapshot(node)).min()
+        [step, snapshots.time_to_snapshot(node), snapshots.time_to_scrub(node)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns whether the node needs no entries before its newest snapshot for a start.

@@ -25,7 +25,10 @@ impl Driver {
                     self.handle_probe(from, probe);
                 }
             }
-            MessageBody::Raft(raft) => {
+            MessageBody::Raft(mut raft) => {
+                if !raft.entries.is_empty() {
+                    self.space.limit_append(&self.node, &mut raft);
+                }
                 if raft.kind == RaftKind::TimeoutNow {
                     self.node.reporter.leadership_received(from, raft.term);
                 }
@@ -69,6 +72,7 @@ impl Driver {
                 members.autopilot.shutdown_announced(node, id);
             }
             Probe::Sleep(message) => self.handle_sleep_message(from, message),
+            Probe::Space(message) => self.space.handle_message(node, from, message),
             Probe::StoreTest(message) => witness.peer_test.handle_message(node, from, message),
             Probe::Witness(message) => witness.handle_message(node, from, message),
         }

@@ -210,9 +210,16 @@ impl Leadership {
     pub(super) fn handle_applied(&mut self, node: &mut NodeContext, from: NodeId, applied: u64) {
         let stall = node.shared.watch_state_machine();
         let has_applied = stall.is_some_and(|stall| stall.at.index <= applied);
-        if has_applied && self.may_transfer(node) && node.core.membership().is_voter(from) {
+        if has_applied {
+            self.hand_over(node, from);
+        }
+    }
+
+    /// Transfers the leadership, if possible, because this leader cannot do its work.
+    pub(super) fn hand_over(&mut self, node: &mut NodeContext, to: NodeId) {
+        if self.may_transfer(node) && node.core.membership().is_voter(to) {
             let deadline = node.now + node.env.config.request_timeout;
-            self.start(node, from, Trigger::Request(Responder::None), deadline);
+            self.start(node, to, Trigger::Request(Responder::None), deadline);
         }
     }
 

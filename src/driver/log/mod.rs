@@ -3,17 +3,41 @@
 //! the disk. A leader whose disk does not respond steps down. The others would not replace it,
 //! because it still sends heartbeats, but its own callers would wait.
 
+use std::sync::Arc;
+
 pub(super) mod writer;
 
-use self::writer::LogWriter;
+use self::writer::{LogWriter, RunningMaintenance};
 use super::context::NodeContext;
 use super::jobs::spawn_job;
-use super::messages::JobDone;
+use super::messages::{Call, JobDone};
+use crate::common::position::EntryIndex;
 use crate::core::{Fetch, WriteJob};
 use crate::results::event::EventKind;
 use crate::storage::{Entry, StorageError};
 
 impl LogWriter {
+    /// Starts the background task of a log in files, or lets that of its host wake this node.
+    pub(super) fn start_maintenance(&mut self, NodeContext { env, shared, .. }: &NodeContext) {
+        if let Some(maintenance) = env.own_maintenance() {
+            self.maintenance = Some(RunningMaintenance(Arc::clone(maintenance)));
+            let task = maintenance.run(Arc::clone(&env.runtime), env.config.fsync_watermark);
+            spawn_job(&*env.runtime, shared, async move {
+                task.await.map_or_else(|error| JobDone::Failed(error.into()), |()| JobDone::Ended)
+            });
+        } else if let Some(maintenance) = &env.maintenance {
+            let shared = Arc::downgrade(shared);
+            // A node whose queue is full is awake.
+            maintenance.on_pressure(Arc::new(move || {
+                let _ = shared.upgrade().map(|shared| shared.calls.push(Call::Wake).is_ok());
+            }));
+        }
+    }
+
+    pub(super) fn stop_maintenance(&mut self) {
+        self.maintenance = None;
+    }
+
     /// Starts to write a job of the core. The writer must be idle.
     pub(super) fn start_write(&mut self, node: &NodeContext, job: WriteJob) {
         self.write(job, node.now);
@@ -44,13 +68,20 @@ impl LogWriter {
                 node.shared.warn_out_of_files(&error);
                 node.core.handle_fetch_failed();
             }
+            // The state contains applied entries, so a snapshot can replace them.
+            Err(error)
+                if node.core.positions().of(EntryIndex(fetch.range.start))
+                    <= node.core.applied().index
+                    && node
+                        .env
+                        .maintenance
+                        .as_ref()
+                        .is_some_and(|log| log.note_corruption(&error)) =>
+            {
+                node.core.handle_fetch_failed();
+            }
             Err(error) => node.shutdown.fail(error.into()),
         }
-    }
-
-    /// Returns whether this node shares a full disk with other groups.
-    pub(super) fn is_full_host(&self, node: &NodeContext) -> bool {
-        node.env.host.is_some() && self.is_full()
     }
 
     /// Steps down if the disk does not respond, but the others can elect a new leader.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::core::WriteJob;
 use crate::runtime::BoxFuture;
-use crate::storage::{LogReader, LogStore, StorageError, WriteBatch};
+use crate::storage::{LogReader, LogStore, Maintain, StorageError, WriteBatch};
 
 type LogBox = Box<dyn LogStore>;
 
@@ -28,6 +28,16 @@ pub(crate) struct LogWriter {
     reader: Arc<dyn LogReader>,
     /// The beginning of the stalled write that the status shows.
     pub(super) reported_stall: Option<Instant>,
+    pub(super) maintenance: Option<RunningMaintenance>,
+}
+
+/// Ends the background task of the log when it is dropped, also after a panic of the event loop.
+pub(super) struct RunningMaintenance(pub(super) Arc<dyn Maintain>);
+
+impl Drop for RunningMaintenance {
+    fn drop(&mut self) {
+        self.0.stop();
+    }
 }
 
 /// What is written.
@@ -36,7 +46,7 @@ pub(crate) enum Write {
     /// The first state of a server.
     Initialization,
     Job(WriteJob),
-    /// Nothing. The store only checks whether it has space again.
+    /// Nothing. The store only manages its space and its files.
     SpaceCheck,
 }
 
@@ -60,6 +70,7 @@ impl LogWriter {
             space_checked_at: None,
             current: None,
             reported_stall: None,
+            maintenance: None,
         }
     }
 
@@ -77,12 +88,14 @@ impl LogWriter {
         self.start(Write::Initialization, batch);
     }
 
-    /// Lets a full store check regularly whether it has space again.
+    /// Lets a full store check regularly whether it has space again, and an idle one finish the
+    /// work that it does during writes.
     pub(crate) fn check_space(&mut self, now: Instant) {
         let is_due = self
             .space_checked_at
             .is_none_or(|at| now.saturating_duration_since(at) >= SPACE_CHECK_INTERVAL);
-        if self.is_full && self.is_idle() && is_due {
+        let has_work = || self.maintenance.as_ref().is_some_and(|running| running.0.needs_write());
+        if self.is_idle() && (self.is_full && is_due || has_work()) {
             self.space_checked_at = Some(now);
             self.start(Write::SpaceCheck, WriteBatch::default());
         }

@@ -218,8 +218,8 @@ impl Members {
     }
 
     /// Updates the name, address, metadata and version of this server in the membership.
-    pub(super) fn update_own_entry(&mut self, node: &mut NodeContext, is_full_host: bool) -> Next {
-        let next = self.own_entry.next_change(node, is_full_host);
+    pub(super) fn update_own_entry(&mut self, node: &mut NodeContext) -> Next {
+        let next = self.own_entry.next_change(node);
         let Some((change, responder)) = next else { return Next::Nothing };
         let deadline = node.now + node.env.config.election_timeout;
         let (intent, options) = (Intent::Plain(change), ChangeOptions::default());
@@ -260,10 +260,10 @@ impl Members {
         self.changes.is_pending()
     }
 
-    pub(super) fn is_busy(&self, node: &NodeContext, is_full_host: bool) -> bool {
+    pub(super) fn is_busy(&self, node: &NodeContext) -> bool {
         self.is_changing()
             || self.admission.is_contacting()
-            || wanted_entry(&node.core, &node.env, is_full_host).is_some()
+            || wanted_entry(&node.core, &node.env).is_some()
     }
 
     /// Returns whether this leader will change the membership without a call.

@@ -36,12 +36,11 @@ impl OwnEntry {
     pub(crate) fn next_change(
         &mut self,
         node: &NodeContext,
-        is_full_host: bool,
     ) -> Option<(Change, Responder<ChangeResult>)> {
         if node.core.leader() == 0 {
             return None;
         }
-        let wanted = wanted_entry(&node.core, &node.env, is_full_host)?;
+        let wanted = wanted_entry(&node.core, &node.env)?;
         if let Some(pending) = &mut self.pending {
             // The sender is dropped if the request was dropped.
             let result = pending.now_or_never()?.unwrap_or(Err(MembershipError::Unknown));
@@ -69,9 +68,8 @@ impl OwnEntry {
     }
 }
 
-/// Returns the entry that this server should have, if the membership has a different one. A server
-/// that shares a full disk with other groups should not lead.
-pub(crate) fn wanted_entry(core: &Core, env: &Env, is_full_host: bool) -> Option<Member> {
+/// Returns the entry that this server should have, if the membership has a different one.
+pub(crate) fn wanted_entry(core: &Core, env: &Env) -> Option<Member> {
     let listed = core.membership().member(env.id)?;
     let mut wanted = listed.clone();
     let config = &env.config;
@@ -84,7 +82,7 @@ pub(crate) fn wanted_entry(core: &Core, env: &Env, is_full_host: bool) -> Option
     if !config.metadata.is_empty() {
         wanted.metadata.clone_from(&config.metadata);
     }
-    wanted.priority = if is_full_host { i32::MIN } else { config.priority };
+    wanted.priority = config.priority;
     wanted.version = config.announced_version(core.membership().version());
     (wanted != *listed).then_some(wanted)
 }

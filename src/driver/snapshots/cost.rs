@@ -5,7 +5,9 @@
 //! expensive as its snapshot. That bounds both the share of snapshots in all work, and the time of
 //! a restart.
 
-use crate::config::Config;
+use std::time::{Duration, Instant};
+
+use crate::config::{Config, DEFAULT_SNAPSHOT_ENTRIES};
 use crate::driver::messages::Cost;
 
 /// The cost of the commands after the newest snapshot.
@@ -15,6 +17,12 @@ pub(super) struct Costs {
     log: Cost,
     /// The part of `log` that the pending snapshot contains.
     captured: Cost,
+    /// The size of the commands at the last turn, and since when it is the same.
+    unchanged: Option<(u64, Instant)>,
+    /// Whether the next snapshot is due because commands have paused.
+    has_paused: bool,
+    /// The number of such snapshots in a row that have found no smaller state.
+    futile_pauses: u32,
 }
 
 impl Costs {
@@ -26,8 +34,33 @@ impl Costs {
         self.captured = self.log;
     }
 
-    pub(super) fn taken(&mut self) {
+    pub(super) fn taken(&mut self, old_state: Cost, new_state: Cost) {
         self.log.subtract(std::mem::take(&mut self.captured));
+        let has_shrunk = new_state.bytes < old_state.bytes / 4 * 3;
+        let futile = self.futile_pauses + u32::from(std::mem::take(&mut self.has_paused));
+        self.futile_pauses = if has_shrunk { 0 } else { futile.min(u64::BITS - 1) };
+    }
+
+    /// Returns whether a postponed snapshot should be taken although its log is cheap. Only a
+    /// snapshot shows the size of the state, so deleted data would otherwise stay on the disk until
+    /// the log is as large. `behind` commands have followed the last one, which has this `age`.
+    pub(super) fn may_have_shrunk(
+        &mut self,
+        behind: u64,
+        state: Cost,
+        age: Duration,
+        now: Instant,
+        config: &Config,
+    ) -> bool {
+        let min = config.limits.max_commands_after_snapshot.max() as u64;
+        if behind < min || config.snapshot_after_entries != DEFAULT_SNAPSHOT_ENTRIES {
+            return false;
+        }
+        self.unchanged.take_if(|(bytes, _)| *bytes != self.log.bytes);
+        let (_, since) = *self.unchanged.get_or_insert((self.log.bytes, now));
+        // Bursts of commands would otherwise cause one snapshot each.
+        self.has_paused = now >= since + MIN_PAUSE && behind >> self.futile_pauses >= min;
+        self.has_paused || age >= MIN_AGE.max(state.time.saturating_mul(AGE_FACTOR))
     }
 
     /// Returns whether the log is still so cheap that a snapshot should wait. `state` is the
@@ -48,8 +81,14 @@ impl Costs {
             && self.log.time <= state.time.saturating_mul(REPLAY_FACTOR)
             // The other half is for the commands that arrive until the snapshot is complete.
             && log_bytes < config.max_log_bytes / 2
+            // An older snapshot is useless without all entries after it.
+            && log_bytes.saturating_mul(config.snapshots_to_keep as u64 - 1) <= config.max_trailing_bytes / 2
     }
 }
 
 /// How many times as long as its snapshot the log may take to apply.
 const REPLAY_FACTOR: u32 = 2;
+/// The documentation of `Config::snapshot_after_entries` states these three numbers.
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MIN_AGE: Duration = Duration::from_secs(600);
+const AGE_FACTOR: u32 = 50;

@@ -19,19 +19,21 @@ pub(super) struct Database {
     /// The number of checkpoints that must follow before the store deletes the last copy. They are
     /// taken early, because a copy needs as much disk space as the database.
     checkpoints_due: u8,
+    /// The size of that copy, if it is known.
+    copy_bytes: u64,
 }
 
 impl Database {
     /// Returns the source for a node that starts at a checkpoint.
     pub(super) fn at_checkpoint(at: LogId) -> Self {
         // The file before this checkpoint may be a copy.
-        Self { newest_checkpoint: Some(at), checkpoints_due: 1 }
+        Self { newest_checkpoint: Some(at), checkpoints_due: 1, copy_bytes: 0 }
     }
 
     /// Returns the source whose newest file is a copy.
-    pub(super) fn at_copy() -> Self {
+    pub(super) fn at_copy(copy_bytes: u64) -> Self {
         // The store keeps two files.
-        Self { newest_checkpoint: None, checkpoints_due: 2 }
+        Self { newest_checkpoint: None, checkpoints_due: 2, copy_bytes }
     }
 
     /// Lets the core remove old entries. The log stays much longer than with snapshot files,
@@ -48,6 +50,7 @@ impl Database {
         Self {
             newest_checkpoint: Some(at),
             checkpoints_due: self.checkpoints_due.saturating_sub(1),
+            ..self
         }
     }
 
@@ -55,6 +58,11 @@ impl Database {
     /// installed a snapshot of the leader, which the state machine has not restored yet.
     pub(super) fn is_at_checkpoint(&self, node: &NodeContext) -> bool {
         node.core.snapshot().is_some_and(|newest| self.newest_checkpoint == Some(newest.log_id))
+    }
+
+    pub(super) fn copy_bytes(&self, node: &NodeContext) -> Option<u64> {
+        let has_copy = self.checkpoints_due > 0 && self.copy_bytes > 0;
+        (has_copy && takes_checkpoints(node)).then_some(self.copy_bytes)
     }
 
     /// Returns whether a checkpoint should be taken earlier than the schedule says.

@@ -7,6 +7,8 @@
 //!
 //! `source.rs` hides where the state is: in each snapshot (`files.rs`), or in a database, whose
 //! snapshots are only checkpoints (`database.rs`). `exports.rs` gives it to followers and backups.
+//!
+//! `scrub.rs` looks for corrupt files. `reclaim.rs` gets rid of them, and frees a full disk.
 
 use std::time::Duration;
 
@@ -20,11 +22,15 @@ mod live_transfers;
 mod need;
 mod pending_exports;
 mod read_back;
+mod reclaim;
 pub(super) mod restore;
 pub(super) mod save;
 mod schedule;
+mod scrub;
 pub(super) mod send;
 mod source;
+mod upkeep;
+mod verify;
 
 use self::cost::Costs;
 use self::live_transfers::LiveTransfers;
@@ -33,6 +39,7 @@ use self::pending_exports::PendingExports;
 use self::schedule::SnapshotSchedule;
 use self::send::SnapshotTransfers;
 use self::source::Source;
+use self::upkeep::Upkeep;
 use super::context::NodeContext;
 use super::messages::{Cost, Responder, SaveError, SnapshotKind, SnapshotResult, TakenSnapshot};
 use crate::common::error_chain::Chain;
@@ -54,6 +61,7 @@ pub(super) struct Snapshots {
     exports: PendingExports,
     live: LiveTransfers,
     source: Source,
+    upkeep: Upkeep,
 }
 
 impl Snapshots {
@@ -67,6 +75,7 @@ impl Snapshots {
             source: Source::at_start(at, kind, cost),
             live: LiveTransfers::default(),
             problem: None,
+            upkeep: Upkeep::new(node, seed),
             callers: Vec::new(),
             schedule: SnapshotSchedule::new(node.now, seed, first),
             transfers: SnapshotTransfers::new(node.env.config.max_snapshot_rate, node.now),
@@ -83,7 +92,8 @@ impl Snapshots {
     }
 
     /// Records the cost of the snapshot with which a new cluster begins.
-    pub(super) fn first_taken(&mut self, taken: &TakenSnapshot) {
+    pub(super) fn first_taken(&mut self, node: &NodeContext, taken: &TakenSnapshot) {
+        self.upkeep.snapshot_taken(node, false);
         self.source = Source::at_start(taken.meta.log_id, taken.kind, taken.cost);
     }
 
@@ -109,7 +119,8 @@ impl Snapshots {
         // for the next one.
         let must_retry = self.problem.is_some() && node.shared.takes_snapshots();
         let need = self.source.need(node);
-        let need = if !self.callers.is_empty() || must_retry || need == SnapshotNeed::Requested {
+        let is_urgent = must_retry || self.upkeep.wants_snapshot;
+        let need = if !self.callers.is_empty() || is_urgent || need == SnapshotNeed::Requested {
             SnapshotNeed::Requested
         } else if self.transfers.is_active(node.now)
             && let Some(max_bytes) = self.source.max_log_during_transfer(node)
@@ -134,6 +145,7 @@ impl Snapshots {
     pub(super) fn is_busy(&self, node: &NodeContext, will_sleep: bool) -> bool {
         !self.callers.is_empty()
             || self.problem.is_some()
+            || self.upkeep.is_busy()
             || self.schedule.must_replace()
             || !self.transfers.is_empty()
             || !self.exports.is_empty()
@@ -178,6 +190,7 @@ impl Snapshots {
     pub(super) fn taken(&mut self, node: &mut NodeContext, taken: TakenSnapshot) {
         let TakenSnapshot { ref meta, kind, cost, .. } = taken;
         self.schedule.taken(node.now, &node.core, &node.env.config);
+        self.upkeep.snapshot_taken(node, taken.oldest < meta.log_id);
         self.snapshots_succeed(node);
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
         node.shared.record(EventKind::SnapshotTaken { log_id, bytes });
@@ -185,8 +198,9 @@ impl Snapshots {
         // The leader's snapshot may have been installed since this one was started.
         let newest = node.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
+            let before = self.source.snapshot_cost();
             self.source.file_stored(log_id, kind, cost);
-            self.schedule.costs.taken();
+            self.schedule.costs.taken(before, cost);
         }
         self.expire_transfers(node);
         self.export_file(node);
@@ -205,6 +219,7 @@ impl Snapshots {
         }
         self.fail_all(&error.clone().into());
         self.schedule.not_taken(node.now);
+        self.upkeep.snapshot_failed(node);
         self.snapshots_fail(node, error);
     }
 
@@ -288,6 +303,7 @@ impl Snapshots {
     ) {
         self.source.file_stored(at, kind, cost);
         self.schedule.costs = Costs::default();
+        self.upkeep.snapshot_restored();
         self.schedule.store_succeeded();
         self.complete_requests(node);
     }
@@ -306,8 +322,8 @@ impl Snapshots {
     }
 
     /// Returns the reason why this leader must reject commands: snapshots fail, and the log since
-    /// the last one has reached its limit. Otherwise, the log would fill the disk, and stop the
-    /// server. If only the store of this server fails, the others can continue without it.
+    /// the last one has reached its limit. Otherwise, the log would fill the disk. If
+    /// only the store of this server fails, the others can continue without it.
     pub(super) fn full_log(&self, node: &NodeContext) -> Option<String> {
         let (problem, NodeContext { core, env, .. }) = (self.problem.as_ref()?, node);
         let is_full = env.config.snapshot_after_entries > 0

@@ -6,7 +6,7 @@ pub(super) enum SnapshotNeed {
     /// The log should be compacted, as soon as the minimum interval has passed.
     Due,
     /// Another server is receiving the newest snapshot. A newer one would replace it, and waits
-    /// until the log since then has this size.
+    /// until the log has grown by this size.
     Postponed(u64),
     /// A snapshot is needed at once, for example because a caller waits for it.
     Requested,

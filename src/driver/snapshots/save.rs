@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -275,6 +276,9 @@ impl AsyncWrite for WatchedSink<'_> {
             }
             written => written,
         };
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.shared.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
         self.watch(written)
     }
 

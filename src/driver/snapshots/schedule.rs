@@ -41,6 +41,8 @@ pub(crate) struct SnapshotSchedule {
     unreadable: u32,
     /// The time since which the database has not synced what the next checkpoint needs.
     unsynced_since: Option<Instant>,
+    /// The size of the log since the newest snapshot when the pending transfers began.
+    transfer_began_at: Option<u64>,
     pub(super) costs: Costs,
 }
 
@@ -59,6 +61,7 @@ impl SnapshotSchedule {
             replace_at: None,
             unreadable: 0,
             unsynced_since: None,
+            transfer_began_at: None,
             costs: Costs::default(),
         }
     }
@@ -84,14 +87,20 @@ impl SnapshotSchedule {
         let is_old = !config.snapshot_after_time.is_zero()
             && now.saturating_duration_since(self.taken_at) >= config.snapshot_after_time;
         let due = behind > 0 && (is_old || need == SnapshotNeed::Due)
-            || self.is_threshold_reached(behind, source, core, config);
+            || self.is_threshold_reached(behind, source, core, config)
+            || self.costs.may_have_shrunk(
+                behind,
+                source.snapshot_cost(),
+                self.age(now),
+                now,
+                config,
+            );
         if !due {
             // All servers reach the threshold together, so the jitter starts at that time.
             let jitter = self.jitter(core, config);
             self.not_before = self.not_before.max(now + jitter);
         }
-        let is_postponed =
-            matches!(need, SnapshotNeed::Postponed(max) if core.bytes_since_snapshot() < max);
+        let is_postponed = self.is_postponed(need, core, config);
         if !wanted && (!due || is_postponed || now < self.not_before) {
             return None;
         }
@@ -147,7 +156,7 @@ impl SnapshotSchedule {
     /// Schedules the next snapshot. `core` does not know the last one yet.
     pub(super) fn taken(&mut self, now: Instant, core: &Core, config: &Config) {
         self.end_capture();
-        (self.taken_at, self.replace_at) = (now, None);
+        (self.taken_at, self.replace_at, self.transfer_began_at) = (now, None, None);
         self.store_succeeded();
         self.not_before = now + config.min_snapshot_interval + self.jitter(core, config);
     }
@@ -165,7 +174,7 @@ impl SnapshotSchedule {
         true
     }
 
-    /// Records that another server has received a snapshot.
+    /// Records that a whole snapshot was read.
     pub(super) fn was_readable(&mut self) {
         self.unreadable = 0;
     }
@@ -192,6 +201,16 @@ impl SnapshotSchedule {
     pub(super) fn store_failed(&mut self, now: Instant) {
         self.failures = self.failures.saturating_add(1);
         self.retry_at = Some(now + retry_delay(self.seed, self.failures));
+    }
+
+    /// Shortens the delay after a failure, whose cause may have ended.
+    pub(super) fn retry_soon(&mut self, now: Instant) {
+        self.retry_at = self.retry_at.map(|at| at.min(now));
+    }
+
+    /// Returns the time since the last snapshot, or since the start.
+    pub(super) fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.taken_at)
     }
 
     pub(crate) fn store_succeeded(&mut self) {
@@ -242,6 +261,18 @@ impl SnapshotSchedule {
                 }
                 bytes => core.bytes_since_snapshot() >= bytes,
             }
+    }
+
+    /// Returns whether the next snapshot waits for a transfer. The limit counts from its start,
+    /// because a large state may have a longer log already then.
+    fn is_postponed(&mut self, need: SnapshotNeed, core: &Core, config: &Config) -> bool {
+        let SnapshotNeed::Postponed(max) = need else {
+            self.transfer_began_at = None;
+            return false;
+        };
+        let bytes = core.bytes_since_snapshot();
+        let began_at = *self.transfer_began_at.get_or_insert(bytes);
+        bytes < began_at.min(config.max_log_bytes / 2).saturating_add(max)
     }
 
     fn jitter(&mut self, core: &Core, config: &Config) -> Duration {

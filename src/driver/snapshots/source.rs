@@ -21,7 +21,7 @@ impl Source {
     pub(super) fn at_start(at: LogId, kind: SnapshotKind, cost: Cost) -> Self {
         match kind {
             SnapshotKind::Checkpoint => Self::Database(Database::at_checkpoint(at)),
-            SnapshotKind::Copy => Self::Database(Database::at_copy()),
+            SnapshotKind::Copy => Self::Database(Database::at_copy(cost.bytes)),
             SnapshotKind::State => Self::Files(Files { cost }),
         }
     }
@@ -42,7 +42,7 @@ impl Source {
         };
         *self = match kind {
             SnapshotKind::Checkpoint => Self::Database(database.with_checkpoint(at)),
-            SnapshotKind::Copy => Self::Database(Database::at_copy()),
+            SnapshotKind::Copy => Self::Database(Database::at_copy(cost.bytes)),
             SnapshotKind::State => Self::Files(Files { cost }),
         };
     }
@@ -78,6 +78,14 @@ impl Source {
         match self {
             Self::Database(_) => Cost::default(),
             Self::Files(files) => files.cost,
+        }
+    }
+
+    /// Returns the size of the copy of a database, while checkpoints are about to replace it.
+    pub(super) fn copy_bytes(&self, node: &NodeContext) -> Option<u64> {
+        match self {
+            Self::Database(database) => database.copy_bytes(node),
+            Self::Files(_) => None,
         }
     }
 

@@ -34,6 +34,11 @@ pub struct Status {
     /// The beginning of the current write to the log, if the disk has not responded to it for an
     /// election timeout. A write of much data may take longer. `None` if the disk responds.
     pub disk_stalled_since: Option<Instant>,
+    /// Whether the disk of the log has enough space.
+    pub disk_space: DiskSpace,
+    /// Whether this node has [found corruption](crate::EventKind::CorruptionFound) that is not
+    /// healed yet. It may be unable to start again until then.
+    pub has_corrupt_files: bool,
     /// `true` if this node leads and is ready to serve, because it has committed an entry of its
     /// term.
     pub can_serve: bool,
@@ -115,6 +120,8 @@ impl Status {
             leader: None,
             no_leader_since: None,
             disk_stalled_since: None,
+            disk_space: DiskSpace::Enough,
+            has_corrupt_files: false,
             can_serve: false,
             membership: Membership::default(),
             last: LogId::default(),
@@ -186,6 +193,30 @@ impl Status {
     #[must_use]
     pub fn member(&self) -> Option<&Member> {
         self.membership.member(self.id)
+    }
+}
+
+/// How much space is left on the disk of the log; see
+/// [the guide](crate::guide::sizing#when-the-disk-is-full).
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum DiskSpace {
+    /// There is enough space, or the store does not report it.
+    Enough,
+    /// The server stores no further commands until it has space again.
+    Full,
+    /// Even after a compaction, two more snapshots and four segments of the log would not fit. The
+    /// server works, but takes more snapshots.
+    Low,
+}
+
+impl fmt::Display for DiskSpace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Enough => "the disk has enough space again",
+            Self::Full => "the disk is full, so this server stores no commands until it has space",
+            Self::Low => "the disk is nearly full; enlarge it, or delete data",
+        })
     }
 }
 
@@ -342,4 +373,8 @@ pub struct Counters {
     /// Reads that this leader confirmed without messages, because
     /// [`Config::lease_reads`](crate::Config::lease_reads) is set.
     pub lease_reads: u64,
+    /// Completed passes of [scrubbing](crate::Config::scrub_every).
+    pub scrubs: u64,
+    /// Corrupt files that this node has found while it ran.
+    pub corrupt_files: u64,
 }

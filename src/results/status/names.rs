@@ -1,23 +1,26 @@
 //! The names of the values in a status, for metrics. Values that hashicorp/raft has, too, have the
 //! same names.
 
-use super::{Counters, Health, Status};
+use super::{Counters, DiskSpace, Health, Status};
 use crate::membership::LostDiskStep::{KeepsOldData, Vacant};
 use crate::membership::WitnessStatus::Ready;
 
 impl Status {
     /// Returns the gauges. Indexes are those of entries, so that their differences count entries.
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 14] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 17] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
         let entry = |position| self.positions.entry(position).0 as f64;
         let steps = || self.lost_disks.iter().map(|lost| lost.step);
         let waiting = steps().filter(|step| !matches!(step, KeepsOldData | Vacant));
         [
             (IS_READY, flag(self.health() == Health::Ready)),
+            ("raft.disk.isFull", flag(self.disk_space == DiskSpace::Full)),
+            ("raft.disk.isLow", flag(self.disk_space != DiskSpace::Enough)),
             ("raft.fsm.isStalled", flag(self.stalled_at.is_some())),
             ("raft.lostDisks.isVacant", flag(steps().any(|step| step == Vacant))),
             ("raft.lostDisks.keepsOldData", flag(steps().any(|step| step == KeepsOldData))),
             ("raft.lostDisks.waiting", waiting.count() as f64),
+            ("raft.scrub.isCorrupt", flag(self.has_corrupt_files)),
             ("raft.snapshots.areFailing", flag(self.snapshot_error.is_some())),
             ("raft.witness.isAlone", flag(self.alone_since.is_some())),
             ("raft.witness.isNotReady", flag(self.witness.iter().any(|one| *one != Ready))),
@@ -32,7 +35,7 @@ impl Status {
 }
 
 impl Counters {
-    pub(crate) fn named(&self) -> [(&'static str, u64); 14] {
+    pub(crate) fn named(&self) -> [(&'static str, u64); 16] {
         [
             ("raft.entriesApplied", self.entries_applied),
             ("raft.joins.rejected", self.rejected_joins),
@@ -42,6 +45,8 @@ impl Counters {
             ("raft.messages.overflowed", self.overflowed),
             ("raft.messages.sendFailures", self.send_failures),
             ("raft.requests.rejected", self.rejected_requests),
+            ("raft.scrub.completed", self.scrubs),
+            ("raft.scrub.corruptFiles", self.corrupt_files),
             ("raft.snapshots.failed", self.snapshot_failures),
             ("raft.snapshots.installed", self.snapshots_installed),
             ("raft.snapshots.taken", self.snapshots_taken),

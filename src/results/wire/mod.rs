@@ -172,6 +172,7 @@ impl ProposeError {
                 let reason = Detail::decode(detail).text.unwrap_or_default().into();
                 Some(Self::LogFull { reason })
             }
+            Rejection::Operation { code: STORAGE_FULL, .. } => Some(Self::StorageFull),
             Rejection::StateReplaced => Some(Self::StateReplaced),
             _ => None,
         }
@@ -185,6 +186,13 @@ pub(crate) fn log_full(reason: &str) -> Rejection {
     Rejection::Operation { code: LOG_FULL, detail: detail.encode() }
 }
 
+/// Encodes [`ProposeError::StorageFull`]. Releases up to 0.1.3 propose the command again until its
+/// deadline.
+pub(crate) fn storage_full() -> Rejection {
+    Rejection::Operation { code: STORAGE_FULL, detail: Detail::default().encode() }
+}
+
 const ADDRESS_TAKEN: u8 = 1;
-/// The only code for forwarded commands.
+/// The codes for forwarded commands.
 const LOG_FULL: u8 = 1;
+const STORAGE_FULL: u8 = 2;

@@ -9,7 +9,7 @@ use crate::common::id::{LogId, NodeId};
 use crate::membership::LostDiskStep;
 use crate::transport::probe::{
     AppliedMessage, Probe, QueryMessage, ReplacementMessage, ShutdownMessage, SleepMessage,
-    TestMessage, WitnessMessage,
+    SpaceMessage, TestMessage, WitnessMessage,
 };
 
 fn all_probes() -> Vec<Probe> {
@@ -39,6 +39,9 @@ fn all_probes() -> Vec<Probe> {
         Probe::StoreTest(tested(Err("ab".into()))),
         Probe::Query(QueryMessage::Query { number: 9, content: "ab".into() }),
         Probe::Query(QueryMessage::Response { number: 9, content: Bytes::new() }),
+        Probe::Space(SpaceMessage::Full { is_compacting: true, spare_bytes: 2 }),
+        Probe::Space(SpaceMessage::Available),
+        Probe::Space(SpaceMessage::Needed { last }),
     ]
 }
 
@@ -59,7 +62,8 @@ fn encoding_of_probes_does_not_change() {
         0d 0100000000000000 0200000000000000 01 00000000;
         0d 0100000000000000 0200000000000000 00 02000000 6162;
         0e 0900000000000000 6162;
-        0f 0900000000000000;";
+        0f 0900000000000000;
+        10 01 0200000000000000; 11; 12 0300000000000000 0900000000000000;";
     fixture::check(fixtures, &all_probes(), Probe::encode, Probe::decode);
 }
 
@@ -81,5 +85,5 @@ fn only_extensible_probes_accept_further_fields() {
         Probe::decode([&probe.encode()[..], &[0]].concat().into()).as_ref() == Some(probe)
     };
     let numbers = all_probes().into_iter().filter(is_extensible).map(|probe| probe.encode()[0]);
-    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8]);
+    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8, 16, 17, 18]);
 }

@@ -104,13 +104,12 @@ const OF_FOLLOWERS: &[Case] = &[
         append(server, EntryKind::System, &InternalEntry::Begin { upload: 7 }.encode());
     }),
     ("its entry in the membership is outdated", |config| config.priority = 1, |_, _| {}),
-    ("the disk is full, and the membership shows it", DEFAULT, |server, _| {
+    ("the disk is full", DEFAULT, |server, _| {
         server.become_leader();
         server.fail(Fault::Full);
         start(server, |raft| async move { raft.propose("x").await });
         pass_ticks(server, 5);
         server.become_follower(&[b"a"]);
-        assert_eq!(server.raft.status().member().unwrap().priority, i32::MIN);
     }),
 ];
 

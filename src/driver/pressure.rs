@@ -1,0 +1,53 @@
+//! What the feature `space` exchanges with commands and snapshots.
+
+/// The disk space of the snapshots of a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SnapshotUse {
+    /// What the next snapshot still needs.
+    pub(super) needed_bytes: u64,
+    /// What snapshots that are not the newest one occupy, or will occupy after the pending one.
+    pub(super) older_bytes: u64,
+}
+
+/// How the log must shrink for the space on its disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pressure {
+    /// The size of the entries after the newest snapshot at which the next one is due.
+    pub(super) max_new_bytes: u64,
+    /// The size of the entries that may stay before a snapshot.
+    pub(super) max_kept_bytes: u64,
+    pub(super) shortage: Option<Shortage>,
+}
+
+impl Pressure {
+    pub(super) const NONE: Self =
+        Self { max_new_bytes: u64::MAX, max_kept_bytes: u64::MAX, shortage: None };
+}
+
+/// The reason why commands have no space.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Shortage {
+    /// The state does not fit, so a compaction would not help.
+    Lasting,
+    /// The log and older snapshots occupy the space.
+    UntilCompaction,
+}
+
+/// The space for the commands that a leader proposes in one turn.
+#[derive(Debug)]
+pub(super) struct Allowance {
+    pub(super) bytes: u64,
+    /// The size of the proposal that did not fit.
+    pub(super) refused: Option<u64>,
+}
+
+impl Allowance {
+    /// Takes `bytes` if they fit.
+    pub(super) fn take(&mut self, bytes: u64) -> bool {
+        match self.bytes.checked_sub(bytes) {
+            Some(rest) => self.bytes = rest,
+            None => self.refused = Some(bytes),
+        }
+        self.refused.is_none()
+    }
+}

@@ -1,0 +1,60 @@
+//! Reads a stored snapshot from the disk, to find corruption.
+
+use std::sync::Arc;
+
+use futures::io::AsyncReadExt as _;
+
+use crate::driver::context::NodeContext;
+use crate::storage::{Pace, SnapshotMeta, SnapshotStore, StorageError};
+
+pub(super) enum Verdict {
+    Corrupt(StorageError),
+    Intact,
+    /// The snapshot was removed, the node stops, or the process cannot open files now.
+    Unknown,
+}
+
+/// Returns a limit for reads, which end when the node stops.
+pub(super) fn pace(node: &NodeContext, bytes_per_second: u64) -> Pace {
+    let (runtime, shared) = (Arc::clone(&node.env.runtime), Arc::clone(&node.shared));
+    let is_cancelled = Box::new(move || shared.stop_reason().is_some());
+    Pace { runtime, bytes_per_second, is_cancelled }
+}
+
+pub(super) async fn verify(store: &dyn SnapshotStore, meta: &SnapshotMeta, pace: &Pace) -> Verdict {
+    // One failed read does not prove that the data is lost.
+    let result = match read(store, meta, pace).await {
+        Err(_) => read(store, meta, pace).await,
+        result => result,
+    };
+    let error = match result {
+        Ok(verdict) => return verdict,
+        Err(error) if error.is_out_of_files() => return Verdict::Unknown,
+        Err(error @ StorageError::Corrupt { .. }) => return Verdict::Corrupt(error),
+        Err(error) => error,
+    };
+    match store.list().await {
+        Ok(all) if !all.contains(meta) && all.iter().any(|new| new.log_id >= meta.log_id) => {
+            Verdict::Unknown
+        }
+        Err(error) if error.is_out_of_files() => Verdict::Unknown,
+        _ => Verdict::Corrupt(error),
+    }
+}
+
+async fn read(
+    store: &dyn SnapshotStore,
+    meta: &SnapshotMeta,
+    pace: &Pace,
+) -> Result<Verdict, StorageError> {
+    store.drop_cache(meta).await;
+    let mut reader = store.open(meta, 0).await?;
+    let mut buffer = vec![0; meta.size_bytes.clamp(1, Pace::STEP_BYTES as u64) as usize];
+    loop {
+        match reader.read(&mut buffer).await.map_err(StorageError::io("reading a snapshot"))? {
+            0 => return Ok(Verdict::Intact),
+            bytes if pace.continues_after(bytes).await => {}
+            _ => return Ok(Verdict::Unknown),
+        }
+    }
+}
