@@ -164,7 +164,7 @@ impl Client {
     pub(crate) fn begin(&self, raft: &Raft, command: Prepared) -> (Pending, Bytes) {
         let Prepared { number, command, call } = command;
         // Commands of a custom workload already have their final size.
-        let zeros = call.map_or(0, |_| self.cluster.options.command_bytes);
+        let is_padded = call.is_some();
         let operation = call.map(|(key, call)| self.invoke(key, call));
         operation.iter().for_each(|&operation| self.cluster.checker.invoked(number, operation));
         let since = self.cluster.sim.elapsed();
@@ -174,7 +174,8 @@ impl Client {
                 call.map_or_else(String::new, |(key, call)| format!(": {call} at key {key}"));
             format!("client proposes {} at server {}{call}", command_name(number), raft.id())
         });
-        (Pending { number, operation, since }, with_number(number, &command, zeros))
+        let padding = if is_padded { self.cluster.padding(number) } else { Vec::new() };
+        (Pending { number, operation, since }, with_number(number, &command, &padding))
     }
 
     /// Waits until all servers support the commands of this release.

@@ -34,6 +34,7 @@ use crate::groups::Groups;
 use crate::history::History;
 use crate::kit::Workload;
 use crate::log::DiskSpeed;
+use crate::log_files::LogFiles;
 use crate::machine::{Registers, Stored};
 use crate::options::{DiskKind, Kind, Options};
 use crate::wire::Links;
@@ -46,6 +47,7 @@ pub(crate) struct Cluster {
     pub(crate) limits: Arc<Limits>,
     pub(crate) checker: Checker,
     pub(crate) links: Arc<Links>,
+    pub(crate) log_files: Arc<LogFiles>,
     /// The errors of the application.
     pub(crate) application: Application,
     pub(crate) history: Mutex<History>,
@@ -111,6 +113,10 @@ struct Server {
     disk_failed: bool,
     /// `true` while the disk has little or no space.
     disk_is_full: bool,
+    /// The id that has stopped with `DataLoss`, and has stored this.
+    marked: Option<NodeId>,
+    /// Whether the supervisor has repeated a start that cannot succeed.
+    was_retried: bool,
 }
 
 /// The state of a server.
@@ -132,6 +138,7 @@ impl Cluster {
     pub(crate) fn new(mut options: Options, workload: Option<Arc<dyn Workload>>) -> Arc<Self> {
         options.drop_impossible_features();
         options.database &= workload.is_none();
+        options.disks.is_small &= workload.is_none();
         options.durable_state |= options.database;
         let sim = Sim::new(options.seed);
         let network = (!options.network.is_streams()).then(|| {
@@ -149,7 +156,12 @@ impl Cluster {
     pub(crate) fn other_group(&self) -> Self {
         let options = Options { groups: 0, ..self.options.clone() };
         let (limits, links) = (Arc::clone(&self.limits), Arc::clone(&self.links));
-        Self { limits, links, ..Self::in_sim(self.sim.clone(), options) }
+        Self {
+            limits,
+            links,
+            log_files: Arc::clone(&self.log_files),
+            ..Self::in_sim(self.sim.clone(), options)
+        }
     }
 
     fn in_sim(sim: Sim, options: Options) -> Self {
@@ -160,6 +172,7 @@ impl Cluster {
             links: Arc::new(Links::new(&options, sim.clone(), checker.clone())),
             checker,
             application: Application::default(),
+            log_files: Arc::default(),
             history: Mutex::default(),
             workload: None,
             operators: AtomicU64::new(0),
@@ -228,6 +241,9 @@ impl Cluster {
     }
 
     fn limit_resources(&self, n: u64) {
+        if let Some(bytes) = self.options.volume_bytes() {
+            self.sim.set_volume_bytes(n, bytes);
+        }
         if let Some(max) = self.options.max_descriptors() {
             self.sim.set_max_descriptors(n, max);
         }
@@ -316,6 +332,7 @@ impl Cluster {
             std::mem::replace(server, Server { state: State::Down, ..new })
         });
         drop(old);
+        self.log_files.erased(n);
         self.forget_id(n);
     }
 
@@ -550,6 +567,8 @@ impl Server {
             disk_failures: Arc::default(),
             disk_failed: false,
             disk_is_full: false,
+            marked: None,
+            was_retried: false,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Failures of a disk that concern a snapshot or the state machine, but not the log.
 
+use std::error::Error;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
-use kontiki::{BoxError, Command, LogId, Snapshot, StateMachine};
+use kontiki::{BoxError, Chain, Command, LogId, Snapshot, StateMachine};
 
 use crate::machine::Registers;
 
@@ -43,6 +44,14 @@ impl DiskFailures {
     }
 }
 
+/// Returns whether the cause of an error is an operation that the simulator has made fail.
+pub(crate) fn is_injected(error: &(dyn Error + 'static)) -> bool {
+    let text = Chain(error).to_string();
+    ["injected", "the snapshot is damaged", "the file is in use"]
+        .iter()
+        .any(|cause| text.contains(cause))
+}
+
 /// Registers in a database, whose disk can be full.
 pub(crate) struct RegistersOnDisk {
     pub(crate) registers: Registers,
@@ -52,7 +61,7 @@ pub(crate) struct RegistersOnDisk {
 impl RegistersOnDisk {
     fn check_space(&self) -> io::Result<()> {
         match self.failures.is_state_full.load(Ordering::Relaxed) {
-            true => Err(io::ErrorKind::StorageFull.into()),
+            true => Err(io::Error::new(io::ErrorKind::StorageFull, "injected full disk")),
             false => Ok(()),
         }
     }

@@ -38,6 +38,7 @@ mod client;
 mod cluster;
 mod database;
 mod directory;
+mod disk_options;
 mod dropped_calls;
 mod failing_disk;
 mod features;
@@ -51,6 +52,7 @@ mod leases;
 mod ledger;
 pub mod linearizable;
 mod log;
+mod log_files;
 mod machine;
 mod operator;
 mod options;
@@ -83,6 +85,7 @@ pub use self::simulation::{Simulation, SimulationError, Summary};
 #[doc(hidden)]
 pub use self::{
     database::DatabaseFault,
+    disk_options::DiskOptions,
     features::lost_disks::{Disturbance, Loss, LossLimit, LossStep},
     features::witness::WitnessFault,
     features::{Combination, Feature},

@@ -9,9 +9,12 @@ use async_trait::async_trait;
 use fastrand::Rng;
 use kontiki::runtime::sim::SimProcess;
 use kontiki::runtime::{Files, Runtime as _};
-use kontiki::storage::{Entry, LogReader, LogStore, Recovered, StorageError, WriteBatch};
+use kontiki::storage::{
+    Entry, LogReader, LogStore, Maintenance, Recovered, StorageError, WriteBatch,
+};
 
 use crate::checker::Checker;
+use crate::log_files::LogFiles;
 use crate::own_id::OwnId;
 use crate::plan::Moment;
 use crate::wire::Links;
@@ -27,6 +30,8 @@ pub(crate) struct WatchedLog {
     pub(crate) rng: Rng,
     /// The maximum duration of a read, in microseconds.
     pub(crate) read_us: u64,
+    /// Exists if disks become corrupt in this run.
+    pub(crate) files: Option<Arc<LogFiles>>,
 }
 
 impl WatchedLog {
@@ -79,10 +84,12 @@ impl LogStore for WatchedLog {
             next += more.len() as u64;
             entries.extend(more);
         }
-        if !self.checker.recovered(self.id.get(), &recovered, &entries) {
-            // Damage at the end of the log looks like an incomplete write. A server whose disk has
-            // lost synced data must therefore get a new id.
-            let reason = "the end is missing".to_owned();
+        let window = self.files.as_ref().map(|files| files.window(self.process.id()));
+        if !self.checker.recovered(self.id.get(), &recovered, &entries, window.unwrap_or_default())
+        {
+            // Guarantees admits that no invariant holds if this server takes part. So that the run
+            // can continue, its disk now fails completely.
+            let reason = "the disk has failed".to_owned();
             return Err(StorageError::Corrupt {
                 location: "the log".to_owned(),
                 offset: 0,
@@ -116,7 +123,8 @@ impl LogStore for WatchedLog {
         if !self.process.is_running() {
             return Err(StorageError::Poisoned);
         }
-        self.checker.write_done(self.id.get(), synced);
+        let watermark = self.files.as_ref().map(|files| files.watermark(self.process.id()));
+        self.checker.write_done(self.id.get(), synced, watermark);
         let moments = [
             (snapshot_started, Moment::Installed),
             (changes, Moment::ChangedMembership),
@@ -143,6 +151,10 @@ impl LogStore for WatchedLog {
 
     fn directory(&self) -> Option<Arc<dyn Files>> {
         self.inner.directory()
+    }
+
+    fn maintenance(&self) -> Option<Maintenance> {
+        self.inner.maintenance()
     }
 }
 

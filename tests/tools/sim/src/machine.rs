@@ -108,12 +108,12 @@ impl Watch {
     }
 }
 
-/// Returns a command with its number, padded with zeros to the size of a real command.
-pub(crate) fn with_number(number: u64, command: &[u8], zeros: usize) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(8 + command.len() + zeros);
+/// Returns a command with its number, padded to the size of a real command.
+pub(crate) fn with_number(number: u64, command: &[u8], padding: &[u8]) -> Bytes {
+    let mut bytes = BytesMut::with_capacity(8 + command.len() + padding.len());
     bytes.put_u64_le(number);
     bytes.put_slice(command);
-    bytes.put_bytes(0, zeros);
+    bytes.put_slice(padding);
     bytes.freeze()
 }
 

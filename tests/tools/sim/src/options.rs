@@ -9,6 +9,7 @@ use kontiki::runtime::sim::Link;
 use kontiki::{Config, JoinPolicy, Limits, SessionLimits};
 use serde::{Deserialize, Serialize};
 
+use crate::disk_options::DiskOptions;
 use crate::features::lost_disks::LossLimit;
 use crate::features::{Feature, witness};
 pub use crate::kinds::Kind;
@@ -55,6 +56,8 @@ pub struct Options {
     pub faults_ms: u64,
     /// The kind of storage.
     pub disk: DiskKind,
+    /// The size of the disks, and the settings that concern them.
+    pub disks: DiskOptions,
     /// The kind of transport.
     pub network: NetworkKind,
     /// `true` if an operator uses the HTTP API of the servers during the run.
@@ -201,7 +204,7 @@ impl Default for Options {
             unit_commands: 0,
             drops_calls: false,
             faults_ms: 60_000,
-            disk: DiskKind::Objects,
+            disk: DiskKind::Objects, disks: DiskOptions::default(),
             network: NetworkKind::Messages,
             http: false,
             tick_ms: 50,
@@ -634,10 +637,11 @@ impl Options {
         }
         config.snapshot_after_time = Duration::from_millis(self.snapshot_after_ms);
         config.trailing_entries = self.trailing;
-        // Distant servers need four round trips, as the documentation of this setting says.
-        let is_distant = self.min_delay_us > Self::default().min_delay_us;
-        config.min_snapshot_interval =
-            Duration::from_micros(if is_distant { 8 * self.delay_us } else { 0 });
+        config.min_snapshot_interval = Duration::ZERO;
+        config.fsync_watermark = self.disks.fsync_watermark && self.disk == DiskKind::Bytes;
+        if self.disks.scrub_timeouts > 0 {
+            config.scrub_every = self.disks.scrub_timeouts * self.election_timeout();
+        }
         config.max_inflight_appends = self.appends_in_flight;
         config.max_append_bytes = self.append_bytes;
         config.max_log_cache_bytes = self.cache_bytes;

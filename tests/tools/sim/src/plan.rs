@@ -9,7 +9,7 @@ use crate::database::DatabaseFault;
 use crate::features::lost_disks::{Disturbance, Loss, LossStep};
 use crate::features::plugins;
 use crate::features::witness::WitnessFault;
-use crate::options::{Kind, NetworkKind, Options};
+use crate::options::{DiskKind, Kind, NetworkKind, Options};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
 
@@ -148,6 +148,11 @@ pub enum Fault {
     BackUpGroups { server: u64 },
     /// Flips a bit on the disk of a server while it is down.
     BitFlip { server: u64 },
+    /// Flips a bit on the disk of a running server. If it `must_heal`, all other faults end, and
+    /// the server must survive a power failure after it has scrubbed its disk.
+    BitRot { server: u64, must_heal: bool },
+    /// Makes the next fsync of the directories of a server fail.
+    DirectorySyncFails { server: u64, down_ms: u64 },
     /// Overwrites a sector on the disk of a server with another one, while it is down.
     Misdirected { server: u64 },
     /// Lets another program use the files of a server's log whose names contain `part`, so that
@@ -368,6 +373,7 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
         Kind::BitFlip => match rng.u8(..4) {
             0 => Fault::Misdirected { server },
             1 => Fault::FileVanishes { server },
+            2 => Fault::BitRot { server, must_heal: ms.is_multiple_of(2) },
             _ => Fault::BitFlip { server },
         },
         Kind::Clock if rng.bool() => {
@@ -390,6 +396,9 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
             }
             0 => Fault::DiskFull { server, ms },
             1 => Fault::ReadFails { server, down_ms },
+            _ if ms.is_multiple_of(3) && options.disk == DiskKind::Bytes => {
+                Fault::DirectorySyncFails { server, down_ms }
+            }
             _ => Fault::SyncFails { server, down_ms },
         },
         Kind::Membership => membership(options, rng, server),
@@ -501,6 +510,8 @@ impl Fault {
                 | Self::DiskFull { .. }
                 | Self::DiskNearlyFull { .. }
                 | Self::BitFlip { .. }
+                | Self::BitRot { .. }
+                | Self::DirectorySyncFails { .. }
                 | Self::FilesInUse { .. }
                 | Self::FileVanishes { .. }
                 | Self::Misdirected { .. }

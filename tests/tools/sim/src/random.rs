@@ -49,6 +49,7 @@ pub(crate) enum Stream {
     DiskImages = 56,
     Restores = 57,
     Hosts = 58,
+    Disks = 59,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

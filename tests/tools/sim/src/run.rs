@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kontiki::recovery::StoppedServer;
 use kontiki::runtime::Runtime as _;
-use kontiki::{NodeId, RaftRole};
+use kontiki::{DiskSpace, NodeId, RaftRole};
 use serde::Serialize;
 
 use crate::application::Application;
@@ -26,6 +26,7 @@ use crate::random::{Stream, stream};
 
 mod availability;
 mod budget;
+mod corruption;
 mod end;
 mod faults;
 mod formed_again;
@@ -430,6 +431,9 @@ impl Cluster {
                 if status.stalled_at.is_some() {
                     self.checker.sometimes("a hanging command was detected");
                 }
+                if status.disk_space == DiskSpace::Full {
+                    self.checker.sometimes("a server ran on a full disk");
+                }
                 if status.disk_stalled_since.is_some() {
                     self.checker.sometimes("a stalled disk was detected");
                 }
@@ -455,7 +459,7 @@ impl Cluster {
             let line = status.map(|s| {
                 format!(
                     "{:?} term {} leader {:?} last {} commit {} applied {} snapshot {} \
-                     removed {:?} stopped {:?} witness {:?} lost {:?} join {:?}",
+                     removed {:?} stopped {:?} witness {:?} lost {:?} join {:?} disk {:?} {:?}",
                     s.role,
                     s.term,
                     s.leader,
@@ -467,7 +471,9 @@ impl Cluster {
                     s.stop_reason,
                     s.witness,
                     s.lost_disks,
-                    s.join_error
+                    s.join_error,
+                    s.disk_space,
+                    s.snapshot_error
                 )
             });
             lines.push(format!(

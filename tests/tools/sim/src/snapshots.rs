@@ -83,6 +83,10 @@ impl SnapshotStore for WatchedSnapshots {
         self.inner.open(meta, from).await
     }
 
+    async fn drop_cache(&self, meta: &SnapshotMeta) {
+        self.inner.drop_cache(meta).await;
+    }
+
     async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
         self.inner.remove(meta).await
     }

@@ -193,7 +193,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 162] = [
+const SOMETIMES: [Sometimes; 164] = [
     one("a command without an envelope followed an envelope", Companions),
     one("a query got a response", Companions),
     one("a state machine waited for a query", Companions),
@@ -241,6 +241,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("a failing disk stopped its server", Kinds(&[BitFlip, DiskFailure, Wipe])),
     one("a file was lost", Kinds(&[BitFlip])),
     one("a full disk had room again", Kinds(&[DiskFailure])),
+    one("a server ran on a full disk", Load),
     one("a hanging command was detected", Kinds(&[Application])),
     one("a joint configuration was entered", Kinds(&[Membership])),
     one("a joint configuration was left", Kinds(&[Membership])),
@@ -334,6 +335,7 @@ const SOMETIMES: [Sometimes; 162] = [
     one("an unreadable state was reported", Kinds(&[Application])),
     one("autopilot removed a server", Kinds(&[Membership])),
     one("damage at the end looked like a torn write", Kinds(&[BitFlip])),
+    one("scrubbing healed a disk", Kinds(&[BitFlip])),
     one("delayed messages arrived at once", Kinds(&[Partition])),
     one("every server was down", Kinds(&[Crash])),
     one("files of a log could not be removed", Kinds(&[DiskFailure])),

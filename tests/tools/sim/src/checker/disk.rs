@@ -7,6 +7,7 @@ use kontiki::storage::{Entry, HardState, Recovered, WriteBatch};
 use kontiki::{LogId, NodeId};
 
 use super::{Checker, Invariant, ORIGIN, State, hash};
+use crate::log_files::Window;
 
 /// The durable log of one server.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +23,12 @@ pub(super) struct Disk {
     unsynced: Vec<WriteBatch>,
     /// The batch that is being written.
     in_flight: Option<WriteBatch>,
+    /// For the newest writes: the log before each one, and the watermark at its end.
+    recent: VecDeque<(Summary, u64)>,
 }
+
+/// The base, the last entry with its term, and the hard state.
+type Summary = (LogId, u64, Option<u64>, [u64; 3]);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Slot {
@@ -131,11 +137,15 @@ impl Disk {
         heads(self) == heads(found) && hashes(self) == hashes(found)
     }
 
-    fn is_prefix_of(&self, whole: &Self) -> bool {
-        let mut both = self.entries.iter().zip(&whole.entries);
-        self.base <= whole.base
-            && self.last() <= whole.last()
-            && (self.base != whole.base || both.all(|(a, b)| a.hash == b.hash))
+    fn summary(&self) -> Summary {
+        (self.base, self.last(), self.term_at(self.last()), [self.term, self.vote, self.commit])
+    }
+
+    /// Returns whether `found` is this log without its newest writes, all within the `window`.
+    fn may_become(&self, found: &Self, window: Window) -> bool {
+        let newest = self.recent.iter().rev().take(window.max_writes);
+        let mut unproven = newest.take_while(|(_, watermark)| *watermark >= window.min_watermark);
+        unproven.any(|(before, _)| *before == found.summary())
     }
 
     fn describe(&self) -> String {
@@ -149,6 +159,8 @@ impl Checker {
     pub(crate) fn write_begun(&self, id: NodeId, batch: &WriteBatch) {
         let mut state = self.lock();
         state.note(|| format!("server {id} begins to write {}", describe(batch)));
+        let hard_state = batch.hard_state.map(|stored| with_real_vote(stored, id));
+        let batch = &WriteBatch { hard_state, ..batch.clone() };
         state.check_cluster(id, batch);
         state.check_hard_state(id, batch);
         state.check_pending_changes(id, batch);
@@ -192,7 +204,7 @@ impl Checker {
 
     /// Records that a write was acknowledged. If it was synced, it must survive a crash from now
     /// on.
-    pub(crate) fn write_done(&self, id: NodeId, synced: bool) {
+    pub(crate) fn write_done(&self, id: NodeId, synced: bool, watermark: Option<u64>) {
         let mut state = self.lock();
         let state = &mut *state;
         state.note(|| format!("server {id} has written{}", if synced { "" } else { ", no sync" }));
@@ -206,7 +218,12 @@ impl Checker {
         let prefix_of = |at: LogId| prefix_of(prefixes, at);
         let mut batches = std::mem::take(&mut disk.unsynced);
         batches.push(batch);
+        let before = disk.summary();
         batches.iter().for_each(|batch| disk.take(batch, prefix_of));
+        if let Some(watermark) = watermark.filter(|_| before != disk.summary()) {
+            disk.recent.drain(..disk.recent.len().saturating_sub(MAX_RECENT_WRITES));
+            disk.recent.push_back((before, watermark));
+        }
         let (commit, last) = (disk.commit, disk.last());
         let mut wrong = None;
         for entry in batches.iter().flat_map(|batch| &batch.entries) {
@@ -236,9 +253,14 @@ impl Checker {
     /// Checks a recovered log. It must contain all acknowledged batches, and may contain the batch
     /// that was being written, but only completely.
     ///
-    /// Returns `false` if the end of the log is missing on a damaged disk. Such a server must not
-    /// start again.
-    pub(crate) fn recovered(&self, id: NodeId, recovered: &Recovered, entries: &[Entry]) -> bool {
+    /// Returns `false` if a corrupt disk has lost only writes within the `window`.
+    pub(crate) fn recovered(
+        &self,
+        id: NodeId,
+        recovered: &Recovered,
+        entries: &[Entry],
+        window: Window,
+    ) -> bool {
         let mut state = self.lock();
         let state = &mut *state;
         if recovered.dropped_bytes > 0 {
@@ -253,7 +275,7 @@ impl Checker {
         };
         let batch = WriteBatch {
             entries: entries.to_vec(),
-            hard_state: Some(recovered.hard_state),
+            hard_state: Some(with_real_vote(recovered.hard_state, id)),
             ..WriteBatch::default()
         };
         found.take(&batch, prefix_of);
@@ -271,6 +293,9 @@ impl Checker {
             expected.take(&batch, prefix_of);
             matches = expected.same_as(&found);
         }
+        found.recent.clone_from(&model.recent);
+        // The start has fsynced the watermark of a write that survived, but it may become corrupt.
+        found.recent.extend((lost && matches).then(|| (model.summary(), 0)));
         let before = std::mem::replace(model, found.clone());
         state.learn_batches(id);
         // No status after this start may have a lower commit index.
@@ -285,7 +310,7 @@ impl Checker {
             });
         }
         let damaged = state.damaged.contains(&id);
-        if damaged && !matches && found.is_prefix_of(&expected) {
+        if damaged && !matches && before.may_become(&found, window) {
             state.sometimes("damage at the end looked like a torn write");
             // As with an erased disk, a leader may still receive and count its acknowledgements.
             state.disks.insert(id, before);
@@ -303,6 +328,20 @@ impl Checker {
     /// Records that synced data on the disk of a server was damaged.
     pub(crate) fn damaged(&self, id: NodeId) {
         self.lock().damaged.insert(id);
+    }
+
+    /// Records that a server has reported that it has healed its disk.
+    pub(crate) fn healed(&self, id: NodeId) {
+        self.lock().damaged.remove(&id);
+    }
+
+    pub(crate) fn has_log(&self, id: NodeId) -> bool {
+        self.lock().disks.get(&id).is_some_and(|disk| disk.last() > 0)
+    }
+
+    /// Returns whether a server has begun a write that was never acknowledged.
+    pub(crate) fn is_writing(&self, id: NodeId) -> bool {
+        self.lock().disks.get(&id).is_some_and(Disk::is_writing)
     }
 
     pub(crate) fn is_damaged(&self, id: NodeId) -> bool {
@@ -329,7 +368,9 @@ impl State {
     fn check_hard_state(&mut self, id: NodeId, batch: &WriteBatch) {
         let Some((term, vote, commit)) = batch.hard_state.map(numbers) else { return };
         let before = self.disks.entry(id).or_default().last_vote();
-        let follows = term > before.0 || term == before.0 && (before.1 == 0 || vote == before.1);
+        // The vote of a server that stops with `DataLoss` says why, and elects no server.
+        let may_vote = before.1 == 0 || vote == before.1 || vote.to_le_bytes().starts_with(b"KTK");
+        let follows = term > before.0 || term == before.0 && may_vote;
         self.check(Invariant::VoteDurable, follows, || {
             format!(
                 "server {id} writes term {term} vote {vote:016x} after term {} vote {:016x}",
@@ -376,6 +417,16 @@ fn describe(batch: &WriteBatch) -> String {
     parts.join(" ")
 }
 
+/// Turns the mark of a won election into the vote of the server for itself.
+fn with_real_vote(state: HardState, id: NodeId) -> HardState {
+    match numbers(state) {
+        (term, vote, commit) if vote.to_le_bytes() == *b"KTKLEADS" => {
+            HardState::new(term, Some(id), commit)
+        }
+        _ => state,
+    }
+}
+
 /// Returns the term, the vote and the commit index.
 fn numbers(state: HardState) -> (u64, u64, u64) {
     let encoded = state.encode();
@@ -390,3 +441,6 @@ fn prefix_of(prefixes: &std::collections::BTreeMap<(u64, u64), u64>, at: LogId) 
     }
     prefixes.get(&(at.index, at.term)).copied()
 }
+
+/// More writes than fit in the segments of a run.
+const MAX_RECENT_WRITES: usize = 4_096;

@@ -133,7 +133,9 @@ impl Leadership {
         let late_messages = options.bytes_per_second > 0
             || options.echo_ppm > 0
             || kinds.iter().any(|kind| options.kinds.contains(kind));
-        let starts_transfers = options.priorities || options.kinds.contains(&Kind::Membership);
+        let starts_transfers = options.priorities
+            || options.has_full_disks()
+            || options.kinds.contains(&Kind::Membership);
         Self { late_messages, starts_transfers, ..Self::default() }
     }
 

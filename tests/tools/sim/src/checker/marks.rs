@@ -33,7 +33,9 @@ impl Checker {
 impl State {
     /// Checks that the log begins before the newest mark, which may be damaged later.
     pub(super) fn check_older_mark(&mut self, id: NodeId, batch: &WriteBatch) {
-        let Some(base) = &batch.compact_to else { return };
+        // "When the disk is full" and "Corruption" in the guide give up the older mark.
+        let is_exempt = self.has_full_disks || self.damaged.contains(&id);
+        let Some(base) = batch.compact_to.as_ref().filter(|_| !is_exempt) else { return };
         let Some(&(mark, true)) = self.newest_files.get(&id) else { return };
         self.check(Invariant::IndexesInOrder, base.log_id.index < self.entry(mark.index), || {
             format!("the log of server {id} begins at its newest mark {mark}")

@@ -1,6 +1,7 @@
 //! Checks what servers report about themselves: roles, indexes, memberships and stop reasons.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::time::Instant;
 
 use kontiki::storage::StorageError;
@@ -9,6 +10,7 @@ use kontiki::{LogId, Member, Membership, NodeId, RaftRole, Role, Status, StopRea
 use super::disk::Disk;
 use super::trace::difference;
 use super::{Checker, Invariant, State};
+use crate::failing_disk::is_injected;
 
 impl Checker {
     /// Records the start of a server. Its indexes may be lower than before.
@@ -398,7 +400,20 @@ impl State {
             StopReason::Storage(_) if SNAPSHOT_FAILURES.iter().any(|what| text.contains(what)) => {
                 false
             }
-            StopReason::Storage(_) => disk_failed || self.damaged.contains(&id),
+            // A full disk never stops the log.
+            StopReason::Storage(StorageError::Io { source, .. })
+                if source.kind() == ErrorKind::StorageFull =>
+            {
+                false
+            }
+            // "Fault model" in Guarantees: a failed operation or corruption may stop a server.
+            StopReason::Storage(_) => {
+                disk_failed && is_injected(fatal) || self.damaged.contains(&id)
+            }
+            // A state machine reports the corruption of a snapshot that it reads.
+            StopReason::StateMachine(_) if text.contains("is corrupt") => {
+                self.damaged.contains(&id)
+            }
             // The reason names the command.
             StopReason::StateMachine(_) if !self.failed_commands.is_empty() => {
                 self.sometimes("a command failed on a server");
@@ -410,12 +425,16 @@ impl State {
                 self.sometimes("a server with an old release stopped");
                 self.has_announced(id, error.active)
             }
-            _ => self.damaged.contains(&id),
+            // The exception "A disk image is restored" in Guarantees.
+            StopReason::DataLoss(_) => self.damaged.contains(&id),
+            _ => false,
         };
         if matches!(fatal, StopReason::Storage(_)) && excused {
             self.sometimes("a failing disk stopped its server");
         }
-        self.check(Invariant::NoPanic, excused, || format!("server {id} stopped: {fatal}"));
+        self.check(Invariant::NoPanic, excused, || {
+            format!("server {id} stopped: {}", kontiki::Chain(fatal))
+        });
     }
 }
 

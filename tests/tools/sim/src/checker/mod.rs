@@ -275,6 +275,7 @@ pub(crate) struct State {
     newest_files: BTreeMap<NodeId, (LogId, bool)>,
     /// The run has databases, but no mark yet. Its log is too short for other snapshots.
     waits_for_marks: bool,
+    has_full_disks: bool,
 }
 
 /// Counters of a run.
@@ -369,6 +370,7 @@ impl Checker {
             failed_commands: BTreeSet::new(),
             damaged: BTreeSet::new(),
             newest_files: BTreeMap::new(),
+            has_full_disks: options.has_full_disks(),
             waits_for_marks: options.database,
         })))
     }

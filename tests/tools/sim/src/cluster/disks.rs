@@ -3,13 +3,41 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kontiki::runtime::sim::SimFiles;
+use kontiki::runtime::sim::{SimFiles, SimProcess};
 
 use super::Cluster;
 use crate::failing_disk::DiskFailures;
+use crate::log_files::create_old_log;
 use crate::options::DiskKind;
+use crate::random::{Stream, stream};
 
 impl Cluster {
+    /// Prepares and examines the log of a server that is about to start.
+    pub(super) async fn prepare_log(&self, n: u64, process: &Arc<SimProcess>) {
+        let options = &self.options;
+        if options.disk != DiskKind::Bytes {
+            return;
+        }
+        let [files, _] = self.directories(n, process);
+        if self.has_old_log(n) && self.checker.membership().index() == 0 {
+            create_old_log(&files, options.segment_bytes).await.expect("faults have not begun");
+        }
+        self.log_files.starts(n, files, options.disks.fsync_watermark);
+    }
+
+    pub(super) fn has_old_log(&self, n: u64) -> bool {
+        self.options.disks.has_old_logs && self.options.groups == 0 && self.wipes(n) == 0
+    }
+
+    /// Returns the bytes that give a command the size of a real one.
+    pub(crate) fn padding(&self, number: u64) -> Vec<u8> {
+        let (mut rng, len) = (stream(number, Stream::Disks), self.options.command_bytes);
+        match self.options.disks.has_lookalikes && len > 0 {
+            true => self.log_files.lookalike(rng.u64(self.options.servers()), len, &mut rng),
+            false => vec![0; len],
+        }
+    }
+
     pub(crate) fn set_slowness(&self, n: u64, times: u32) {
         self.with(n, |server| server.disk_speed.times.store(times, Ordering::Relaxed));
         let files = self.disturbed_directories(n, times > 1);
@@ -74,8 +102,9 @@ impl Cluster {
         self.with(n, |server| server.disk_failed = failed);
     }
 
+    /// Returns whether a server may step down because of its disk.
     pub(crate) fn disk_failed(&self, n: u64) -> bool {
-        self.with(n, |server| server.disk_failed)
+        self.with(n, |server| server.disk_failed) || self.options.volume_bytes().is_some()
     }
 
     /// Records that a machine gets a directory with corrupt data. Its id may be unreadable.

@@ -56,6 +56,7 @@ impl Cluster {
         self.release_old_data(n);
         self.sim.move_directory(n, &directory, &self.data_dir(n));
         self.with(n, |server| (server.log, server.snapshots) = (stores.log, stores.snapshots));
+        self.with(n, |server| server.marked = None);
         if with_state {
             self.replace_volume(n, volume);
         }

@@ -47,6 +47,7 @@ impl Cluster {
             disk_speed: objects.then(|| self.with(n, |server| Arc::clone(&server.disk_speed))),
             rng: stream(self.options.seed ^ (n << 32) ^ process.random(), Stream::Messages),
             read_us: self.options.read_us,
+            files: self.options.has(Kind::BitFlip).then(|| Arc::clone(&self.log_files)),
         };
         let snapshots = WatchedSnapshots {
             inner: parts.snapshots,

@@ -16,7 +16,7 @@ use kontiki::{Chain, Config, NodeId, Raft, StartError, StateMachine, Status, Sto
 
 use super::{Cluster, State, http_address};
 use crate::checker::Invariant;
-use crate::failing_disk::RegistersOnDisk;
+use crate::failing_disk::{RegistersOnDisk, is_injected};
 use crate::features::witness::Connection;
 use crate::machine::Registers;
 use crate::options::DiskKind;
@@ -27,6 +27,7 @@ impl Cluster {
     /// Runs a node until it stops. The supervisor then starts the process again.
     pub(super) async fn serve(self: Arc<Self>, n: u64, process: Arc<SimProcess>) {
         let id = self.own_id(n);
+        self.prepare_log(n, &process).await;
         let started = match self.options.groups {
             0 => self.start_node(n, &process, id).await,
             _ => self.start_host(n, &process, id).await,
@@ -38,6 +39,10 @@ impl Cluster {
             Ok(raft) => raft,
             Err(error) => return self.failed_to_start(n, &error),
         };
+        if self.with(n, |server| server.marked) == Some(raft.id()) {
+            let what = format!("server {} has reported data loss, but takes part again", raft.id());
+            self.checker.violated(Invariant::LossNoticed, what);
+        }
         // A removed server starts with any database, because it does not use it.
         let is_removed = raft.status().removed.is_some();
         self.with(n, |server| {
@@ -67,8 +72,9 @@ impl Cluster {
             Some(StopReason::Shutdown) if self.options.groups > 0 => {
                 drop(self.shut_down(n, &raft).await);
             }
-            Some(StopReason::DataLoss(_)) if self.checker.is_damaged(status.id) => {
-                return self.with(n, |server| server.state = State::Lost);
+            // A disk that fails or hangs cannot store the reason.
+            Some(StopReason::DataLoss(_)) if !self.checker.is_writing(status.id) => {
+                self.with(n, |server| server.marked = Some(status.id));
             }
             Some(_) => {}
         }
@@ -251,7 +257,7 @@ impl Cluster {
             });
             if is_changed {
                 self.checker.sometimes("a server did not start with a wrong database");
-                return self.with(n, |server| server.state = State::Lost);
+                return self.give_up(n);
             }
             if self.with(n, |server| server.has_shared_database || server.has_hidden_database) {
                 // The supervisor repeats the start until the disk is mounted, or another server
@@ -263,29 +269,48 @@ impl Cluster {
                 return self.checker.violated(Invariant::NoPanic, what);
             }
         }
-        // A failing disk may prevent a start, but only an injected fault may damage the data.
-        let corrupt = matches!(
-            error,
-            StartError::Storage(StorageError::Corrupt { .. })
-                | StartError::DataDir { source: StorageError::Corrupt { .. }, .. }
-        ) && !self.disk_failures(n).has_damaged_snapshot();
-        // The disk may have become full before the server was replaced.
-        let is_full = matches!(
-            error,
-            StartError::Storage(StorageError::Io { source, .. })
-                | StartError::DataDir { source: StorageError::Io { source, .. }, .. }
-                if source.kind() == io::ErrorKind::StorageFull
-        );
-        if !self.checker.is_damaged(id) && (corrupt || !is_full && !self.disk_failed(n)) {
-            let what = format!("server {id} cannot start: {error}");
+        if self.is_torn_lookalike(n, error) {
+            // The exception "A log that release 0.1.3 or earlier has begun" in Guarantees. No
+            // budget limits this fault, so the run ends.
+            return self.checker.admit_second_cluster();
+        }
+        // Only a server without a log needs space to start.
+        let is_full = !self.checker.has_log(id)
+            && matches!(
+                error,
+                StartError::Storage(StorageError::Io { source, .. })
+                    | StartError::DataDir { source: StorageError::Io { source, .. }, .. }
+                    if source.kind() == io::ErrorKind::StorageFull
+            );
+        if is_full || is_injected(error) || self.disk_failures(n).has_damaged_snapshot() {
+            return self.with(n, |server| server.state = State::Stopped);
+        }
+        // "Fault model" in Guarantees: a server that starts with corrupt data must be replaced.
+        if !self.checker.is_damaged(id) {
+            let what = format!("server {id} cannot start: {}", Chain(error));
             return self.checker.violated(Invariant::NoPanic, what);
         }
-        let lost = self.checker.is_damaged(id);
-        if lost {
-            self.checker.sometimes("a damaged disk was detected");
-        }
-        let state = if lost { State::Lost } else { State::Stopped };
+        self.checker.sometimes("a damaged disk was detected");
+        self.give_up(n);
+    }
+
+    fn is_torn_lookalike(&self, n: u64, error: &StartError) -> bool {
+        self.has_old_log(n)
+            && self.options.disks.has_lookalikes
+            && self.checker.is_writing(self.id(n))
+            && !self.checker.is_damaged(self.id(n))
+            && Chain(error).to_string().contains("but the later record")
+    }
+
+    /// Lets an operator replace a server that cannot start, after the supervisor has tried again.
+    fn give_up(&self, n: u64) {
+        let state = if self.supervisor_has_retried(n) { State::Lost } else { State::Stopped };
         self.with(n, |server| server.state = state);
+    }
+
+    /// Returns `false` at the first call for a disk.
+    pub(crate) fn supervisor_has_retried(&self, n: u64) -> bool {
+        self.with(n, |server| std::mem::replace(&mut server.was_retried, true))
     }
 }
 

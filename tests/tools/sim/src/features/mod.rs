@@ -140,7 +140,7 @@ impl Plugin {
 }
 
 impl Options {
-    /// Switches each of these features on in its share of the seeds, and draws the trials.
+    /// Switches each of these features on in its share of the seeds, and draws trials and disks.
     pub(crate) fn draw_features(&mut self, features: &[Feature]) {
         for &feature in features {
             let mut rng = stream(self.seed ^ ((feature as u64) << 48), Stream::Features);
@@ -151,6 +151,7 @@ impl Options {
             }
         }
         self.trials = Trial::draw(&mut stream(self.seed, Stream::Trials));
+        self.draw_disks();
     }
 
     /// Switches off the features that other options rule out, after a user has changed those.

@@ -42,7 +42,7 @@ impl StateMachine for Numbered {
 
 fn numbered(mut commands: Vec<Command>) -> Vec<Command> {
     for command in &mut commands {
-        command.data = with_number(command.log_id.index, &command.data, 0);
+        command.data = with_number(command.log_id.index, &command.data, &[]);
     }
     commands
 }

@@ -140,12 +140,15 @@ impl Groups {
         self.all().into_iter().for_each(|group| group.cluster.reset_server(n));
     }
 
-    /// Records that the disk of a server, which all its replicas share, was damaged.
-    pub(crate) fn damaged(&self, n: u64) {
+    /// Records that the disk of a server, which all its replicas share, was damaged or healed.
+    pub(crate) fn set_damaged(&self, n: u64, is_damaged: bool) {
         for Group { cluster, .. } in
             self.all().into_iter().filter(|one| one.cluster.state(n) != State::Absent)
         {
-            cluster.checker.damaged(cluster.id(n));
+            match is_damaged {
+                true => cluster.checker.damaged(cluster.id(n)),
+                false => cluster.checker.healed(cluster.id(n)),
+            }
         }
     }
 

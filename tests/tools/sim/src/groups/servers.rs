@@ -1,6 +1,7 @@
 //! Starts servers with many groups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki::host::{Host, Kind};
 use kontiki::runtime::sim::SimProcess;
@@ -28,6 +29,7 @@ impl Cluster {
             transport = Arc::new(LossyTransport { inner: transport, links, server: n });
         }
         let mut config = self.node_config(n);
+        let scrub_every = if self.options.is_short { config.scrub_every } else { Duration::ZERO };
         let (snapshot_after, release) = (config.snapshot_after_entries, self.release(n));
         config.snapshot_after_entries = snapshot_after.min(MAX_CATALOG_ENTRIES);
         let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
@@ -48,6 +50,8 @@ impl Cluster {
                 .configure(move |config| {
                     (config.snapshot_after_entries, config.application_version) =
                         (snapshot_after, release);
+                    // Each pass wakes a group, and some checks need a long sleep.
+                    config.scrub_every = scrub_every;
                 })
                 .wrap_parts(move |parts| cluster.watch_replica(n, &runtime, creation, parts));
             builder = builder.kind(kind);

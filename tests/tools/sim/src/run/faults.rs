@@ -89,7 +89,9 @@ impl Run {
             Fault::BitFlip { .. } | Fault::FileVanishes { .. } | Fault::Misdirected { .. } => {
                 self.damage(&fault, now);
             }
+            Fault::BitRot { server, must_heal } => self.rot(server, must_heal),
             Fault::DiskFull { .. }
+            | Fault::DirectorySyncFails { .. }
             | Fault::DiskNearlyFull { .. }
             | Fault::DiskStuck { .. }
             | Fault::FilesInUse { .. }
@@ -361,6 +363,9 @@ impl Run {
                 cluster.checker.sometimes("a sync was made to fail");
                 cluster.fail_sync(server);
             }
+            Fault::DirectorySyncFails { server, down_ms } => {
+                self.fail_directory_sync(server, down_ms)
+            }
             Fault::Wipe { server } if self.can_lose(&[server]) => {
                 cluster.kill(server);
                 self.replace(server);
@@ -369,43 +374,12 @@ impl Run {
         }
     }
 
-    /// Damages synced data on the disk of a server.
-    fn damage(&mut self, fault: &Fault, now: u64) {
-        let (Fault::BitFlip { server }
-        | Fault::FileVanishes { server }
-        | Fault::Misdirected { server }) = *fault
-        else {
-            return;
-        };
-        if !self.can_lose(&[server]) {
-            return;
+    fn fail_directory_sync(&mut self, server: u64, down_ms: u64) {
+        if self.cluster.state(server) == State::Up {
+            self.cluster.note_disk_failure(server);
+            self.outages.insert(server, down_ms);
+            self.cluster.each_directory(server, |files| files.fail_next_directory_sync());
         }
-        let cluster = Arc::clone(&self.cluster);
-        cluster.kill(server);
-        let process = cluster.sim.process(server);
-        let mut directories = cluster.directories(server, &process);
-        if process.random().is_multiple_of(4) {
-            // Sometimes damage the snapshots first, because there are fewer of them.
-            directories.reverse();
-        }
-        let mut each = directories.iter();
-        let (damaged, what) = match fault {
-            Fault::FileVanishes { .. } => (each.any(|files| files.lose_file()), "a file was lost"),
-            Fault::Misdirected { .. } => {
-                (each.any(|files| files.misplace_sector()), "a sector was misplaced")
-            }
-            _ => (each.any(|files| files.flip_bit("")), "a bit was flipped on a disk"),
-        };
-        if damaged {
-            cluster.checker.sometimes(what);
-            cluster.note_disk_failure(server);
-            cluster.checker.damaged(cluster.id(server));
-            cluster.groups.damaged(server);
-            if cluster.has_other_directory(server) {
-                cluster.note_damaged_directory(server);
-            }
-        }
-        self.schedule_at(now + 100, Action::Start(server));
     }
 
     fn message_fault(&mut self, fault: &Fault, now: u64) {

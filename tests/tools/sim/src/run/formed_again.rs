@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kontiki::runtime::Runtime as _;
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
-use kontiki::{BootstrapError, Config, GroupId, Parts, Raft, StartError, StateMachine};
+use kontiki::{BootstrapError, GroupId, Parts, Raft, StartError, StateMachine};
 
 use super::Run;
 use crate::checker::Invariant;
@@ -130,9 +130,6 @@ impl Cluster {
     ) -> Result<Raft, StartError> {
         let process = self.sim.process(n);
         let mut config = self.options.config();
-        // The low limit of a run is for its databases. A state in memory would need one snapshot
-        // after another, if a new connection takes longer than the leader keeps its log.
-        config.max_trailing_bytes = Config::default().max_trailing_bytes;
         config.id = Some(self.id(n));
         (config.name, config.address) = (format!("n{n}"), self.address(n));
         config.application_version = self.release(n);

@@ -27,7 +27,7 @@ impl Run {
     }
 
     /// Restarts servers on which a replica has failed, as an operator does. A server with corrupt
-    /// data is erased, and one with an old release is upgraded.
+    /// data is erased if that did not help, and one with an old release is upgraded.
     pub(crate) fn restart_failed_replicas(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         for (n, host) in cluster.groups.hosts() {
@@ -38,7 +38,7 @@ impl Run {
             if !cannot_open && !cluster.groups.has_failed_replica(n) {
                 continue;
             }
-            if is_damaged {
+            if is_damaged && cluster.supervisor_has_retried(n) {
                 cluster.kill(n);
                 self.replace(n);
                 continue;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki::runtime::Runtime as _;
 use kontiki::{Membership, NodeId, Raft, RaftRole, StopReason};
@@ -139,6 +140,9 @@ impl Run {
         cluster.checker.sometimes("an old image led in the term of the real leader");
         links().for_each(|(from, to)| cluster.reconnect(from, to));
         let within = 10 * timeout + cluster.options.max_connection_time();
+        if cluster.sim.process(0).random().is_multiple_of(3) {
+            return self.restart_other_leader(n, old.status().term, within);
+        }
         let has_stopped =
             |one: &Raft| matches!(one.status().stop_reason, Some(StopReason::DataLoss(_)));
         if !self.until(within, |_| has_stopped(&old) || has_stopped(&real)) && have_split() {
@@ -146,6 +150,21 @@ impl Run {
                 Invariant::LossNoticed,
                 "two leaders of one term do not notice each other",
             );
+        }
+    }
+
+    /// A server that has led must not follow another leader of that term after a restart.
+    fn restart_other_leader(&mut self, n: u64, term: u64, within: Duration) {
+        self.crash(n, self.now_ms());
+        let follows = |run: &Self| {
+            let status = run.cluster.raft(n).map(|raft| raft.status());
+            status.is_some_and(|one| {
+                one.term == term && one.leader.is_some_and(|leader| leader != one.id)
+            })
+        };
+        let id = self.cluster.id(n);
+        if self.until(within, |run| run.cluster.id(n) == id && follows(run)) {
+            self.violated(Invariant::LossNoticed, "a leader follows another one of its term");
         }
     }
 }

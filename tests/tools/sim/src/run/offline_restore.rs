@@ -97,7 +97,7 @@ impl Cluster {
             .await?;
         raft.ensure_linearizable().await?;
         let is_same = registers.is_equal(&state);
-        raft.propose(with_number(0, &Write::Put { key: 0, value: 0 }.encode(), 0)).await?;
+        raft.propose(with_number(0, &Write::Put { key: 0, value: 0 }.encode(), &[])).await?;
         Ok(is_same)
     }
 }

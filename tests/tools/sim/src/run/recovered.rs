@@ -143,14 +143,10 @@ impl Cluster {
         let registers = machine.inner.clone();
         let stores = self.stores(n, &self.sim.process(n)).await?;
         let raft = self.start_unwatched(n, stores, Box::new(machine)).await?;
-        // The first compaction may remove thousands of tiny segments, while the next write waits.
-        if raft.ensure_linearizable().await.is_err() {
-            raft.ready(100 * self.options.election_timeout()).await?;
-            raft.ensure_linearizable().await?;
-        }
+        raft.ensure_linearizable().await?;
         let is_same = registers.is_equal(&self.registers(n));
         let write = Write::Put { key: 0, value: 0 }.encode();
-        raft.propose(crate::machine::with_number(0, &write, 0)).await?;
+        raft.propose(crate::machine::with_number(0, &write, &[])).await?;
         Ok(is_same && raft.status().cluster == cluster)
     }
 }

@@ -1,0 +1,70 @@
+//! The disks of a run, and the settings that concern them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::options::{DiskKind, Kind, Options};
+use crate::random::{Stream, stream};
+
+/// Only scrubbing also applies to stores of objects.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[non_exhaustive]
+#[serde(default)]
+pub struct DiskOptions {
+    /// The volume of each server has space for its state and a short log, until the end of the run.
+    pub is_small: bool,
+    /// `Config::fsync_watermark`.
+    pub fsync_watermark: bool,
+    /// `Config::scrub_every` in election timeouts. 0 keeps the default.
+    pub scrub_timeouts: u32,
+    /// Commands contain bytes that look like records of the log.
+    pub has_lookalikes: bool,
+    /// A release up to 0.1.3 has begun the logs of the founders.
+    pub has_old_logs: bool,
+}
+
+impl Options {
+    pub(crate) fn draw_disks(&mut self) {
+        let mut rng = stream(self.seed, Stream::Disks);
+        self.disks = DiskOptions {
+            is_small: rng.u8(..4) == 0,
+            fsync_watermark: rng.u8(..4) == 0,
+            scrub_timeouts: if rng.u8(..4) == 0 || self.has(Kind::BitFlip) { 10 } else { 0 },
+            has_lookalikes: rng.u8(..3) == 0,
+            has_old_logs: rng.u8(..3) == 0,
+        };
+        if self.disk != DiskKind::Bytes || self.bytes_per_second > 0 {
+            return;
+        }
+        if self.disks.has_lookalikes {
+            self.command_bytes = self.command_bytes.max(200);
+        }
+        if self.disks.is_small {
+            self.command_bytes = 2_000;
+            if self.snapshot_after == 0 || !self.database && rng.bool() {
+                self.snapshot_after = 1_000;
+            }
+        } else if self.is_fast()
+            && self.queue_bytes > 1 << 20
+            && self.groups == 0
+            && rng.u8(..4) == 0
+        {
+            // From this length on, segments are fsynced in steps, and kept for reuse.
+            (self.segment_bytes, self.command_bytes) = (1 << 20, 20_000 / self.burst);
+        }
+    }
+
+    /// Returns the size of the volumes, if it is limited. The state always fits.
+    pub(crate) fn volume_bytes(&self) -> Option<u64> {
+        let sessions = self.sessions.map_or(0, |sessions| 2 * sessions.max_response_bytes + 5_000);
+        let snapshot = self.state_bytes as u64 + sessions + 3_000;
+        let is_limited =
+            self.disks.is_small && self.disk == DiskKind::Bytes && self.snapshot_after > 0;
+        // The third copy is a backup on its way through the log.
+        is_limited.then_some((3 + self.groups) * snapshot + 150_000)
+    }
+
+    /// Returns whether a server may lack space for its log.
+    pub(crate) fn has_full_disks(&self) -> bool {
+        self.volume_bytes().is_some() || self.disk == DiskKind::Bytes && self.has(Kind::DiskFailure)
+    }
+}
