@@ -21,6 +21,7 @@ mod client_sessions;
 mod companions;
 mod comparisons;
 mod databases;
+mod disk_faults;
 mod disks;
 mod dropped_calls;
 mod events;

@@ -138,6 +138,21 @@ fn log_is_shortened_without_a_copy_of_the_state() {
 }
 
 #[test]
+fn log_of_a_database_fits_a_small_disk() {
+    run(|machines| async move {
+        let database = Database::default();
+        machines.sim.set_free_disk_bytes(1, Some(200_000));
+        let builder = machines.with(1, &database).configure(|config| *config = Config::default());
+        let raft = builder.single_server().start().await.unwrap();
+        for _ in 0..5 {
+            write(&raft, 200).await;
+        }
+        write(&machines.alone(&database).await, 1).await;
+        assert_eq!(database.content().len(), 1_001_000);
+    });
+}
+
+#[test]
 fn mark_after_many_bytes_does_not_wait_for_the_interval() {
     run(|machines| async move {
         let rare = |config: &mut Config| {

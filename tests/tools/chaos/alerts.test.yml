@@ -104,6 +104,46 @@ tests:
           - exp_labels: { severity: warning, job: db, group: "0", node: b }
             exp_annotations:
               summary: "b has not applied 4M log entries yet."
+  - name: full and corrupt disks
+    interval: 30s
+    input_series:
+      - series: 'raft_disk_isLow{job="db", group="0", node="a"}'
+        values: '0x9 1x50'
+      - series: 'raft_disk_isFull{job="db", group="0", node="a"}'
+        values: '0x9 1x50'
+      - series: 'raft_scrub_corruptFiles{job="db", group="0", node="a"}'
+        values: '0x9 1x50'
+      - series: 'raft_scrub_isCorrupt{job="db", group="0", node="a"}'
+        values: '0x9 1x50'
+    alert_rule_test:
+      - { eval_time: 4m, alertname: RaftDiskLow }
+      - eval_time: 20m
+        alertname: RaftDiskLow
+        exp_alerts:
+          - exp_labels: { severity: warning, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "The disk of a is nearly full. Enlarge it before commands are rejected."
+      - { eval_time: 4m, alertname: RaftDiskFull }
+      - eval_time: 20m
+        alertname: RaftDiskFull
+        exp_alerts:
+          - exp_labels: { severity: critical, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "The disk of a is full, so it stores no commands."
+      - { eval_time: 4m, alertname: RaftCorruptionFound }
+      - eval_time: 20m
+        alertname: RaftCorruptionFound
+        exp_alerts:
+          - exp_labels: { severity: warning, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "a has found a corrupt file. Its disk may be failing."
+      - { eval_time: 4m, alertname: RaftCorruptionNotHealed }
+      - eval_time: 20m
+        alertname: RaftCorruptionNotHealed
+        exp_alerts:
+          - exp_labels: { severity: critical, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "a cannot replace a corrupt file, and may be unable to restart."
   - name: counters that must not increase
     interval: 30s
     input_series:

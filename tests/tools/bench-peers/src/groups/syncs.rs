@@ -109,4 +109,25 @@ impl Files for Counted {
     fn close(&self, file: FileId) {
         self.files.close(file);
     }
+
+    async fn free_bytes(&self) -> Option<u64> {
+        self.files.free_bytes().await
+    }
+
+    async fn sync_concurrently(&self, file: FileId) -> io::Result<()> {
+        self.count(&[FileOp::SyncData { file }]);
+        self.files.sync_concurrently(file).await
+    }
+
+    async fn discard(&self, name: &str) -> io::Result<()> {
+        self.files.discard(name).await
+    }
+
+    async fn drop_cache(&self, file: FileId, len: u64) {
+        self.files.drop_cache(file, len).await;
+    }
+
+    fn random(&self) -> Option<u64> {
+        self.files.random()
+    }
 }

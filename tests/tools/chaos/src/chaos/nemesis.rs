@@ -103,7 +103,6 @@ impl Nemesis<'_> {
             }
             Fault::DiskFull => {
                 self.cluster.disks[target].fill()?;
-                self.wait_for_exit(target);
                 Ok(ActiveFault::Full { target })
             }
             Fault::Freeze => {
@@ -192,23 +191,7 @@ impl Nemesis<'_> {
                 self.record_effect(kind, usize::from(packets > 0));
             }
             ActiveFault::Frozen(frozen) => drop(frozen),
-            ActiveFault::Full { target } => {
-                // A server may fail to start on a full disk, but must not cause damage.
-                let ended = self.cluster.servers[target].ended().is_some();
-                if ended {
-                    self.start_all()?;
-                    wall::pause(300);
-                }
-                self.cluster.disks[target].free()?;
-                // A write that has just failed on the full disk may not have been reported yet.
-                wall::pause(500);
-                // The shared log of many groups has more reserved space than they use in this time.
-                let had_effect = ended
-                    || self.cluster.groups > 0
-                    || self.cluster.servers[target].ended().is_some();
-                self.record_effect("disk-full", usize::from(had_effect));
-                self.start_all()?;
-            }
+            ActiveFault::Full { target } => self.after_full_disk(target)?,
             ActiveFault::SlowLink { target } => {
                 let waited = self.cluster.network.remove_limit(target)?;
                 self.record_effect("slow-link", usize::from(waited > 0));
@@ -232,6 +215,28 @@ impl Nemesis<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that a server keeps running on a full disk, and that it can start there.
+    fn after_full_disk(&mut self, target: usize) -> Result<(), Failure> {
+        let has_noticed = (0..50).any(|_| {
+            wall::pause(100);
+            self.lacks_space(target)
+        });
+        self.record_effect("disk-full", usize::from(has_noticed));
+        wall::pause(2_000);
+        self.cluster.check_alive()?;
+        self.kill(target);
+        self.start_all()?;
+        wall::pause(1_000);
+        Ok(self.cluster.disks[target].free()?)
+    }
+
+    fn lacks_space(&self, target: usize) -> bool {
+        let (kv, server) = (Client::new(wall::ms(1_000)), &self.cluster.servers[target]);
+        kv.get_path(&server.http, "/v1/metrics?format=prometheus").is_ok_and(|(_, text, _)| {
+            text.lines().any(|line| line.starts_with("raft_disk_isLow") && line.ends_with(" 1"))
+        })
     }
 
     /// Checks that a server exited after a failed sync, because the content of its disk is then

@@ -214,6 +214,26 @@ impl Files for Pausing<dyn Files> {
     fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
         Some(Arc::new(Pausing::new(&self.clock, self.inner.file_system()?)))
     }
+
+    async fn free_bytes(&self) -> Option<u64> {
+        self.paused(self.inner.free_bytes()).await
+    }
+
+    async fn sync_concurrently(&self, file: FileId) -> io::Result<()> {
+        self.paused(self.inner.sync_concurrently(file)).await
+    }
+
+    async fn discard(&self, name: &str) -> io::Result<()> {
+        self.paused(self.inner.discard(name)).await
+    }
+
+    async fn drop_cache(&self, file: FileId, len: u64) {
+        self.paused(self.inner.drop_cache(file, len)).await;
+    }
+
+    fn random(&self) -> Option<u64> {
+        self.inner.random()
+    }
 }
 
 #[async_trait]

@@ -1,0 +1,100 @@
+//! Bits that flip at the end of the log, or while a server runs.
+
+use std::time::Duration;
+
+use kontiki::{Config, EventKind, Raft};
+
+use super::{events, group, read, refusal, write};
+use crate::machines::{LIMIT, SECOND, run, run_with_seed, start};
+
+fn scrub_often(config: &mut Config) {
+    config.scrub_every = 60 * SECOND;
+}
+
+async fn wait_for_healing(raft: &Raft) {
+    let status =
+        raft.wait_until(LIMIT, |one| one.counters.corrupt_files > 0 && !one.has_corrupt_files);
+    assert_eq!(status.await.unwrap().counters.corrupt_files, 1);
+    let events = events(raft);
+    assert!(events.iter().any(|event| matches!(event, EventKind::CorruptionFound { .. })));
+    assert!(events.iter().any(|event| matches!(event, EventKind::CorruptionHealed)));
+}
+
+#[test]
+fn corrupt_last_record_is_noticed_after_the_window() {
+    for seed in 0..10 {
+        for (fsync_watermark, window_ms) in [(false, 120), (true, 0)] {
+            run_with_seed(seed, |machines| async move {
+                let builder = machines.notes(1).single_server();
+                let node =
+                    start(builder.configure(|it| it.fsync_watermark = fsync_watermark)).await;
+                write(&node, "+acknowledged").await;
+                machines.pause(Duration::from_millis(window_ms)).await;
+                machines.sim.kill(1);
+                machines.flip(1, "log", "+acknowledged").await;
+                let reason = refusal(machines.notes(1).single_server()).await;
+                assert!(reason.contains("is corrupt"), "{reason}");
+            });
+        }
+    }
+}
+
+#[test]
+fn cluster_that_has_scrubbed_its_disks_survives_a_power_failure() {
+    for (store, text) in [("log", "+old"), ("log", "+new"), ("snapshots", "+old")] {
+        run(|machines| async move {
+            let nodes = machines.three_notes(scrub_often).await;
+            write(&nodes[0], "+old").await;
+            machines.load(&nodes[0], 50).await.unwrap();
+            for node in &nodes {
+                node.raft().snapshot().await.unwrap();
+            }
+            write(&nodes[0], "+new").await;
+            machines.pause(SECOND).await;
+            for n in 1..=3 {
+                machines.flip(n, store, text).await;
+            }
+            for node in &nodes {
+                wait_for_healing(node.raft()).await;
+            }
+            (1..=3).for_each(|n| machines.sim.kill(n));
+            for node in machines.three_notes(scrub_often).await {
+                assert_eq!(read(&node).await, "+old+new");
+            }
+        });
+    }
+}
+
+#[test]
+fn shared_segment_is_dropped_after_snapshots_of_all_its_groups() {
+    run(|machines| async move {
+        let hosts = machines.three_hosts(scrub_often).await;
+        write(&group(&hosts[0], 1), "+one").await;
+        write(&group(&hosts[0], 2), "+two").await;
+        // The groups sleep by then.
+        machines.pause(LIMIT).await;
+        for (n, host) in (1..).zip(&hosts) {
+            machines.flip(n, "log", "+one").await;
+            wait_for_healing(host.raft()).await;
+        }
+        (1..=3).for_each(|n| machines.sim.kill(n));
+        for host in machines.three_hosts(scrub_often).await {
+            assert_eq!(read(&group(&host, 1)).await + &read(&group(&host, 2)).await, "+one+two");
+        }
+    });
+}
+
+#[test]
+fn corrupt_segment_stays_until_a_snapshot_is_durable() {
+    run(|machines| async move {
+        let node = start(machines.notes(1).single_server().configure(scrub_often)).await;
+        write(&node, "+first").await;
+        write(&node, "1000000").await;
+        machines.sim.set_free_disk_bytes(1, Some(500_000));
+        machines.flip(1, "log", "+first").await;
+        machines.pause(LIMIT).await;
+        assert!(node.status().has_corrupt_files);
+        let reason = refusal(machines.notes(1).single_server()).await;
+        assert!(reason.contains("is corrupt"), "{reason}");
+    });
+}

@@ -1,0 +1,109 @@
+//! Disks that are small, or that something else has filled.
+
+use kontiki::{DiskSpace, EventKind, ProposeError};
+
+use super::{Server, events, group, read, write};
+use crate::machines::{LIMIT, Machines, SECOND, run};
+
+fn set_free(machines: &Machines, bytes: u64) {
+    (1..=3).for_each(|n| machines.sim.set_free_disk_bytes(n, Some(bytes)));
+}
+
+/// Lets the state grow until it does not fit. Returns what was acknowledged.
+async fn fill(machines: &Machines, node: &Server) -> String {
+    let (command, mut all) = ("+".repeat(2_000), String::new());
+    loop {
+        match node.propose(&command).await {
+            Err(ProposeError::StorageFull) => return all,
+            result => result.unwrap(),
+        }
+        all += &command;
+        machines.pause(SECOND / 20).await;
+    }
+}
+
+#[test]
+fn log_leaves_space_for_the_next_snapshot() {
+    run(|machines| async move {
+        set_free(&machines, 600_000);
+        let nodes = machines.three_notes(|_| {}).await;
+        write(&nodes[0], "200000").await;
+        machines.load(&nodes[0], 1_000).await.unwrap();
+        for status in nodes.iter().map(Server::status) {
+            assert_eq!((status.disk_space, status.counters.snapshot_failures), (DiskSpace::Low, 0));
+        }
+    });
+}
+
+#[test]
+fn full_cluster_restarts_serves_reads_and_continues_with_space() {
+    run(|machines| async move {
+        set_free(&machines, 600_000);
+        let mut nodes = machines.three_notes(|_| {}).await;
+        let acknowledged = fill(&machines, &nodes[1]).await;
+        assert!(acknowledged.len() > 200_000, "{}", acknowledged.len());
+        let mut events = events(nodes[0].raft()).into_iter();
+        let first = events.find(|event| matches!(event, EventKind::DiskSpace(_)));
+        assert!(matches!(first, Some(EventKind::DiskSpace(DiskSpace::Low))), "{first:?}");
+        for _ in 0..5 {
+            (1..=3).for_each(|n| machines.sim.kill(n));
+            set_free(&machines, 0);
+            nodes = machines.three_notes(|_| {}).await;
+            for node in &nodes {
+                assert_eq!(node.propose(&"+x".to_owned()).await, Err(ProposeError::StorageFull));
+                assert!(read(node).await == acknowledged);
+            }
+        }
+        set_free(&machines, 5_000_000);
+        for node in &nodes {
+            write(node, "+y").await;
+            node.raft().wait_until(LIMIT, |one| one.disk_space == DiskSpace::Enough).await.unwrap();
+        }
+        assert!(read(&nodes[2]).await == acknowledged + "+y+y+y");
+    });
+}
+
+#[test]
+fn full_leader_hands_over_and_catches_up_later() {
+    run(|machines| async move {
+        let [a, b, _c] = machines.three_notes(|_| {}).await;
+        write(&a, "200000").await;
+        a.raft().snapshot().await.unwrap();
+        machines.sim.set_free_disk_bytes(1, Some(0));
+        machines.load(&b, 200).await.unwrap();
+        write(&b, "+meanwhile").await;
+        let status = a.status();
+        assert!(status.disk_space == DiskSpace::Full && !status.can_serve, "{status:?}");
+        machines.sim.set_free_disk_bytes(1, None);
+        assert_eq!(read(&a).await, "+meanwhile");
+    });
+}
+
+#[test]
+fn leader_with_space_rejects_what_no_quorum_can_store() {
+    run(|machines| async move {
+        let nodes = machines.three_notes(|_| {}).await;
+        [2, 3].into_iter().for_each(|n| machines.sim.set_free_disk_bytes(n, Some(300_000)));
+        let acknowledged = fill(&machines, &nodes[0]).await;
+        assert!(read(&nodes[0]).await == acknowledged);
+        machines.sim.set_free_disk_bytes(2, None);
+        write(&nodes[0], "+y").await;
+        assert!(read(&nodes[1]).await == acknowledged + "+y");
+    });
+}
+
+#[test]
+fn groups_of_a_host_share_a_small_disk() {
+    run(|machines| async move {
+        set_free(&machines, 600_000);
+        let hosts = machines.three_hosts(|_| {}).await;
+        write(&group(&hosts[0], 2), "+idle").await;
+        machines.load(&group(&hosts[0], 1), 1_000).await.unwrap();
+        let acknowledged = fill(&machines, &group(&hosts[0], 1)).await;
+        let hosts = machines.three_hosts(|_| {}).await;
+        assert!(read(&group(&hosts[1], 1)).await == acknowledged);
+        set_free(&machines, 5_000_000);
+        write(&group(&hosts[2], 2), "+y").await;
+        assert_eq!(read(&group(&hosts[1], 2)).await, "+idle+y");
+    });
+}
