@@ -64,6 +64,28 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} cannot take snapshots. When its log is full, the cluster rejects commands."
+      - alert: RaftDiskLow
+        expr: raft_disk_isLow == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.node }} is nearly full. Enlarge it before commands are rejected."
+      - alert: RaftDiskFull
+        expr: raft_disk_isFull == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.node }} is full, so it stores no commands."
+      - alert: RaftCorruptionFound
+        expr: increase(raft_scrub_corruptFiles[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node }} has found a corrupt file. Its disk may be failing."
+      - alert: RaftCorruptionNotHealed
+        expr: raft_scrub_isCorrupt == 1
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.node }} cannot replace a corrupt file, and may be unable to restart."
       - alert: RaftLostDiskNotReplaced
         expr: raft_lostDisks_waiting + raft_lostDisks_isVacant > 0
         for: 15m
