@@ -18,6 +18,7 @@ use crate::common::lock::lock;
 use crate::driver::InternalEntry;
 use crate::error::NoLeader;
 use crate::results::operations::{Applied, ProposeError};
+use crate::results::status::DiskSpace;
 use crate::runtime::{BoxFuture, Runtime};
 use crate::state::sessions::{CommandId, NUMBER_ZERO, Outcome, encode_command};
 use crate::storage::EntryKind;
@@ -138,6 +139,8 @@ impl Raft {
         deadline: Instant,
     ) -> Result<Arc<Registered>, ProposeError> {
         match self.until(deadline, own.get(self)).await {
+            // Concurrent calls attempt the registration one after another.
+            None if self.status().disk_space == DiskSpace::Full => Err(ProposeError::StorageFull),
             // Only the outcome of the registration is unknown. The commands were not proposed.
             None | Some(Err(ProposeError::Unknown)) => self.advise(Err(NoLeader::default().into())),
             Some(session) => session,
@@ -170,7 +173,9 @@ impl Raft {
                 return AtomicBatchAttempts { results, may_be_applied };
             };
             may_be_applied |= results.contains(&Err(ProposeError::Unknown));
-            let may_retry = error.is_retriable() || *error == ProposeError::Unknown;
+            // The node has waited for space already.
+            let is_final = *error == ProposeError::StorageFull && !may_be_applied;
+            let may_retry = error.is_retriable() && !is_final || *error == ProposeError::Unknown;
             let next = self.runtime().now() + pause;
             if !may_retry || next >= deadline || self.node_state().stop_reason.is_some() {
                 return AtomicBatchAttempts { results, may_be_applied };
