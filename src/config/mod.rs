@@ -270,7 +270,7 @@ pub struct Config {
     /// Entries count as for [`snapshot_after_bytes`](Self::snapshot_after_bytes).
     ///
     /// It limits [`trailing_entries`](Self::trailing_entries), and the entries that a leader keeps
-    /// for followers that respond. For one that receives a snapshot, it counts from the start of
+    /// for a follower that receives a snapshot, or has needed several. It counts from the start of
     /// the transfer. Without these entries, the follower would need another snapshot afterwards. A
     /// state of 2 GB takes 16 s over a link of 1 Gbit/s, so the default is enough for 32 MB of
     /// commands per second. On a nearly full disk, fewer entries stay.

@@ -75,6 +75,8 @@ pub(crate) struct Core {
     awaited_commit: u64,
     /// The snapshot that was last sent to each peer, until the peer has caught up.
     catching_up: BTreeMap<u64, Transfer>,
+    /// The members that have received a snapshot from this node, and whether more than one.
+    snapshot_receivers: BTreeMap<u64, bool>,
     confirmations: Confirmations,
     leases: Leases,
 }
@@ -124,6 +126,7 @@ impl Core {
             applied: LogId { term, index: applied_index },
             awaited_commit: 0,
             catching_up: BTreeMap::new(),
+            snapshot_receivers: BTreeMap::new(),
             max_kept_bytes: u64::MAX,
             confirmations: Confirmations::default(),
             leases: Leases::default(),

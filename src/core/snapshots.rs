@@ -72,6 +72,12 @@ impl Core {
             self.catching_up.remove(&peer);
         }
         self.step(|engine| engine.handle_snapshot_sent(peer, arrived));
+        if arrived {
+            let mut receivers = std::mem::take(&mut self.snapshot_receivers);
+            receivers.entry(peer).and_modify(|is_repeated| *is_repeated = true).or_default();
+            receivers.retain(|id, _| self.membership().by_raft_id(*id).is_some());
+            self.snapshot_receivers = receivers;
+        }
     }
 
     /// Passes the header of a stored snapshot to the engine, which then installs the snapshot.
@@ -140,8 +146,9 @@ impl Core {
         let (base, fitting) = (log.base().index, log.sizes.first_within(at, self.max_kept_bytes));
         // A distant follower would otherwise get one snapshot after another, for entries that are
         // still on their way.
-        let members = self.membership().all_members().map(|member| member.id.raft_id());
-        let followers = members.filter(|peer| leads && self.is_reachable(*peer));
+        let repeated = self.snapshot_receivers.iter().filter(|(_, is_repeated)| **is_repeated);
+        let followers =
+            repeated.map(|(peer, _)| *peer).filter(|peer| leads && self.is_reachable(*peer));
         let matched = followers.filter_map(|peer| Some(self.engine.progress(peer)?.matched));
         let matched = matched.filter(|matched| *matched >= min.max(base));
         let mut to = matched.fold(default.max(min), u64::min);

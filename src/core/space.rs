@@ -7,7 +7,7 @@ use crate::transport::RaftMessage;
 
 impl Core {
     /// Removes the entries from an append for which `max_bytes` are not enough. The rest is a valid
-    /// append, so this server still follows its leader. Returns the size of the first removed entry.
+    /// append, so this server still follows its leader. Returns the size of the first one removed.
     ///
     /// Entries up to the position `needed` stay, and so do the short entries of the cluster itself:
     /// without them, a new leader could not serve reads.

@@ -117,6 +117,22 @@ fn log_kept_for_a_follower_is_limited() {
 }
 
 #[test]
+fn log_is_kept_for_a_follower_that_has_needed_several_snapshots() {
+    let (mut cluster, leader, follower) = sending(&Config::default());
+    let mut kept = Vec::new();
+    for _ in 0..2 {
+        (0..3).for_each(|_| deliver_snapshots(&mut cluster));
+        write(&mut cluster, leader, 10);
+        // To the leader, these entries are still on their way.
+        cluster.isolated.insert(follower);
+        write(&mut cluster, leader, 10);
+        kept.push(cluster.server(leader).disk.entries.len());
+        cluster.isolated.remove(&follower);
+    }
+    assert_eq!(kept, [0, 10]);
+}
+
+#[test]
 fn log_is_not_kept_for_a_failed_transfer() {
     let (mut cluster, leader, follower) = sending(&Config::default());
     cluster.isolated.insert(follower);
