@@ -21,16 +21,14 @@ impl fmt::Debug for Maintenance {
     }
 }
 
-/// The access of one node. If groups share a log, only the catalog of their host runs and scrubs it.
+type Task = BoxFuture<'static, Result<(), StorageError>>;
+
+/// The access of one node. If groups share a log, only their catalog runs and scrubs it.
 #[async_trait]
 pub(crate) trait Maintain: Send + Sync {
-    /// Returns the task that fsyncs the watermark and measures the disk, until [`stop`](Self::stop).
+    /// Returns the task that fsyncs the watermark and measures the disk, until `stop` is called.
     /// Meanwhile, a write that does not fit waits for space instead of failing.
-    fn run(
-        &self,
-        runtime: Arc<dyn Runtime>,
-        fsync_watermark: bool,
-    ) -> BoxFuture<'static, Result<(), StorageError>>;
+    fn run(&self, runtime: Arc<dyn Runtime>, fsync_watermark: bool) -> Task;
 
     fn stop(&self);
 

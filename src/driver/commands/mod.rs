@@ -247,7 +247,7 @@ impl Commands {
         }
     }
 
-    /// Fails the commands whose deadline has passed. Unless space `may_recover` without an operator,
+    /// Fails the commands whose deadline has passed. Unless space `may_recover` by itself,
     /// also fails those that have waited for it.
     pub(super) fn expire(
         &mut self,

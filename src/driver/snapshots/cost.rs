@@ -73,6 +73,7 @@ impl Costs {
         log_bytes: u64,
         config: &Config,
     ) -> bool {
+        let older = config.snapshots_to_keep as u64 - 1;
         // The stored responses of sessions take megabytes even beside an empty state. They have a
         // limit, and need no encoding, so they do not make a state large.
         config.limits.max_small_state_bytes.is_exceeded(state.bytes)
@@ -82,7 +83,7 @@ impl Costs {
             // The other half is for the commands that arrive until the snapshot is complete.
             && log_bytes < config.max_log_bytes / 2
             // An older snapshot is useless without all entries after it.
-            && log_bytes.saturating_mul(config.snapshots_to_keep as u64 - 1) <= config.max_trailing_bytes / 2
+            && log_bytes.saturating_mul(older) <= config.max_trailing_bytes / 2
     }
 }
 

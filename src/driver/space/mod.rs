@@ -4,8 +4,8 @@
 //! (`src/storage/file/space.rs`). As it shrinks, this feature asks for earlier compactions. Without
 //! any, a leader appends no commands, and a follower informs its leader (`followers.rs`).
 //!
-//! A leader may exceed that space by a quarter of the margin, and a follower by half of it. On equal
-//! disks, followers therefore store all that the leader has accepted before it has heard of them.
+//! A leader may exceed that space by a quarter of the margin, and a follower by half of it. On
+//! equal disks, followers therefore store all that the leader accepts before it hears of them.
 
 use std::time::Instant;
 

@@ -84,7 +84,10 @@ fn sent_kinds(server: &TestServer) -> Vec<RaftKind> {
 
 #[test]
 fn leader_sleeps_without_timers_and_messages() {
-    let server = leader(&new_host());
+    // Scrubbing has the only timer.
+    let server =
+        TestServer::in_host(&new_host(), |parts| parts.config.scrub_every = Duration::ZERO);
+    server.become_leader();
     assert!(idle(&server, &[2, 3]));
     let hour = Duration::from_secs(3600);
     let result = server.sim.run_until(hour, pending::<()>());
@@ -453,7 +456,9 @@ fn long_log_is_not_kept_for_a_failed_server() {
 #[test]
 fn group_wakes_for_a_snapshot_that_is_due_by_time() {
     let hour = Duration::from_secs(3600);
-    let server = TestServer::in_host(&new_host(), |parts| parts.config.snapshot_after_time = hour);
+    let server = TestServer::in_host(&new_host(), |parts| {
+        (parts.config.snapshot_after_time, parts.config.scrub_every) = (hour, Duration::ZERO);
+    });
     server.become_leader();
     let taken = || server.raft.status().counters.snapshots_taken;
     let before = taken();

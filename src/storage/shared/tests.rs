@@ -356,7 +356,8 @@ fn log_uses_the_space_of_unfinished_snapshots_and_reports_a_full_disk() {
         sink.flush().await.unwrap();
         let (mut a, mut b) = (log.log(key(1)), log.log(key(2)));
         let mut next = 1;
-        while !a.is_full() {
+        // The snapshot leaves no margin, so the disk is also full until the log takes its space.
+        while next < 50 || !a.is_full() {
             append(&mut *a, next, 400).await.unwrap();
             next += 1;
         }

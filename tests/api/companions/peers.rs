@@ -152,6 +152,8 @@ fn replaced_state_reaches_all_servers_and_ends_the_sessions() {
         // The state needs several parts.
         let line = "x".repeat(1_200_000);
         servers[1].peers().replace_state(reader(line.clone())).await.unwrap();
+        // The leader rejects commands until it has loaded the state itself.
+        servers[leader(&servers)].lines().await;
         servers[2].write("new").await;
         for server in &servers {
             assert!(server.lines().await == [&line, "new!"]);

@@ -58,8 +58,8 @@ fn cluster_that_has_scrubbed_its_disks_survives_a_power_failure() {
                 wait_for_healing(node.raft()).await;
             }
             (1..=3).for_each(|n| machines.sim.kill(n));
-            for node in machines.three_notes(scrub_often).await {
-                assert_eq!(read(&node).await, "+old+new");
+            for node in &machines.three_notes(scrub_often).await {
+                assert_eq!(read(node).await, "+old+new");
             }
         });
     }
@@ -78,8 +78,8 @@ fn shared_segment_is_dropped_after_snapshots_of_all_its_groups() {
             wait_for_healing(host.raft()).await;
         }
         (1..=3).for_each(|n| machines.sim.kill(n));
-        for host in machines.three_hosts(scrub_often).await {
-            assert_eq!(read(&group(&host, 1)).await + &read(&group(&host, 2)).await, "+one+two");
+        for host in &machines.three_hosts(scrub_often).await {
+            assert_eq!(read(&group(host, 1)).await + &read(&group(host, 2)).await, "+one+two");
         }
     });
 }

@@ -202,7 +202,7 @@ fn full_log_reports_it_early_and_recovers() {
     let (process, disk) = (sim.process(1), sim.clone());
     in_sim(&sim, async move {
         let (mut log, _) = stores(&process).await;
-        disk.set_free_disk_bytes(1, Some(20_000));
+        disk.set_free_disk_bytes(1, Some(60_000));
         let mut next = 1;
         while !log.is_full() {
             write(&mut log, next..next + 1).await.unwrap();
@@ -223,7 +223,7 @@ fn full_log_reports_it_early_and_recovers() {
             write(&mut log, next..next + 1).await.unwrap();
             next += 1;
         }
-        // A compacted segment becomes the next one.
+        // The compaction frees more than the margin.
         log.write(WriteBatch { compact_to: base(1, next - 1), ..entries(vec![]) }).await.unwrap();
         assert!(!log.is_full());
     });
