@@ -143,7 +143,10 @@ impl Core {
     /// earlier one for a follower. `min` limits this.
     fn needed_by_followers(&mut self, at: u64, default: u64, min: u64) -> u64 {
         let (leads, log) = (self.is_leader(), self.engine.log());
-        let (base, fitting) = (log.base().index, log.sizes.first_within(at, self.max_kept_bytes));
+        // On a small disk, entries that a follower needs get more space than those it might need.
+        let limits = [self.max_kept_bytes, self.max_kept_bytes.saturating_mul(NEEDED_FACTOR)];
+        let [trailing, fitting] = limits.map(|max_bytes| log.sizes.first_within(at, max_bytes));
+        let base = log.base().index;
         // A distant follower would otherwise get one snapshot after another, for entries that are
         // still on their way.
         let repeated = self.snapshot_receivers.iter().filter(|(_, is_repeated)| **is_repeated);
@@ -151,7 +154,7 @@ impl Core {
             repeated.map(|(peer, _)| *peer).filter(|peer| leads && self.is_reachable(*peer));
         let matched = followers.filter_map(|peer| Some(self.engine.progress(peer)?.matched));
         let matched = matched.filter(|matched| *matched >= min.max(base));
-        let mut to = matched.fold(default.max(min), u64::min);
+        let mut to = matched.fold(default.max(min).max(trailing), u64::min);
         self.catching_up.retain(|&peer, &mut Transfer { snapshot, began }| {
             let Some(progress) = self.engine.progress(peer) else { return false };
             let (matched, received) = (progress.matched, progress.matched.max(snapshot));
@@ -166,6 +169,8 @@ impl Core {
     }
 }
 
+/// With this factor, entries for followers may be as large as the space that is left.
+const NEEDED_FACTOR: u64 = 4;
 /// The number of entries before the newest snapshot that a node keeps for a failed server while it
 /// sleeps. The log store needs about 40 bytes of memory for each.
 const MAX_OLD_ENTRIES: u64 = 500;
