@@ -38,6 +38,12 @@ impl Core {
         None
     }
 
+    /// Returns the size of all entries after the newest snapshot, whether they are applied or not.
+    pub(crate) fn bytes_after_snapshot(&self) -> u64 {
+        let log = self.engine.log();
+        log.sizes.between(log.snapshot_index().clamp(log.base().index, log.last()), log.last())
+    }
+
     /// Returns the size of the entries that a follower lacks, if the log has all of them.
     pub(crate) fn missing_bytes(&self, peer: u64) -> Option<u64> {
         let (log, matched) = (self.engine.log(), self.engine.progress(peer)?.matched);

@@ -5,7 +5,7 @@
 pub(super) struct SnapshotUse {
     /// What the next snapshot still needs.
     pub(super) needed_bytes: u64,
-    /// What snapshots that are not the newest one occupy, or will occupy after the pending one.
+    /// What a compaction may free apart from the log: older snapshots, and the space for growth.
     pub(super) older_bytes: u64,
 }
 

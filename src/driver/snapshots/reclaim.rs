@@ -27,9 +27,13 @@ impl Snapshots {
             return SnapshotUse { needed_bytes: 0, older_bytes };
         }
         let older = if self.upkeep.has_older { node.env.config.snapshots_to_keep - 1 } else { 0 };
+        // Each command may add its size to the state. A log that took this space during a slow
+        // snapshot could never be compacted.
+        let compacts = node.env.config.snapshot_after_entries > 0;
+        let growth = if compacts { node.core.bytes_after_snapshot() } else { 0 };
         SnapshotUse {
-            needed_bytes: newest.max(self.upkeep.failed_bytes).saturating_sub(written),
-            older_bytes: newest.saturating_mul(older as u64),
+            needed_bytes: (newest + growth).max(self.upkeep.failed_bytes).saturating_sub(written),
+            older_bytes: newest.saturating_mul(older as u64).saturating_add(growth),
         }
     }
 
