@@ -18,7 +18,6 @@ use crate::common::lock::lock;
 use crate::driver::InternalEntry;
 use crate::error::NoLeader;
 use crate::results::operations::{Applied, ProposeError};
-use crate::results::status::DiskSpace;
 use crate::runtime::{BoxFuture, Runtime};
 use crate::state::sessions::{CommandId, NUMBER_ZERO, Outcome, encode_command};
 use crate::storage::EntryKind;
@@ -139,8 +138,6 @@ impl Raft {
         deadline: Instant,
     ) -> Result<Arc<Registered>, ProposeError> {
         match self.until(deadline, own.get(self)).await {
-            // Concurrent calls attempt the registration one after another.
-            None if self.status().disk_space == DiskSpace::Full => Err(ProposeError::StorageFull),
             // Only the outcome of the registration is unknown. The commands were not proposed.
             None | Some(Err(ProposeError::Unknown)) => self.advise(Err(NoLeader::default().into())),
             Some(session) => session,
