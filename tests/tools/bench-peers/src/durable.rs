@@ -26,6 +26,8 @@ pub(crate) fn run(rows: &mut Rows, options: &Options) {
         }
         go::measure(rows, options, HASHICORP, "hashicorp", load);
         measure(rows, options, KONTIKI, load, Request::Propose);
+        let request = Request::ProposeWithWatermark;
+        rows.measure(options, WATERMARK, load, || run_on_smol(load, request, Link::Tcp, 3));
         rows.measure(options, GRPC, load, || run_on_tokio(load, Request::Propose, Link::Grpc));
     }
     measure(rows, options, TYPED, load(256, COMMAND_BYTES), Request::ProposeJson);
@@ -74,7 +76,10 @@ async fn run_on<R: Runtime + Net>(
     let directory = tempfile::tempdir().expect("a temporary directory can be created");
     let mut states = States::default();
     let state_machine = || request.state_machine(&mut states);
-    let (nodes, _servers) = cluster(runtime, directory.path(), link, nodes, state_machine).await;
+    let fsync_watermark = matches!(request, Request::ProposeWithWatermark);
+    let config = Config { fsync_watermark, ..Config::default() };
+    let (nodes, _servers) =
+        cluster(runtime, directory.path(), link, nodes, config, state_machine).await;
     requests::measure(load, request, &**runtime, nodes, states).await
 }
 
@@ -84,6 +89,7 @@ pub(crate) async fn cluster<R: Runtime + Net>(
     directory: &Path,
     link: Link,
     count: u64,
+    config: Config,
     mut state_machine: impl FnMut() -> Box<dyn StateMachine>,
 ) -> (Vec<Raft>, Vec<Server>) {
     let (mut nodes, mut servers, mut members) = (Vec::new(), Vec::new(), Vec::new());
@@ -104,7 +110,7 @@ pub(crate) async fn cluster<R: Runtime + Net>(
             id: Some(n.into()),
             address: bound.address,
             name: name.clone(),
-            ..Config::default()
+            ..config.clone()
         };
         members.push(Member::voter(n.into(), config.address.clone()).with_name(name));
         let parts = Parts {
@@ -129,6 +135,7 @@ pub(crate) const DISK: &str = "durable, disk and network alone";
 pub(crate) const DISK_ALONE: &str = "durable, disk alone";
 pub(crate) const GRPC: &str = "durable, kontiki on tokio with gRPC";
 pub(crate) const HASHICORP: &str = "durable, hashicorp/raft";
+const WATERMARK: &str = "durable, kontiki on smol with fsync_watermark";
 /// kontiki on smol and on tokio.
 pub(crate) const KONTIKI: [&str; 2] = ["durable, kontiki on smol", "durable, kontiki on tokio"];
 /// The same with typed commands.

@@ -47,7 +47,14 @@ pub(crate) fn of_transfer(count: usize) -> Goal {
     let runtime: Arc<dyn Runtime> = smol.clone();
     let gaps = smol::block_on(async {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
-        let cluster = durable::cluster(&smol, directory.path(), Link::Tcp, 3, stateless);
+        let cluster = durable::cluster(
+            &smol,
+            directory.path(),
+            Link::Tcp,
+            3,
+            kontiki::Config::default(),
+            stateless,
+        );
         let (nodes, _servers) = cluster.await;
         let load = Clients::start(&nodes, &runtime);
         let mut gaps = Vec::new();

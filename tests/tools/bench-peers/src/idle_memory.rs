@@ -25,7 +25,14 @@ pub(crate) fn run() {
     smol::block_on(async {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let runtime = Arc::new(Smol::new());
-        let cluster = durable::cluster(&runtime, directory.path(), Link::Tcp, 1, stateless);
+        let cluster = durable::cluster(
+            &runtime,
+            directory.path(),
+            Link::Tcp,
+            1,
+            kontiki::Config::default(),
+            stateless,
+        );
         let (_node, _) = cluster.await;
         smol::Timer::after(Duration::from_secs(1)).await;
         if let Some(kib) = process::memory_kib("self") {

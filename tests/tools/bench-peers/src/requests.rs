@@ -18,6 +18,8 @@ pub(crate) enum Request {
     Propose,
     /// The same after the log has received 1 GiB, and has begun to reuse its files.
     ProposeAfterGigabyte,
+    /// Like `Propose`, with `Config::fsync_watermark`.
+    ProposeWithWatermark,
     /// The commands set a key, and are encoded and decoded without serde.
     ProposeByHand,
     /// The same with a typed state.
@@ -39,7 +41,10 @@ impl Request {
     /// Returns the state machine of the next node, and adds its state to `states` if it is typed.
     pub(crate) fn state_machine(self, states: &mut States) -> Box<dyn StateMachine> {
         match self {
-            Self::Propose | Self::ProposeAfterGigabyte | Self::Read => stateless(),
+            Self::Propose
+            | Self::ProposeAfterGigabyte
+            | Self::ProposeWithWatermark
+            | Self::Read => stateless(),
             Self::ProposeByHand => Box::new(ByHand::default()),
             Self::ProposeBinary => add_typed(&mut states.binary),
             Self::ProposeJson | Self::ProposeWatched => add_typed(&mut states.json),
@@ -91,7 +96,9 @@ pub(crate) async fn measure(
         runtime.spawn(Box::pin(async move {
             let command = Set::new(load.bytes.max(MIN_SET_BYTES));
             let latencies = match request {
-                Request::Propose | Request::ProposeAfterGigabyte => {
+                Request::Propose
+                | Request::ProposeAfterGigabyte
+                | Request::ProposeWithWatermark => {
                     load::client(stop, || leader.propose(load.command())).await
                 }
                 Request::ProposeByHand => {
