@@ -113,6 +113,8 @@ struct Server {
     disk_failed: bool,
     /// `true` while the disk has little or no space.
     disk_is_full: bool,
+    /// Whether the log cannot remove some of its files.
+    has_files_in_use: bool,
     /// The id that has stopped with `DataLoss`, and has stored this.
     marked: Option<NodeId>,
     /// Whether the supervisor has repeated a start that cannot succeed.
@@ -567,6 +569,7 @@ impl Server {
             disk_failures: Arc::default(),
             disk_failed: false,
             disk_is_full: false,
+            has_files_in_use: false,
             marked: None,
             was_retried: false,
         }

@@ -432,7 +432,7 @@ impl Cluster {
                     self.checker.sometimes("a hanging command was detected");
                 }
                 if status.disk_space == DiskSpace::Full {
-                    self.checker.sometimes("a server ran on a full disk");
+                    self.checker.disk_is_full(status.id);
                 }
                 if status.disk_stalled_since.is_some() {
                     self.checker.sometimes("a stalled disk was detected");

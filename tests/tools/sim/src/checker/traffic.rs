@@ -59,6 +59,13 @@ impl Checker {
         });
     }
 
+    /// Records that a server stores no entries, whatever its leader keeps: see "When the disk is
+    /// full" in the guide.
+    pub(crate) fn disk_is_full(&self, id: NodeId) {
+        self.sometimes("a server ran on a full disk");
+        self.lock().traffic.snapshots.remove(&id);
+    }
+
     /// Records a request that a server sends.
     pub(crate) fn request_sent(&self, from: NodeId, request: Request) {
         let Request::Proposal(number) = request else { return };

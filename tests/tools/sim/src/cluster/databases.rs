@@ -109,7 +109,8 @@ impl Cluster {
     /// own database is an old copy now.
     pub(crate) fn mount_database(&self, n: u64, volume: Volume) {
         let has_run = self.database(n).current().owner.is_some();
-        self.replace_volume(n, volume);
+        // Another fault may have replaced the database that showed this.
+        let has_run = self.replace_volume(n, volume).is_changed || has_run;
         self.with(n, |server| {
             server.has_hidden_database = false;
             server.has_changed_database |= has_run;

@@ -54,6 +54,7 @@ impl Cluster {
     /// Prevents that the files of a server's log are removed or renamed, if their names contain
     /// `part`.
     pub(crate) fn set_files_in_use(&self, n: u64, part: Option<&str>) {
+        self.with(n, |server| server.has_files_in_use = part.is_some());
         self.directories(n, &self.sim.process(n))[0].set_files_in_use(part);
     }
 
@@ -92,6 +93,7 @@ impl Cluster {
     pub(crate) fn has_slow_disk(&self, n: u64) -> bool {
         self.with(n, |server| {
             server.disk_is_full
+                || server.has_files_in_use && self.options.volume_bytes().is_some()
                 || server.disk_speed.times.load(Ordering::Relaxed) > 1
                 || server.disk_speed.stalled.load(Ordering::Relaxed)
         })

@@ -30,13 +30,14 @@ pub(super) enum Defect {
 
 impl Cluster {
     /// Returns the kind of the broken groups on a server.
-    pub(super) fn broken_kind(self: &Arc<Self>, server: u64) -> Kind {
+    pub(super) fn broken_kind(self: &Arc<Self>, server: u64, scrub_every: Duration) -> Kind {
         let cluster = Arc::clone(self);
         let open = move |_, _| -> Box<dyn StateMachine> {
             Box::new(Broken { cluster: Arc::clone(&cluster), server, state: Registers::default() })
         };
         // Commands stay pending for longer than the others may need to serve.
-        Kind::state_machine(KIND, open).configure(|config| {
+        Kind::state_machine(KIND, open).configure(move |config| {
+            config.scrub_every = scrub_every;
             // A command that is polled once would not get beyond the registration of a session.
             (config.request_timeout, config.exactly_once) = (MAX_WAIT, false);
         })

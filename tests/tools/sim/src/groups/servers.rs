@@ -56,7 +56,7 @@ impl Cluster {
                 .wrap_parts(move |parts| cluster.watch_replica(n, &runtime, creation, parts));
             builder = builder.kind(kind);
         }
-        let host = builder.kind(self.broken_kind(n)).start().await?;
+        let host = builder.kind(self.broken_kind(n, scrub_every)).start().await?;
         let raft = host.raft().clone();
         self.groups.lock().hosts.insert(n, host);
         Ok(raft)

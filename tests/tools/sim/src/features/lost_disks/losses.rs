@@ -163,6 +163,7 @@ impl Run {
         let keeps_database =
             cluster.options.database && cluster.sim.process(0).random().is_multiple_of(2);
         let data_dirs: Vec<String> = servers.iter().map(|&n| cluster.data_dir(n)).collect();
+        let unmounted: Vec<_> = servers.iter().map(|&n| cluster.id(n)).collect();
         let disks: Vec<Unmounted> =
             servers.iter().map(|&n| self.unmount(n, keeps_database)).collect();
         servers.iter().for_each(|&n| self.schedule_at(self.now_ms() + off_ms, Action::Start(n)));
@@ -174,7 +175,11 @@ impl Run {
                 let is_needed = run.cluster.checker.was_member(run.cluster.id(n))
                     && !run.may_exceed_budget()
                     && !run.can_lose(&[n]);
-                !is_needed && !run.cluster.uses_path(n)
+                // A running server may still become a voter before it notices the mount.
+                let may_be_needed = run.cluster.state(n) == State::Up
+                    && !run.may_exceed_budget()
+                    && run.cluster.lost_members().iter().any(|id| !unmounted.contains(id));
+                !is_needed && !may_be_needed && !run.cluster.uses_path(n)
             };
             let within = 2 * cluster.options.replace_lost_after();
             // An operator may have given the machine a new disk in the meantime.
