@@ -41,15 +41,22 @@ impl Core {
     /// Returns the size of all entries after the newest snapshot, whether they are applied or not.
     pub(crate) fn bytes_after_snapshot(&self) -> u64 {
         let log = self.engine.log();
-        log.sizes.between(log.snapshot_index().clamp(log.base().index, log.last()), log.last())
+        log.bytes_after(log.snapshot_index().clamp(log.base().index, log.last()))
+    }
+
+    /// Like [`unwritten_bytes`](Self::unwritten_bytes), but more exact.
+    pub(crate) fn pending_disk_bytes(&self) -> u64 {
+        self.engine.log().bytes_after(self.engine.status().stored)
+    }
+
+    pub(crate) fn uncommitted_bytes(&self) -> u64 {
+        self.engine.log().bytes_after(self.engine.status().committed)
     }
 
     /// Returns the size of the entries that a follower lacks, if the log has all of them.
     pub(crate) fn missing_bytes(&self, peer: u64) -> Option<u64> {
         let (log, matched) = (self.engine.log(), self.engine.progress(peer)?.matched);
-        (log.base().index..log.last())
-            .contains(&matched)
-            .then(|| log.sizes.between(matched, log.last()))
+        (log.base().index..log.last()).contains(&matched).then(|| log.bytes_after(matched))
     }
 
     /// Lets the next heartbeat response of a follower cause an append, without the pause that its

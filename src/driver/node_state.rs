@@ -39,6 +39,7 @@ pub(crate) struct NodeState {
     pub(crate) has_joined: bool,
     pub(crate) is_catching_up: bool,
     pub(crate) is_asleep: bool,
+    pub(crate) is_disk_full: bool,
     pub(crate) stop_reason: Option<StopReason>,
 }
 
@@ -65,6 +66,7 @@ impl NodeState {
             has_joined: false,
             is_catching_up: false,
             is_asleep: false,
+            is_disk_full: false,
             stop_reason: None,
         }
     }

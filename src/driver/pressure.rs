@@ -3,9 +3,11 @@
 /// The disk space of the snapshots of a node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SnapshotUse {
-    /// What the next snapshot still needs.
+    /// What the next snapshot still needs, apart from the growth of the state.
     pub(super) needed_bytes: u64,
-    /// What a compaction may free apart from the log: older snapshots, and the space for growth.
+    /// The part of that growth that is on the disk. `None` if new entries need no space for growth.
+    pub(super) written_growth: Option<u64>,
+    /// The older snapshots, which a compaction may free.
     pub(super) older_bytes: u64,
 }
 
@@ -37,6 +39,8 @@ pub(super) enum Shortage {
 #[derive(Debug)]
 pub(super) struct Allowance {
     pub(super) bytes: u64,
+    /// A further limit, which the last proposal may exceed.
+    pub(super) burst_bytes: u64,
     /// The size of the proposal that did not fit.
     pub(super) refused: Option<u64>,
 }
@@ -44,8 +48,10 @@ pub(super) struct Allowance {
 impl Allowance {
     /// Takes `bytes` if they fit.
     pub(super) fn take(&mut self, bytes: u64) -> bool {
-        match self.bytes.checked_sub(bytes) {
-            Some(rest) => self.bytes = rest,
+        match self.bytes.checked_sub(bytes).filter(|_| self.burst_bytes > 0) {
+            Some(rest) => {
+                (self.bytes, self.burst_bytes) = (rest, self.burst_bytes.saturating_sub(bytes))
+            }
             None => self.refused = Some(bytes),
         }
         self.refused.is_none()

@@ -138,6 +138,7 @@ impl Raft {
         deadline: Instant,
     ) -> Result<Arc<Registered>, ProposeError> {
         match self.until(deadline, own.get(self)).await {
+            None if self.node_state().is_disk_full => Err(ProposeError::StorageFull),
             // Only the outcome of the registration is unknown. The commands were not proposed.
             None | Some(Err(ProposeError::Unknown)) => self.advise(Err(NoLeader::default().into())),
             Some(session) => session,

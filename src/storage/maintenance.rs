@@ -64,6 +64,11 @@ pub(crate) struct Claim {
     pub(crate) snapshot_bytes: u64,
     /// Entries that are not written yet.
     pub(crate) pending_bytes: u64,
+    /// The entries after the newest snapshot, by which the state may grow. Before a segment is
+    /// free, all its entries must be in snapshots, or copied.
+    pub(crate) unsaved_bytes: u64,
+    /// On a leader: the entries that are not committed.
+    pub(crate) uncommitted_bytes: u64,
 }
 
 /// The disk space of a log, in bytes.
@@ -78,6 +83,9 @@ pub(crate) struct Room {
     pub(crate) margin: u64,
     /// What the compaction of all entries would free.
     pub(crate) log_bytes: u64,
+    /// The sums of the claims of all groups.
+    pub(crate) unsaved_bytes: u64,
+    pub(crate) uncommitted_bytes: u64,
     /// The space for the log below which the operator should enlarge the disk.
     pub(crate) recommended: u64,
     /// The number of nodes that share the log.

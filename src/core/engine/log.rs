@@ -274,6 +274,17 @@ impl LogCache {
         self.changes.range(index.saturating_add(1)..).map(|(_, change)| change)
     }
 
+    /// Returns the size of the entries after `index`, which is exact if they are few and cached.
+    /// The errors of [`Sizes`] would add up over the groups of a host.
+    pub(crate) fn bytes_after(&self, index: u64) -> u64 {
+        match usize::try_from(self.last().saturating_sub(index)) {
+            Ok(count) if count <= self.tail.len().min(MAX_SUMMED_ENTRIES) => {
+                self.tail.iter().rev().take(count).map(cost).sum()
+            }
+            _ => self.sizes.between(index, self.last()),
+        }
+    }
+
     pub(crate) fn base(&self) -> LogId {
         self.base
     }
@@ -407,6 +418,8 @@ impl raft::Storage for LogCache {
 fn cost(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
+
+const MAX_SUMMED_ENTRIES: usize = 64;
 
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// The part of the cache for entries that nothing has to read: by default 256 KiB for a node, and

@@ -82,7 +82,8 @@ impl Commands {
             }
             let Some(ForwardedRequest { id, kind, commands, .. }) = self.forwarded.take(next)
             else {
-                let bundle = self.own.next_bundle(&node.env.config, allowance.bytes)?;
+                let max_bytes = allowance.bytes.min(allowance.burst_bytes);
+                let bundle = self.own.next_bundle(&node.env.config, max_bytes)?;
                 if !self.note_space(node, allowance.take(disk_bytes_of(&bundle.commands))) {
                     self.own.put_back(bundle);
                     return None;

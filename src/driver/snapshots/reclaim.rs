@@ -22,18 +22,26 @@ impl Snapshots {
     pub(in crate::driver) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
         let newest = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
         let written = node.shared.written_bytes.load(Ordering::Relaxed);
+        // Each command may add its size to the state. A log that took this space during a slow
+        // snapshot could never be compacted. A host also needs it to copy entries.
+        let (compacts, is_shared) =
+            (node.env.config.snapshot_after_entries > 0, node.env.host.is_some());
         if let Some(older_bytes) = self.source.copy_bytes(node) {
             // Checkpoints replace the copy of a database, and fit in the margin of the disk.
-            return SnapshotUse { needed_bytes: 0, older_bytes };
+            return SnapshotUse {
+                needed_bytes: 0,
+                written_growth: is_shared.then_some(0),
+                older_bytes,
+            };
         }
         let older = if self.upkeep.has_older { node.env.config.snapshots_to_keep - 1 } else { 0 };
-        // Each command may add its size to the state. A log that took this space during a slow
-        // snapshot could never be compacted.
-        let compacts = node.env.config.snapshot_after_entries > 0;
-        let growth = if compacts { node.core.bytes_after_snapshot() } else { 0 };
+        let may_grow = compacts && (is_shared || self.source.has_state_in_file(node));
+        let growth = if may_grow { node.core.bytes_after_snapshot() } else { 0 };
+        let without_growth = newest.max(self.upkeep.failed_bytes.saturating_sub(growth));
         SnapshotUse {
-            needed_bytes: (newest + growth).max(self.upkeep.failed_bytes).saturating_sub(written),
-            older_bytes: newest.saturating_mul(older as u64).saturating_add(growth),
+            needed_bytes: without_growth.saturating_sub(written),
+            written_growth: may_grow.then(|| written.saturating_sub(without_growth)),
+            older_bytes: newest.saturating_mul(older as u64),
         }
     }
 

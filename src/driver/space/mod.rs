@@ -23,6 +23,8 @@ use crate::transport::probe::SpaceMessage;
 
 pub(super) struct Space {
     claim: Claim,
+    /// See [`SnapshotUse`].
+    written_growth: Option<u64>,
     /// What a store has reported whose free space is unknown.
     is_store_full: bool,
     refusal: Option<Refusal>,
@@ -49,7 +51,8 @@ struct Refusal {
 impl Space {
     pub(super) fn new(node: &NodeContext, snapshots: SnapshotUse) -> Self {
         Self {
-            claim: Claim { snapshot_bytes: snapshots.needed_bytes, pending_bytes: 0 },
+            claim: Claim { snapshot_bytes: snapshots.needed_bytes, ..Claim::default() },
+            written_growth: snapshots.written_growth,
             is_store_full: false,
             refusal: None,
             shortage: None,
@@ -67,19 +70,25 @@ impl Space {
 
     /// Returns the space for the commands that this leader proposes now.
     pub(super) fn allowance(&mut self, node: &NodeContext) -> Allowance {
-        let bytes = match self.room(node) {
+        let room = self.room(node);
+        let bytes = match room {
             _ if !self.followers.quorum_has_space(node, true) => 0,
             Some(Room { for_commands: ..=0, .. }) => 0,
-            Some(room) => room.for_commands.unsigned_abs() + room.margin / 4,
+            Some(room) => room.for_commands.unsigned_abs() / self.copies() + room.margin / 4,
             None => u64::MAX,
         };
-        Allowance { bytes, refused: None }
+        // Otherwise, one burst could take the space for the growth of the state. Each host could
+        // also fill its disk with commands that no other one can store, and so commit.
+        let burst_bytes = room.map_or(u64::MAX, |room| {
+            (bytes / UNCOMMITTED_PART).saturating_sub(room.uncommitted_bytes)
+        });
+        Allowance { bytes, burst_bytes, refused: None }
     }
 
     /// Records that this leader could not append a proposal of `bytes`.
     pub(super) fn proposal_refused(&mut self, node: &NodeContext, bytes: u64) {
         if let Some(room) = self.room(node) {
-            self.refuse(node, bytes, room.margin / 4, true);
+            self.refuse(node, self.copies() * bytes, self.copies() * room.margin / 4, true);
         }
     }
 
@@ -87,7 +96,10 @@ impl Space {
     pub(super) fn limit_append(&mut self, node: &NodeContext, append: &mut RaftMessage) {
         let Some(room) = self.room(node) else { return };
         let max_bytes = room.for_commands.saturating_add_unsigned(room.margin / 2).max(0);
-        let needed = if self.needed.term == append.term { self.needed.index } else { 0 };
+        // The groups of a host have all offered the same spare bytes.
+        let bytes = || append.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+        let is_needed = self.needed.term == append.term && bytes() <= room.total / 2;
+        let needed = if is_needed { self.needed.index } else { 0 };
         if let Some(bytes) = node.core.shorten_append(append, max_bytes.unsigned_abs(), needed) {
             self.refuse(node, bytes, room.margin / 2, false);
         }
@@ -97,7 +109,7 @@ impl Space {
     pub(super) fn publish_claim(&mut self, node: &NodeContext) {
         if node.env.host.is_some()
             && node.env.maintenance.is_some()
-            && self.claim.pending_bytes != node.core.unwritten_bytes()
+            && self.claim != self.current_claim(node)
         {
             self.room(node);
         }
@@ -107,11 +119,14 @@ impl Space {
     pub(super) fn tick(&mut self, node: &mut NodeContext, snapshots: SnapshotUse) -> Pressure {
         self.followers.expire(node);
         self.claim.snapshot_bytes = snapshots.needed_bytes;
+        self.written_growth = snapshots.written_growth;
         let room = self.room(node);
         let left = room.map_or(i64::MAX, |room| room.for_commands);
         self.refusal.take_if(|refusal| refusal.bytes <= left || refusal.expires_at <= node.now);
         let wanted = self.refusal.map_or(1, |refusal| refusal.bytes.max(1));
-        let used = room.map_or(0, |room| room.log_bytes).saturating_add(self.claim.pending_bytes);
+        let used = room
+            .map_or(0, |room| room.log_bytes + room.unsaved_bytes)
+            .saturating_add(self.claim.pending_bytes);
         let compacted = left.saturating_add_unsigned(used.saturating_add(snapshots.older_bytes));
         let shortage = (left < wanted).then_some(match compacted < wanted {
             true => Shortage::Lasting,
@@ -174,10 +189,28 @@ impl Space {
     /// Returns `None` if nothing is known that limits the log.
     fn room(&mut self, node: &NodeContext) -> Option<Room> {
         let known = node.env.maintenance.as_ref().and_then(|maintenance| {
-            self.claim.pending_bytes = node.core.unwritten_bytes();
+            self.claim = self.current_claim(node);
             maintenance.claim(self.claim)
         });
         known.or_else(|| self.is_store_full.then_some(FULL_STORE))
+    }
+
+    /// Returns how often a command must fit: in the log, and perhaps in the next snapshot.
+    fn copies(&self) -> u64 {
+        1 + u64::from(self.written_growth.is_some())
+    }
+
+    fn current_claim(&self, node: &NodeContext) -> Claim {
+        let (core, uncommitted) = (&node.core, node.core.uncommitted_bytes());
+        let unsaved = core.bytes_after_snapshot().max(uncommitted);
+        // A group whose followers are full must not keep the others from writing.
+        let can_commit = core.is_leader() && self.followers.quorum_has_space(node, true);
+        Claim {
+            snapshot_bytes: self.claim.snapshot_bytes,
+            pending_bytes: core.pending_disk_bytes(),
+            unsaved_bytes: self.written_growth.map_or(0, |written| unsaved.saturating_sub(written)),
+            uncommitted_bytes: if can_commit { uncommitted } else { 0 },
+        }
     }
 
     fn refuse(&mut self, node: &NodeContext, bytes: u64, excess: u64, is_of_leader: bool) {
@@ -199,7 +232,10 @@ impl Space {
             (false, false) => DiskSpace::Enough,
         };
         if std::mem::replace(&mut self.level, level) != level {
-            node.shared.show(|status| status.disk_space = level);
+            node.shared.status.publish(|state, status| {
+                (state.is_disk_full, status.disk_space) = (is_full, level);
+                true
+            });
             if node.env.host.is_none() {
                 node.shared.record(EventKind::DiskSpace(level));
             }
@@ -247,9 +283,13 @@ const FULL_STORE: Room = Room {
     total: 128 << 10,
     margin: 0,
     log_bytes: 1 << 40,
+    unsaved_bytes: 0,
+    uncommitted_bytes: 0,
     recommended: 0,
     nodes: 1,
 };
+/// The uncommitted commands of all leaders on a disk may be this part of the commands that fit.
+const UNCOMMITTED_PART: u64 = 4;
 /// The number of election timeouts for which a refused entry counts. A leader repeats an append
 /// after eight at most.
 const REFUSAL_TIMEOUTS: u32 = 10;

@@ -199,9 +199,9 @@ impl Maintain for NodeAccess {
     }
 
     fn claim(&self, claim: Claim) -> Option<Room> {
-        let snapshot_bytes = if self.has_snapshots { claim.snapshot_bytes } else { 0 };
+        let only_log = Claim { snapshot_bytes: 0, unsaved_bytes: 0, ..claim };
         let mut space = self.log.space();
-        space.set_claim(self.id, Some(Claim { snapshot_bytes, ..claim }));
+        space.set_claim(self.id, Some(if self.has_snapshots { claim } else { only_log }));
         space.room()
     }
 

@@ -24,6 +24,8 @@ pub(super) struct Space {
     /// The claims for snapshots by size, each with its node.
     snapshots: BTreeSet<(u64, u64)>,
     pending_bytes: u64,
+    unsaved_bytes: u64,
+    uncommitted_bytes: u64,
 }
 
 /// The bytes that the files of the log occupy.
@@ -56,6 +58,9 @@ impl Space {
         };
         let (old, new) = (old.unwrap_or_default(), claim.unwrap_or_default());
         self.pending_bytes = self.pending_bytes + new.pending_bytes - old.pending_bytes;
+        self.unsaved_bytes = self.unsaved_bytes + new.unsaved_bytes - old.unsaved_bytes;
+        self.uncommitted_bytes =
+            self.uncommitted_bytes + new.uncommitted_bytes - old.uncommitted_bytes;
         if old.snapshot_bytes != new.snapshot_bytes {
             self.snapshots.remove(&(old.snapshot_bytes, node));
             self.snapshots.extend((new.snapshot_bytes > 0).then_some((new.snapshot_bytes, node)));
@@ -64,11 +69,14 @@ impl Space {
 
     pub(super) fn room(&self) -> Option<Room> {
         let usable = self.usable().filter(|_| !self.log.is_refused)?;
+        let pending = self.with_first_records(self.pending_bytes);
         Some(Room {
-            for_commands: self.slack()?.saturating_sub_unsigned(self.pending_bytes),
-            total: usable.saturating_sub(self.reserve() + self.pending_bytes),
+            for_commands: self.slack()?.saturating_sub_unsigned(pending),
+            total: usable.saturating_sub(self.reserve() + pending),
             margin: self.margin(),
             log_bytes: self.log_bytes(),
+            unsaved_bytes: self.unsaved_bytes,
+            uncommitted_bytes: self.uncommitted_bytes,
             recommended: self.snapshot() + RECOMMENDED_SEGMENTS * self.segment_bytes,
             nodes: self.claims.len().max(1) as u64,
         })
@@ -82,6 +90,12 @@ impl Space {
     /// Returns whether the log has used more space than is left for it.
     pub(super) fn is_tight(&self) -> bool {
         self.log_bytes() >= self.slack_part(1)
+    }
+
+    /// Returns whether the unused end of a segment must be freed before a record of `bytes` begins
+    /// the next one. The commands in that record have counted on it.
+    pub(super) fn needs_unused_end(&self, bytes: u64) -> bool {
+        self.segment_len() < self.segment_bytes || self.is_tight() || bytes > self.slack_part(2)
     }
 
     /// Returns the length of new segments.
@@ -116,17 +130,28 @@ impl Space {
         (self.segment_bytes / 16).clamp(1 << 10, 1 << 20)
     }
 
+    /// Each group of a host needs a part of the margin for its votes and checkpoints.
     fn margin(&self) -> u64 {
-        (self.segment_bytes / 8).clamp(16 << 10, 8 << 20)
+        (self.segment_bytes / 8).clamp(16 << 10, 8 << 20).max(4 * self.log.first_record)
     }
 
-    /// Returns the largest claim. Groups whose snapshots do not fit together retry one by one.
+    /// Returns the largest claim, and the growth of all groups. Groups whose snapshots do not fit
+    /// together retry one by one.
     fn snapshot(&self) -> u64 {
-        self.snapshots.last().map_or(0, |(bytes, _)| *bytes)
+        self.snapshots.last().map_or(0, |(bytes, _)| *bytes) + self.unsaved_bytes
     }
 
+    /// The first record of a segment describes all groups of a host, so it can be long. A compaction
+    /// of all groups writes about as much, and then needs a new segment.
     fn usable(&self) -> Option<u64> {
-        Some(self.free?.saturating_add(self.log.allocated + self.log.recycled))
+        let LogUse { allocated, recycled, first_record, .. } = self.log;
+        Some(self.free?.saturating_add(allocated + recycled).saturating_sub(2 * first_record))
+    }
+
+    /// Adds the first records of the segments that `bytes` need, if these are short and half full.
+    fn with_first_records(&self, bytes: u64) -> u64 {
+        let first = self.log.first_record;
+        bytes + bytes.saturating_mul(2 * first) / self.min_segment_len().max(3 * first).max(1)
     }
 
     fn slack(&self) -> Option<i64> {

@@ -33,7 +33,7 @@ pub(crate) struct SegmentWriter {
     /// The length of the segments before the current one.
     closed_bytes: u64,
     /// The length of the header and the first record of the current segment, if it is known.
-    first_record_bytes: u64,
+    pub(crate) first_record_bytes: u64,
     /// `true` if a large batch was written since the last release.
     has_large_batches: bool,
     /// Segments that nothing needs, but that still exist, oldest first.

@@ -27,6 +27,8 @@ struct SharedLogScan {
     end_offsets: BTreeMap<u64, u64>,
     /// The last segment, and the end of its records.
     last: Option<(CurrentSegment, SegmentEnd)>,
+    /// The offset at which its first record ends.
+    first_record_bytes: u64,
     /// A segment whose creation was interrupted by a crash. It has no acknowledged records.
     unfinished: Option<u64>,
 }
@@ -51,7 +53,7 @@ pub(super) async fn open(
     scan::check_watermark(&*files, sequence, end).await?;
     log.read_older(&*files, &lengths).await?;
 
-    let SharedLogScan { logs, ends, end_offsets, last, unfinished } = log;
+    let SharedLogScan { logs, ends, end_offsets, last, first_record_bytes, unfinished } = log;
     let (mut current, end) = last.unzip();
     if let Some(bytes) = end.as_ref().map(|end| end.dropped_bytes).filter(|bytes| *bytes > 0) {
         tracing::warn!(bytes, "{DROPPED_WRITE}");
@@ -67,6 +69,7 @@ pub(super) async fn open(
     let open_segments = OpenSegments::new(Arc::clone(&files));
     let sequence = if current.is_some() { sequence } else { first_record };
     let mut writer = SegmentWriter::open(files, format, len, current, sequence).await?;
+    writer.first_record_bytes = first_record_bytes;
     for (&number, &len) in lengths.range(..writer.current.number) {
         usage.close(number, len, ends.get(&number).copied().unwrap_or(0));
         writer.add_closed(number, len, end_offsets.get(&number).copied());
@@ -115,6 +118,7 @@ impl SharedLogScan {
             let first = format::decode_first(payload);
             let first = first.ok_or_else(|| record.undecodable(segment))?;
             (self.ends, self.logs) = (first.ends, first.logs);
+            self.first_record_bytes = record.payload_at() + record.payload.len() as u64;
             return Ok(());
         }
         for item in format::decode(payload).ok_or_else(|| record.undecodable(segment))? {

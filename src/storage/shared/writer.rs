@@ -206,9 +206,9 @@ impl SharedWriter {
     /// Returns the older segment whose entries are copied next, if there is space for them.
     fn copied_segment(&self) -> Option<u64> {
         match self.segments.tight_space() {
-            // Most of the remaining space is for new entries.
+            // Half of the remaining space is for new entries.
             Some(left) => {
-                self.usage.any_half_unused().filter(|from| 4 * self.usage.live_bytes(*from) <= left)
+                self.usage.any_half_unused().filter(|from| 2 * self.usage.live_bytes(*from) <= left)
             }
             None => {
                 let from = self.usage.mostly_unused(self.segments.segment_bytes);

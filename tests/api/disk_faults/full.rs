@@ -1,9 +1,10 @@
 //! Disks that are small, or that something else has filled.
 
-use kontiki::{DiskSpace, EventKind, ProposeError};
+use futures::future::join_all;
+use kontiki::{DiskSpace, EventKind, GroupId, ProposeError};
 
 use super::{Server, events, group, read, write};
-use crate::machines::{LIMIT, Machines, SECOND, run};
+use crate::machines::{LIMIT, Machines, SECOND, run, start};
 
 fn set_free(machines: &Machines, bytes: u64) {
     (1..=3).for_each(|n| machines.sim.set_free_disk_bytes(n, Some(bytes)));
@@ -36,6 +37,38 @@ fn log_leaves_space_for_the_next_snapshot() {
 }
 
 #[test]
+fn state_that_grows_during_a_slow_snapshot_fits_in_the_next_one() {
+    run(|machines| async move {
+        set_free(&machines, 600_000);
+        let node = start(machines.notes(1).single_server()).await;
+        let snapshots = machines.sim.process(1).files("data/snapshots");
+        snapshots.set_stalled(true);
+        let (command, mut acknowledged) = ("+".repeat(2_000), String::new());
+        while machines.load(&node, 1).await.is_ok() && node.propose(&command).await.is_ok() {
+            acknowledged += &command;
+        }
+        snapshots.set_stalled(false);
+        machines.pause(LIMIT).await;
+        assert!(node.raft().snapshot().await.unwrap().size_bytes > acknowledged.len() as u64);
+    });
+}
+
+#[test]
+fn burst_that_is_larger_than_the_disk_waits_for_compactions() {
+    run(|machines| async move {
+        set_free(&machines, 900_000);
+        let nodes = machines.three_notes(|_| {}).await;
+        let commands = ["+", "x", "x", "x", "x"].map(|byte| byte.repeat(4_000));
+        let burst = commands.iter().cycle().take(300).map(|command| nodes[0].propose(command));
+        assert_eq!(join_all(burst).await, vec![Ok(()); 300]);
+        assert_eq!(read(&nodes[1]).await.len(), 240_000);
+        // This command fits in the log, but its snapshot would not.
+        assert_eq!(nodes[0].propose(&"+".repeat(300_000)).await, Err(ProposeError::StorageFull));
+        write(&nodes[0], "+y").await;
+    });
+}
+
+#[test]
 fn full_cluster_restarts_serves_reads_and_continues_with_space() {
     run(|machines| async move {
         set_free(&machines, 600_000);
@@ -50,11 +83,15 @@ fn full_cluster_restarts_serves_reads_and_continues_with_space() {
             set_free(&machines, 0);
             nodes = machines.three_notes(|_| {}).await;
             for node in &nodes {
-                assert_eq!(node.propose(&"+x".to_owned()).await, Err(ProposeError::StorageFull));
+                // All but one wait for the registration of the session.
+                let command = "+x".to_owned();
+                let results = join_all((0..20).map(|_| node.propose(&command))).await;
+                assert_eq!(results, vec![Err(ProposeError::StorageFull); 20]);
                 assert!(read(node).await == acknowledged);
             }
         }
         set_free(&machines, 5_000_000);
+        machines.pause(SECOND).await;
         for node in &nodes {
             write(node, "+y").await;
             node.raft().wait_until(LIMIT, |one| one.disk_space == DiskSpace::Enough).await.unwrap();
@@ -105,5 +142,26 @@ fn groups_of_a_host_share_a_small_disk() {
         set_free(&machines, 5_000_000);
         write(&group(&hosts[2], 2), "+y").await;
         assert_eq!(read(&group(&hosts[1], 2)).await, "+idle+y");
+    });
+}
+
+/// The commands are larger than the disk, and a fifth of them stays in the states.
+#[test]
+fn burst_of_many_groups_leaves_space_for_their_compaction() {
+    run(|machines| async move {
+        set_free(&machines, 900_000);
+        let hosts = machines.three_hosts(|_| {}).await;
+        for id in 3..=24 {
+            hosts[0].create(GroupId(id), "notes").await.unwrap();
+        }
+        let groups: Vec<_> = (1..=24).map(|id| group(&hosts[0], id)).collect();
+        let commands = ["+", "x", "x", "x", "x"].map(|byte| byte.repeat(4_000));
+        let burst = groups.iter().cycle().zip(commands.iter().cycle()).take(300);
+        // Some of them may not fit.
+        join_all(burst.map(|(group, command)| group.propose(command))).await;
+        machines.pause(20 * SECOND).await;
+        for (id, host) in (1..=24).zip(hosts.iter().cycle()) {
+            write(&group(host, id), "+y").await;
+        }
     });
 }

@@ -46,6 +46,20 @@ fn run<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Sim) -> F) {
     in_sim(&sim, test(sim.clone()));
 }
 
+#[test]
+fn write_on_a_full_disk_takes_the_space_of_segments_that_were_in_use() {
+    run(|sim| async move {
+        let (files, mut log) = restart(&sim, 1..1).await;
+        write(&mut log, 1..83).await;
+        files.set_files_in_use(Some(&segment::name(1)));
+        compact(&mut log, 80).await.unwrap();
+        sim.set_free_disk_bytes(1, Some(0));
+        files.set_files_in_use(None);
+        log.write(entries((83..120).map(|index| entry(1, index, 400)).collect())).await.unwrap();
+        restart(&sim, 81..120).await;
+    });
+}
+
 /// The first segment would be recycled, the third one removed.
 #[test]
 fn segment_in_use_stays_with_all_later_ones() {

@@ -1,6 +1,6 @@
 //! Allocates the space of the log before it is needed, and returns it when the disk fills.
 
-use std::sync::MutexGuard;
+use std::sync::{Arc, MutexGuard};
 
 use super::SegmentWriter;
 use crate::common::error_chain::Chain;
@@ -20,8 +20,9 @@ impl SegmentWriter {
     ) -> Result<Option<SpareSegment>, StorageError> {
         self.prepare_spare(u64::MAX, payload as u64, true).await?;
         let len = self.space().segment_len();
+        let lacks_space = self.space().needs_unused_end(payload as u64);
         let spare = self.rename_spare().await;
-        if spare.is_some() && (len < self.segment_bytes || payload == 0) {
+        if spare.is_some() && (lacks_space || payload == 0) {
             self.shorten_current(0).await;
         } else if spare.is_none() && payload > 0 {
             let needed = self.current.offset + record::framed_len(payload);
@@ -114,18 +115,19 @@ impl SegmentWriter {
     /// Extends a segment to `len` bytes or, if possible, by `more` bytes in addition. Returns its
     /// new length.
     pub(super) async fn extend(
-        &self,
+        &mut self,
         file: FileId,
         len: u64,
         more: u64,
     ) -> Result<u64, StorageError> {
-        let (mut wanted, maintenance) = (len + more, &self.maintenance);
+        let (mut wanted, maintenance) = (len + more, Arc::clone(&self.maintenance));
         // This only reserves space, so it can be repeated.
         while let Err(error) = self.files.run(vec![FileOp::SetLen { file, len: wanted }]).await {
             // Unfinished snapshots end only if the log cannot continue otherwise.
             let may_repeat = is_disk_full(&error)
                 && (wanted > len
                     || maintenance.recycled.discard().await
+                    || self.release_oldest(false).await?
                     || maintenance.snapshots.discard().await
                     || maintenance.wait_for_space().await);
             if !may_repeat {

@@ -31,24 +31,23 @@ impl SegmentWriter {
         // Commands wait for an fsync for each segment.
         let max = if self.maintenance.is_running() { MAX_SEGMENTS_PER_WRITE } else { usize::MAX };
         for _ in 0..max {
-            let Some(&oldest) = self.unused.front() else { break };
-            if !self.release_segment(oldest).await? {
+            if !self.release_oldest(true).await? {
                 break;
             }
-            self.unused.pop_front();
         }
         self.has_large_batches &= !self.unused.is_empty();
         self.measure().await;
         Ok(!self.unused.is_empty() && (is_urgent || !self.release_failed))
     }
 
-    /// Returns `false` if the segment stays.
-    async fn release_segment(&mut self, unused: UnusedSegment) -> Result<bool, StorageError> {
+    /// Returns `false` if there is no unused segment, or if the oldest one stays.
+    pub(super) async fn release_oldest(&mut self, may_reuse: bool) -> Result<bool, StorageError> {
+        let Some(&unused) = self.unused.front() else { return Ok(false) };
         let UnusedSegment { number, len } = unused;
         let end = self.maintenance.scrubber.exclude(number);
         // The sectors of a corrupt segment may be bad.
         let is_reusable =
-            len == self.segment_bytes && !self.maintenance.scrubber.is_corrupt(number);
+            may_reuse && len == self.segment_bytes && !self.maintenance.scrubber.is_corrupt(number);
         let taken = self.take_out(unused, is_reusable).await;
         let failed_before = std::mem::replace(&mut self.release_failed, taken.is_err());
         let renamed = match taken {
@@ -66,6 +65,7 @@ impl SegmentWriter {
         // the log that is already overwritten or truncated.
         let synced = self.files.run(vec![FileOp::SyncDir]).await;
         synced.map_err(StorageError::io("releasing segments"))?;
+        self.unused.pop_front();
         self.maintenance.scrubber.removed(number);
         self.closed_bytes -= len;
         let recycled = &self.maintenance.recycled;
