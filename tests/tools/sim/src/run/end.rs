@@ -234,10 +234,6 @@ impl Run {
             cluster.set_slowness(n, 1);
             cluster.set_full(n, false);
             cluster.set_free_bytes(n, None);
-            if cluster.options.volume_bytes().is_some() {
-                // A small disk stays full while its segments cannot be removed.
-                cluster.set_files_in_use(n, None);
-            }
             cluster.set_disk_stalled(n, false);
             // A server that is still joining has not met this fault yet.
             cluster.disk_failures(n).is_state_full.store(false, Ordering::Relaxed);

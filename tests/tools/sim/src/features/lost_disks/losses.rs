@@ -78,6 +78,12 @@ impl Run {
         let from_n = |count: u64| (0..count.min(voters)).map(|more| (n - 1 + more) % voters + 1);
         match loss {
             Loss::Erased { off_ms } => self.erase(&[n], off_ms, aim),
+            // A small disk can be the other fault that lets a leader work alone.
+            Loss::ErasedWhileRunning
+                if cluster.options.witness && cluster.options.volume_bytes().is_some() =>
+            {
+                self.erase(&[n], 0, aim)
+            }
             Loss::ErasedWhileRunning if self.wait_for_budget(&[n]) => self.erase_running(n),
             Loss::ErasedWhileRunning => {}
             Loss::ErasedWithNext => {
