@@ -81,10 +81,17 @@ impl Snapshots {
             Err(PruneError::Corrupt(error)) => self.note_corrupt(node, at, &error),
             // Scrubbing may have found this snapshot corrupt in the meantime.
             Ok(()) if !self.schedule.must_replace() => {
+                // The older snapshots may have freed enough. Without the entries, a follower that
+                // is slightly behind would get one snapshot after another.
+                let may_suffice = self.upkeep.has_older
+                    && !self.upkeep.is_reported
+                    && self.disk_use(node).older_bytes > node.core.log_bytes();
                 self.upkeep.pruning = Pruning::Done(at);
                 self.upkeep.corrupt.take_if(|corrupt| *corrupt <= at);
                 self.upkeep.has_older &= node.core.snapshot().is_some_and(|new| new.log_id > at);
-                if self.upkeep.must_compact {
+                if may_suffice {
+                    self.upkeep.pruning = Pruning::NotBefore(node.now + MEASURING_TIME);
+                } else if self.upkeep.must_compact {
                     node.core.compact_fully(at.index);
                 }
             }
@@ -132,3 +139,5 @@ async fn prune(
 
 /// The time between two snapshots while the state does not seem to fit.
 const LASTING_SHORTAGE_INTERVAL: Duration = Duration::from_secs(60);
+/// The time after which the log knows the space that a deleted snapshot has freed.
+const MEASURING_TIME: Duration = Duration::from_millis(200);

@@ -110,8 +110,14 @@ impl Space {
             (self.free.unwrap_or(u64::MAX), self.segment_len(), self.min_segment_len());
         match free.saturating_sub(self.snapshot()) >= len {
             true => Some(len),
-            false => (is_needed && free >= min).then_some(min),
+            false => (is_needed && free >= self.last_resort_len()).then(|| min.min(free)),
         }
+    }
+
+    /// Returns whether a new segment fits only if the current one frees its unused end.
+    pub(super) fn fits_only_in_unused_end(&self) -> bool {
+        let len = self.last_resort_len();
+        self.free.is_some_and(|free| free < len && free + self.log.allocated >= len)
     }
 
     /// Returns whether the log should return space that it has allocated in advance. The next
@@ -172,6 +178,10 @@ impl Space {
     /// Returns the length of records below which another segment would cost more than it frees.
     fn min_used_bytes(&self) -> u64 {
         self.reserve().max(4 * self.log.first_record)
+    }
+
+    fn last_resort_len(&self) -> u64 {
+        (self.reserve() + self.log.first_record).min(self.segment_bytes)
     }
 
     fn min_segment_len(&self) -> u64 {

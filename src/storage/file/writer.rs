@@ -146,7 +146,8 @@ impl SegmentWriter {
         let records = record::framed_len(first.len()) + record::framed_len(payload);
         let needed = segment::HEADER_LEN as u64 + records;
         if needed > spare.len {
-            spare.filled = self.extend(spare.file, needed, 0).await?;
+            while self.extend(spare.file, needed, 0).await?.is_none() {}
+            spare.filled = needed;
         }
         self.start_segment(spare, last_index, first).await?;
         self.closed_bytes += previous.len;

@@ -60,6 +60,26 @@ fn write_on_a_full_disk_takes_the_space_of_segments_that_were_in_use() {
     });
 }
 
+#[test]
+fn grown_segment_on_a_full_disk_gives_its_unused_end_to_the_next_one() {
+    run(|sim| async move {
+        let (files, mut log) = restart(&sim, 1..1).await;
+        files.set_files_in_use(Some("2.seg"));
+        let mut end = 1;
+        while end < 100 || log.writer.free_bytes() < 3_000 {
+            write(&mut log, end..end + 1).await;
+            end += 1;
+        }
+        assert_eq!(segments(&files).await, [1]);
+        files.set_files_in_use(None);
+        let (files, mut log) = restart(&sim, 1..end).await;
+        sim.set_free_disk_bytes(1, Some(0));
+        compact(&mut log, end - 1).await.unwrap();
+        log.write(entries(vec![])).await.unwrap();
+        assert_eq!(segments(&files).await, [2]);
+    });
+}
+
 /// The first segment would be recycled, the third one removed.
 #[test]
 fn segment_in_use_stays_with_all_later_ones() {

@@ -18,17 +18,27 @@ impl SegmentWriter {
         &mut self,
         payload: usize,
     ) -> Result<Option<SpareSegment>, StorageError> {
-        self.prepare_spare(u64::MAX, payload as u64, true).await?;
-        let len = self.space().segment_len();
-        let lacks_space = self.space().needs_unused_end(payload as u64);
-        let spare = self.rename_spare().await;
-        if spare.is_some() && (lacks_space || payload == 0) {
+        if payload == 0 && self.spare.is_none() && self.space().fits_only_in_unused_end() {
+            // Without a next segment, no compaction could ever free the current one.
             self.shorten_current(0).await;
-        } else if spare.is_none() && payload > 0 {
-            let needed = self.current.offset + record::framed_len(payload);
-            self.extend_current(needed, EXTEND_BYTES.min(len)).await?;
         }
-        Ok(spare)
+        // Each attempt begins again, because a spare segment may be holding the last free space.
+        loop {
+            self.prepare_spare(u64::MAX, payload as u64, true).await?;
+            let more = self.space().segment_len().min(EXTEND_BYTES);
+            let lacks_space = self.space().needs_unused_end(payload as u64);
+            let spare = self.rename_spare().await;
+            if spare.is_some() && (lacks_space || payload == 0) {
+                self.shorten_current(0).await;
+            }
+            if spare.is_some() || payload == 0 {
+                return Ok(spare);
+            }
+            let needed = self.current.offset + record::framed_len(payload);
+            if self.extend_current(needed, more).await? {
+                return Ok(None);
+            }
+        }
     }
 
     /// Extends the current segment, if possible, so that `bytes` more fit.
@@ -36,7 +46,7 @@ impl SegmentWriter {
         let CurrentSegment { offset, len, .. } = self.current;
         match (offset + bytes).checked_sub(len) {
             None | Some(0) => Ok(()),
-            Some(missing) => self.extend_current(len, missing).await,
+            Some(missing) => self.extend_current(len, missing).await.map(drop),
         }
     }
 
@@ -113,13 +123,13 @@ impl SegmentWriter {
     }
 
     /// Extends a segment to `len` bytes or, if possible, by `more` bytes in addition. Returns its
-    /// new length.
+    /// new length, or `None` if the disk was full, and another attempt may succeed now.
     pub(super) async fn extend(
         &mut self,
         file: FileId,
         len: u64,
         more: u64,
-    ) -> Result<u64, StorageError> {
+    ) -> Result<Option<u64>, StorageError> {
         let (mut wanted, maintenance) = (len + more, Arc::clone(&self.maintenance));
         // This only reserves space, so it can be repeated.
         while let Err(error) = self.files.run(vec![FileOp::SetLen { file, len: wanted }]).await {
@@ -133,16 +143,20 @@ impl SegmentWriter {
             if !may_repeat {
                 return Err(StorageError::io("extending a segment")(error));
             }
-            wanted = len;
+            if std::mem::replace(&mut wanted, len) == len {
+                return Ok(None);
+            }
         }
         let synced = self.files.run(vec![FileOp::SyncData { file }]).await;
-        synced.map(|()| wanted).map_err(StorageError::io("extending a segment"))
+        synced.map(|()| Some(wanted)).map_err(StorageError::io("extending a segment"))
     }
 
-    async fn extend_current(&mut self, len: u64, more: u64) -> Result<(), StorageError> {
-        self.current.len = self.extend(self.current.file, len, more).await?;
+    /// Returns `false` if another attempt is needed.
+    async fn extend_current(&mut self, len: u64, more: u64) -> Result<bool, StorageError> {
+        let extended = self.extend(self.current.file, len, more).await?;
+        self.current.len = extended.unwrap_or(self.current.len);
         self.measure().await;
-        Ok(())
+        Ok(extended.is_some())
     }
 
     /// Frees what the log has allocated beyond two segments of the length that suits the disk now.
