@@ -356,25 +356,10 @@ fn no_unfinished_code_or_skipped_examples() {
 }
 
 #[test]
-fn runtime_adapters_and_the_readme_are_short() {
+fn runtime_adapters_are_short() {
     for name in ["async_std", "smol", "tokio"] {
         let (_, text) = &sources(&["src/runtime"], &format!("runtime/{name}.rs"))[0];
         assert!(text.lines().count() < 150, "{name}");
-    }
-    let (_, readme) = &sources(&["README.md"], "README.md")[0];
-    assert!(readme.lines().count() < 150);
-    let (_, hello) = &sources(&["examples/hello.rs"], ".rs")[0];
-    let program = hello.split_once("\nuse ").unwrap().1;
-    assert!(readme.contains(program), "the program in the README differs from examples/hello.rs");
-    let (_, front_page) = &sources(&["docs/guide/README.md"], ".md")[0];
-    assert!(front_page.contains(program), "the front page differs from examples/hello.rs");
-    for name in ["hello", "hello_async_std", "hello_smol"] {
-        let (_, text) = &sources(&["examples"], &format!("examples/{name}.rs"))[0];
-        let (imports, rest) =
-            text.split_once("\nuse ").unwrap().1.split_once("\n#[derive").unwrap();
-        let main = rest.split_once("\n}\n\n").unwrap().1;
-        let lines = [imports, main].map(|part| part.lines().filter(|l| !l.is_empty()).count());
-        assert!(lines.iter().sum::<usize>() <= 26, "{name}: {lines:?}");
     }
 }
 

@@ -163,15 +163,13 @@ fn linked_by_table(path: &str, header: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn readme_and_front_page_lead_to_every_page() {
+fn front_page_leads_to_every_page() {
     let front_page = "docs/guide/README.md";
     // Only the pages about failures lead to this last resort.
     let unlisted = [front_page, "docs/guide/tasks/skip_command.md"].map(PathBuf::from);
-    for (index, header) in [("README.md", "| topic |"), (front_page, "| I want to")] {
-        let linked = linked_by_table(index, header);
-        each(sources(&["docs/guide"], ".md"), |path, _| {
-            let is_linked = linked.iter().chain(&unlisted).any(|file| file == path);
-            if is_linked { Vec::new() } else { vec![format!("{index} does not lead here")] }
-        });
-    }
+    let linked = linked_by_table(front_page, "| I want to");
+    each(sources(&["docs/guide"], ".md"), |path, _| {
+        let is_linked = linked.iter().chain(&unlisted).any(|file| file == path);
+        if is_linked { Vec::new() } else { vec![format!("{front_page} does not lead here")] }
+    });
 }

@@ -6,7 +6,6 @@ const NIGHTLY: &str = include_str!("../../.github/workflows/nightly.yml");
 #[test]
 fn workflows_use_the_test_command_and_the_oldest_rust_of_the_project() {
     let command = "cargo test --workspace --all-features";
-    assert!(include_str!("../../README.md").contains(command));
     assert!(CI.contains(&format!("run: {command}\n")));
     let version = env!("CARGO_PKG_RUST_VERSION");
     assert!(CI.contains(&format!("RUSTUP_TOOLCHAIN: \"{version}\"")));

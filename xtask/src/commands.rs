@@ -74,7 +74,7 @@ const SUITES: &[Command] = &[
     (
         "nightly",
         "Runs the long test suite, which takes hours, and records the results.",
-        Options("[PART …]", nightly::run),
+        Options("[PART …] | --list", nightly::run),
     ),
 ];
 

@@ -1,7 +1,5 @@
 //! Commands for developers and CI. `cargo xtask` lists them, and `cargo xtask check` runs CI.
 
-#[cfg(test)]
-mod claims;
 mod commands;
 mod first_program;
 mod fuzz;

@@ -124,9 +124,9 @@ fn simulator() -> Command {
 }
 
 /// The presets of CI, each with its number of seeds. The first one lets the seed select everything.
-pub(crate) const FULL_RUNS: [(&str, usize); 3] = [("", 300), ("--bytes", 100), ("--groups", 100)];
+const FULL_RUNS: [(&str, usize); 3] = [("", 300), ("--bytes", 100), ("--groups", 100)];
 /// The options of the short runs of CI, each with its number of seeds.
-pub(crate) const SHORT_RUNS: [(&str, usize); 8] = [
+const SHORT_RUNS: [(&str, usize); 8] = [
     ("--quick --pairs 1", 1500),
     ("--short AimedCrash", 50),
     ("--short Membership", 50),

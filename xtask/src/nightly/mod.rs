@@ -1,28 +1,31 @@
 //! The long test suite: hours of simulation, hundreds of crashes and simulated power cuts of real
-//! servers, and millions of fuzz inputs. Each part records its result in `docs/testing.md`.
+//! servers, and millions of fuzz inputs. Each part records its result in `target/nightly`.
 
 mod parts;
-mod table;
 
+use std::fmt;
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 
 use self::parts::{PARTS, Part};
-use self::table::{Outcome, Row};
 use crate::commands::run_step;
-use crate::project::{read, write};
+use crate::project::{read, target, write};
 use crate::steps::output;
 
 /// Runs all parts, or the named ones, even if some fail. Returns an error unless all have passed.
 pub(crate) fn run(names: &[&str]) -> Result<(), String> {
     let find = |name: &&str| {
         let part = PARTS.iter().find(|part| part.name == *name);
-        part.ok_or_else(|| format!("no part has the name {name}; {PAGE} lists the parts"))
+        part.ok_or_else(|| format!("no part has the name {name}; `--list` prints the parts"))
     };
     let parts: Vec<&Part> = match names {
         [] => PARTS.iter().collect(),
+        ["--list"] => {
+            PARTS.iter().for_each(|part| println!("{:18}{}", part.name, part.summary));
+            return Ok(());
+        }
         names => names.iter().map(find).collect::<Result<_, _>>()?,
     };
     let (seed, mut not_passed) = (crate::sim::first_seed_of_today(), Vec::new());
@@ -33,19 +36,34 @@ pub(crate) fn run(names: &[&str]) -> Result<(), String> {
         if !matches!(outcome, Outcome::Passed { .. }) {
             not_passed.push(part.name);
         }
-        // A row must not name a commit whose code was not the tested one.
-        match commit {
-            Some(commit) if tested_commit()?.as_ref() == Some(&commit) => {
-                let (page, row) = (Path::new(PAGE), Row { part, command, outcome, commit });
-                write(page, &table::with_row(&read(page)?, &row)?)?;
-            }
-            _ => println!("   not recorded, because the files differ from the commit"),
-        }
+        // A result must not name a commit whose code was not the tested one.
+        let is_same = tested_commit()? == commit;
+        let code = commit.as_deref().filter(|_| is_same).unwrap_or("uncommitted");
+        let file = target()?.join(format!("nightly/{code}/{}.txt", part.name));
+        write(&file, &format!("{} (`cargo xtask {command}`): {outcome}\n", part.name))?;
     }
     if not_passed.is_empty() {
         Ok(())
     } else {
         Err(format!("not passed: {}", not_passed.join(", ")))
+    }
+}
+
+#[derive(Debug, PartialEq)]
+enum Outcome {
+    Failed,
+    NotRun { reason: &'static str },
+    Passed { remark: Option<String> },
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Failed => f.write_str("failed"),
+            Self::NotRun { reason } => write!(f, "not run: {reason}"),
+            Self::Passed { remark: None } => f.write_str("passed"),
+            Self::Passed { remark: Some(remark) } => write!(f, "passed; {remark}"),
+        }
     }
 }
 
@@ -56,7 +74,7 @@ fn execute(part: &Part, command: &str) -> Outcome {
     match run_step(command).and_then(|()| limits_of_run(command)) {
         Ok(remark) => Outcome::Passed { remark },
         Err(error) => {
-            // The table omits this text, which may contain paths of this machine.
+            // The result omits this text, which may contain paths of this machine.
             eprintln!("{error}");
             match error.lines().all(|line| line.contains("not run:")) {
                 true => Outcome::NotRun { reason: "needs a tool that the command names" },
@@ -85,10 +103,10 @@ fn limits_of_run(command: &str) -> Result<Option<String>, String> {
     }
 }
 
-/// Returns the current commit, unless a file other than the table differs from it.
+/// Returns the current commit, unless a file differs from it.
 fn tested_commit() -> Result<Option<String>, String> {
     let git = |line: &str| output(Command::new("git").args(line.split(' ')));
-    let changes = git(&format!("status --porcelain -- . :!{PAGE}"))?;
+    let changes = git("status --porcelain")?;
     let commit = git("rev-parse --short=8 HEAD")?;
     Ok(changes.is_empty().then(|| commit.trim().to_owned()))
 }
@@ -97,8 +115,6 @@ fn succeeds(line: &str) -> bool {
     let mut words = line.split(' ');
     words.next().is_some_and(|program| output(Command::new(program).args(words)).is_ok())
 }
-
-const PAGE: &str = "docs/testing.md";
 
 #[cfg(test)]
 mod tests {
