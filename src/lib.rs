@@ -13,6 +13,7 @@
 //! - `runtime-async-std`: [`runtime`] adapter for async-std, for existing applications. async-std
 //!   was discontinued in 2025.
 //! - `runtime-sim`: deterministic simulation of machines, disks and a network, for tests.
+//! - `signal`: `shutdown_signal`, which waits for Ctrl-C or SIGTERM on every runtime.
 //! - `transport-stream`: message framing for transports over byte streams.
 //! - `http`: the trait for HTTP handlers, and an HTTP status for each error.
 //! - `http-client`: an HTTP/1.1 client for every runtime, which shares code with the server.
@@ -91,6 +92,8 @@ pub use self::error::{NoLeader, Removed, StopReason};
 pub use self::handle::any_error::Error;
 #[cfg(feature = "storage-file")]
 pub use self::handle::builder::Builder;
+#[cfg(feature = "signal")]
+pub use self::handle::signal::{ShutdownSignal, shutdown_signal};
 pub use self::handle::{Leadership, Parts, Peers, Raft, Session};
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub use self::host::Host;

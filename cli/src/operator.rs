@@ -4,11 +4,9 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use async_signal::{Signal, Signals};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use futures::StreamExt as _;
 use futures::io::{AsyncReadExt as _, Cursor};
 use http::{Method, Response};
 use kontiki::http::Body;
@@ -262,9 +260,9 @@ async fn save(
     let response = connection.send(Method::GET, &path, Body::empty()).await;
     let response = response.map_err(failed("Failed to get snapshot file"))?;
     // Without a handler, a signal would end the process and leave the temporary file.
-    let mut signals = Signals::new(STOP_SIGNALS)?;
+    let signal = kontiki::shutdown_signal()?;
     let interrupted = async {
-        signals.next().await;
+        signal.await;
         Err(format!("interrupted before {} was complete", file.display()).into())
     };
     smol::future::or(interrupted, download(response, &file)).await?;
@@ -315,6 +313,3 @@ async fn restore(file: &Path, connection: &Connection) -> Result<(), Box<dyn Err
 }
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Windows has only Ctrl-C.
-const STOP_SIGNALS: &[Signal] =
-    if cfg!(unix) { &[Signal::Int, Signal::Term] } else { &[Signal::Int] };

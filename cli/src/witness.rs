@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use async_signal::{Signal, Signals};
 use clap::Args;
-use futures::StreamExt as _;
 use kontiki::http::{Client, HttpWitness, Server, ServerConfig, WitnessHandler};
 use kontiki::recovery::{OldWitness, RecoveryLoss, StoppedServer};
 use kontiki::runtime::Smol;
@@ -77,12 +75,12 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         Some(file) => handler = handler.with_token(&read_token(file)?),
         None => println!("Every client can change the objects; see --token-file."),
     }
-    let mut signals = Signals::new([Signal::Int].into_iter().chain(TERMINATE))?;
+    let signal = kontiki::shutdown_signal()?;
     let (runtime, listen) = (Arc::new(Smol::new()), &options.listen);
     let config = ServerConfig::default();
     let server = Server::bind(runtime.clone(), runtime, listen, Arc::new(handler), config).await?;
     println!("The witness is at http://{}", server.local_address());
-    signals.next().await;
+    signal.await;
     Ok(())
 }
 
@@ -187,4 +185,3 @@ const OTHER_STORE: &str = "\
     store, serve it with `WitnessHandler`, or use the module `recovery` of the library";
 /// The end of the year 9999, after which a time cannot be formatted.
 const LAST_PRINTABLE: Duration = Duration::from_secs(253_402_300_799);
-const TERMINATE: Option<Signal> = if cfg!(unix) { Some(Signal::Term) } else { None };

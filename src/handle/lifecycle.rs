@@ -1,7 +1,10 @@
 //! Start, cluster formation, snapshots and shutdown.
 
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
+
+use futures::future::select;
 
 use super::atomic_batch::AtomicBatchLimits;
 use super::envelopes::Envelopes;
@@ -231,6 +234,19 @@ impl Raft {
             return Err(SnapshotError::State { reason });
         }
         self.call(Call::Snapshot, |limit| SnapshotError::Overloaded { limit }).await
+    }
+
+    /// Waits until `signal` completes or the node stops, and then [shuts it down](Self::shutdown).
+    ///
+    /// `signal` is any future. For Ctrl-C and SIGTERM, use `kontiki::shutdown_signal`, which needs
+    /// the feature `signal`. Return the error from `main`, so that a supervisor notices it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the node has stopped because of a failure.
+    pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
+        select(pin!(signal), pin!(self.stopped())).await;
+        self.shutdown().await
     }
 
     /// Stops the node. It finishes the current write and releases its stores and its transport.

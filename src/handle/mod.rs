@@ -19,6 +19,8 @@ mod membership;
 mod peers;
 mod reads;
 mod sessions;
+#[cfg(feature = "signal")]
+pub(crate) mod signal;
 #[cfg(feature = "storage-file")]
 pub(crate) mod stores;
 mod tasks;

@@ -10,8 +10,11 @@
 //! therefore continue after a restart.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures::future::select;
 
 #[cfg(feature = "backup")]
 mod backup;
@@ -180,6 +183,17 @@ impl Host {
     /// or the cluster of the servers fails.
     pub async fn stopped(&self) -> StopReason {
         self.shared().stopped().await
+    }
+
+    /// Waits until `signal` completes or the host stops, and then [shuts it down](Self::shutdown).
+    /// See [`Raft::run_until`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the host has stopped because of a failure.
+    pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
+        select(pin!(signal), pin!(self.stopped())).await;
+        self.shutdown().await
     }
 
     /// Stops all groups and then the host. Groups that this server leads get another leader first.

@@ -233,6 +233,16 @@ impl<S: State> Node<S> {
         &self.raft
     }
 
+    /// Waits until `signal` completes or the node stops, and then [shuts it down](Self::shutdown).
+    /// See [`Raft::run_until`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the node has stopped because of a failure.
+    pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
+        self.raft.run_until(signal).await
+    }
+
     /// Transfers leadership to another server, if this one leads, and stops the node.
     ///
     /// # Errors

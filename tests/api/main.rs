@@ -48,6 +48,7 @@ mod proposals;
 mod reads;
 mod recovery;
 mod restorations;
+mod run_until;
 mod scenarios;
 mod server_options;
 mod sessions;

@@ -1,0 +1,46 @@
+//! The signals with which the operating system requests a shutdown.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use async_signal::{Signal, Signals};
+use futures::StreamExt as _;
+
+/// Returns a future that completes on SIGINT (Ctrl-C) or SIGTERM, on every runtime. Pass it to
+/// [`run_until`](crate::Raft::run_until). On Windows, it completes only on Ctrl-C.
+///
+/// Docker, Kubernetes and systemd stop a service with SIGTERM. Without a handler, that signal ends
+/// a leader before it has transferred its leadership, so clients wait for an election.
+///
+/// This call installs the handlers; nothing else in kontiki does. A signal that arrives before the
+/// first poll is not lost. On Unix, the two signals never end the process again, even after the
+/// future is dropped.
+///
+/// # Errors
+///
+/// Returns an error if the handlers cannot be installed, for example without free file descriptors.
+#[doc(alias("ctrl_c", "SIGINT", "SIGTERM"))]
+pub fn shutdown_signal() -> io::Result<ShutdownSignal> {
+    let kinds = if cfg!(unix) { &[Signal::Int, Signal::Term][..] } else { &[Signal::Int] };
+    Ok(ShutdownSignal { signals: Signals::new(kinds)?, has_arrived: false })
+}
+
+/// The future of [`shutdown_signal`]. It stays ready after a signal, so several steps of an
+/// application can each wait for `&mut signal`.
+#[derive(Debug)]
+#[must_use = "the signals are ignored unless this future is polled"]
+pub struct ShutdownSignal {
+    signals: Signals,
+    has_arrived: bool,
+}
+
+impl Future for ShutdownSignal {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        // An error counts, too. Otherwise, no signal could stop the application any more.
+        self.has_arrived = self.has_arrived || self.signals.poll_next_unpin(cx).is_ready();
+        if self.has_arrived { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
