@@ -37,16 +37,9 @@ async fn main() -> Result<(), kontiki::Error> {
         .exactly_once()
         .start()
         .await?;
-    let work = async {
-        node.ready(Duration::from_secs(60)).await?; // waits for the other servers
-        node.propose(&("dark-mode".to_owned(), true)).await?;
-        println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
-        Err::<(), kontiki::Error>(node.stopped().await.into()) // runs until it fails
-    };
-    #[cfg(unix)] // Docker and systemd send SIGTERM
-    let mut term = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    #[cfg(windows)]
-    let mut term = tokio::signal::windows::ctrl_close()?;
-    tokio::select! { end = work => end?, _ = tokio::signal::ctrl_c() => {}, _ = term.recv() => {} }
-    Ok(node.shutdown().await?) // transfers leadership first
+    node.ready(Duration::from_secs(60)).await?; // waits for the other servers
+    let signal = kontiki::shutdown_signal()?; // Ctrl-C or SIGTERM
+    node.propose(&("dark-mode".to_owned(), true)).await?;
+    println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
+    Ok(node.run_until(signal).await?)
 }

@@ -1,8 +1,5 @@
 //! `hello.rs` on async-std.
 
-#[path = "common/signals.rs"]
-mod signals;
-
 use std::{collections::BTreeMap, env, time::Duration};
 
 use kontiki::{LogId, Node, runtime::AsyncStd};
@@ -33,12 +30,9 @@ async fn run() -> Result<(), kontiki::Error> {
         .exactly_once()
         .start()
         .await?;
-    let work = async {
-        node.ready(Duration::from_secs(60)).await?; // waits for the other servers
-        node.propose(&("dark-mode".to_owned(), true)).await?;
-        println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
-        Err::<(), kontiki::Error>(node.stopped().await.into()) // runs until it fails
-    };
-    signals::Shutdown::new()?.unless_requested(work).await.transpose()?; // Ctrl-C or SIGTERM
-    Ok(node.shutdown().await?) // transfers leadership first
+    node.ready(Duration::from_secs(60)).await?; // waits for the other servers
+    let signal = kontiki::shutdown_signal()?; // Ctrl-C or SIGTERM
+    node.propose(&("dark-mode".to_owned(), true)).await?;
+    println!("dark mode: {}", node.read(|flags| flags.0["dark-mode"]).await?); // linearizable
+    Ok(node.run_until(signal).await?)
 }

@@ -33,5 +33,5 @@ async fn main() -> Result<(), kontiki::Error> {
         .start()
         .await?;
     node.spawn_while_leading(job);
-    Err(node.stopped().await.into()) // returns only if the node fails
+    Ok(node.run_until(kontiki::shutdown_signal()?).await?) // Ctrl-C hands the job over
 }

@@ -78,7 +78,7 @@ async fn run<S: State<Response = u64> + Default>(
     initial: S,
     commands: &[S::Command],
 ) -> Result<(), kontiki::Error> {
-    let mut shutdown = signals::Shutdown::new()?;
+    let mut shutdown = kontiki::shutdown_signal()?;
     let servers: Vec<String> = env::args().skip(2).collect();
     let node = Node::builder(Smol::new(), initial)
         .data_dir(format!("target/upgrade/{}", servers[0].replace(':', "-")))
@@ -87,7 +87,7 @@ async fn run<S: State<Response = u64> + Default>(
         .exactly_once()
         .start()
         .await?;
-    let ready = shutdown.unless_requested(node.ready(Duration::from_secs(60))).await;
+    let ready = signals::until(&mut shutdown, node.ready(Duration::from_secs(60))).await;
     let (mut is_running, mut added) = (ready.transpose()?.is_some(), 0);
     while is_running {
         for command in commands {
@@ -105,7 +105,7 @@ async fn run<S: State<Response = u64> + Default>(
         }
         // A command is not interrupted, so that its outcome is known.
         let pause = smol::Timer::after(Duration::from_millis(20));
-        is_running = shutdown.unless_requested(pause).await.is_some();
+        is_running = signals::until(&mut shutdown, pause).await.is_some();
     }
     println!("this server has added {added}");
     Ok(node.shutdown().await?)

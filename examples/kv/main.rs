@@ -68,7 +68,6 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use self::front::Front;
 use self::output::{Failure, say};
 use self::service::{MAX_COMMAND_BYTES, Service};
-use self::signals::Shutdown;
 use self::store::Store;
 
 /// The map of the store. Commands wait while the state is cloned for a snapshot. A persistent map
@@ -201,7 +200,7 @@ fn main() -> ExitCode {
 /// Runs the server until it fails or a signal arrives. If the leader has removed it, it joins again
 /// as a new server.
 async fn run<R: Runtime + Net + Clone>(runtime: R, options: Options) -> Result<(), Failure> {
-    let mut shutdown = Shutdown::new()?;
+    let mut shutdown = kontiki::shutdown_signal()?;
     let metrics = PrometheusBuilder::new().install_recorder()?;
     while serve(&runtime, &options, metrics.clone(), &mut shutdown).await? {
         while let Err(error) = recovery::join_again(&options.data).await {
@@ -221,7 +220,7 @@ async fn serve<R: Runtime + Net + Clone>(
     runtime: &R,
     options: &Options,
     metrics: PrometheusHandle,
-    shutdown: &mut Shutdown,
+    shutdown: &mut kontiki::ShutdownSignal,
 ) -> Result<bool, Failure> {
     let authorizer = authorizer(options)?;
     let tls = options.tls.as_ref().map(|directory| Tls::new(&options.tls_cluster, directory));
@@ -233,7 +232,7 @@ async fn serve<R: Runtime + Net + Clone>(
     let bound = Server::bind(shared, net, &options.http, front.clone(), ServerConfig::default());
     let server = bound.await?;
     let starting = node(runtime, options, transport(options, tls, &front)?);
-    let Some(node) = shutdown.unless_requested(starting).await.transpose()? else {
+    let Some(node) = signals::until(shutdown, starting).await.transpose()? else {
         return Ok(false);
     };
     let raft = node.raft().clone();
@@ -251,7 +250,7 @@ async fn serve<R: Runtime + Net + Clone>(
         runtime.spawn(Box::pin(report_failures(raft.events())));
         report(&raft, options).await
     };
-    let ended = shutdown.unless_requested(work).await.transpose();
+    let ended = signals::until(shutdown, work).await.transpose();
     // The HTTP transport needs the server until the node has transferred its leadership. Requests
     // that wait for a change end with the node.
     let stopped = raft.shutdown().await;

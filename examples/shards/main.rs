@@ -55,9 +55,9 @@ fn main() -> Result<(), Error> {
 }
 
 async fn run() -> Result<(), Error> {
-    let mut shutdown = signals::Shutdown::new()?;
+    let mut shutdown = kontiki::shutdown_signal()?;
     let servers = Servers::start().await?;
-    shutdown.unless_requested(demonstrate(&servers)).await.transpose()?;
+    signals::until(&mut shutdown, demonstrate(&servers)).await.transpose()?;
     servers.shut_down_all().await
 }
 

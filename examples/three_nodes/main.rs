@@ -53,7 +53,6 @@ use self::link::Links;
 use self::options::Options;
 use self::output::{Failure, say};
 use self::service::{MAX_COMMAND_BYTES, Service};
-use self::signals::Shutdown;
 use self::store::Store;
 
 /// A running node.
@@ -98,7 +97,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<(), Failure> {
-    let mut shutdown = Shutdown::new()?;
+    let mut shutdown = kontiki::shutdown_signal()?;
     let links = Links::new(options.transport)?;
     // Declared here, because dropping it deletes the temporary directory.
     let temporary;
@@ -111,7 +110,7 @@ async fn run(options: Options) -> Result<(), Failure> {
         None => Path::new("target/three_nodes"),
     };
     let mut cluster = Cluster::new(data, options.port, links);
-    let worked = shutdown.unless_requested(work(&mut cluster, options.demo)).await;
+    let worked = signals::until(&mut shutdown, work(&mut cluster, options.demo)).await;
     let worked = worked.unwrap_or_else(|| {
         say("shutting down");
         Ok(())

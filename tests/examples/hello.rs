@@ -1,4 +1,4 @@
-//! The first program of the README, on each runtime.
+//! The example `hello`, on each runtime.
 
 use crate::{Program, ports, with_timeout};
 

@@ -11,7 +11,6 @@
 
 mod routes;
 mod settings;
-mod signals;
 mod state;
 
 use std::io::{IsTerminal as _, stderr};
@@ -26,7 +25,6 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::{net::TcpListener, sync::oneshot, time};
 
 use self::settings::Settings;
-use self::signals::Signals;
 use self::state::Flags;
 
 #[tokio::main]
@@ -34,10 +32,10 @@ async fn main() -> Result<(), Error> {
     let settings = Settings::load().map_err(BoxError::from)?;
     let log = tracing_subscriber::fmt().with_max_level(settings.log);
     log.with_writer(stderr).with_ansi(stderr().is_terminal()).init();
-    let mut signals = Signals::new()?;
+    let mut signal = kontiki::shutdown_signal()?;
     // A node publishes its metrics only if the exporter exists when it starts.
     let metrics = collect_metrics()?;
-    while run(&settings, &mut signals, metrics.clone()).await? {
+    while run(&settings, &mut signal, metrics.clone()).await? {
         // Keeps the old data until this server votes again.
         while let Err(error) = join_again(&settings.data).await {
             // A snapshot that takes longer than the shutdown still uses the stores.
@@ -54,20 +52,20 @@ async fn main() -> Result<(), Error> {
 /// the leader has removed it, for example because its disk was mounted too late.
 async fn run(
     settings: &Settings,
-    signals: &mut Signals,
+    signal: &mut kontiki::ShutdownSignal,
     metrics: PrometheusHandle,
 ) -> Result<bool, Error> {
     // Loading a large state takes time, and a signal must not wait for it.
     let node = tokio::select! {
         node = start_node(settings) => node?,
-        () = signals.next() => return Ok(false),
+        () = &mut *signal => return Ok(false),
     };
     let app = routes::router(&node, settings.operator_token.as_deref(), metrics);
     let is_replaced = |status: &Status| status.removed.is_some_and(|removed| removed.by_autopilot);
     let mut joins_again = false;
     let stop = async {
         tokio::select! {
-            () = signals.next() => {}
+            () = signal => {}
             _ = node.stopped() => {}
             Ok(_) = node.raft().wait_until(Duration::MAX, is_replaced) => joins_again = true,
         }

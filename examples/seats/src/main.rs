@@ -4,12 +4,10 @@ mod state;
 
 use std::time::Duration;
 
-use async_signal::{Signal, Signals};
 use clap::Parser;
 use kontiki::service::{HttpError, HttpResult, Request, StatusCode, json, read_json};
 use kontiki::{Node, ReadError, operator::TokenList, runtime::Smol};
 use kontiki_transport_tcp::ServerOptions;
-use smol::stream::StreamExt as _;
 use state::{Command, Seats, View};
 
 #[derive(Parser)]
@@ -27,14 +25,13 @@ struct Options {
 fn main() -> Result<(), kontiki::Error> {
     tracing_subscriber::fmt::init();
     let Options { server, http, token } = Options::parse();
-    let sigterm = cfg!(unix).then_some(Signal::Term);
-    let mut signals = Signals::new([Signal::Int].into_iter().chain(sigterm))?;
+    let signal = kontiki::shutdown_signal()?;
     smol::block_on(async {
         let node = server.apply(Node::builder(Smol::new(), Seats::default()));
         let node = node.exactly_once().start().await?;
         node.spawn_while_leading(|node, _| confirm_bookings(node));
         let service = node.http_service(http).routes(routes).operator_api(TokenList::new(token));
-        Ok(service.bind().await?.run_until(signals.next()).await?)
+        Ok(service.bind().await?.run_until(signal).await?)
     })
 }
 

@@ -15,7 +15,7 @@
 //! let node = node.exactly_once().start().await?;
 //! let address = "0.0.0.0:50051".parse()?;
 //! let serve = |stop| server.serve_with_shutdown(address, stop);
-//! Ok(serve_until(node.raft(), tokio::signal::ctrl_c(), serve).await?)
+//! Ok(serve_until(node.raft(), kontiki::shutdown_signal()?, serve).await?)
 //! # }
 //! ```
 //!

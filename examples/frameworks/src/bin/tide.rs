@@ -72,9 +72,9 @@ fn app(api: Arc<OperatorApi>) -> tide::Server<Arc<OperatorApi>> {
 
 #[async_std::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut shutdown = signals::Shutdown::new()?;
+    let mut shutdown = kontiki::shutdown_signal()?;
     let (node, api) = kontiki_frameworks::start(AsyncStd::new()).await?;
-    shutdown.unless_requested(app(api).listen("127.0.0.1:8080")).await.transpose()?;
+    signals::until(&mut shutdown, app(api).listen("127.0.0.1:8080")).await.transpose()?;
     Ok(node.shutdown().await?)
 }
 
