@@ -1,13 +1,14 @@
 //! Runs the first program of the README in a project of its own, with kontiki from each source.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
+use crate::ports::reserve_address;
 use crate::project::{self, read, target};
-use crate::protoc;
 use crate::steps::output;
 
 /// Uses the archives that `cargo package` has written, as if they were in the registry.
@@ -16,7 +17,9 @@ pub(crate) fn with_packages(packages: &[Value]) -> Result<(), String> {
     // Remove the files of an earlier run.
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
-    let mut patches = "\n[patch.crates-io]\n".to_owned();
+    // No registry has the replacement of `protobuf-build`.
+    let patch = std::path::absolute("protoc/protobuf-build").map_err(|error| error.to_string())?;
+    let mut patches = format!("{PATCH}\nprotobuf-build = {{ path = '{}' }}\n", patch.display());
     for package in packages {
         let field = |name: &str| package[name].as_str().unwrap_or_default();
         let unpacked = format!("{}-{}", field("name"), field("version"));
@@ -25,7 +28,9 @@ pub(crate) fn with_packages(packages: &[Value]) -> Result<(), String> {
         output(Command::new("tar").arg("-xmzf").arg(archive).arg("-C").arg(&folder))?;
         patches += &format!("{} = {{ path = \"../{unpacked}\" }}\n", field("name"));
     }
-    run(&folder, &(dependencies(Some("version = \"0.1\""))? + &patches))
+    let dependencies = dependencies(Some("version = \"0.1\""))?;
+    let (dependencies, _) = dependencies.split_once(PATCH).ok_or("the README has no patch")?;
+    run(&folder, &format!("{dependencies}{patches}"))
 }
 
 /// Uses a clone of the last commit: by its path, as the README does, and as a `git` dependency.
@@ -38,14 +43,50 @@ pub(crate) fn with_clone() -> Result<(), String> {
     run(&folder, &dependencies(Some(&format!("git = 'file://{}'", clone.display())))?)
 }
 
+/// Builds the program without `protoc`, and checks the output that the README promises.
 fn run(folder: &Path, dependencies: &str) -> Result<(), String> {
-    let project = folder.join("project");
-    project::create(&project, dependencies, &first_program(&read(Path::new("README.md"))?)?)?;
-    let printed = output(project::cargo(&project, "run --quiet")?.env("PROTOC", protoc::tool()?))?;
-    if printed == "dark mode: true\n" {
-        return Ok(());
+    let (project, readme) = (folder.join("project"), read(Path::new("README.md"))?);
+    project::create(&project, dependencies, code_block(&readme, "rust,no_run")?)?;
+    output(project::cargo(&project, "build --quiet")?.env("PROTOC", "/nonexistent"))?;
+    let addresses = [reserve_address()?, reserve_address()?, reserve_address()?];
+    for expected in ["starts: 3\n", "starts: 6\n"] {
+        let servers = (0..3).map(|number| Server::start(&project, number, &addresses));
+        let mut servers = servers.collect::<Result<Vec<_>, _>>()?;
+        let lines = servers.iter_mut().map(Server::first_line).collect::<Result<Vec<_>, _>>()?;
+        if lines.iter().any(String::is_empty)
+            || lines.iter().max().is_none_or(|max| max != expected)
+        {
+            return Err(format!("the README's program printed {lines:?}, not {expected:?}"));
+        }
     }
-    Err(format!("the first program of the README printed {printed:?}"))
+    Ok(())
+}
+
+/// A process of the program, which is killed when this value is dropped.
+struct Server(Child);
+
+impl Server {
+    fn start(project: &Path, number: usize, addresses: &[String]) -> Result<Self, String> {
+        let program = format!("debug/user-program{}", std::env::consts::EXE_SUFFIX);
+        let mut command = Command::new(target()?.join(program));
+        command.current_dir(project).stdout(Stdio::piped()).arg(format!("data/{number}"));
+        command.args(&addresses[number..]).args(&addresses[..number]);
+        command.spawn().map(Self).map_err(|error| format!("{command:?}: {error}"))
+    }
+
+    /// Returns an empty line if the program has failed. Each of its steps has a timeout.
+    fn first_line(&mut self) -> Result<String, String> {
+        let (stdout, mut line) = (self.0.stdout.as_mut().ok_or("no output")?, String::new());
+        BufReader::new(stdout).read_line(&mut line).map_err(|error| error.to_string())?;
+        Ok(line)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // The process may have ended already.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
 }
 
 /// Returns the dependencies that the README lists. `source` replaces their paths.
@@ -55,18 +96,9 @@ fn dependencies(source: Option<&str>) -> Result<String, String> {
         let (before, rest) = line.split_once("path = \"")?;
         Some(format!("{before}{}{}", source?, rest.split_once('"')?.1))
     };
-    let lines = code_block(&readme, "toml")?.split_inclusive('\n');
+    let lines =
+        code_block(&readme, "toml")?.trim_start_matches("[dependencies]\n").split_inclusive('\n');
     Ok(lines.map(|line| replace(line).unwrap_or_else(|| line.to_owned())).collect())
-}
-
-/// Returns the first program of the README with another function `main`, which starts all servers
-/// and ends by itself.
-fn first_program(readme: &str) -> Result<String, String> {
-    let program = code_block(readme, "rust,no_run")?;
-    let (before, after) = program
-        .split_once("#[tokio::main]\nasync fn main()")
-        .ok_or("the first program of the README has no function `main`")?;
-    Ok(format!("{before}#[allow(dead_code)]\nasync fn one_server(){after}{MAIN}"))
 }
 
 /// Returns the first code block in a language.
@@ -76,38 +108,4 @@ fn code_block<'a>(page: &'a str, language: &str) -> Result<&'a str, String> {
     block.ok_or_else(|| format!("the README has no code block in {language}"))
 }
 
-/// Starts three servers in one process. The system selects their ports.
-const MAIN: &str = r#"
-#[tokio::main]
-async fn main() -> Result<(), kontiki::Error> {
-    use kontiki::transport::Bind as _;
-
-    let runtime = std::sync::Arc::new(Tokio::current());
-    let mut transports = Vec::new();
-    for _ in 0..3 {
-        let tcp = Box::new(Tcp::listen("127.0.0.1:0"));
-        transports.push(tcp.bind(runtime.clone(), runtime.clone()).await?);
-    }
-    let servers: Vec<String> = transports.iter().map(|bound| bound.address.clone()).collect();
-    let mut nodes = Vec::new();
-    for (number, transport) in transports.into_iter().enumerate() {
-        let node = Node::builder(Tokio::current(), Flags::default())
-            .data_dir(format!("data/{number}"))
-            .transport(transport)
-            .cluster(&servers)
-            .start()
-            .await?;
-        nodes.push(node);
-    }
-    for node in &nodes {
-        node.ready(Duration::from_secs(60)).await?;
-    }
-    nodes[0].propose(&("dark-mode".to_owned(), true)).await?;
-    let dark = nodes[1].read(|flags| flags.0["dark-mode"]).await?;
-    println!("dark mode: {dark}");
-    for node in nodes {
-        node.shutdown().await?;
-    }
-    Ok(())
-}
-"#;
+const PATCH: &str = "[patch.crates-io]";

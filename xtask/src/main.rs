@@ -9,6 +9,8 @@ mod nightly;
 mod package;
 mod patches;
 mod porcupine;
+#[path = "../../tests/examples/ports.rs"]
+mod ports;
 mod project;
 mod protoc;
 mod released;

@@ -40,7 +40,7 @@ pub(crate) fn check() -> Result<(), String> {
 }
 
 /// Builds `kontiki-protoc`, and returns its path.
-pub(crate) fn tool() -> Result<PathBuf, String> {
+fn tool() -> Result<PathBuf, String> {
     output(&mut cargo_command("build --package kontiki-protoc"))?;
     Ok(target()?.join(format!("debug/kontiki-protoc{}", std::env::consts::EXE_SUFFIX)))
 }

@@ -2,8 +2,7 @@
 #   docker build --file examples/flags/deploy/Dockerfile --tag flags .
 #   docker run --rm --publish 127.0.0.1:8080:8080 flags --single-server --listen=127.0.0.1:4647
 FROM rust:1-trixie AS build
-# On Alpine (rust:1-alpine, then alpine), run `apk add musl-dev` here. There, a project of your own
-# also needs kontiki-protoc: see docs/guide/installation.md.
+# On Alpine (rust:1-alpine, then alpine), run `apk add musl-dev` here.
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked --package flags --package kontiki-cli

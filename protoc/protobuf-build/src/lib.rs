@@ -1,9 +1,8 @@
 //! The part of the crate `protobuf-build` that the build script of `raft-proto` calls.
 //!
 //! The original runs `protoc`, and contains none for Apple silicon, musl and NixOS. This crate
-//! needs only Cargo, so a clone builds on every system. Cargo ignores it in projects that depend on
-//! kontiki, which use `kontiki-protoc` instead. `cargo xtask protoc` checks that all three generate
-//! the same code.
+//! needs only Cargo. A project selects it with `[patch.crates-io]`, or else uses `kontiki-protoc`.
+//! `cargo xtask protoc` checks that all three generate the same code.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
