@@ -16,7 +16,7 @@ use crate::application::Application;
 use crate::checker::{Counts, Invariant, Violation, describe_members};
 use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, Image, State};
-use crate::features::witness::{STORE, WitnessFault};
+use crate::features::witness::WitnessFault;
 use crate::features::{Plugin, plugins};
 use crate::history::History;
 use crate::kit::Workload;
@@ -491,8 +491,9 @@ impl Cluster {
             self.sim.kill(n);
             self.process_ended(n);
         }
-        let clients = (1..=self.options.clients).map(|number| CLIENTS + number);
-        clients.chain([0, crate::operator::OPERATOR, STORE]).for_each(|n| self.sim.kill(n));
+        // A task that is left keeps the cluster, and the cluster keeps the simulation.
+        let last = (CLIENTS + self.options.clients).max(end::FINAL_CLIENT + 1);
+        (0..=last).filter(|n| self.sim.tasks(*n) > 0).for_each(|n| self.sim.kill(n));
     }
 }
 
@@ -504,3 +505,19 @@ const OBSERVE_RARELY_EVERY_MS: u64 = 100;
 const MAX_RUN_MS: u64 = 10_000_000;
 /// The maximum number of messages in a run.
 const MAX_MESSAGES: u64 = 10_000_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_tasks_do_not_keep_a_run_in_memory() {
+        let cluster = Cluster::new(Options::default(), None);
+        for n in [0, crate::operator::OPERATOR, end::FINAL_CLIENT, end::FINAL_CLIENT + 1] {
+            let kept = Arc::clone(&cluster);
+            spawn(&cluster.sim.process(n), async move { drop(kept) });
+        }
+        cluster.end();
+        assert_eq!(Arc::strong_count(&cluster), 1);
+    }
+}

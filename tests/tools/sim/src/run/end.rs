@@ -481,6 +481,6 @@ impl Cluster {
 }
 
 /// The first process number of the clients that check the healed cluster.
-const FINAL_CLIENT: u64 = crate::client::CLIENTS + 50;
+pub(super) const FINAL_CLIENT: u64 = crate::client::CLIENTS + 50;
 /// The maximum number of requests that are sent at once.
 const MAX_CONCURRENT_READS: usize = 1_000;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use kontiki::{Membership, WitnessStatus};
 
 pub use self::plan::WitnessFault;
-pub(crate) use self::store::{Connection, Objects, Record, STORE};
+pub(crate) use self::store::{Connection, Objects, Record};
 use super::Plugin;
 use crate::cluster::{Cluster, State};
 use crate::options::Kind;

@@ -300,6 +300,6 @@ impl Witness for Connection {
 }
 
 /// The process of the store.
-pub(crate) const STORE: u64 = 91;
+const STORE: u64 = 91;
 /// The election timeouts after which all operations have arrived.
 pub(super) const MAX_DELAY: u32 = 4;
