@@ -104,7 +104,11 @@ const SIMULATION: &[Command] = &[
         "Checks that the tests find each planted defect (mutation testing).",
         Options("[--fresh | --record] [--only NAME]", patches::find),
     ),
-    ("patches", "Checks that the patches with planted defects apply.", Plain(patches::check)),
+    (
+        "patches",
+        "Checks that the patches with planted defects apply, or adapts them.",
+        Options("[--refresh]", patches::check),
+    ),
     (
         "porcupine",
         "Checks simulated histories with an independent checker (needs Go).",

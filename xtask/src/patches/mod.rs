@@ -11,6 +11,8 @@
 //! Each change is a branch with the condition `crate::planted::is("NAME")`, or `kontiki::…` in
 //! other crates.
 
+mod refresh;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,12 +23,18 @@ use std::time::Instant;
 
 use serde_json::Value;
 
+use crate::project::{read, write};
 use crate::sim::program;
 use crate::steps::{cargo_command, output, run};
 
 /// Fails if the patches do not apply to the current sources, or one of them is incomplete.
-pub(crate) fn check() -> Result<(), String> {
+pub(crate) fn check(options: &[&str]) -> Result<(), String> {
     let patches = Patch::all()?;
+    match options {
+        [] => {}
+        ["--refresh"] => refresh::all(&patches)?,
+        _ => return Err("expected patches [--refresh]".to_owned()),
+    }
     Copy::with(&patches)?;
     println!("   {} patches apply", patches.len());
     Ok(())
@@ -214,7 +222,8 @@ impl Patch {
         let robust = valid.iter().copied().find(|&one| is_robust(one));
         let best = robust.or_else(|| valid.first().copied());
         let best = best.ok_or("the case also fails without the defect")?;
-        fs::copy(best, self.saved_case()).map(drop).map_err(|error| error.to_string())
+        let case = serde_json::from_str(&read(best)?).map_err(|error| error.to_string())?;
+        write(&self.saved_case(), &compact(&case))
     }
 
     fn saved_case(&self) -> PathBuf {
@@ -254,6 +263,12 @@ fn replay(case: &Path, seed: u64, defect: &str) -> Result<Value, String> {
         format!("cannot run {}: {}", case.display(), String::from_utf8_lossy(&ended.stderr))
     })?;
     Ok(report["violation"].clone())
+}
+
+/// Formats a case with one line for the options, and one for each fault.
+fn compact(case: &Value) -> String {
+    let plan = case["plan"].to_string().replace("{\"at_ms\"", "\n{\"at_ms\"");
+    format!("{{\"options\":{},\n\"plan\":{plan}}}\n", case["options"])
 }
 
 fn seed_of(case: &Path) -> Result<u64, String> {
@@ -373,10 +388,6 @@ pub(crate) fn simulator(defect: &str) -> Result<Command, String> {
     let mut simulator = Command::new(absolute(SIMULATOR)?);
     simulator.env("PLANTED", defect);
     Ok(simulator)
-}
-
-fn read(path: &Path) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Returns the directory for the tests of the copy. Cargo would take the artifacts of two copies of
