@@ -24,7 +24,8 @@ impl SegmentWriter {
             return Ok(false);
         }
         // In these cases, no further compaction may follow.
-        let is_urgent = self.is_full() || self.maintenance.scrubber.newest_corrupt().is_some();
+        let is_urgent =
+            self.tight_space().is_some() || self.maintenance.scrubber.newest_corrupt().is_some();
         if self.release_failed && !compacts && !is_urgent {
             return Ok(false);
         }
