@@ -101,13 +101,14 @@ impl LogScan {
             self.segments.close_current(before);
             self.closed.push(before);
         }
-        let end = segment.replay(start, |record| {
+        let mut end = segment.replay(start, |record| {
             self.apply(&record, number)?;
             if record.is_first && self.segments.older.is_empty() {
                 self.index.mark_missing_until(start.last_index);
             }
             Ok(())
         })?;
+        end.ignore_content(files).await?;
         self.last = Some((segment.into_current(&end), end));
         Ok(())
     }

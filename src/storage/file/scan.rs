@@ -40,11 +40,25 @@ pub(crate) struct SegmentEnd {
     pub(crate) dropped_bytes: u64,
     /// The number of a valid record after the end.
     later: Option<u64>,
+    /// Whether that record may be a part of a command whose own record has lost its header.
+    may_be_content: bool,
     /// Whether bytes follow the end that a client may have chosen to look like later records.
     has_unsafe_rest: bool,
 }
 
 impl SegmentEnd {
+    /// Ignores a later record that may be a part of a command, if the watermark confirms this end.
+    ///
+    /// Releases up to 0.1.3 recycle segments without clearing them, so their logs usually end
+    /// within an old record. A real later record would have moved the watermark, unless the power
+    /// has failed since.
+    pub(crate) async fn ignore_content(&mut self, files: &dyn Files) -> Result<(), StorageError> {
+        if self.may_be_content && read_watermark(files).await? == Some(self.sequence - 1) {
+            self.later = None;
+        }
+        Ok(())
+    }
+
     /// Returns an error if a record is corrupt instead of incomplete, because a later one exists.
     pub(crate) fn check(&self, segment: u64) -> Result<(), StorageError> {
         let Some(later) = self.later else { return Ok(()) };
@@ -125,10 +139,14 @@ impl SegmentScan {
             expected += 1;
             at += len;
         }
-        let later = record::find(bytes, number, at, expected, 0).map(|(_, sequence)| sequence);
+        let found = record::find(bytes, number, at, expected, 0);
+        let later = found.map(|(_, sequence)| sequence);
         let dropped_bytes = record::incomplete_len(bytes, number, at, expected).unwrap_or(0);
         let rest = bytes.get(at..).unwrap_or_default();
         let has_unsafe_rest = record::is_guessable(expected) && !segment::is_zeros(rest);
+        let may_be_content = has_unsafe_rest
+            && dropped_bytes == 0
+            && found.is_some_and(|(at, sequence)| !self.ends_with_records(at, sequence));
         // The file may end within the padding.
         let last_record = (from as u64, bytes.slice(from..at.min(bytes.len())));
         Ok(SegmentEnd {
@@ -137,8 +155,18 @@ impl SegmentScan {
             last_record,
             dropped_bytes,
             later,
+            may_be_content,
             has_unsafe_rest,
         })
+    }
+
+    /// Returns whether only consecutive records, perhaps an incomplete one, and zeros follow from
+    /// the record `sequence` at `at`.
+    fn ends_with_records(&self, mut at: usize, mut sequence: u64) -> bool {
+        while let Some(len) = record::incomplete_len(&self.bytes, self.number, at, sequence) {
+            (at, sequence) = (at + len as usize, sequence + 1);
+        }
+        segment::is_zeros(&self.bytes[at..])
     }
 
     /// Continues this segment after its last record.

@@ -68,6 +68,40 @@ fn start_clears_what_an_earlier_release_has_recycled() {
 }
 
 #[test]
+fn log_of_an_earlier_release_may_end_within_an_old_command() {
+    for cut in (8..320).step_by(8) {
+        let sim = Sim::new(1);
+        let process = sim.process(1);
+        in_sim(&sim, async move {
+            let mut log = open_old(&process.files("log")).await.unwrap();
+            log.write(entries(vec![entry(1, 1, 10)])).await.unwrap();
+            leave_behind(log, framed(vec![lookalike(1, 1, 4)], 0, 1).split_off(cut)).await;
+            let mut log = open(&process.files("log")).await.unwrap();
+            assert_eq!(contents(&mut log).await.1, [entry(1, 1, 10)]);
+        });
+    }
+}
+
+/// The watermark is that from before both records, as after a power failure.
+#[test]
+fn lost_header_hides_no_later_record() {
+    for torn_bytes in [0, 30] {
+        let sim = Sim::new(1);
+        let process = sim.process(1);
+        in_sim(&sim, async move {
+            let mut log = open_old(&process.files("log")).await.unwrap();
+            log.write(entries(vec![entry(1, 1, 10)])).await.unwrap();
+            let mut all = [2, 3, 4].map(|index| framed(vec![entry(1, index, 40)], 1, index + 1));
+            all[0][..24].fill(0xee);
+            all[2].truncate(torn_bytes);
+            leave_behind(log, all.concat()).await;
+            let opened = open(&process.files("log")).await;
+            assert!(matches!(opened, Err(StorageError::Corrupt { .. })));
+        });
+    }
+}
+
+#[test]
 fn command_in_a_torn_write_is_no_record() {
     let sim = Sim::new(1);
     let process = sim.process(1);
