@@ -17,6 +17,8 @@ use kontiki::transport::Bind as _;
 use kontiki::{ClusterId, LogId, Member, NodeId, Role};
 use kontiki_transport_tcp::Tcp;
 use serde::Deserialize;
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use self::restore::Restore;
 use crate::skip::{self, Selection};
@@ -100,6 +102,9 @@ struct ListedPeer {
 }
 
 pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
+    // Opening a log repairs its end, and the next start would have nothing to warn about.
+    let warnings = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_ansi(false);
+    let _guard = warnings.with_writer(io::stderr).without_time().finish().set_default();
     match command {
         Command::Inspect { directory, group } => match open(directory, *group).await? {
             Data::Host(host) => host::inspect(&host, directory, *group).await,
@@ -152,9 +157,7 @@ async fn inspect(
     if let Some(object) = server.witness_object() {
         println!("witness     votes, with the object {object}");
     }
-    if let Some(loss) = server.data_loss() {
-        println!("data loss   {loss}");
-    }
+    print_data_loss(server);
     let mut damage = None;
     for snapshot in server.snapshots().await? {
         files.remove(&format!(
@@ -173,6 +176,10 @@ async fn inspect(
         return Err("a snapshot is corrupt".into());
     }
     damage.map_or(Ok(()), |error| Err(error.into()))
+}
+
+fn print_data_loss(server: &StoppedServer) {
+    server.data_loss().into_iter().for_each(|loss| println!("data loss   {loss}"));
 }
 
 /// Returns the names of all snapshot files, including corrupt ones. Those of a group begin with its
@@ -196,6 +203,7 @@ async fn recover(options: &Recover, mut server: StoppedServer) -> Result<(), Box
     }
     let others = check_others(options, &server).await?;
     options.witness.run(&mut server, options.yes).await?;
+    print_data_loss(&server);
     println!("server {} has all entries up to {}.", server.id(), server.last());
     println!("It {} the only voter of a new cluster.", if options.yes { "is" } else { "would be" });
     let id = server.id();

@@ -33,7 +33,7 @@ use super::{
     SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
 };
 use crate::Parts;
-use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, Ticks};
 use crate::core::witness::WitnessVote;
@@ -48,7 +48,7 @@ use crate::runtime::Files;
 use crate::state::companion::Companion;
 use crate::state::machine::StateMachine;
 use crate::storage::{
-    DROPPED_WRITE, Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch,
+    Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch, log_dropped_write,
 };
 use crate::transport::Local;
 
@@ -70,12 +70,12 @@ pub(crate) async fn start(
     let log_directory = own_directory(parts.log.directory().filter(|_| host.is_none())).await?;
     server.check_not_moved().await?;
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
-    check_data_loss(&recovered, &supported_membership(&parts.config, &recovered, None)?)?;
+    check_data_loss(&parts.config, &recovered, host.is_some())?;
     let identity = identify(&mut parts, &recovered).await?;
     server.check_old_data(identity.cluster)?;
     check_imported_state(&parts.config, identity, companion.as_deref())?;
     recovered.identity = Some(identity);
-    log_dropped_write(identity.node, recovered.dropped_bytes);
+    warn_of_dropped_write(&parts, &recovered);
     let usable = usable_snapshots(&*parts.snapshots, &recovered, identity.node).await?;
     let membership = supported_membership(&parts.config, &recovered, usable.first())?;
     parts.state_machine.attach(Arc::clone(&parts.runtime));
@@ -149,13 +149,21 @@ fn start_removed(
 }
 
 /// Returns an error if this server has stopped with `DataLoss`, and was not recovered since.
-fn check_data_loss(recovered: &Recovered, membership: &Membership) -> Result<(), StartError> {
+fn check_data_loss(
+    config: &Config,
+    recovered: &Recovered,
+    is_in_host: bool,
+) -> Result<(), StartError> {
+    let membership = supported_membership(config, recovered, None)?;
     let state = recovered.hard_state;
     let Some((loss, identity)) = DataLoss::stored_in(state).zip(recovered.identity) else {
         return Ok(());
     };
     let Identity { cluster, node, group } = identity;
-    let text = loss.describe(state.term, node.raft_id(), membership);
+    let mut text = loss.describe(state.term, node.raft_id(), &membership);
+    if is_in_host && group != GroupId::default() {
+        text += loss.advice_for_host();
+    }
     Err(StartError::Inconsistent(format!(
         "server {node} of cluster {cluster} has stopped with data loss in group {group}: {text}"
     )))
@@ -179,9 +187,10 @@ fn budget(config: &Config, host: Option<&HostShare>) -> Arc<Budget> {
     host.map_or_else(|| Budget::new(config.max_pending_bytes), |host| host.budget.part())
 }
 
-fn log_dropped_write(node: NodeId, bytes: u64) {
-    if bytes > 0 {
-        tracing::warn!(%node, bytes, "{DROPPED_WRITE}");
+/// A log in files has warned when it was opened, because a start need not follow.
+fn warn_of_dropped_write(parts: &Parts, recovered: &Recovered) {
+    if parts.log.maintenance().is_none() {
+        log_dropped_write(recovered.dropped_bytes);
     }
 }
 

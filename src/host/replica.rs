@@ -11,14 +11,16 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::common::oneshot;
 use crate::config::Config;
+use crate::core::DataLoss;
 use crate::driver::cluster_of;
 use crate::driver::jobs::caught;
 use crate::error::panic_text;
 use crate::handle::{Parts, Raft};
 use crate::membership::{Membership, Role};
+use crate::recovery::RecoveryError;
 use crate::results::operations::{BootstrapError, StartError};
-use crate::storage::Identity;
 use crate::storage::shared::LogKey;
+use crate::storage::{Identity, StorageError};
 use crate::transport::Local;
 
 impl SharedHost {
@@ -164,8 +166,23 @@ impl SharedHost {
 
     /// Deletes the data of the program and then that of the library.
     async fn erase(&self, replica: NodeId) -> Result<(), String> {
+        if self.is_kept(replica).await.map_err(|error| Chain(&error).to_string())? {
+            return Err(RecoveryError::Kept.to_string());
+        }
         self.delete_state(replica).await?;
         self.stores.remove(replica).await.map_err(|error| Chain(&error).to_string())
+    }
+
+    /// Returns whether a replica may have the only copy of a command, and the operator has not
+    /// released it by deleting the file `keep`.
+    async fn is_kept(&self, replica: NodeId) -> Result<bool, StorageError> {
+        let loss = DataLoss::stored_in(self.stores.hard_state(replica));
+        match (loss, self.limits.data_dir.get()) {
+            (Some(DataLoss::Others | DataLoss::SplitBrain), Some(directory)) => {
+                directory.is_protected().await
+            }
+            _ => Ok(false),
+        }
     }
 
     /// Lets the application delete what the state machine of a replica has stored itself.

@@ -11,7 +11,7 @@ use crate::results::operations::StartError;
 use crate::runtime::Runtime;
 use crate::storage::shared::{LogKey, SharedFiles, SharedLog};
 use crate::storage::{
-    FileSnapshotStore, FileStoreConfig, Identity, LOG, LogStore, MemoryLogStore,
+    FileSnapshotStore, FileStoreConfig, HardState, Identity, LOG, LogStore, MemoryLogStore,
     MemorySnapshotStore, SNAPSHOTS, SnapshotStore, StorageError, WriteBatch,
 };
 
@@ -105,6 +105,14 @@ impl Stores {
         }
         let batch = WriteBatch { identity: Some(identity), sync: true, ..WriteBatch::default() };
         log.write(batch).await
+    }
+
+    /// Returns the hard state that a replica has on the disk, or an empty one.
+    pub(super) fn hard_state(&self, replica: NodeId) -> HardState {
+        match self {
+            Self::Files { log, .. } => log.hard_state(LogKey::from(replica)).unwrap_or_default(),
+            Self::Memory(_) => HardState::default(),
+        }
     }
 
     /// Deletes the data of a replica whose node has stopped.

@@ -229,11 +229,9 @@ impl StoppedServer {
     #[must_use]
     pub fn data_loss(&self) -> Option<String> {
         let state = self.recovered.hard_state;
-        Some(DataLoss::stored_in(state)?.describe(
-            state.term,
-            self.id().raft_id(),
-            &self.membership,
-        ))
+        let loss = DataLoss::stored_in(state)?;
+        let text = loss.describe(state.term, self.id().raft_id(), &self.membership);
+        Some(text + if self.servers.is_some() { loss.advice_for_host() } else { "" })
     }
 
     /// Returns the snapshots, newest first.

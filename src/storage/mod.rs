@@ -182,9 +182,16 @@ impl WriteBatch {
     }
 }
 
-/// The warning of a start that has dropped bytes.
-pub(crate) const DROPPED_WRITE: &str = "an incomplete last write was dropped; this is normal after \
-                                        a crash, and otherwise a sign of a failing disk";
+/// Warns if the recovery of a log has dropped bytes.
+pub(crate) fn log_dropped_write(bytes: u64) {
+    if bytes > 0 {
+        tracing::warn!(
+            bytes,
+            "an incomplete last write was dropped; this is normal after a crash, and otherwise a \
+             sign of a failing disk"
+        );
+    }
+}
 
 /// Upper limit for indexes. No log reaches it, and adding to a lower index cannot overflow.
 pub(crate) const MAX_INDEX: u64 = u64::MAX / 2;

@@ -25,6 +25,7 @@ pub(super) async fn inspect(
                 None => "no data on this server".to_owned(),
             };
             println!("group       {} ({}), {last}", group.id, group.kind);
+            print_data_loss(host, &group).await?;
         }
         return inspected;
     };
@@ -53,6 +54,7 @@ async fn recover_group(
         return Ok(());
     }
     replica.ensure_majority_lost()?;
+    super::print_data_loss(&replica);
     println!("This server has all entries of the group up to {}.", replica.last());
     if !options.yes {
         println!("It would be the only one with a replica.");
@@ -72,9 +74,13 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
         // An earlier call was interrupted.
         None => Vec::new(),
     };
+    super::print_data_loss(&server);
     drop(server);
     let (kept, lost): (Vec<_>, Vec<_>) =
         host.groups().await?.into_iter().partition(|group| group.last.is_some());
+    for group in &kept {
+        print_data_loss(&host, group).await?;
+    }
     let verb = if options.yes { "is" } else { "would be" };
     println!("server {id} has the list of groups up to {last}, and data of {} groups.", kept.len());
     println!("It {verb} the only server of a new cluster with these groups.");
@@ -89,6 +95,15 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
     }
     host.close().await;
     print_next_steps(options, id, &others);
+    Ok(())
+}
+
+async fn print_data_loss(host: &StoppedHost, group: &StoppedGroup) -> Result<(), Box<dyn Error>> {
+    if group.last.is_some()
+        && let Some(loss) = host.group(group.id).await?.data_loss()
+    {
+        println!("data loss   in group {}: {loss}", group.id);
+    }
     Ok(())
 }
 

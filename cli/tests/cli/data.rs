@@ -3,9 +3,12 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki::host::{Host, Kind};
+use kontiki::runtime::OsFiles;
+use kontiki::storage::{FileLogStore, FileStoreConfig, HardState, LogStore as _, WriteBatch};
 use kontiki::typed::State;
 use kontiki::{GroupId, LogId};
 use kontiki_transport_tcp::Tcp;
@@ -78,6 +81,52 @@ fn data_of_earlier_commits_is_inspected_and_recovered() {
         let text = run(&["inspect", path]);
         assert!(text.contains("(n1)") && text.matches("voter").count() == 1, "{text}");
     }
+}
+
+/// Appends a record to the log that changes only the vote.
+fn store_vote(directory: &Path, vote: &[u8; 8]) {
+    smol::block_on(async {
+        let files = Arc::new(OsFiles::new(directory.join("log")).unwrap());
+        let config = FileStoreConfig { segment_bytes: 4096 };
+        let mut log = FileLogStore::open(files, config).await.unwrap();
+        let mut state = log.recover().await.unwrap().hard_state.encode();
+        state[8..16].copy_from_slice(vote);
+        let mut batch = WriteBatch::default();
+        batch.hard_state = Some(HardState::decode(&state).unwrap());
+        log.write(batch).await.unwrap();
+    });
+}
+
+#[test]
+fn data_loss_is_shown_until_the_server_is_recovered() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    copy("0b3a334", directory.path());
+    store_vote(directory.path(), b"KTKAHEAD");
+    let recover = ["recover", path, "--skip-leader-check", "--yes"];
+    for arguments in [&["inspect", path], &recover[..3], &recover] {
+        let text = run(arguments);
+        assert!(text.contains("data loss   this server has commands that the others"), "{text}");
+    }
+    assert!(!run(&["inspect", path]).contains("data loss"));
+}
+
+#[test]
+fn dropped_write_causes_a_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    copy("0b3a334", directory.path());
+    store_vote(directory.path(), b"LASTVOTE");
+    for entry in fs::read_dir(directory.path().join("log")).unwrap() {
+        let file = entry.unwrap().path();
+        let mut bytes = fs::read(&file).unwrap();
+        if let Some(at) = bytes.windows(8).position(|part| part == b"LASTVOTE") {
+            bytes[at] ^= 1;
+            fs::write(file, bytes).unwrap();
+        }
+    }
+    fs::remove_file(directory.path().join("log/watermark")).unwrap();
+    assert!(run(&["inspect", path]).contains("an incomplete last write was dropped"));
 }
 
 #[test]

@@ -68,6 +68,17 @@ impl DataLoss {
         }
     }
 
+    /// Continues [`describe`](Self::describe) for a group of a host.
+    pub(crate) fn advice_for_host(self) -> &'static str {
+        match self {
+            Self::Own => {
+                "; these commands affect all groups of the host, so if the others have a quorum, \
+                 rather move only this replica away with `kontiki groups place`"
+            }
+            Self::Others | Self::SplitBrain => "; this affects all groups of the host",
+        }
+    }
+
     fn vote(self) -> u64 {
         u64::from_le_bytes(match self {
             Self::Others => *b"KTKAHEAD",

@@ -13,7 +13,7 @@ use super::usage::SegmentUse;
 use super::writer::SegmentWriter;
 use super::{record, renaming, segment};
 use crate::runtime::Files;
-use crate::storage::{Recovered, StorageError, WriteBatch};
+use crate::storage::{Recovered, StorageError, WriteBatch, log_dropped_write};
 
 /// The parts of a log that was recovered and is ready for writes.
 pub(super) struct OpenedLog {
@@ -61,6 +61,7 @@ pub(super) async fn open(
     let LogScan { metadata, index, segments, closed, last, unfinished } = log;
     let (mut current, end) = last.unzip();
     let dropped_bytes = end.as_ref().map_or(0, |end| end.dropped_bytes);
+    log_dropped_write(dropped_bytes);
     scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
     let reader = LogFileReader::new(OpenSegments::new(Arc::clone(&files)), index);
     let (format, len) = (Format::Single, config.segment_bytes);

@@ -15,7 +15,7 @@ use crate::storage::file::maintenance::LogMaintenance;
 use crate::storage::file::metadata::Metadata;
 use crate::storage::file::reader::{LogFileReader, OpenSegments, read_each};
 use crate::storage::file::record;
-use crate::storage::{Entry, LogReader, Recovered, StorageError, WriteBatch};
+use crate::storage::{Entry, HardState, LogReader, Recovered, StorageError, WriteBatch};
 
 pub(super) struct Logs {
     pub(super) segments: Arc<OpenSegments>,
@@ -113,6 +113,10 @@ impl GroupLog {
         let LogState { metadata, index } = state;
         let reader = Arc::new(LogFileReader::new(segments, index));
         Arc::new(Self { key, metadata: Mutex::new(metadata), reader })
+    }
+
+    pub(super) fn hard_state(&self) -> HardState {
+        lock(&self.metadata).hard_state
     }
 
     /// Applies a change after it was written to `segment`. `batch_at` is the offset of its batch.

@@ -33,8 +33,8 @@ use self::store::{Store, WriterHandle};
 use self::writer::{QueuedChange, SharedWriter};
 use super::file::UnfinishedSnapshots;
 use super::{
-    FileSnapshotStore, FileStoreConfig, LogStore, MemoryLogStore, Recovered, StorageError,
-    lock_directory,
+    FileSnapshotStore, FileStoreConfig, HardState, LogStore, MemoryLogStore, Recovered,
+    StorageError, lock_directory,
 };
 use crate::common::lock::lock;
 use crate::common::oneshot;
@@ -106,6 +106,10 @@ impl SharedLog {
     /// Returns the keys of all logs that contain something.
     pub(crate) fn keys(&self) -> Vec<LogKey> {
         lock(&self.state).as_ref().map_or_else(Vec::new, |open| open.logs.keys())
+    }
+
+    pub(crate) fn hard_state(&self, key: LogKey) -> Option<HardState> {
+        Some(lock(&self.state).as_ref()?.logs.find(key)?.hard_state())
     }
 
     /// Returns the store of one replica. The first write creates the log. After this store was

@@ -15,7 +15,7 @@ use crate::storage::file::record;
 use crate::storage::file::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
 use crate::storage::file::segment::{self, CurrentSegment, Format};
 use crate::storage::file::writer::SegmentWriter;
-use crate::storage::{DROPPED_WRITE, FileStoreConfig, StorageError, WriteBatch};
+use crate::storage::{FileStoreConfig, StorageError, WriteBatch, log_dropped_write};
 
 /// What the segments contain. Nothing is changed on the disk until all were checked.
 #[derive(Default)]
@@ -55,9 +55,7 @@ pub(super) async fn open(
 
     let SharedLogScan { logs, ends, end_offsets, last, first_record_bytes, unfinished } = log;
     let (mut current, end) = last.unzip();
-    if let Some(bytes) = end.as_ref().map(|end| end.dropped_bytes).filter(|bytes| *bytes > 0) {
-        tracing::warn!(bytes, "{DROPPED_WRITE}");
-    }
+    log_dropped_write(end.as_ref().map_or(0, |end| end.dropped_bytes));
     scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
     let mut usage = Usage::default();
     for (&key, log) in &logs {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kontiki::recovery::StoppedServer;
+use kontiki::runtime::{FileOp, Files as _};
 use kontiki::storage::{FileLogStore, FileSnapshotStore};
 use kontiki::{ClusterId, GroupId, StopReason};
 
@@ -150,5 +151,44 @@ fn marker_in_a_host_concerns_one_group() {
         machines.network.heal();
         machines.pause(10 * SECOND).await;
         write(&group(&host, 2), "+two").await;
+    });
+}
+
+#[test]
+fn replica_with_the_only_copy_is_deleted_only_after_the_file_keep() {
+    run(|machines| async move {
+        let mut hosts = machines.three_hosts(|_| {}).await;
+        let servers: Vec<_> = hosts.iter().map(|host| host.raft().id()).collect();
+        hosts[0].place(GroupId(1), &servers).await.unwrap();
+        machines.pause(LIMIT).await;
+        let only = group(&hosts[0], 1);
+        machines.take_image(2).await;
+        machines.take_image(3).await;
+        write(&only, "+acknowledged").await;
+        machines.network.isolate(&address(1));
+        for n in [2, 3] {
+            machines.restore_image(n);
+            hosts[n as usize - 1] = machines.notes_host(n).start().await.unwrap();
+        }
+        machines.pause(20 * SECOND).await;
+        write(&group(&hosts[1], 1), "+other").await;
+        machines.network.heal();
+        machines.pause(20 * SECOND).await;
+        assert!(has_lost_data(&only));
+        let status = format!("{:?}", hosts[0].groups());
+        assert!(status.contains("this affects all groups of the host"), "{status}");
+
+        let prefix = only.raft().id().to_string().replace('-', "");
+        let has_files = async || {
+            let files = machines.read_files(1, "data/snapshots").await;
+            files.iter().any(|(name, _)| name.starts_with(&prefix))
+        };
+        hosts[1].place(GroupId(1), &servers[1..]).await.unwrap();
+        machines.pause(LIMIT).await;
+        assert!(has_files().await);
+        let remove = FileOp::Remove { name: "keep".to_owned() };
+        machines.sim.process(1).files("data").run(vec![remove]).await.unwrap();
+        machines.pause(LIMIT).await;
+        assert!(!has_files().await);
     });
 }
