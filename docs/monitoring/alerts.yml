@@ -81,7 +81,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has found a corrupt file. Its disk may be failing."
       - alert: RaftCorruptionNotHealed
-        expr: raft_scrub_isCorrupt == 1
+        expr: raft_scrub_isCorrupt == 1 or raft_groups_corrupt > 0
         for: 10m
         labels: { severity: critical }
         annotations:

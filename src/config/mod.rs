@@ -276,7 +276,8 @@ pub struct Config {
     /// commands per second. On a nearly full disk, fewer entries stay.
     pub max_trailing_bytes: u64,
     /// Whether each write to a log in files also waits for an fsync of its watermark, which records
-    /// where the log ends. Default: `false`. In a [`Host`](crate::Host), it applies to all groups.
+    /// where the log ends. Default: `false`. In a [`Host`](crate::Host), it applies to all groups,
+    /// even if only one of them sets it.
     ///
     /// By default, that fsync follows about 100 ms later. If the power fails in between, and the
     /// disk also corrupts the newest record, the server takes it for an incomplete write, and can

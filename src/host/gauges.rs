@@ -22,6 +22,7 @@ impl SharedHost {
     fn publish_gauges(&self) {
         let [mut all, mut asleep, mut failed, mut led, mut unavailable, mut without_snapshot] =
             [0_u32; 6];
+        let mut corrupt = 0;
         for replica in self.replicas().values() {
             all += 1;
             match &replica.state {
@@ -33,6 +34,7 @@ impl SharedHost {
                         Health::CatchingUp | Health::Joining(_) | Health::Ready
                     );
                     asleep += u32::from(status.is_asleep);
+                    corrupt += u32::from(status.has_corrupt_files);
                     led += u32::from(status.leader == Some(status.id));
                     unavailable += u32::from(!status.is_asleep && !is_open);
                     without_snapshot += u32::from(status.snapshot_error.is_some());
@@ -43,6 +45,7 @@ impl SharedHost {
         for (name, count) in [
             ("raft.groups", all),
             ("raft.groups.asleep", asleep),
+            ("raft.groups.corrupt", corrupt),
             ("raft.groups.failed", failed),
             ("raft.groups.led", led),
             ("raft.groups.unavailable", unavailable),

@@ -93,7 +93,7 @@ pub trait Files: Debug + Send + Sync + 'static {
     }
 
     /// Drops the first `len` bytes of a file from the page cache, so that the next reads test the
-    /// disk. The default implementation does nothing.
+    /// disk. `len` may exceed the file. The default implementation does nothing.
     async fn drop_cache(&self, file: FileId, len: u64) {
         let _ = (file, len);
     }

@@ -284,7 +284,7 @@ impl Files for OsFiles {
     async fn drop_cache(&self, file: FileId, len: u64) {
         use rustix::fs::{Advice, fadvise};
         // The kernel keeps a page of which the range covers only a part.
-        let len = std::num::NonZero::new(len.next_multiple_of(MAX_PAGE_BYTES));
+        let len = len.checked_next_multiple_of(MAX_PAGE_BYTES).and_then(std::num::NonZero::new);
         let advise = move |_: &Path, table: &Mutex<Table>| {
             Ok(fadvise(&*find(table, file)?, 0, len, Advice::DontNeed)?)
         };

@@ -28,7 +28,10 @@ type Task = BoxFuture<'static, Result<(), StorageError>>;
 pub(crate) trait Maintain: Send + Sync {
     /// Returns the task that fsyncs the watermark and measures the disk, until `stop` is called.
     /// Meanwhile, a write that does not fit waits for space instead of failing.
-    fn run(&self, runtime: Arc<dyn Runtime>, fsync_watermark: bool) -> Task;
+    fn run(&self, runtime: Arc<dyn Runtime>) -> Task;
+
+    /// Lets all later writes of all groups wait for the fsync of the watermark.
+    fn await_watermark(&self);
 
     fn stop(&self);
 
@@ -44,7 +47,7 @@ pub(crate) trait Maintain: Send + Sync {
     /// Verifies all segments that a start would read.
     async fn scrub(&self, pace: &Pace);
 
-    /// Records corruption that a read has found. Returns `false` if the error names no segment.
+    /// Records the corruption or the bad sector that a read has found. Returns `false` if the error names no segment.
     fn note_corruption(&self, error: &StorageError) -> bool;
 
     /// Returns the corruption that was found since the last call.

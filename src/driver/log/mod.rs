@@ -19,9 +19,12 @@ use crate::storage::{Entry, StorageError};
 impl LogWriter {
     /// Starts the background task of a log in files, or lets that of its host wake this node.
     pub(super) fn start_maintenance(&mut self, NodeContext { env, shared, .. }: &NodeContext) {
+        if let Some(maintenance) = env.maintenance.as_ref().filter(|_| env.config.fsync_watermark) {
+            maintenance.await_watermark();
+        }
         if let Some(maintenance) = env.own_maintenance() {
             self.maintenance = Some(RunningMaintenance(Arc::clone(maintenance)));
-            let task = maintenance.run(Arc::clone(&env.runtime), env.config.fsync_watermark);
+            let task = maintenance.run(Arc::clone(&env.runtime));
             spawn_job(&*env.runtime, shared, async move {
                 task.await.map_or_else(|error| JobDone::Failed(error.into()), |()| JobDone::Ended)
             });

@@ -112,7 +112,8 @@ impl Snapshots {
         }
         // Commands may be waiting for the space, so the rate has no limit.
         let (store, pace) = (Arc::clone(&node.env.snapshots), pace(node, u64::MAX));
-        let (newest, is_suspect) = (newest.clone(), self.upkeep.is_reported);
+        let has_corrupt_log = node.env.maintenance.as_ref().is_some_and(|log| log.is_corrupt());
+        let (newest, is_suspect) = (newest.clone(), self.upkeep.is_reported || has_corrupt_log);
         spawn_job(&*node.env.runtime, &node.shared, async move {
             JobDone::Pruned(newest.log_id, prune(&*store, &newest, is_suspect, &pace).await)
         });

@@ -15,7 +15,7 @@ use super::flag::Flag;
 use super::reader::LogFileReader;
 use super::reserve::Reserve;
 use super::scrub::Scrubber;
-use super::segment::{self, Format};
+use super::segment::Format;
 use super::space::Space;
 use super::unfinished::UnfinishedSnapshots;
 use super::watermark::Watermark;
@@ -79,11 +79,13 @@ impl LogMaintenance {
         self.has_backlog.store(has_backlog, Ordering::Relaxed);
     }
 
-    /// Records a corrupt segment.
-    pub(crate) fn note_corruption(&self, error: &StorageError) -> bool {
-        let StorageError::Corrupt { location, .. } = error else { return false };
-        let number = segment::parse_name(location);
-        number.inspect(|number| self.scrubber.note(*number, error.clone())).is_some()
+    /// Records a segment that is corrupt or unreadable.
+    pub(crate) fn note_corruption(&self, segment: u64, error: &StorageError) {
+        self.scrubber.note(segment, error.clone());
+    }
+
+    pub(crate) fn corrupt_segments(&self) -> Vec<u64> {
+        self.scrubber.corrupt()
     }
 
     pub(super) fn space(&self) -> MutexGuard<'_, Space> {
@@ -174,17 +176,14 @@ struct NodeAccess {
 
 #[async_trait]
 impl Maintain for NodeAccess {
-    fn run(
-        &self,
-        runtime: Arc<dyn Runtime>,
-        fsync_watermark: bool,
-    ) -> BoxFuture<'static, Result<(), StorageError>> {
+    fn run(&self, runtime: Arc<dyn Runtime>) -> BoxFuture<'static, Result<(), StorageError>> {
         let log = Arc::clone(&self.log);
         log.has_started.store(true, Ordering::Relaxed);
-        if fsync_watermark {
-            log.watermark.await_from_now_on();
-        }
         Box::pin(async move { log.run(&*runtime).await })
+    }
+
+    fn await_watermark(&self) {
+        self.log.watermark.await_from_now_on();
     }
 
     fn stop(&self) {
@@ -213,10 +212,17 @@ impl Maintain for NodeAccess {
 
     async fn scrub(&self, pace: &Pace) {
         self.log.scrubber.run(pace).await;
+        if self.is_corrupt() {
+            // The writer of a host must copy the entries of the groups that do not run.
+            self.log.set_backlog(true);
+        }
     }
 
     fn note_corruption(&self, error: &StorageError) -> bool {
-        self.log.note_corruption(error)
+        self.reader
+            .bad_segment(error)
+            .inspect(|bad| self.log.note_corruption(*bad, error))
+            .is_some()
     }
 
     fn take_findings(&self) -> Vec<StorageError> {

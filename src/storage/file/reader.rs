@@ -19,6 +19,8 @@ use crate::storage::{Entry, LogReader, StorageError};
 pub(crate) struct LogFileReader {
     segments: Arc<OpenSegments>,
     index: Mutex<Index>,
+    /// The segment of the last read that the disk has failed.
+    unreadable: Mutex<Option<u64>>,
 }
 
 /// The segments that are open for reading. All readers of a log share them.
@@ -52,10 +54,7 @@ impl LogReader for LogFileReader {
             let len = usize::try_from(last.end() - first.offset);
             let len = len.expect("a run of entries fits memory");
             let read = self.segments.read(first, len, released).await;
-            let bytes = read.map_err(|error| {
-                self.compacted_error(*index, first)
-                    .unwrap_or_else(|| StorageError::io("reading the log")(error))
-            })?;
+            let bytes = read.map_err(|error| self.read_error(*index, first, error))?;
             for (index, location) in run {
                 let from = usize::try_from(location.offset - first.offset).unwrap_or(usize::MAX);
                 entries.push(self.decode(*index, location, &bytes, from)?);
@@ -67,11 +66,29 @@ impl LogReader for LogFileReader {
 
 impl LogFileReader {
     pub(crate) fn new(segments: Arc<OpenSegments>, index: Index) -> Self {
-        Self { segments, index: Mutex::new(index) }
+        Self { segments, index: Mutex::new(index), unreadable: Mutex::default() }
     }
 
     pub(crate) fn segments(&self) -> &OpenSegments {
         &self.segments
+    }
+
+    /// Returns the number of the segment that has caused an error of a read, if any.
+    pub(crate) fn bad_segment(&self, error: &StorageError) -> Option<u64> {
+        match error {
+            StorageError::Corrupt { location, .. } => segment::parse_name(location),
+            // A missing file may mean that the whole directory is gone.
+            _ if error.is_out_of_files() || error.is_not_found() => None,
+            StorageError::Io { .. } => *lock(&self.unreadable),
+            _ => None,
+        }
+    }
+
+    fn read_error(&self, index: u64, location: &EntryLocation, error: io::Error) -> StorageError {
+        self.compacted_error(index, location).unwrap_or_else(|| {
+            *lock(&self.unreadable) = Some(location.segment);
+            StorageError::io("reading the log")(error)
+        })
     }
 
     fn decode(

@@ -52,6 +52,10 @@ impl Scrubber {
         lock(&self.segments).corrupt.contains(&number)
     }
 
+    pub(super) fn corrupt(&self) -> Vec<u64> {
+        lock(&self.segments).corrupt.iter().copied().collect()
+    }
+
     pub(super) fn newest_corrupt(&self) -> Option<u64> {
         lock(&self.segments).corrupt.last().copied()
     }
@@ -95,7 +99,7 @@ impl Scrubber {
         let id = self.files.open(&segment::name(number), OpenMode::Read).await;
         let id = id.map_err(StorageError::io("opening a segment"))?;
         let file = OpenFile { files: Arc::clone(&self.files), id };
-        self.files.drop_cache(id, end).await;
+        self.files.drop_cache(id, u64::MAX).await;
         let mut window = Window { file, number, end, at: 0, bytes: Bytes::new(), pace };
         if !window.load(segment::HEADER_LEN as u64).await? {
             return Ok(());
@@ -105,10 +109,13 @@ impl Scrubber {
         };
         window.advance(segment::HEADER_LEN as u64);
         let mut expected = start.sequence;
-        while window.at < end && window.load(record::RECORD_HEAD as u64).await? {
+        while window.at < end {
+            if !window.load(record::RECORD_HEAD as u64).await? {
+                return Ok(());
+            }
             let len = record::unverified_head(&window.bytes, 0).map_or(0, |(_, len)| len);
             if !window.load(len).await? {
-                break;
+                return Ok(());
             }
             if record::read(&window.bytes, number, 0).is_none_or(|(found, _)| found != expected) {
                 return Err(corrupt(number, window.at, "a record fails its checksum"));
@@ -116,7 +123,7 @@ impl Scrubber {
             window.advance(len);
             expected += 1;
         }
-        Ok(())
+        window.read_rest().await
     }
 }
 
@@ -153,6 +160,19 @@ impl Window<'_> {
         }
         self.bytes = bytes.into();
         Ok(true)
+    }
+
+    /// Reads what follows the records, because a bad sector there would also prevent a start.
+    async fn read_rest(&self) -> Result<(), StorageError> {
+        let mut at = self.end;
+        loop {
+            let read = self.file.files.read(self.file.id, at, Pace::STEP_BYTES).await;
+            let len = read.map_err(StorageError::io("reading a segment"))?.len();
+            if len == 0 || !self.pace.continues_after(len).await {
+                return Ok(());
+            }
+            at += len as u64;
+        }
     }
 
     fn advance(&mut self, len: u64) {

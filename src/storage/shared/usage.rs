@@ -1,6 +1,6 @@
 //! Decides which segments are still needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::key::LogKey;
 use crate::storage::file::index::EntryLocation;
@@ -26,14 +26,14 @@ struct OlderSegment {
     len: u64,
     /// The number of the record after its last one.
     end: u64,
-    /// `true` if an entry cannot be read, so that it cannot be copied either.
-    is_damaged: bool,
+    /// The logs with an entry that cannot be read, and so cannot be copied either.
+    unreadable: BTreeSet<LogKey>,
 }
 
 impl Usage {
     /// Adds a segment that was complete when a later one began.
     pub(super) fn close(&mut self, number: u64, len: u64, end: u64) {
-        self.older.insert(number, OlderSegment { len, end, is_damaged: false });
+        self.older.insert(number, OlderSegment { len, end, unreadable: BTreeSet::new() });
     }
 
     pub(super) fn add(&mut self, log: LogKey, segment: u64, bytes: u64) {
@@ -58,9 +58,9 @@ impl Usage {
         }
     }
 
-    pub(super) fn set_damaged(&mut self, number: u64) {
+    pub(super) fn set_unreadable(&mut self, number: u64, log: LogKey) {
         if let Some(segment) = self.older.get_mut(&number) {
-            segment.is_damaged = true;
+            segment.unreadable.insert(log);
         }
     }
 
@@ -94,7 +94,7 @@ impl Usage {
         if 2 * self.older.keys().map(live).sum::<u64>() >= total {
             return None;
         }
-        let readable = self.older.iter().filter(|(_, segment)| !segment.is_damaged);
+        let readable = self.older.iter().filter(|(_, segment)| segment.unreadable.is_empty());
         let emptiest = readable.map(|(number, _)| *number).min_by_key(live)?;
         (2 * live(&emptiest) < segment_bytes).then_some(emptiest)
     }
@@ -102,7 +102,7 @@ impl Usage {
     /// Like [`mostly_unused`](Self::mostly_unused), for a disk on which each segment counts.
     pub(super) fn any_half_unused(&self) -> Option<u64> {
         let is_sparse = |(number, segment): &(&u64, &OlderSegment)| {
-            !segment.is_damaged && 2 * self.live_bytes(**number) < segment.len
+            segment.unreadable.is_empty() && 2 * self.live_bytes(**number) < segment.len
         };
         let sparse = self.older.iter().filter(is_sparse).map(|(number, _)| *number);
         sparse.min_by_key(|number| self.live_bytes(*number))
@@ -112,9 +112,12 @@ impl Usage {
         self.live.get(&segment).map_or(0, |live| live.bytes)
     }
 
-    /// Returns the logs that have entries in a segment.
+    /// Returns the logs whose entries can be copied from an older segment.
     pub(super) fn logs_in(&self, segment: u64) -> impl Iterator<Item = LogKey> {
-        self.live.get(&segment).into_iter().flat_map(|live| live.by_log.keys().copied())
+        let both = self.older.get(&segment).zip(self.live.get(&segment));
+        both.into_iter().flat_map(|(older, live)| {
+            live.by_log.keys().copied().filter(|log| !older.unreadable.contains(log))
+        })
     }
 }
 

@@ -93,8 +93,8 @@ impl SharedWriter {
         self.logs.set_full(self.segments.is_full());
         self.callers.drain(..).for_each(|caller| caller.send(Ok(())));
         self.read_copies(len).await;
-        // On a full disk, no record may follow that would take the copies along.
-        let has_copies = !self.copies.changes.is_empty() && self.segments.tight_space().is_some();
+        // No record may follow that would take the copies along.
+        let has_copies = !self.copies.changes.is_empty();
         self.segments.maintenance.set_backlog(has_unused || has_copies);
         Ok(())
     }
@@ -192,11 +192,11 @@ impl SharedWriter {
                 // The next attempt may succeed.
                 Err(error) if error.is_out_of_files() => return,
                 Err(error) => {
-                    self.segments.maintenance.note_corruption(&error);
+                    self.segments.maintenance.note_corruption(from, &error);
                     let (log, error) = (log.key, Chain(&error));
                     tracing::warn!(%log, %error, "a segment of the log cannot be removed");
-                    self.usage.set_damaged(from);
-                    return;
+                    self.usage.set_unreadable(from, log);
+                    continue;
                 }
             };
             self.copies.add(log, LogChange::Copy(WriteBatch { entries, ..WriteBatch::default() }));
@@ -205,15 +205,20 @@ impl SharedWriter {
 
     /// Returns the older segment whose entries are copied next, if there is space for them.
     fn copied_segment(&self) -> Option<u64> {
+        // A group that does not run takes no snapshot. Its entries would keep a corrupt segment,
+        // and no group of the host could start again.
+        let mut corrupt = self.segments.maintenance.corrupt_segments().into_iter();
+        let corrupt = corrupt.find(|number| self.usage.logs_in(*number).next().is_some());
         match self.segments.tight_space() {
             // Half of the remaining space is for new entries.
             Some(left) => {
-                self.usage.any_half_unused().filter(|from| 2 * self.usage.live_bytes(*from) <= left)
+                let mut candidates = corrupt.into_iter().chain(self.usage.any_half_unused());
+                candidates.find(|from| 2 * self.usage.live_bytes(*from) <= left)
             }
-            None => {
+            None => corrupt.or_else(|| {
                 let from = self.usage.mostly_unused(self.segments.segment_bytes);
                 from.filter(|_| self.segments.has_space(MAX_COPIED_BYTES))
-            }
+            }),
         }
     }
 

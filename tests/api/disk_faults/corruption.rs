@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use kontiki::{Config, EventKind, Raft};
+use kontiki::host::Kind;
+use kontiki::{Chain, Config, EventKind, GroupId, Raft};
 
-use super::{events, group, read, refusal, write};
+use super::{Notes, events, group, read, refusal, write};
 use crate::machines::{LIMIT, SECOND, run, run_with_seed, start};
 
 fn scrub_often(config: &mut Config) {
@@ -81,6 +82,77 @@ fn shared_segment_is_dropped_after_snapshots_of_all_its_groups() {
         for host in &machines.three_hosts(scrub_often).await {
             assert_eq!(read(&group(host, 1)).await + &read(&group(host, 2)).await, "+one+two");
         }
+    });
+}
+
+#[test]
+fn group_that_does_not_run_keeps_no_corrupt_segment() {
+    run(|machines| async move {
+        let builder = || machines.lone_host().configure(scrub_often);
+        let other = || Kind::new("other", |_| Notes::default());
+        let host = builder().kind(other()).start().await.unwrap();
+        host.ready(LIMIT).await.unwrap();
+        for (id, kind) in [(1, "notes"), (2, "other")] {
+            host.create(GroupId(id), kind).await.unwrap();
+            write(&group(&host, id), &format!("+{kind}")).await;
+        }
+        let host = builder().start().await.unwrap();
+        machines.pause(10 * SECOND).await;
+        machines.flip(1, "log", "+notes").await;
+        wait_for_healing(host.raft()).await;
+        machines.sim.kill(1);
+        let host = builder().kind(other()).start().await.unwrap();
+        machines.pause(10 * SECOND).await;
+        assert_eq!(read(&group(&host, 1)).await + &read(&group(&host, 2)).await, "+notes+other");
+    });
+}
+
+#[test]
+fn one_kind_closes_the_window_for_its_host() {
+    for seed in 0..10 {
+        run_with_seed(seed, |machines| async move {
+            let kind = Kind::new("safe", |_| Notes::default());
+            let kind = kind.configure(|it| it.fsync_watermark = true);
+            let host = machines.lone_host().kind(kind).start().await.unwrap();
+            host.ready(LIMIT).await.unwrap();
+            host.create(GroupId(1), "safe").await.unwrap();
+            write(&group(&host, 1), "+acknowledged").await;
+            machines.sim.kill(1);
+            machines.flip(1, "log", "+acknowledged").await;
+            let reason = Chain(&machines.lone_host().start().await.unwrap_err()).to_string();
+            assert!(reason.contains("is corrupt"), "{reason}");
+        });
+    }
+}
+
+#[test]
+fn leader_replaces_a_segment_that_it_cannot_read() {
+    run(|machines| async move {
+        let [a, ..] = &machines.three_notes(|it| it.max_log_cache_bytes = 4 << 10).await;
+        machines.sim.kill(3);
+        write(a, "+old").await;
+        machines.load(a, 50).await.unwrap();
+        machines.sim.process(1).files("data/log").fail_next_read();
+        let c = start(machines.notes_of_three(3)).await;
+        wait_for_healing(a.raft()).await;
+        assert_eq!(read(&c).await, "+old");
+    });
+}
+
+#[test]
+fn last_good_snapshot_stays_on_a_full_disk() {
+    run(|machines| async move {
+        let builder = || machines.notes(1).single_server().configure(|it| it.snapshots_to_keep = 2);
+        let node = start(builder()).await;
+        for command in ["200000", "+new"] {
+            write(&node, command).await;
+            node.raft().snapshot().await.unwrap();
+        }
+        machines.flip(1, "snapshots", "+new").await;
+        machines.sim.set_free_disk_bytes(1, Some(0));
+        machines.pause(LIMIT).await;
+        assert!(node.status().has_corrupt_files);
+        assert_eq!(read(&start(builder()).await).await, "+new");
     });
 }
 

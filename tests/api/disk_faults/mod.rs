@@ -63,12 +63,19 @@ impl Machines {
     }
 
     fn notes_host(&self, n: u64) -> HostBuilder {
+        self.host_without_list(n).cluster((1..=3).map(address))
+    }
+
+    fn lone_host(&self) -> HostBuilder {
+        self.host_without_list(1).single_server()
+    }
+
+    fn host_without_list(&self, n: u64) -> HostBuilder {
         self.sim.exit(n);
         Host::builder(self.sim.process(n))
             .data_dir("data")
             .store_config(STORE)
             .transport(Bound::new(self.network.endpoint(address(n)), address(n)))
-            .cluster((1..=3).map(address))
             .kind(Kind::new("notes", |_| Notes::default()))
     }
 
