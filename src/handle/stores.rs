@@ -155,8 +155,9 @@ pub(crate) async fn inspect_data_dir(
     path: &Path,
     mount: &MountChecks,
 ) -> Result<ServerEnv, StartError> {
-    if mount.marker.as_ref().is_some_and(|marker| marker.file_name().is_none()) {
-        return Err(ConfigError { field: "require_marker_file", rule: "must name a file" }.into());
+    if mount.marker.as_ref().is_some_and(|marker| !DataDir::may_be_marker(path, marker)) {
+        let rule = "must name a file that is not `keep`, and not in `log` or `snapshots`";
+        return Err(ConfigError { field: "require_marker_file", rule }.into());
     }
     let runtime = Arc::clone(runtime);
     let examined = async {

@@ -33,6 +33,13 @@ impl DataDir {
         Ok(Self { system: directory.files(LOG)?.file_system(), ..directory })
     }
 
+    /// Returns whether `marker` names a file that kontiki neither creates nor moves in the data
+    /// directory `path`.
+    pub(crate) fn may_be_marker(path: &Path, marker: &Path) -> bool {
+        let is_within = |own: &&str| path.join(marker).starts_with(path.join(own));
+        marker.file_name().is_some() && ![KEEP_FILE, LOG, REPLACED, SNAPSHOTS].iter().any(is_within)
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

@@ -27,6 +27,17 @@ fn servers_that_must_not_form_a_cluster_wait_for_their_volumes() {
 }
 
 #[test]
+fn hosts_that_must_not_form_a_cluster_wait() {
+    run(|machines| async move {
+        let hosts = (1..=3).map(|n| machines.notes_host(n).never_form_cluster().start());
+        for host in try_join_all(hosts).await.unwrap() {
+            host.ready(LIMIT).await.unwrap_err();
+            assert!(host.raft().status().cluster.is_nil());
+        }
+    });
+}
+
+#[test]
 fn start_needs_the_marker_file_and_never_creates_it() {
     run(|machines| async move {
         let builder = || machines.notes(1).single_server().require_marker_file("mounted");
@@ -35,6 +46,10 @@ fn start_needs_the_marker_file_and_never_creates_it() {
         for error in [of_node, of_host.unwrap_err()] {
             let StartError::DataDir { source, .. } = error else { panic!("{error}") };
             assert!(matches!(source, StorageError::MarkerMissing { .. }), "{source}");
+        }
+        for moved in ["keep", "log/mounted", "snapshots/mounted"] {
+            let reason = refusal(builder().require_marker_file(moved)).await;
+            assert!(reason.contains("must name a file"), "{reason}");
         }
         assert!(!machines.sim.exists(1, "data"));
         machines.write_files(1, "data", vec![("mounted".to_owned(), Vec::new())]).await;
