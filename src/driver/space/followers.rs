@@ -13,6 +13,8 @@ pub(super) struct FullFollowers {
     /// By the Raft ids of members.
     reports: BTreeMap<u64, Report>,
     next_transfer: Option<Instant>,
+    /// Since when this leader has had no commit in its term, and no quorum with space.
+    blocked_since: Option<Instant>,
 }
 
 struct Report {
@@ -45,6 +47,21 @@ impl FullFollowers {
         if node.core.is_leader() && missing.is_some_and(|bytes| bytes < spare_bytes) {
             node.send_probe(follower, SpaceMessage::Needed { last: node.core.last() });
             node.core.resume_appends(follower.raft_id());
+        }
+    }
+
+    /// Steps down if full followers cannot store the end of this leader's log. It could never
+    /// commit in its term, and so no server could serve reads. A successor replaces those entries.
+    pub(super) fn step_down_if_blocked(&mut self, node: &mut NodeContext) {
+        let is_blocked = node.core.is_leader()
+            && !node.core.can_serve()
+            && !self.quorum_will_have_space(node, true)
+            && !self.reports.is_empty()
+            && node.is_replaceable();
+        self.blocked_since = is_blocked.then(|| self.blocked_since.unwrap_or(node.now));
+        let max_wait = BLOCKED_TIMEOUTS * node.env.config.election_timeout;
+        if self.blocked_since.take_if(|since| *since + max_wait <= node.now).is_some() {
+            node.core.hand_over();
         }
     }
 
@@ -102,3 +119,6 @@ impl FullFollowers {
         })
     }
 }
+
+/// The election timeouts that a new leader leaves to [`FullFollowers::complete_log`].
+const BLOCKED_TIMEOUTS: u32 = 3;

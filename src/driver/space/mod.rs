@@ -118,6 +118,7 @@ impl Space {
     /// Reports the space of this server, and returns how its log must shrink.
     pub(super) fn tick(&mut self, node: &mut NodeContext, snapshots: SnapshotUse) -> Pressure {
         self.followers.expire(node);
+        self.followers.step_down_if_blocked(node);
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
         let room = self.room(node);
@@ -127,6 +128,10 @@ impl Space {
         let used = room
             .map_or(0, |room| room.log_bytes + room.unsaved_bytes)
             .saturating_add(self.claim.pending_bytes);
+        // Only the application takes the next snapshot then.
+        let is_manual = node.env.config.snapshot_after_entries == 0;
+        let used =
+            used.saturating_sub(if is_manual { node.core.bytes_after_snapshot() } else { 0 });
         let compacted = left.saturating_add_unsigned(used.saturating_add(snapshots.older_bytes));
         let shortage = (left < wanted).then_some(match compacted < wanted {
             true => Shortage::Lasting,

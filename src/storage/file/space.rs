@@ -104,13 +104,14 @@ impl Space {
     }
 
     /// Returns the length of a new segment that fits now. Unless it `is_needed`, it must leave the
-    /// space of the next snapshot free.
-    pub(super) fn fitting_len(&self, is_needed: bool) -> Option<u64> {
+    /// space of the next snapshot free. It leaves the last bytes to a snapshot that `is_saving`.
+    pub(super) fn fitting_len(&self, is_needed: bool, is_saving: bool) -> Option<u64> {
         let (free, len, min) =
             (self.free.unwrap_or(u64::MAX), self.segment_len(), self.min_segment_len());
+        let shortest = if is_saving { min } else { self.last_resort_len() };
         match free.saturating_sub(self.snapshot()) >= len {
             true => Some(len),
-            false => (is_needed && free >= self.last_resort_len()).then(|| min.min(free)),
+            false => (is_needed && free >= shortest).then(|| min.min(free)),
         }
     }
 

@@ -20,6 +20,12 @@ impl UnfinishedSnapshots {
         stores.push(Arc::downgrade(unfinished));
     }
 
+    pub(super) fn is_any_written(&self) -> bool {
+        let is_written = |stage: &Stage| matches!(stage, Stage::Writing(_));
+        let stores: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+        stores.iter().any(|store| lock(&store.stages).values().any(is_written))
+    }
+
     /// Frees the space of those that have failed.
     pub(super) async fn remove_abandoned(&self) {
         let stores: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();

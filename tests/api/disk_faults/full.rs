@@ -130,6 +130,44 @@ fn leader_with_space_rejects_what_no_quorum_can_store() {
 }
 
 #[test]
+fn leader_whose_last_command_no_follower_can_store_lets_another_one_serve_reads() {
+    run(|machines| async move {
+        let [a, b, _c] = machines.three_notes(|_| {}).await;
+        write(&a, "+first").await;
+        for n in [2, 3] {
+            machines.sim.process(n).files("data/log").set_max_bytes(Some(0));
+        }
+        let outcome = a.propose(&"x".repeat(200_000)).await;
+        assert_eq!(outcome, Err(ProposeError::Unknown));
+        // Only the old leader campaigns, and it has the longest log.
+        [2, 3].into_iter().for_each(|n| machines.sim.kill(n));
+        drop(b);
+        let mut nodes = Vec::new();
+        machines.pause(5 * SECOND).await;
+        for n in [2, 3] {
+            nodes.push(machines.notes_of_three(n).start().await.unwrap());
+            machines.pause(3 * SECOND).await;
+        }
+        machines.pause(10 * SECOND).await;
+        assert_eq!(read(&nodes[0]).await, "+first");
+    });
+}
+
+#[test]
+fn disk_is_low_before_it_is_full_without_automatic_snapshots() {
+    run(|machines| async move {
+        set_free(&machines, 1_000_000);
+        let builder = machines.notes(1).single_server();
+        let node = start(builder.configure(|it| it.snapshot_after_entries = 0)).await;
+        assert_eq!(node.status().disk_space, DiskSpace::Enough);
+        while node.status().disk_space == DiskSpace::Enough {
+            machines.load(&node, 1).await.unwrap();
+        }
+        assert_eq!(node.status().disk_space, DiskSpace::Low);
+    });
+}
+
+#[test]
 fn groups_of_a_host_share_a_small_disk() {
     run(|machines| async move {
         set_free(&machines, 600_000);

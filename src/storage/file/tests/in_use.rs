@@ -80,6 +80,19 @@ fn grown_segment_on_a_full_disk_gives_its_unused_end_to_the_next_one() {
     });
 }
 
+#[test]
+fn reserve_stays_if_another_program_takes_all_freed_bytes() {
+    run(|sim| async move {
+        let (files, mut log) = restart(&sim, 1..1).await;
+        write(&mut log, 1..4).await;
+        files.set_max_bytes(Some(0));
+        for _ in 0..3 {
+            log.write(entries(vec![])).await.unwrap();
+        }
+        write(&mut log, 4..6).await;
+    });
+}
+
 /// The first segment would be recycled, the third one removed.
 #[test]
 fn segment_in_use_stays_with_all_later_ones() {

@@ -19,8 +19,7 @@ impl SegmentWriter {
         payload: usize,
     ) -> Result<Option<SpareSegment>, StorageError> {
         if payload == 0 && self.spare.is_none() && self.space().fits_only_in_unused_end() {
-            // Without a next segment, no compaction could ever free the current one.
-            self.shorten_current(0).await;
+            self.free_space_for_next().await;
         }
         // Each attempt begins again, because a spare segment may be holding the last free space.
         loop {
@@ -83,11 +82,12 @@ impl SegmentWriter {
         self.fits(payload) || self.spare.is_some()
     }
 
-    /// Returns the space that is left for entries, if the log has used more than that.
+    /// Returns the space that is left for copies of entries, if the log has used more than commands
+    /// have left. It includes the reserve, because only copies may be able to free a segment.
     pub(crate) fn tight_space(&self) -> Option<u64> {
         let space = self.space();
         match space.room() {
-            Some(room) => space.is_tight().then_some(room.total),
+            Some(room) => space.is_tight().then(|| room.total.max(self.free_bytes())),
             None => space.log.is_refused.then(|| self.free_bytes()),
         }
     }
@@ -177,6 +177,21 @@ impl SegmentWriter {
         self.measure().await;
     }
 
+    /// Frees the unused end of the current segment. Without a next segment, no compaction could
+    /// ever free the current one.
+    async fn free_space_for_next(&mut self) {
+        let (reserve, before) = (self.space().reserve(), self.free_bytes());
+        self.shorten_current(reserve).await;
+        self.measure().await;
+        // Freed bytes may go to another program, or to the blocks that only root may use. Without
+        // its reserve, this server could not even vote.
+        let freed = before - self.free_bytes();
+        let is_returned = self.space().free.is_some_and(|free| free >= freed.max(1));
+        if is_returned && self.space().fits_only_in_unused_end() {
+            self.shorten_current(0).await;
+        }
+    }
+
     /// Leaves at most `unused` bytes after the last record. A failure or a crash only undoes this.
     async fn shorten_current(&mut self, unused: u64) {
         let (file, len) = (self.current.file, self.current.offset + unused);
@@ -241,7 +256,8 @@ impl SegmentWriter {
         }
         self.spare = self.maintenance.recycled.take(self.sequence).await;
         self.measure().await;
-        let len = self.space().fitting_len(is_needed);
+        let is_saving = self.maintenance.snapshots.is_any_written();
+        let len = self.space().fitting_len(is_needed, is_saving);
         if let Some(len) = len.filter(|_| self.spare.is_none()) {
             self.spare =
                 Some(segment::new_spare(&*self.files, self.current.number + 1, len).await?);
