@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use kontiki::transport::{MessageSummary, RaftKind};
-use kontiki::{NodeId, RaftRole, Status};
+use kontiki::{DiskSpace, NodeId, RaftRole, Status};
 
 use super::quorum::is_quorum;
 use super::{Checker, Invariant, State};
@@ -32,6 +32,8 @@ pub(super) struct Leadership {
     /// clocks.
     stalled: BTreeMap<NodeId, Instant>,
     paused: BTreeSet<NodeId>,
+    /// The servers whose last status has shown a full disk.
+    full: BTreeSet<NodeId>,
     /// The last time at which each paused server was resumed.
     resumed: BTreeMap<NodeId, Duration>,
     /// `true` if leaders start transfers themselves.
@@ -133,10 +135,22 @@ impl Leadership {
         let late_messages = options.bytes_per_second > 0
             || options.echo_ppm > 0
             || kinds.iter().any(|kind| options.kinds.contains(kind));
+        // A full leader hands over by itself.
         let starts_transfers = options.priorities
             || options.has_full_disks()
             || options.kinds.contains(&Kind::Membership);
         Self { late_messages, starts_transfers, ..Self::default() }
+    }
+
+    /// Returns whether a leader may step down by "When the disk is full" in the guide: its writes
+    /// wait for space, or full followers prevent its first commit.
+    pub(super) fn lacks_space(&mut self, status: &Status) -> bool {
+        match status.disk_space {
+            DiskSpace::Full => self.full.insert(status.id),
+            _ => self.full.remove(&status.id),
+        };
+        let is_blocked = status.role == RaftRole::Leader && !status.can_serve;
+        status.disk_stalled_since.is_some() || is_blocked && !self.full.is_empty()
     }
 
     /// Records that a server is about to stop, so it may step down if it leads.

@@ -86,7 +86,7 @@ impl Checker {
         let mut state = self.lock();
         let id = status.id;
         state.note_role(status);
-        if disk_failed {
+        if state.leadership.lacks_space(status) && state.has_full_disks || disk_failed {
             state.leadership.may_step_down(status);
         }
         state.check_role(status, now);

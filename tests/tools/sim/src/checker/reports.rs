@@ -219,7 +219,7 @@ impl Reports {
 
 impl State {
     /// Returns whether a request to server `at` that began at `since` may end with an unknown
-    /// outcome.
+    /// outcome. "Weaker consistency" in Guarantees permits it, but it must have a cause.
     fn may_be_unknown(&self, at: NodeId, since: Duration) -> bool {
         let Reports { is_undisturbed, disturbed, installed, joined, removed, .. } = &self.reports;
         let pause = 2 * self.election_timeout;

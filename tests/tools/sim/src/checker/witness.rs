@@ -33,6 +33,7 @@ impl Checker {
         let voters: Vec<NodeId> = members.voters().map(|voter| voter.id).filter(in_both).collect();
         let has_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
         let committed = state.entry_id(state.last_command());
+        // "The end of a log is corrupt" in Guarantees: such a server may have dropped commands.
         for id in voters.into_iter().filter(|id| !state.damaged.contains(id)).collect::<Vec<_>>() {
             let Some(disk) = state.disks.get(&id) else { continue };
             let (is_own, term) = (record.server == id.raft_id(), disk.term);

@@ -104,9 +104,9 @@ impl Cluster {
         self.with(n, |server| server.disk_failed = failed);
     }
 
-    /// Returns whether a server may step down because of its disk.
+    /// Returns whether a fault was injected into the disk of a server.
     pub(crate) fn disk_failed(&self, n: u64) -> bool {
-        self.with(n, |server| server.disk_failed) || self.options.volume_bytes().is_some()
+        self.with(n, |server| server.disk_failed)
     }
 
     /// Records that a machine gets a directory with corrupt data. Its id may be unreadable.

@@ -217,7 +217,8 @@ impl Cluster {
                 process.timer(process.now() + Duration::from_secs(1)).await;
                 continue;
             }
-            if !self.disk_failed(n) {
+            let is_full = matches!(&error, RecoveryError::Storage(error) if is_full(error));
+            if !is_full && !is_injected(&error) {
                 let what = format!("server {n} cannot join again: {}", Chain(&error));
                 self.checker.violated(Invariant::NoPanic, what);
             }
@@ -278,9 +279,7 @@ impl Cluster {
         let is_full = !self.checker.has_log(id)
             && matches!(
                 error,
-                StartError::Storage(StorageError::Io { source, .. })
-                    | StartError::DataDir { source: StorageError::Io { source, .. }, .. }
-                    if source.kind() == io::ErrorKind::StorageFull
+                StartError::Storage(source) | StartError::DataDir { source, .. } if is_full(source)
             );
         if is_full || is_injected(error) || self.disk_failures(n).has_damaged_snapshot() {
             return self.with(n, |server| server.state = State::Stopped);
@@ -312,6 +311,10 @@ impl Cluster {
     pub(crate) fn supervisor_has_retried(&self, n: u64) -> bool {
         self.with(n, |server| std::mem::replace(&mut server.was_retried, true))
     }
+}
+
+fn is_full(error: &StorageError) -> bool {
+    matches!(error, StorageError::Io { source, .. } if source.kind() == io::ErrorKind::StorageFull)
 }
 
 /// Longer than any fault lets a state machine or a disk hang.

@@ -46,6 +46,7 @@ impl Run {
         let (id, volume) = (cluster.id(n), cluster.unmount_database(n));
         self.until(Duration::from_millis(ms), |_| false);
         // A server that has joined with the new database may be needed by now, even if it is down.
+        // The mount would hide its writes ("A volume is mounted late" in Guarantees).
         let is_unused = cluster.raft(n).is_none() && cluster.database(n).current().owner.is_none();
         if cluster.id(n) == id && (is_unused || self.can_lose(&[n])) {
             self.crash(n, self.now_ms() + 1);

@@ -10,7 +10,8 @@ use crate::cluster::{Cluster, State};
 
 impl Run {
     /// Returns whether the cluster and all its groups survive if these servers lose their data, in
-    /// addition to those that are lost already.
+    /// addition to those that are lost already. "Half or more of the voters lose their disks" in
+    /// Guarantees admits the other cases.
     pub(crate) fn can_lose(&self, servers: &[u64]) -> bool {
         let groups = self.cluster.possible_groups().into_iter();
         // The replicas of a server are known to be lost only at its next start.

@@ -119,8 +119,8 @@ impl Run {
         cluster.options.servers().for_each(|n| cluster.set_free_bytes(n, None));
     }
 
-    /// Replaces the hosts whose corrupt data nobody has read yet. They could stop at any time, and
-    /// the next checks need a cluster without faults.
+    /// Replaces the hosts whose corrupt data nobody has read yet. They could stop at any time
+    /// ("Fault model" in Guarantees), and the next checks need a cluster without faults.
     fn replace_damaged_hosts(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         for n in cluster.running_members() {
@@ -297,28 +297,12 @@ impl Run {
                 && bytes.iter().all(|&bytes| bytes <= max_bytes)
         };
         if !self.until(MAX_SETTLE_TIME, is_empty) {
-            let (groups, files, _) = rest(self);
-            if groups == 0 && files.iter().all(Vec::is_empty) {
-                self.write_to_catalog();
-            }
-        }
-        if !is_empty(self) {
             let (groups, files, bytes) = rest(self);
             let what = format!(
                 "after the removal of all groups, {groups} remain, files {files:?}, and {bytes:?} \
                  bytes of the logs, the limit is {max_bytes}"
             );
             self.violated(Invariant::GroupsRemoved, &what);
-        }
-    }
-
-    /// Causes some writes on all servers. Only with a write does a log move the entries of the
-    /// catalog out of a segment that is mostly unused.
-    fn write_to_catalog(&mut self) {
-        let create = Fault::CreateGroup { group: 1, servers: Vec::new() };
-        for fault in [create, Fault::RemoveGroup { group: 1 }].into_iter().cycle().take(8) {
-            self.fault(fault, self.now_ms());
-            self.until(10 * self.cluster.options.election_timeout(), |_| false);
         }
     }
 

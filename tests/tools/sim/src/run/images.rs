@@ -46,6 +46,7 @@ impl Run {
         let members = cluster.checker.membership();
         let has_same_voters =
             voters(&image.members) == voters(&members) && !image.members.is_joint();
+        // "A disk image is restored" in Guarantees: detection can fail in the other cases.
         match cluster.ready_pair() {
             // The witness would elect the image if the intact server responded late.
             Some((a, b)) if has_same_voters && self.responds_at_once() => {

@@ -94,7 +94,8 @@ impl Run {
     fn settled_voters(&mut self) -> Vec<u64> {
         let options = &self.cluster.options;
         if options.has(Kind::BitFlip) || self.has_loss() {
-            // The damage of a server may appear later.
+            // "Fault model" in Guarantees: a corrupt or lost disk counts towards the minority, and
+            // corruption may appear later.
             return Vec::new();
         }
         if !options.has(Kind::Membership) && !options.has(Kind::Wipe) {

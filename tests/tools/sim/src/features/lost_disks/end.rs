@@ -19,12 +19,13 @@ impl Run {
         let has_all = |run: &Self| run.cluster.has_all_places();
         let within = 6 * cluster.options.replace_lost_after() + cluster.options.max_start_time();
         if !cluster.options.is_fast() {
-            // A new server that is slower than the clients would never catch up.
+            // A new server that is slower than the clients would never catch up ("A transfer
+            // begins again" in Guarantees).
             self.stop_clients();
         }
         if cluster.has_operator() && !self.until_progress_ends(within, has_all) {
-            // The guide lists the changes that prevent the automatic replacement. The operator who
-            // has made them removes the old members.
+            // "When an operator must act" in the guide lists the changes that prevent the automatic
+            // replacement. The operator who has made them removes the old members.
             for id in cluster.absent_members() {
                 let operator = Arc::clone(&cluster);
                 cluster.operate(async move { operator.remove_lost_member(id).await });

@@ -78,7 +78,8 @@ impl Run {
         let from_n = |count: u64| (0..count.min(voters)).map(|more| (n - 1 + more) % voters + 1);
         match loss {
             Loss::Erased { off_ms } => self.erase(&[n], off_ms, aim),
-            // A small disk can be the other fault that lets a leader work alone.
+            // "A pair with a witness is degraded" in Guarantees: a small disk can be the other fault
+            // that lets a leader work alone, and its commands are then lost with its disk.
             Loss::ErasedWhileRunning
                 if cluster.options.witness && cluster.options.volume_bytes().is_some() =>
             {
@@ -176,7 +177,7 @@ impl Run {
         self.until_disturbed(aim, Duration::from_millis(off_ms + mount_ms), |_| false);
         for ((&n, disk), data_dir) in servers.iter().zip(disks).zip(data_dirs) {
             // The mount hides what the server has written since its start. If the cluster needs
-            // that, the disk stays away.
+            // that, the disk stays away ("A volume is mounted late" in Guarantees).
             let may_mount = |run: &Self| {
                 let is_needed = run.cluster.checker.was_member(run.cluster.id(n))
                     && !run.may_exceed_budget()

@@ -21,7 +21,8 @@ impl Run {
                 self.witness_fault(server, WitnessFault::CutLink, ms);
                 self.witness_fault(server, WitnessFault::CutStore, ms);
             }
-            // Without its object, a witness cannot help to remove a server that is lost.
+            // Without its object, a witness cannot help to remove a server that is lost. That is
+            // quorum loss ("Two servers tolerate no failure" in Guarantees).
             WitnessFault::LoseObject if !self.has_loss() => cluster.objects().lose_newest(),
             WitnessFault::Pause => self.fault(Fault::Pause { target, ms }, now),
             WitnessFault::Promote => self.change_pair(Change::ReplaceWitness(cluster.id(server))),
@@ -59,8 +60,8 @@ impl Run {
     }
 
     /// Replaces the object with an old copy while the leader works alone. The other server stays
-    /// off until the leader has had the time to notice it: the guide admits that a server which was
-    /// off accepts the copy.
+    /// off until the leader has had the time to notice it: a server that was off accepts the copy
+    /// ("The store of a witness" in Guarantees).
     fn restore_object(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let Some((_, follower)) = self.wait_for_pair() else { return };
