@@ -78,6 +78,8 @@ struct SimState {
     tasks: BTreeMap<u64, SimTask>,
     timers: BTreeMap<TimerKey, Waker>,
     count: u64,
+    /// The number of times that tasks have run since the time has last advanced.
+    polls: u64,
     /// The number of times that each process was killed or has exited. Handles of earlier
     /// generations have no effect.
     generations: BTreeMap<u64, u64>,
@@ -154,6 +156,7 @@ impl Sim {
             tasks: BTreeMap::new(),
             timers: BTreeMap::new(),
             count: 0,
+            polls: 0,
             generations: BTreeMap::new(),
             clocks: Clocks::default(),
             faults: Faults::default(),
@@ -211,11 +214,15 @@ impl Sim {
     }
 
     /// Runs the simulation for this much virtual time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a task panics, or in a livelock: tasks have run 20 million times, and no virtual
+    /// time has passed. No time limit could end such a test.
     pub fn run_for(&self, time: Duration) {
         let end = self.elapsed() + time;
         while self.step(end) {}
-        let mut state = self.lock();
-        state.now = state.now.max(end);
+        self.lock().advance_to(end);
     }
 
     /// Runs the simulation until `future` completes, which runs as a task of process 0.
@@ -223,6 +230,10 @@ impl Sim {
     /// # Errors
     ///
     /// Returns [`SimError`] if `future` cannot complete, or not within `limit` of virtual time.
+    ///
+    /// # Panics
+    ///
+    /// See [`run_for`](Self::run_for).
     pub fn run_until<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -233,21 +244,12 @@ impl Sim {
             // This function holds the receiver.
             let _ = done.send(future.await);
         }));
-        let end = self.elapsed() + limit;
-        loop {
-            if let Ok(Some(value)) = result.try_recv() {
-                return Ok(value);
-            }
-            if self.step(end) {
-                continue;
-            }
-            let state = self.lock();
-            let (seed, after) = (state.seed, state.now);
-            return Err(match state.timers.is_empty() {
-                true => SimError::Deadlock { seed, after },
-                false => SimError::TimeLimit { seed, limit },
-            });
-        }
+        let mut value = None;
+        self.step_until(limit, &mut || {
+            value = result.try_recv().ok().flatten();
+            value.is_some()
+        })?;
+        Ok(value.expect("the future has completed"))
     }
 
     /// Returns the virtual time since the start of the simulation.
@@ -296,7 +298,7 @@ impl Sim {
             let Some(((at, _), waker)) = next.map(|timer| timer.remove_entry()) else {
                 return false;
             };
-            state.now = state.now.max(at);
+            state.advance_to(at);
             let nanos = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
             state.trace.event(TraceEvent::Timer, &[nanos]);
             drop(state);
@@ -317,7 +319,13 @@ impl Sim {
             return true;
         }
         let Some(mut future) = task.future.take() else { return true };
-        let waker = task.waker.clone();
+        let (waker, process) = (task.waker.clone(), task.process);
+        state.polls += 1;
+        if state.polls > MAX_POLLS_PER_INSTANT {
+            let (seed, now) = (state.seed, state.now);
+            drop(state);
+            panic!("livelock: process {process} keeps running at {now:?} (seed {seed})");
+        }
         drop(state);
         let done = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         let mut state = self.lock();
@@ -332,6 +340,25 @@ impl Sim {
         drop(state);
         drop(future);
         true
+    }
+
+    fn step_until(
+        &self,
+        limit: Duration,
+        is_done: &mut dyn FnMut() -> bool,
+    ) -> Result<(), SimError> {
+        let end = self.elapsed() + limit;
+        while !is_done() {
+            if !self.step(end) {
+                let state = self.lock();
+                let (seed, after) = (state.seed, state.now);
+                return Err(match state.timers.is_empty() {
+                    true => SimError::Deadlock { seed, after },
+                    false => SimError::TimeLimit { seed, limit },
+                });
+            }
+        }
+        Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, SimState> {
@@ -351,6 +378,12 @@ type TimerKey = (Duration, u64);
 impl SimState {
     fn generation(&self, process: u64) -> u64 {
         self.generations.get(&process).copied().unwrap_or(0)
+    }
+
+    fn advance_to(&mut self, time: Duration) {
+        if time > self.now {
+            (self.now, self.polls) = (time, 0);
+        }
     }
 
     fn number(&mut self) -> u64 {
@@ -478,6 +511,8 @@ impl Net for SimProcess {
     }
 }
 
+/// The documentation of [`Sim::run_for`] states this number.
+const MAX_POLLS_PER_INSTANT: u64 = 20_000_000;
 /// The wall-clock time at the start: 2026-01-01 21:30 UTC.
 const WALL_CLOCK_AT_START: Duration = Duration::from_secs(1_767_303_000);
 

@@ -463,3 +463,15 @@ fn copy_of_a_directory_is_durable_and_independent() {
     let listed = sim.run_until(MINUTE, async move { image.list().await }).unwrap().unwrap();
     assert_eq!(listed, [("early".to_owned(), 3)]);
 }
+
+#[test]
+#[should_panic(expected = "livelock: process 0 keeps running at 0ns (seed 1)")]
+fn task_that_never_waits_fails_the_test() {
+    let sim = Sim::new(1);
+    sim.lock().polls = super::MAX_POLLS_PER_INSTANT - 1_000;
+    let spin = std::future::poll_fn(|cx| {
+        cx.waker().wake_by_ref();
+        std::task::Poll::<()>::Pending
+    });
+    let _ = sim.run_until(MINUTE, spin);
+}
