@@ -69,7 +69,11 @@ const SECTIONS: [(&str, &[Command]); 6] = [
 ];
 
 const SUITES: &[Command] = &[
-    ("check", "Runs everything that must pass before a change is merged.", Plain(steps::check)),
+    (
+        "check",
+        "Runs everything that must pass before a change is merged, or a quick part.",
+        Options("[--quick]", steps::check),
+    ),
     ("test", "Runs the test command of the README.", Plain(steps::test)),
     (
         "nightly",

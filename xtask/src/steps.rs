@@ -7,9 +7,18 @@ use crate::commands::run_step;
 /// The comparisons with other libraries, which are a workspace of their own.
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
 
+/// The rules of tidy, and the tests of the public API. They need only one build of the library.
+const QUICK_TESTS: &[&str] = &["--test", "tidy", "--test", "api"];
+
 /// Runs the steps of CI. Those that take long and rarely fail are in the long test suite.
-pub(crate) fn check() -> Result<(), String> {
+pub(crate) fn check(options: &[&str]) -> Result<(), String> {
+    if !matches!(options, [] | ["--quick"]) {
+        return Err("expected check [--quick]".to_owned());
+    }
     ["fmt", "patches", "tree"].into_iter().try_for_each(run_step)?;
+    if !options.is_empty() {
+        return run_step("clippy").and_then(|()| test_only(QUICK_TESTS));
+    }
     std::thread::scope(|scope| {
         let simulation = scope.spawn(simulate_in_background);
         let tested = test_everything();
@@ -26,7 +35,7 @@ fn test_everything() -> Result<(), String> {
         run(&mut chaos_command("witness --kills 3")?)?;
     }
     nomad_clients(&["curl"])?;
-    ["docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
+    ["features", "docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
 }
 
 /// Runs the simulator in the time that the other steps leave idle. Returns its output.
@@ -129,8 +138,16 @@ pub(crate) fn peers() -> Result<(), String> {
 }
 
 pub(crate) fn test() -> Result<(), String> {
+    test_only(&[])
+}
+
+/// Runs the README's test command with more arguments. A selection of targets, unlike one of
+/// packages, keeps the features, so nothing is compiled a second time.
+fn test_only(selection: &[&str]) -> Result<(), String> {
     // Some tests wait, so the default for two cores would not use both.
-    run(cargo_command("test --workspace --all-features").env("RUST_TEST_THREADS", "3"))
+    run(cargo_command("test --workspace --all-features")
+        .args(selection)
+        .env("RUST_TEST_THREADS", "3"))
 }
 
 pub(crate) fn docs() -> Result<(), String> {
