@@ -36,7 +36,8 @@ impl Driver {
         node.core.note_awaited_commit();
         node.requests.resume();
 
-        let pressure = space.tick(node, snapshots.disk_use(node));
+        let is_restoring = machine.replacement.blocks_snapshots();
+        let pressure = space.tick(node, snapshots.disk_use(node), is_restoring);
         snapshots.scrub(node);
         snapshots.reclaim(node, pressure);
         commands.expire(node, |node| space.may_recover(node));

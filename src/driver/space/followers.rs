@@ -55,7 +55,7 @@ impl FullFollowers {
     pub(super) fn step_down_if_blocked(&mut self, node: &mut NodeContext) {
         let is_blocked = node.core.is_leader()
             && !node.core.can_serve()
-            && !self.quorum_will_have_space(node, true)
+            && !self.quorum_has_space(node, true)
             && !self.reports.is_empty()
             && node.is_replaceable();
         self.blocked_since = is_blocked.then(|| self.blocked_since.unwrap_or(node.now));

@@ -27,6 +27,7 @@ pub(super) struct Space {
     written_growth: Option<u64>,
     /// What a store has reported whose free space is unknown.
     is_store_full: bool,
+    is_restoring: bool,
     refusal: Option<Refusal>,
     /// The shortage at the last tick, and its beginning.
     shortage: Option<(Shortage, Instant)>,
@@ -54,6 +55,7 @@ impl Space {
             claim: Claim { snapshot_bytes: snapshots.needed_bytes, ..Claim::default() },
             written_growth: snapshots.written_growth,
             is_store_full: false,
+            is_restoring: false,
             refusal: None,
             shortage: None,
             level: DiskSpace::Enough,
@@ -115,8 +117,14 @@ impl Space {
         }
     }
 
-    /// Reports the space of this server, and returns how its log must shrink.
-    pub(super) fn tick(&mut self, node: &mut NodeContext, snapshots: SnapshotUse) -> Pressure {
+    /// Reports the space of this server, and returns how its log must shrink. No snapshot is
+    /// possible while the log `is_restoring` a backup.
+    pub(super) fn tick(
+        &mut self,
+        node: &mut NodeContext,
+        snapshots: SnapshotUse,
+        is_restoring: bool,
+    ) -> Pressure {
         self.followers.expire(node);
         self.followers.step_down_if_blocked(node);
         self.claim.snapshot_bytes = snapshots.needed_bytes;
@@ -140,6 +148,7 @@ impl Space {
         let since = self.shortage.map(|(_, since)| since);
         self.shortage = shortage.map(|shortage| (shortage, since.unwrap_or(node.now)));
         self.update_level(node, compacted, room.map_or(0, |room| room.recommended));
+        self.is_restoring = is_restoring;
         self.inform_leader(node, room, since.is_some());
         room.map_or(Pressure::NONE, |room| pressure(room, shortage))
     }
@@ -253,7 +262,9 @@ impl Space {
             Some(((shortage, _), room)) => {
                 let is_compacting = shortage == Shortage::UntilCompaction;
                 // These bytes are those of the next snapshot, so a compaction must come first.
-                let is_idle = !is_compacting || node.core.commands_since_snapshot() == 0;
+                // During a restore, it cannot: it waits for an entry that this server lacks.
+                let is_idle =
+                    !is_compacting || self.is_restoring || node.core.commands_since_snapshot() == 0;
                 let may_spare = self.level == DiskSpace::Full && is_idle;
                 let spare_bytes = if may_spare { room.total / 2 } else { 0 };
                 SpaceMessage::Full { is_compacting, spare_bytes }

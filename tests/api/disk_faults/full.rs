@@ -1,6 +1,7 @@
 //! Disks that are small, or that something else has filled.
 
 use futures::future::join_all;
+use futures::io::Cursor;
 use kontiki::{DiskSpace, EventKind, GroupId, ProposeError};
 
 use super::{Server, events, group, read, write};
@@ -151,6 +152,26 @@ fn leader_whose_last_command_no_follower_can_store_lets_another_one_serve_reads(
         machines.pause(10 * SECOND).await;
         assert_eq!(read(&nodes[0]).await, "+first");
     });
+}
+
+/// The follower can take no snapshot until it has the entry that ends the restore.
+#[test]
+fn restore_that_fills_a_needed_follower_ends() {
+    for free_bytes in (250_000..330_000).step_by(20_000) {
+        run(|machines| async move {
+            let [a, b, _c] = machines.three_notes(|it| it.max_command_bytes = 80_000).await;
+            write(&a, "400000").await;
+            let mut backup = Vec::new();
+            a.raft().backup(&mut backup).await.unwrap();
+            write(&b, "0").await;
+            b.raft().snapshot().await.unwrap();
+            machines.sim.kill(3);
+            machines.sim.set_free_disk_bytes(2, Some(free_bytes));
+            a.raft().restore(Box::pin(Cursor::new(backup))).await.unwrap_err();
+            machines.pause(LIMIT).await;
+            write(&a, "+after").await;
+        });
+    }
 }
 
 #[test]
