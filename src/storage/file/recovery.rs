@@ -62,10 +62,11 @@ pub(super) async fn open(
     let (mut current, end) = last.unzip();
     let dropped_bytes = end.as_ref().map_or(0, |end| end.dropped_bytes);
     log_dropped_write(dropped_bytes);
-    scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
+    let leftovers = scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
     let reader = LogFileReader::new(OpenSegments::new(Arc::clone(&files)), index);
     let (format, len) = (Format::Single, config.segment_bytes);
     let mut writer = SegmentWriter::open(files, format, len, current, sequence).await?;
+    writer.leftovers = leftovers;
     closed.into_iter().for_each(|old| writer.add_closed(old.number, old.len, Some(old.offset)));
     if current.is_none() {
         writer.create(&record::encode(&metadata.batch())).await?;

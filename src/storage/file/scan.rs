@@ -209,7 +209,8 @@ pub(crate) async fn check_watermark(
     Ok(())
 }
 
-/// Makes the recovered log durable before it is used, and removes unfinished files.
+/// Makes the recovered log durable before it is used, and removes unfinished files. Returns the
+/// spare segments that cannot be removed now.
 ///
 /// The previous process may have ended or failed between the write and the sync of the last
 /// record. This record is readable, but possibly not on the disk, and after a failed sync another
@@ -219,18 +220,21 @@ pub(crate) async fn repair(
     listed: &[(String, u64)],
     last: Option<(&mut CurrentSegment, SegmentEnd)>,
     unfinished: Option<u64>,
-) -> Result<(), StorageError> {
+) -> Result<Vec<String>, StorageError> {
     if let Some((current, end)) = last {
         repair_end(files, current, end).await.map_err(StorageError::io("repairing the log"))?;
     }
     let spares = listed.iter().map(|(name, _)| name).filter(|name| name.starts_with("spare-"));
+    let mut leftovers = Vec::new();
     for file in spares.cloned().chain(unfinished.map(segment::name)) {
         // A file that stays is replaced when the log needs its name, or removed at the next start.
         if let Err(error) = remove_file(files, file.clone()).await {
             tracing::warn!(file, %error, "an unfinished segment cannot be removed");
+            leftovers.extend(file.starts_with("spare-").then_some(file));
         }
     }
-    files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))
+    files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))?;
+    Ok(leftovers)
 }
 
 async fn repair_end(

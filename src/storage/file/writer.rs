@@ -40,6 +40,8 @@ pub(crate) struct SegmentWriter {
     unused: VecDeque<UnusedSegment>,
     /// `true` if the first of them could not be removed.
     release_failed: bool,
+    /// Spare segments of an earlier process that the start could not remove.
+    pub(crate) leftovers: Vec<String>,
     /// The number of the next record.
     pub(crate) sequence: u64,
     /// `true` if the last attempt to prepare a segment failed.
@@ -85,6 +87,7 @@ impl SegmentWriter {
             release_failed: false,
             has_large_batches: false,
             unused: VecDeque::new(),
+            leftovers: Vec::new(),
             sequence,
             spare_failed: false,
             is_refused: false,

@@ -56,7 +56,7 @@ pub(super) async fn open(
     let SharedLogScan { logs, ends, end_offsets, last, first_record_bytes, unfinished } = log;
     let (mut current, end) = last.unzip();
     log_dropped_write(end.as_ref().map_or(0, |end| end.dropped_bytes));
-    scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
+    let leftovers = scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
     let mut usage = Usage::default();
     for (&key, log) in &logs {
         for (_, location) in log.index.iter() {
@@ -67,6 +67,7 @@ pub(super) async fn open(
     let open_segments = OpenSegments::new(Arc::clone(&files));
     let sequence = if current.is_some() { sequence } else { first_record };
     let mut writer = SegmentWriter::open(files, format, len, current, sequence).await?;
+    writer.leftovers = leftovers;
     writer.first_record_bytes = first_record_bytes;
     for (&number, &len) in lengths.range(..writer.current.number) {
         usage.close(number, len, ends.get(&number).copied().unwrap_or(0));

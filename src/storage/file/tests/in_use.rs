@@ -81,6 +81,25 @@ fn grown_segment_on_a_full_disk_gives_its_unused_end_to_the_next_one() {
 }
 
 #[test]
+fn spare_segment_that_a_start_could_not_remove_is_freed_later() {
+    run(|sim| async move {
+        let (files, mut log) = restart(&sim, 1..1).await;
+        files.set_files_in_use(Some("2.seg"));
+        write(&mut log, 1..8).await;
+        files.run(vec![FileOp::SyncDir]).await.unwrap();
+        let (files, mut log) = restart(&sim, 1..8).await;
+        let has_spare =
+            async || files.list().await.unwrap().iter().any(|it| it.0.contains("spare"));
+        assert!(has_spare().await);
+        files.set_max_bytes(Some(0));
+        files.set_files_in_use(None);
+        log.write(entries(vec![])).await.unwrap();
+        log.write(entries(vec![])).await.unwrap();
+        assert!(!has_spare().await);
+    });
+}
+
+#[test]
 fn reserve_stays_if_another_program_takes_all_freed_bytes() {
     run(|sim| async move {
         let (files, mut log) = restart(&sim, 1..1).await;

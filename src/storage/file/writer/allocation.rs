@@ -53,6 +53,9 @@ impl SegmentWriter {
     /// current one is full. Called after a record of `len` bytes.
     pub(crate) async fn prepare_next(&mut self, len: u64) -> Result<(), StorageError> {
         self.has_large_batches |= self.is_large(len);
+        if !self.leftovers.is_empty() && self.tight_space().is_some() {
+            self.remove_leftovers().await;
+        }
         let lacks_reserve = self.free_bytes() < self.space().reserve();
         let half_full = self.current.offset > self.current.len / 2;
         let ready = |spare: &SpareSegment| spare.filled >= spare.len;

@@ -77,6 +77,17 @@ impl SegmentWriter {
         Ok(true)
     }
 
+    /// Retries to remove the leftovers of an earlier process, which may hold the last free bytes.
+    pub(super) async fn remove_leftovers(&mut self) {
+        for name in std::mem::take(&mut self.leftovers) {
+            let is_reused = self.spare.as_ref().is_some_and(|spare| spare.name == name);
+            if !is_reused && remove_file(&*self.files, name.clone()).await.is_err() {
+                self.leftovers.push(name);
+            }
+        }
+        self.measure().await;
+    }
+
     /// Turns a segment into the spare one if there is none, and removes a short one. Otherwise,
     /// returns its new name.
     async fn take_out(
