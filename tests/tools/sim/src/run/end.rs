@@ -235,6 +235,10 @@ impl Run {
             cluster.set_full(n, false);
             cluster.set_free_bytes(n, None);
             cluster.set_disk_stalled(n, false);
+            if cluster.options.volume_bytes().is_some() {
+                // A segment that is in use forever would keep all later ones, and fill the volume.
+                cluster.set_files_in_use(n, None);
+            }
             // A server that is still joining has not met this fault yet.
             cluster.disk_failures(n).is_state_full.store(false, Ordering::Relaxed);
         }
