@@ -47,7 +47,7 @@ pub(crate) trait Maintain: Send + Sync {
     /// Verifies all segments that a start would read.
     async fn scrub(&self, pace: &Pace);
 
-    /// Records the corruption or the bad sector that a read has found. Returns `false` if the error names no segment.
+    /// Records the bad segment that a read has found. Returns `false` after other errors.
     fn note_corruption(&self, error: &StorageError) -> bool;
 
     /// Returns the corruption that was found since the last call.

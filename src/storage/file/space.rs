@@ -104,7 +104,7 @@ impl Space {
     }
 
     /// Returns the length of a new segment that fits now. Unless it `is_needed`, it must leave the
-    /// space of the next snapshot free. It leaves the last bytes to a snapshot that `is_saving`.
+    /// space of the next snapshot free. It leaves the last bytes to one that `is_saving`.
     pub(super) fn fitting_len(&self, is_needed: bool, is_saving: bool) -> Option<u64> {
         let (free, len, min) =
             (self.free.unwrap_or(u64::MAX), self.segment_len(), self.min_segment_len());

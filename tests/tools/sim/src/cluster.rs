@@ -250,7 +250,7 @@ impl Cluster {
             self.sim.set_max_descriptors(n, max);
         }
         let Options { threads, database, .. } = self.options;
-        // The two transfers that a leader permits block a thread each. One must remain for the node.
+        // A leader permits two transfers, and each blocks a thread. One must remain for the node.
         let min = if threads > 1 && database { 3 } else { 0 };
         if threads > 0 {
             self.sim.set_threads(n, threads.max(min));

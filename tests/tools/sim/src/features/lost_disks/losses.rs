@@ -78,8 +78,8 @@ impl Run {
         let from_n = |count: u64| (0..count.min(voters)).map(|more| (n - 1 + more) % voters + 1);
         match loss {
             Loss::Erased { off_ms } => self.erase(&[n], off_ms, aim),
-            // "A pair with a witness is degraded" in Guarantees: a small disk can be the other fault
-            // that lets a leader work alone, and its commands are then lost with its disk.
+            // "A pair with a witness is degraded" in Guarantees: a small disk can be the other
+            // fault that lets a leader work alone. Its commands are then lost with its disk.
             Loss::ErasedWhileRunning
                 if cluster.options.witness && cluster.options.volume_bytes().is_some() =>
             {
