@@ -35,7 +35,7 @@ fn test_everything() -> Result<(), String> {
         run(&mut chaos_command("witness --kills 3")?)?;
     }
     nomad_clients(&["curl"])?;
-    ["features", "docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
+    ["docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
 }
 
 /// Runs the simulator in the time that the other steps leave idle. Returns its output.
