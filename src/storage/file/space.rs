@@ -104,7 +104,7 @@ impl Space {
     }
 
     /// Returns the length of a new segment that fits now. Unless it `is_needed`, it must leave the
-    /// space of the next snapshot free. It leaves the last bytes to one that `is_saving`.
+    /// space of the next snapshot free. One that `is_saving` keeps the last bytes.
     pub(super) fn fitting_len(&self, is_needed: bool, is_saving: bool) -> Option<u64> {
         let (free, len, min) =
             (self.free.unwrap_or(u64::MAX), self.segment_len(), self.min_segment_len());
@@ -148,8 +148,8 @@ impl Space {
         self.snapshots.last().map_or(0, |(bytes, _)| *bytes) + self.unsaved_bytes
     }
 
-    /// The first record of a segment describes all groups of a host, so it can be long. A compaction
-    /// of all groups writes about as much, and then needs a new segment.
+    /// The first record of a segment describes all groups of a host, so it can be long. A
+    /// compaction of all groups writes about as much, and then needs a new segment.
     fn usable(&self) -> Option<u64> {
         let LogUse { allocated, recycled, first_record, .. } = self.log;
         Some(self.free?.saturating_add(allocated + recycled).saturating_sub(2 * first_record))
