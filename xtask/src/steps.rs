@@ -1,5 +1,6 @@
 //! The steps of CI.
 
+use std::ffi::OsStr;
 use std::process::Command;
 
 use crate::commands::run_step;
@@ -118,7 +119,7 @@ pub(crate) fn chaos_command(line: &str) -> Result<Command, String> {
     // crates. `cargo run` would compile the library and many dependencies again.
     cargo("build --quiet --profile test --workspace --all-features --example kv --bin chaos")?;
     let program = format!("debug/chaos{}", std::env::consts::EXE_SUFFIX);
-    let mut command = Command::new(crate::project::target()?.join(program));
+    let mut command = outside_of_cargo(crate::project::target()?.join(program));
     command.args(line.split(' '));
     Ok(command)
 }
@@ -244,8 +245,22 @@ pub(crate) fn cargo(line: &str) -> Result<(), String> {
 }
 
 pub(crate) fn cargo_command(line: &str) -> Command {
-    let mut command = Command::new("cargo");
+    let mut command = outside_of_cargo("cargo");
     command.args(line.split(' '));
+    command
+}
+
+/// Returns a command without the variables with which `cargo run` describes this package. The build
+/// script of ring depends on them, so each change between `cargo test` and `cargo xtask test` would
+/// compile the library and all tests again.
+fn outside_of_cargo(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
+    }
     command
 }
 
