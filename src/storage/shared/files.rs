@@ -1,6 +1,6 @@
 //! One directory for the files of many stores. It needs only two threads and one lock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -37,6 +37,8 @@ struct FileNames {
     is_complete: bool,
     /// `true` if no name has changed since the last sync of the directory.
     is_synced: bool,
+    /// The keys of the stores that were opened, and not removed since.
+    stores: BTreeSet<String>,
 }
 
 impl SharedFiles {
@@ -56,6 +58,7 @@ impl SharedFiles {
 
     /// Returns the files whose names begin with `key`.
     pub(crate) fn part(&self, key: LogKey) -> Arc<dyn Files> {
+        lock(&self.0.names).stores.insert(key.to_string());
         Arc::new(Part { directory: Arc::clone(&self.0), prefix: format!("{key}-") })
     }
 
@@ -72,6 +75,7 @@ impl SharedFiles {
     /// Deletes the files of a store that is not used any more.
     pub(crate) async fn remove(&self, key: LogKey) -> Result<(), StorageError> {
         let part = self.part(key);
+        lock(&self.0.names).stores.remove(&key.to_string());
         let removed = async {
             let names = part.list().await?.into_iter().map(|(name, _)| name);
             let mut ops: Vec<_> = names.map(|name| FileOp::Remove { name }).collect();
@@ -119,6 +123,11 @@ impl Directory {
             if names.is_synced && ops.iter().all(|op| matches!(op, FileOp::SyncDir)) {
                 return Ok(());
             }
+            for op in &ops {
+                if let FileOp::Rename { to, .. } = op {
+                    names.check_new(to)?;
+                }
+            }
             names.begin_change()
         };
         self.files()?.run(ops.clone()).await?;
@@ -140,6 +149,7 @@ impl Directory {
 
     async fn open_for_writing(&self, name: String, mode: OpenMode) -> io::Result<FileId> {
         let _turn = self.turn.lock().await;
+        lock(&self.names).check_new(&name)?;
         let was_complete = lock(&self.names).begin_change();
         let file = self.files()?.open(&name, mode).await?;
         let mut names = lock(&self.names);
@@ -190,6 +200,15 @@ impl FileNames {
     fn begin_change(&mut self) -> bool {
         self.is_synced = false;
         std::mem::take(&mut self.is_complete)
+    }
+
+    /// Returns an error if a name belongs to a removed store. On a slow disk, a snapshot can
+    /// outlast the shutdown of its node, and nothing would ever delete its file.
+    fn check_new(&self, name: &str) -> io::Result<()> {
+        if name.split_once('-').is_some_and(|(key, _)| self.stores.contains(key)) {
+            return Ok(());
+        }
+        Err(io::Error::other("the store was removed"))
     }
 
     /// Records an operation that was executed.

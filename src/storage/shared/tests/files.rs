@@ -56,8 +56,10 @@ fn stores_in_one_directory_are_separate() {
             assert_eq!(read_all(&b).await, [(1, "other b1".to_owned())]);
             assert_eq!(files.keys(), [key(1), key(2)]);
             if round == 1 {
-                drop(a);
                 files.remove(key(1)).await.unwrap();
+                // A snapshot can outlast the shutdown of its node.
+                save(&a, 3, "late").await.unwrap_err();
+                drop(a);
                 files.remove(key(3)).await.unwrap();
                 assert_eq!(files.keys(), [key(2)]);
                 assert_eq!(read_all(&b).await.len(), 1);
