@@ -156,6 +156,9 @@ impl SegmentWriter {
         self.closed_bytes += previous.len;
         self.files.close(previous.file);
         self.measure().await;
+        if previous.len > self.segment_bytes {
+            self.leave_space_for_checkpoint(3 * records).await;
+        }
         Ok(())
     }
 

@@ -180,6 +180,17 @@ impl SegmentWriter {
         self.measure().await;
     }
 
+    /// Shortens a new segment to the reserve, or to `needed` bytes, if the previous one has grown
+    /// until the disk was full. Only a snapshot or a checkpoint can free that one.
+    pub(super) async fn leave_space_for_checkpoint(&mut self, needed: u64) {
+        let reserve = self.space().reserve();
+        let is_exhausted = self.space().free.is_some_and(|free| free < reserve / 4);
+        if is_exhausted {
+            self.shorten_current(reserve.max(needed)).await;
+            self.measure().await;
+        }
+    }
+
     /// Frees the unused end of the current segment. Without a next segment, no compaction could
     /// ever free the current one.
     async fn free_space_for_next(&mut self) {
