@@ -33,6 +33,8 @@ pub(crate) struct LogMaintenance {
     space: Mutex<Space>,
     /// Whether the writer has left work for its next call.
     has_backlog: AtomicBool,
+    /// Whether the next call of the writer may find files to remove, as the first one may.
+    may_remove_files: AtomicBool,
     has_started: AtomicBool,
     stopped: Flag,
     /// Set when a write that waits for space should make another attempt.
@@ -55,6 +57,7 @@ impl LogMaintenance {
             snapshots: UnfinishedSnapshots::default(),
             space: Mutex::new(Space::new(segment_bytes)),
             has_backlog: false.into(),
+            may_remove_files: true.into(),
             has_started: false.into(),
             stopped: Flag::default(),
             measured: Flag::default(),
@@ -77,6 +80,10 @@ impl LogMaintenance {
 
     pub(crate) fn set_backlog(&self, has_backlog: bool) {
         self.has_backlog.store(has_backlog, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_may_remove_files(&self, may_remove: bool) {
+        self.may_remove_files.store(may_remove, Ordering::Relaxed);
     }
 
     /// Records a segment that is corrupt or unreadable.
@@ -208,6 +215,7 @@ impl Maintain for NodeAccess {
         self.log.has_backlog.load(Ordering::Relaxed)
             || self.log.should_end_segment()
             || self.log.space().has_excess()
+            || self.log.may_remove_files.load(Ordering::Relaxed) && self.log.space().is_tight()
     }
 
     async fn scrub(&self, pace: &Pace) {

@@ -81,6 +81,51 @@ fn grown_segment_on_a_full_disk_gives_its_unused_end_to_the_next_one() {
 }
 
 #[test]
+fn grown_segment_that_fills_the_disk_leaves_space_for_a_checkpoint() {
+    run(|sim| async move {
+        let (files, mut log) = restart(&sim, 1..1).await;
+        files.set_files_in_use(Some("2.seg"));
+        write(&mut log, 1..30).await;
+        for index in 30.. {
+            if log.writer.free_bytes() < 200 {
+                break;
+            }
+            log.write(entries(vec![entry(1, index, 10)])).await.unwrap();
+        }
+        sim.set_free_disk_bytes(1, Some(0));
+        log.writer.measure().await;
+        files.set_files_in_use(None);
+        log.write(entries(vec![])).await.unwrap();
+        assert_eq!(segments(&files).await, [1, 2]);
+        assert!(files.free_bytes().await > Some(2_000));
+    });
+}
+
+#[test]
+fn idle_log_on_a_full_disk_asks_to_remove_segments_that_were_in_use() {
+    for (end, restarts) in (43..51).flat_map(|end| [(end, false), (end, true)]) {
+        run(|sim| async move {
+            let (mut files, mut log) = restart(&sim, 1..1).await;
+            write(&mut log, 1..end).await;
+            files.set_files_in_use(Some(&segment::name(1)));
+            compact(&mut log, 40).await.unwrap();
+            if restarts {
+                (files, log) = restart(&sim, 41..end).await;
+            }
+            files.set_files_in_use(None);
+            let maintenance = log.maintenance().unwrap().0;
+            assert!(!maintenance.needs_write());
+            sim.set_free_disk_bytes(1, Some(0));
+            log.writer.measure().await;
+            assert!(maintenance.needs_write());
+            log.write(entries(vec![])).await.unwrap();
+            assert!(segments(&files).await[0] > 4);
+            assert!(!maintenance.needs_write());
+        });
+    }
+}
+
+#[test]
 fn spare_segment_that_a_start_could_not_remove_is_freed_later() {
     run(|sim| async move {
         let (files, mut log) = restart(&sim, 1..1).await;

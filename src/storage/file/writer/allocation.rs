@@ -56,6 +56,7 @@ impl SegmentWriter {
         if !self.leftovers.is_empty() && self.tight_space().is_some() {
             self.remove_leftovers().await;
         }
+        self.maintenance.set_may_remove_files(self.release_failed || !self.leftovers.is_empty());
         let lacks_reserve = self.free_bytes() < self.space().reserve();
         let half_full = self.current.offset > self.current.len / 2;
         let ready = |spare: &SpareSegment| spare.filled >= spare.len;
