@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use kontiki::host::Kind;
 use kontiki::{Chain, Config, EventKind, GroupId, Raft};
+use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{Notes, events, group, read, refusal, write};
-use crate::machines::{LIMIT, SECOND, run, run_with_seed, start};
+use crate::machines::{LIMIT, Machines, SECOND, run, run_with_seed, start};
 
 fn scrub_often(config: &mut Config) {
     config.scrub_every = 60 * SECOND;
@@ -169,4 +170,31 @@ fn corrupt_segment_stays_until_a_snapshot_is_durable() {
         let reason = refusal(machines.notes(1).single_server()).await;
         assert!(reason.contains("is corrupt"), "{reason}");
     });
+}
+
+#[test]
+fn gauge_counts_the_groups_that_cannot_replace_a_corrupt_snapshot() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let metrics = recorder.handle();
+    let gauge = move || {
+        let text = metrics.render();
+        let line = text.lines().find(|line| line.starts_with("raft_groups_corrupt"));
+        line.unwrap().rsplit_once(' ').unwrap().1.to_owned()
+    };
+    let test = |machines: Machines| async move {
+        let host = machines.lone_host().configure(scrub_often).start().await.unwrap();
+        host.ready(LIMIT).await.unwrap();
+        host.create(GroupId(1), "notes").await.unwrap();
+        for command in ["200000", "+saved"] {
+            write(&group(&host, 1), command).await;
+        }
+        group(&host, 1).raft().snapshot().await.unwrap();
+        machines.flip(1, "snapshots", "+saved").await;
+        for (free_bytes, corrupt) in [(Some(0), "1"), (None, "0")] {
+            machines.sim.set_free_disk_bytes(1, free_bytes);
+            machines.pause(LIMIT).await;
+            assert_eq!(gauge(), corrupt);
+        }
+    };
+    metrics::with_local_recorder(&recorder, || run(test));
 }

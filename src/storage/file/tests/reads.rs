@@ -14,7 +14,7 @@ use super::{base, entries, entry, in_sim, open};
 use crate::common::id::LogId;
 use crate::runtime::sim::{Sim, SimProcess};
 use crate::runtime::{Files as _, OpenMode, Runtime as _};
-use crate::storage::{Entry, LogReader, LogStore, MemoryLogStore, StorageError, WriteBatch};
+use crate::storage::{Entry, LogReader, LogStore, MemoryLogStore, Pace, StorageError, WriteBatch};
 
 /// Reads random ranges until the writer is done, and checks each entry. Returns the number of
 /// entries that were read and the number of reads that returned `Compacted`.
@@ -242,5 +242,20 @@ fn recovered_membership_does_not_retain_segment() {
         // This is the only remaining handle. Its bytes can be made mutable if they have their own
         // memory.
         assert!(system.try_into_mut().is_ok_and(|bytes| bytes.capacity() < 100));
+    });
+}
+
+/// A bad sector after the last record would also prevent a start.
+#[test]
+fn scrubbing_reads_the_unused_end_of_a_segment() {
+    let sim = Sim::new(1);
+    let process = sim.process(1);
+    in_sim(&sim, async move {
+        let mut log = open(&process.files("log")).await.unwrap();
+        log.write(entries(vec![entry(1, 1, 10)])).await.unwrap();
+        let (began, runtime) = (process.now(), Arc::clone(&process) as _);
+        let pace = Pace { runtime, bytes_per_second: 8, is_cancelled: Box::new(|| false) };
+        log.maintenance().unwrap().0.scrub(&pace).await;
+        assert_eq!((process.now() - began).as_secs(), SMALL.segment_bytes / 8);
     });
 }
