@@ -192,6 +192,9 @@ impl Run {
             // An operator may have given the machine a new disk in the meantime.
             if self.until(within, may_mount) && cluster.data_dir(n) == data_dir {
                 self.mount(n, disk);
+            } else if !cluster.replaces_lost_servers() {
+                // "Limits" in Lost disks: with an old release, only an operator replaces a voter.
+                cluster.note_operator();
             }
         }
     }
