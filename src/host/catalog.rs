@@ -1,15 +1,18 @@
 //! The replicated list of all groups of a cluster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::Read as _;
 use std::mem;
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::Version;
 use crate::membership::{MAX_TEXT_BYTES, Member};
-use crate::typed::State;
+use crate::state::machine::BoxError;
+use crate::typed::{Input, State};
 
 mod encoding;
 #[cfg(test)]
@@ -153,6 +156,14 @@ impl State for Catalog {
         }
         self.revision = at.index;
         Ok(())
+    }
+
+    /// Every release writes the catalog as JSON. The default would compile five more decoders, a
+    /// tenth of the library's code.
+    fn decode<T: DeserializeOwned>(mut from: Input<'_>) -> Result<T, BoxError> {
+        let mut json = Vec::new();
+        from.read_to_end(&mut json)?;
+        Ok(serde_json::from_slice(&json)?)
     }
 }
 

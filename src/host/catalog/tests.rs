@@ -267,9 +267,9 @@ fn format_is_stable() {
          \"discarded\":[{other}],\"deleted\":[9],\"revision\":5}}"
     );
     assert_eq!(serde_json::to_string(&catalog).unwrap(), state);
-    // Snapshots are decoded like this.
-    let mut decoder = serde_json::Deserializer::from_str(&state);
-    assert_eq!(serde_path_to_error::deserialize::<_, Catalog>(&mut decoder).unwrap(), catalog);
+    let mut bytes = state.as_bytes();
+    let snapshot = Input::Stream(std::io::BufReader::new(&mut bytes));
+    assert_eq!(Catalog::decode::<Catalog>(snapshot).unwrap(), catalog);
 }
 
 /// The id of the group's cluster follows from them.
