@@ -12,4 +12,5 @@ pub(crate) mod lock;
 pub(crate) mod oneshot;
 pub(crate) mod position;
 pub(crate) mod text;
+pub(crate) mod tree;
 pub(crate) mod version;

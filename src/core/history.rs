@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use crate::common::tree::CollectTree as _;
 use crate::membership::{ChangeRecord, Member, Membership, Role};
 use crate::storage::{Recovered, SnapshotMeta};
 
@@ -13,7 +14,7 @@ pub(crate) struct History(BTreeMap<u64, Membership>);
 
 impl History {
     pub(super) fn new(index: u64, membership: Membership) -> Self {
-        Self(BTreeMap::from([(index, membership)]))
+        Self(std::iter::once((index, membership)).collect_tree())
     }
 
     /// Returns the memberships of a log up to the index `last`.

@@ -25,6 +25,7 @@ use super::messages::Call;
 use super::shared::SharedNode;
 use crate::Parts;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::config::Config;
 use crate::error::{Removed, StopReason};
 use crate::membership::{Introduction, Membership};
@@ -99,7 +100,8 @@ async fn ask_cluster(
 ) -> Option<Removed> {
     let others = membership.all_members().filter(|member| member.id != own.node);
     let others = others.map(|member| &member.address).chain(&config.cluster);
-    let addresses = Vec::from_iter(BTreeSet::from_iter(others.filter(|it| **it != config.address)));
+    let others: BTreeSet<_> = others.filter(|it| **it != config.address).collect_tree();
+    let addresses = Vec::from_iter(others);
     if addresses.is_empty() {
         return None;
     }
@@ -109,7 +111,7 @@ async fn ask_cluster(
     let inbox =
         Arc::new(ResponseInbox { local, received: Mailbox::new(config.max_inbound_messages) });
     transport.attach(Arc::clone(&inbox) as _);
-    let mut pending = BTreeSet::from_iter(0..addresses.len() as u64);
+    let mut pending: BTreeSet<u64> = (0..addresses.len() as u64).collect_tree();
     let (incarnation, mut removal) = (runtime.random(), None);
     'rounds: for _ in 0..MAX_DISCOVERY_ROUNDS {
         for (number, address) in (0..).zip(&addresses).filter(|(at, _)| pending.contains(at)) {

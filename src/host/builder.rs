@@ -13,6 +13,7 @@ use super::shared::{EndGuard, HostParts, OnDeleted, SharedHost};
 use super::stores::Stores;
 use super::{Host, HostHandle, Kind, reconcile};
 use crate::common::id::NodeId;
+use crate::common::tree::CollectTree as _;
 use crate::config::{Config, ConfigError};
 use crate::driver::{Groups, HostShare, ServerEnv};
 use crate::handle::builder::Builder;
@@ -286,7 +287,8 @@ fn slow_down(config: &mut Config) {
 fn by_name(kinds: Vec<Kind>) -> Result<BTreeMap<String, Kind>, ConfigError> {
     kinds.iter().try_for_each(Kind::check)?;
     let count = kinds.len();
-    let kinds: BTreeMap<_, _> = kinds.into_iter().map(|kind| (kind.name.clone(), kind)).collect();
+    let kinds: BTreeMap<_, _> =
+        kinds.into_iter().map(|kind| (kind.name.clone(), kind)).collect_tree();
     match kinds.len() == count && count > 0 {
         true => Ok(kinds),
         false => Err(ConfigError { field: "kind", rule: "must be set, each with another name" }),

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::common::id::{LogId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::common::version::Version;
 use crate::membership::{MAX_TEXT_BYTES, Member};
 use crate::state::machine::BoxError;
@@ -219,7 +220,7 @@ impl Catalog {
             return Ok(());
         }
         let raft_id = |replica: &PlannedReplica| replica.id.raft_id();
-        let ids: BTreeSet<u64> = new.iter().map(raft_id).collect();
+        let ids: BTreeSet<u64> = new.iter().map(raft_id).collect_tree();
         let members = self.groups.values().flat_map(|group| group.members());
         let known = members.chain(&self.discarded).map(raft_id);
         let is_used = known.chain(self.deleted.iter().copied()).any(|id| ids.contains(&id));
@@ -231,7 +232,7 @@ impl Catalog {
 
     /// Drops discarded replicas whose data no longer exists.
     fn forget(&mut self, deleted: Vec<NodeId>) {
-        let deleted: BTreeSet<NodeId> = deleted.into_iter().collect();
+        let deleted: BTreeSet<NodeId> = deleted.into_iter().collect_tree();
         let forgotten = self.discarded.extract_if(.., |replica| deleted.contains(&replica.id));
         self.deleted.extend(forgotten.map(|replica| replica.id.raft_id()));
         let excess = self.deleted.len().saturating_sub(MAX_DELETED);

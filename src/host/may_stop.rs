@@ -8,6 +8,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{GroupStatus, Host, ReplicaState};
 use crate::common::id::{GroupId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::handle::Raft;
 use crate::results::may_stop::MayStopError;
 use crate::runtime::LONGEST;
@@ -75,7 +76,7 @@ impl Host {
         }
         // A replica that was placed here during the attempt may already vote.
         let known: BTreeSet<GroupId> =
-            groups.iter().filter(|one| has_replica(one)).map(|one| one.id).collect();
+            groups.iter().filter(|one| has_replica(one)).map(|one| one.id).collect_tree();
         match self.groups().iter().find(|one| has_replica(one) && !known.contains(&one.id)) {
             Some(one) => self.in_group(one, Err(MayStopError::Opening)),
             None => Ok(()),

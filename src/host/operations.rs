@@ -10,6 +10,7 @@ use super::shared::SharedHost;
 use super::waiting::Goal;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
+use crate::common::tree::CollectTree as _;
 use crate::common::version::Version;
 use crate::results::group::GroupError;
 
@@ -195,7 +196,7 @@ impl SharedHost {
         if let Some(server) = servers.iter().find(|server| !members.contains(server)) {
             return Err(GroupError::UnknownServer { server: *server });
         }
-        let distinct: BTreeSet<&NodeId> = servers.iter().collect();
+        let distinct: BTreeSet<&NodeId> = servers.iter().collect_tree();
         if servers.is_empty() || distinct.len() < servers.len() {
             let reason = "a group needs one or more different servers".to_owned();
             return Err(GroupError::Invalid { reason });

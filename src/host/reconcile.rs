@@ -14,6 +14,7 @@ use super::placement;
 use super::replica::priority;
 use super::shared::{EndGuard, HostState, OpenReplica, Running, SharedHost};
 use crate::common::id::{GroupId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::driver::NodeState;
 use crate::error::StopReason;
 use crate::handle::Raft;
@@ -204,7 +205,7 @@ impl SharedHost {
     /// them until the catalog has removed them. Otherwise, it would delete them again.
     fn report_deleted(self: &Arc<Self>, catalog: &Catalog) {
         let discarded: BTreeSet<NodeId> =
-            catalog.discarded.iter().map(|replica| replica.id).collect();
+            catalog.discarded.iter().map(|replica| replica.id).collect_tree();
         let mut deleted = Vec::new();
         self.replicas().retain(|id, replica| {
             let is_deleted = matches!(replica.state, HostState::Deleted);

@@ -17,6 +17,7 @@ use super::waiting::Waiting;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
 use crate::common::oneshot;
+use crate::common::tree::CollectTree as _;
 use crate::config::Config;
 use crate::driver::HostShare;
 use crate::error::StopReason;
@@ -209,7 +210,7 @@ impl SharedHost {
         let mut servers = lock(&self.servers);
         let groups = catalog.groups.values();
         let used: BTreeSet<NodeId> =
-            groups.flat_map(|group| group.members().map(|replica| replica.server)).collect();
+            groups.flat_map(|group| group.members().map(|replica| replica.server)).collect_tree();
         servers.retain(|id, _| used.contains(id));
         servers.extend(membership.all_members().map(|member| (member.id, member.clone())));
         if let Some(link) = self.link() {

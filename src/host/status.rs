@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::catalog::{GroupPlan, PlannedReplica};
 use super::shared::{HostState, SharedHost};
 use crate::common::id::{GroupId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::results::status::Health;
 
 /// A group of the cluster, as a server knows it.
@@ -51,7 +52,7 @@ impl SharedHost {
     pub(super) fn statuses(&self) -> Vec<GroupStatus> {
         let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
         // After the groups, so that a removed server does not seem to belong to a settled group.
-        let members: BTreeSet<NodeId> = self.member_ids().into_iter().collect();
+        let members: BTreeSet<NodeId> = self.member_ids().into_iter().collect_tree();
         groups.iter().map(|(id, group)| self.status(GroupId(*id), group, &members)).collect()
     }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::catalog::{Catalog, GroupPlan};
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::recovery::{RecoveryError, StoppedServer, has_groups};
 use crate::runtime::{Files, OsFiles, Runtime};
 use crate::storage::shared::{LogKey, SharedFiles, SharedLog};
@@ -238,7 +239,7 @@ impl StoredCluster {
         let (mut machine, catalog) = typed::machine(Catalog::default());
         server.load(&mut *machine).await?;
         let members = server.committed_membership().await?;
-        let servers = members.all_members().map(|member| member.id.to_string()).collect();
+        let servers = members.all_members().map(|member| member.id.to_string()).collect_tree();
         let groups = catalog.read(|catalog| catalog.groups.clone());
         Ok(Self { id: server.id(), servers: Arc::new(servers), groups })
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::common::id::NodeId;
 use crate::common::lock::lock;
+use crate::common::tree::CollectTree as _;
 use crate::results::operations::StartError;
 use crate::runtime::Runtime;
 use crate::storage::shared::{LogKey, SharedFiles, SharedLog};
@@ -82,8 +83,8 @@ impl Stores {
     /// Returns the keys of all replicas that have data.
     pub(super) fn keys(&self) -> BTreeSet<LogKey> {
         match self {
-            Self::Files { log, .. } => log.keys().into_iter().collect(),
-            Self::Memory(all) => lock(all).keys().copied().collect(),
+            Self::Files { log, .. } => log.keys().into_iter().collect_tree(),
+            Self::Memory(all) => lock(all).keys().copied().collect_tree(),
         }
     }
 

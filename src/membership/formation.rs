@@ -20,6 +20,7 @@ use bytes::Bytes;
 use super::{Member, Membership, Role};
 use crate::common::codec::{Encoder, invalid, read};
 use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::error::DecodeError;
 
 /// The data that a server reports about itself to an uninitialized server.
@@ -200,7 +201,7 @@ pub(crate) struct Formation {
 
 impl Formation {
     pub(crate) fn new(id: NodeId, address: &str, addresses: &[String]) -> Self {
-        let addresses: BTreeSet<&String> = addresses.iter().collect();
+        let addresses: BTreeSet<&String> = addresses.iter().collect_tree();
         Self {
             id,
             address: address.to_owned(),
@@ -278,7 +279,7 @@ impl Formation {
         let reports: Vec<(&String, &Cluster)> = reports.collect();
         let newest = reports.iter().max_by_key(|(_, cluster)| cluster.membership.index())?.1;
         let clusters: BTreeMap<ClusterId, &String> =
-            reports.iter().map(|(address, cluster)| (cluster.id, *address)).collect();
+            reports.iter().map(|(address, cluster)| (cluster.id, *address)).collect_tree();
         if clusters.len() > 1 {
             let clusters = clusters.into_iter().map(|(id, address)| (id, address.clone()));
             let problem = FormationProblem::DifferentClusters { clusters: clusters.collect() };

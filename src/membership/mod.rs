@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::id::NodeId;
 use crate::common::position::{EntryIndex, Positions};
+use crate::common::tree::CollectTree as _;
 use crate::common::version::Version;
 use crate::error::Removed;
 
@@ -95,7 +96,7 @@ impl Membership {
     /// Creates the first membership of a cluster. It must be the same on all founders, so they
     /// announce their versions later.
     pub(crate) fn first(members: impl IntoIterator<Item = Member>) -> Self {
-        let members = members.into_iter().map(|member| (member.id, member)).collect();
+        let members = members.into_iter().map(|member| (member.id, member)).collect_tree();
         Self {
             index: Self::FIRST_INDEX,
             version: Version::FIRST,
@@ -121,7 +122,7 @@ impl Membership {
             tombstones: removal.filter(|_| self.removal(id).is_some()).copied().collect(),
             index: self.index,
             version: self.version,
-            members: self.member(id).map(|member| (id, member.clone())).into_iter().collect(),
+            members: self.member(id).map(|member| (id, member.clone())).into_iter().collect_tree(),
             autopilot: self.autopilot.clone(),
             autopilot_index: self.autopilot_index,
             batches_after: self.batches_after,

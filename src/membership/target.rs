@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::change::Step;
 use super::{Leaving, Member, Membership, MembershipError, Role};
 use crate::common::id::NodeId;
+use crate::common::tree::CollectTree as _;
 
 impl Membership {
     /// Returns the membership that the leader is working towards: learners that are catching up
@@ -49,7 +50,7 @@ impl Membership {
     /// Adds missing members as learners, and marks the changes that follow when they have caught
     /// up.
     pub(super) fn set_target(&mut self, wanted: &[Member]) -> Result<Vec<Step>, MembershipError> {
-        let ids: BTreeSet<_> = wanted.iter().map(|member| member.id).collect();
+        let ids: BTreeSet<_> = wanted.iter().map(|member| member.id).collect_tree();
         if ids.len() < wanted.len() {
             return Err(MembershipError::BadMember);
         }
@@ -57,7 +58,7 @@ impl Membership {
             return Err(MembershipError::LastVoter);
         }
         let mut steps = Vec::new();
-        self.leaving = self.members.keys().map(|id| (*id, Leaving::Cluster)).collect();
+        self.leaving = self.members.keys().map(|id| (*id, Leaving::Cluster)).collect_tree();
         self.staging.clear();
         for member in wanted {
             let Some(known) = self.members.get(&member.id) else {

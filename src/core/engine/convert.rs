@@ -8,6 +8,7 @@ use raft::eraftpb::MessageType;
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, EntryType};
 
 use crate::common::id::LogId;
+use crate::common::tree::CollectTree as _;
 use crate::config::{Config, Ticks};
 use crate::membership::{ChangeRecord, Membership, Role, StepKind};
 use crate::state::batch::Batch;
@@ -210,7 +211,7 @@ pub(super) fn conf_state(membership: &Membership) -> ConfState {
 pub(super) fn same_conf_state(membership: &Membership, state: &ConfState) -> bool {
     let content = |state: &ConfState| {
         let groups = [&state.voters, &state.learners, &state.voters_outgoing, &state.learners_next];
-        let groups = groups.map(|ids| ids.iter().copied().collect::<BTreeSet<u64>>());
+        let groups = groups.map(|ids| ids.iter().copied().collect_tree::<BTreeSet<u64>>());
         (state.auto_leave, groups)
     };
     content(&conf_state(membership)) == content(state)

@@ -17,6 +17,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 use super::convert;
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
+use crate::common::tree::CollectTree as _;
 use crate::config::Config;
 use crate::core::command_counts::CommandCounts;
 use crate::core::sizes::Sizes;
@@ -77,7 +78,7 @@ impl LogCache {
             },
             base: recovered.base.log_id,
             runs: recovered.terms.clone(),
-            changes: changes.map(|entry| (entry.index, entry)).collect(),
+            changes: changes.map(|entry| (entry.index, entry)).collect_tree(),
             tail: VecDeque::new(),
             tail_start: recovered.last.index + 1,
             tail_bytes: 0,

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::discovery::request_introduction;
+use crate::common::tree::CollectTree as _;
 use crate::core::Core;
 use crate::driver::context::NodeContext;
 use crate::driver::env::Env;
@@ -32,7 +33,7 @@ impl OnlyVoter {
     /// Returns `None` unless a server that starts needs the check.
     pub(super) fn new(core: &Core, env: &Env, now: Instant) -> Option<Self> {
         let others = env.config.cluster.iter().filter(|address| **address != env.config.address);
-        let pending: BTreeSet<String> = others.cloned().collect();
+        let pending: BTreeSet<String> = others.cloned().collect_tree();
         let is_needed = core.membership().is_voter(env.id) && core.is_only_voter();
         let deadline = now + MAX_TIMEOUTS * env.config.election_timeout;
         let check = Self { pending, deadline, next_request: now, newer: None };

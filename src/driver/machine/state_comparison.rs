@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use sha2::{Digest as _, Sha256};
 
 use super::applier::Applier;
+use crate::common::tree::CollectTree as _;
 use crate::driver::jobs::spawn_job;
 use crate::driver::messages::{JobDone, StateDigest};
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
@@ -68,7 +69,7 @@ impl StateComparison {
             (self.at, self.digests) = (at, BTreeMap::new());
         }
         self.digests.insert(server, digest);
-        let different: BTreeSet<&StateDigest> = self.digests.values().collect();
+        let different: BTreeSet<&StateDigest> = self.digests.values().collect_tree();
         // The program changes its format, and only some servers have been restarted yet.
         let binary = different.iter().filter(|digest| digest.starts_with(BINARY)).count();
         if different.len() < 2 || (1..different.len()).contains(&binary) {

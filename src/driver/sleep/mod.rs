@@ -26,6 +26,7 @@ pub(super) mod state;
 use super::Driver;
 use super::messages::Inbound;
 use crate::common::id::{LogId, NodeId};
+use crate::common::tree::CollectTree as _;
 use crate::membership::Member;
 use crate::transport::probe::{Probe, SleepMessage};
 use crate::transport::{Message, MessageBody, RaftKind};
@@ -117,7 +118,7 @@ impl Driver {
             (self.node.core.membership(), self.node.env.id, self.node.core.last());
         let failed = self.failed_members();
         let others = membership.members().map(|member| member.id).filter(|id| *id != own);
-        let asked: BTreeSet<NodeId> = others.filter(|id| !failed.contains(id)).collect();
+        let asked: BTreeSet<NodeId> = others.filter(|id| !failed.contains(id)).collect_tree();
         let has_all =
             |id: &NodeId| self.has_all_entries(*id) && self.node.core.is_reachable(id.raft_id());
         let is_alive = |raft_id| !failed.iter().any(|id| id.raft_id() == raft_id);

@@ -8,6 +8,7 @@ use serde::{Deserialize as _, Deserializer, Serializer};
 
 use super::GroupPlan;
 use crate::common::id::NodeId;
+use crate::common::tree::CollectTree as _;
 
 pub(super) fn write_groups<S: Serializer>(
     groups: &BTreeMap<u64, Arc<GroupPlan>>,
@@ -20,7 +21,7 @@ pub(super) fn read_groups<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<BTreeMap<u64, Arc<GroupPlan>>, D::Error> {
     let groups = BTreeMap::<u64, GroupPlan>::deserialize(from)?;
-    Ok(groups.into_iter().map(|(number, group)| (number, Arc::new(group))).collect())
+    Ok(groups.into_iter().map(|(number, group)| (number, Arc::new(group))).collect_tree())
 }
 
 pub(super) fn write_id<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {

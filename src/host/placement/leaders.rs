@@ -12,6 +12,7 @@ use std::mem;
 
 use super::place;
 use crate::common::id::NodeId;
+use crate::common::tree::CollectTree as _;
 use crate::host::catalog::{Catalog, CatalogCommand, GroupPlan};
 
 /// Returns commands that make other replicas the first ones, at most `max`.
@@ -43,8 +44,8 @@ struct Movable<'a> {
 
 impl<'a> Leaders<'a> {
     fn new(catalog: &'a Catalog, servers: &[NodeId]) -> Self {
-        let servers: BTreeSet<u64> = servers.iter().map(|server| server.raft_id()).collect();
-        let servers: BTreeMap<u64, usize> = servers.into_iter().zip(0..).collect();
+        let servers: BTreeSet<u64> = servers.iter().map(|server| server.raft_id()).collect_tree();
+        let servers: BTreeMap<u64, usize> = servers.into_iter().zip(0..).collect_tree();
         let (mut groups, mut led) = (Vec::new(), vec![BTreeSet::new(); servers.len()]);
         let mut counts = vec![0; servers.len()];
         for (number, group) in &catalog.groups {
@@ -57,7 +58,7 @@ impl<'a> Leaders<'a> {
                 groups.push(Movable { number: *number, group, servers: known, leader });
             }
         }
-        let open = counts.iter().copied().zip(0..).collect();
+        let open = counts.iter().copied().zip(0..).collect_tree();
         Self { groups, led, counts, open }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::id::NodeId;
+use crate::common::tree::CollectTree as _;
 
 /// Selects the servers of new replicas.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl Load {
         seed: u64,
     ) -> Self {
         let server = |id: &NodeId| (id.raft_id(), ServerLoad { id: *id, replicas: 0, leaders: 0 });
-        let mut servers: BTreeMap<u64, ServerLoad> = servers.iter().map(server).collect();
+        let mut servers: BTreeMap<u64, ServerLoad> = servers.iter().map(server).collect_tree();
         for (server, should_lead) in replicas {
             if let Some(server) = servers.get_mut(&server.raft_id()) {
                 server.replicas += 1;
@@ -41,7 +42,7 @@ impl Load {
         }
         let mut rng = fastrand::Rng::with_seed(seed);
         let order = servers.values().map(|server| (server.replicas, rng.u64(..), server.id));
-        Self { order: order.collect(), servers, rng }
+        Self { order: order.collect_tree(), servers, rng }
     }
 
     /// Returns one of the servers with the fewest replicas, and counts a new one there.

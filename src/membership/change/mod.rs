@@ -13,6 +13,7 @@ use super::{
 };
 use crate::common::codec::{Encoder, decode, encode, invalid, read};
 use crate::common::id::NodeId;
+use crate::common::tree::CollectTree as _;
 use crate::common::version::{UnsupportedVersion, Version};
 use crate::error::DecodeError;
 
@@ -358,7 +359,7 @@ impl Membership {
         after.index = index;
         after.outgoing.clear();
         if record.is_some_and(ChangeRecord::is_joint) {
-            after.outgoing = self.voters().map(|old| (old.id, old.clone())).collect();
+            after.outgoing = self.voters().map(|old| (old.id, old.clone())).collect_tree();
         }
         if let Some(slot) = &mut after.witness_slot {
             slot.is_outgoing = !after.outgoing.is_empty() && self.has_witness();
@@ -383,7 +384,7 @@ impl Membership {
             one.members()
                 .map(role)
                 .chain(one.voting_witness().map(|id| (id, Role::Voter)))
-                .collect()
+                .collect_tree()
         };
         let mut roles = roles_in(self);
         for step in &record.steps {

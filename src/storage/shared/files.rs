@@ -11,6 +11,7 @@ use futures::lock::Mutex as AsyncMutex;
 
 use super::key::LogKey;
 use crate::common::lock::lock;
+use crate::common::tree::CollectTree as _;
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
 use crate::storage::{StorageError, lock_directory};
 
@@ -111,7 +112,7 @@ impl Directory {
         files.run(Vec::new()).await?;
         let listed = files.list().await?;
         let mut names = lock(&self.names);
-        names.lengths = listed.into_iter().collect();
+        names.lengths = listed.into_iter().collect_tree();
         names.is_complete = true;
         Ok(())
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::key::LogKey;
 use super::logs::{GroupLog, LogChange, LogState};
 use crate::common::codec::{Encoder, read};
+use crate::common::tree::CollectTree as _;
 use crate::storage::MAX_INDEX;
 use crate::storage::file::index::{EntryLocation, Index};
 use crate::storage::file::metadata::Metadata;
@@ -45,7 +46,7 @@ pub(super) fn encode_first<'a>(
 }
 
 pub(super) fn decode_first(mut bytes: Bytes) -> Option<FirstRecord> {
-    let ends = read::<Vec<(u64, u64)>>(&mut bytes).ok()?.into_iter().collect();
+    let ends = read::<Vec<(u64, u64)>>(&mut bytes).ok()?.into_iter().collect_tree();
     let mut logs = BTreeMap::new();
     while !bytes.is_empty() {
         let key = read(&mut bytes).ok()?;

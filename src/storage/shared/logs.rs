@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use super::key::LogKey;
 use super::usage::Usage;
 use crate::common::lock::lock;
+use crate::common::tree::CollectTree as _;
 use crate::storage::file::index::{EntryLocation, Index};
 use crate::storage::file::maintenance::LogMaintenance;
 use crate::storage::file::metadata::Metadata;
@@ -33,7 +34,7 @@ impl Logs {
         found: impl IntoIterator<Item = (LogKey, LogState)>,
     ) -> Self {
         let log = |(key, state)| (key, GroupLog::new(key, state, Arc::clone(&segments)));
-        let by_key = Mutex::new(found.into_iter().map(log).collect());
+        let by_key = Mutex::new(found.into_iter().map(log).collect_tree());
         Self {
             segments,
             maintenance,

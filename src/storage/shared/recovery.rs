@@ -8,6 +8,7 @@ use super::format::{self, Item};
 use super::key::LogKey;
 use super::logs::{LogChange, LogState, Logs};
 use super::usage::Usage;
+use crate::common::tree::CollectTree as _;
 use crate::runtime::Files;
 use crate::storage::file::index::EntryLocation;
 use crate::storage::file::reader::OpenSegments;
@@ -45,7 +46,7 @@ pub(super) async fn open(
 ) -> Result<(SegmentWriter, Logs, Usage), StorageError> {
     let listed = files.list().await.map_err(StorageError::io("listing the log"))?;
     let lengths = listed.iter().filter_map(|(name, len)| Some((segment::parse_name(name)?, *len)));
-    let lengths: BTreeMap<u64, u64> = lengths.collect();
+    let lengths: BTreeMap<u64, u64> = lengths.collect_tree();
     let mut log = SharedLogScan::default();
     log.read_last(&*files, &lengths).await?;
     let sequence = log.last.as_ref().map_or(1, |(_, end)| end.sequence);
@@ -159,7 +160,8 @@ impl SharedLogScan {
             return Ok(());
         };
         let locations = self.logs.values().flat_map(|log| log.index.iter());
-        let segments: BTreeSet<u64> = locations.map(|(_, location)| location.segment).collect();
+        let segments: BTreeSet<u64> =
+            locations.map(|(_, location)| location.segment).collect_tree();
         for number in segments.into_iter().filter(|number| *number != current) {
             if !lengths.contains_key(&number) {
                 return Err(corrupt(number, 0, "the file is missing, but its entries are needed"));
