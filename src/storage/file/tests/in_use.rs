@@ -93,7 +93,7 @@ fn grown_segment_that_fills_the_disk_leaves_space_for_a_checkpoint() {
             log.write(entries(vec![entry(1, index, 10)])).await.unwrap();
         }
         sim.set_free_disk_bytes(1, Some(0));
-        log.writer.measure().await;
+        log.writer.maintenance.space().free = Some(0);
         files.set_files_in_use(None);
         log.write(entries(vec![])).await.unwrap();
         assert_eq!(segments(&files).await, [1, 2]);
@@ -116,10 +116,14 @@ fn idle_log_on_a_full_disk_asks_to_remove_segments_that_were_in_use() {
             let maintenance = log.maintenance().unwrap().0;
             assert!(!maintenance.needs_write());
             sim.set_free_disk_bytes(1, Some(0));
-            log.writer.measure().await;
+            log.writer.maintenance.space().free = Some(0);
             assert!(maintenance.needs_write());
             log.write(entries(vec![])).await.unwrap();
             assert!(segments(&files).await[0] > 4);
+            // The current segment may be too long for the space that is left.
+            for _ in 0..2 {
+                log.write(entries(vec![])).await.unwrap();
+            }
             assert!(!maintenance.needs_write());
         });
     }

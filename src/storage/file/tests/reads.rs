@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use super::super::directory::OpenFile;
 use super::super::segment;
 use super::crash::script;
-use super::{base, entries, entry, in_sim, open};
+use super::{SMALL, base, entries, entry, in_sim, open};
 use crate::common::id::LogId;
 use crate::runtime::sim::{Sim, SimProcess};
 use crate::runtime::{Files as _, OpenMode, Runtime as _};
