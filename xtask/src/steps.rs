@@ -36,7 +36,7 @@ fn test_everything() -> Result<(), String> {
         run(&mut chaos_command("witness --kills 3")?)?;
     }
     nomad_clients(&["curl"])?;
-    ["docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
+    ["features", "docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
 }
 
 /// Runs the simulator in the time that the other steps leave idle. Returns its output.

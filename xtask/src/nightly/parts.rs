@@ -209,12 +209,6 @@ pub(super) const PARTS: &[Part] = &[
         needs: &[],
     },
     Part {
-        name: "features",
-        command: "features",
-        summary: "the library compiles with each single feature",
-        needs: &[],
-    },
-    Part {
         name: "minimal-versions",
         command: "minimal-versions",
         summary: "the crates compile with their oldest permitted dependencies",
