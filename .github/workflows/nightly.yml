@@ -56,7 +56,6 @@ jobs:
           - frameworks
           - image
           - clone
-          - features
           - minimal-versions
           - msrv
           - macos
