@@ -278,7 +278,8 @@ impl Test {
 #[test]
 fn no_change_is_missed_or_repeated() {
     let mut totals = [0; 3];
-    for seed in 0..20 {
+    let seeds = crate::harness::seeds(20);
+    for seed in seeds.clone() {
         let sim = Sim::new(seed);
         let machines = sim.clone();
         let test = async move {
@@ -295,5 +296,5 @@ fn no_change_is_missed_or_repeated() {
             *total += count.load(Ordering::Relaxed);
         }
     }
-    assert!(totals.iter().all(|total| *total > 20), "{totals:?}");
+    assert!(totals.iter().all(|total| *total > seeds.end), "{totals:?}");
 }

@@ -64,6 +64,7 @@ mod tasks;
 mod time;
 mod units;
 mod upgrades;
+mod witness;
 
 /// Defines a `#[test]` function for each test on each runtime.
 macro_rules! on_every_runtime {
@@ -236,9 +237,9 @@ on_every_runtime!(
 
 /// Runs the most important tests over a transport on the real sockets of a runtime.
 macro_rules! over_sockets {
-    ($($module:ident $run:ident),* $(,)?) => {
+    ($($run:ident),*) => {
         $(on_every_runtime!(
-            @ $module $run
+            @ $run $run
             leadership::leadership_is_transferred_to_the_target,
             leadership::lost_leader_is_replaced,
             lifecycle::restart_preserves_all_state,
@@ -250,13 +251,9 @@ macro_rules! over_sockets {
     };
 }
 
-over_sockets! {
-    http_on_async_std http_on_async_std,
-    http_on_smol http_on_smol,
-    http_on_tokio http_on_tokio,
-    quic_on_smol quic_on_smol,
-    quic_on_tokio quic_on_tokio,
-}
+over_sockets!(http_on_smol, quic_on_tokio);
+#[cfg(feature = "exhaustive")]
+over_sockets!(http_on_async_std, http_on_tokio, quic_on_smol);
 
 on_every_runtime! {
     changes::callers_wait_for_a_state,
@@ -323,4 +320,3 @@ on_every_runtime! {
     targets::voter_with_a_higher_priority_leads,
     units::commands_of_a_call_are_applied_in_order,
 }
-mod witness;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kontiki::{Change, Config, RaftRole, Role};
 use kontiki_transport_memory::Faults;
 
-use crate::harness::{Cluster, address, id, member, on_sim_with_seed};
+use crate::harness::{Cluster, address, id, member, on_sim_with_seed, seeds};
 
 fn set_round_trip(cluster: &Cluster, ms: u64) {
     let delay = Duration::from_millis(ms / 2)..Duration::from_millis(ms / 2 + 1);
@@ -17,7 +17,7 @@ fn set_round_trip(cluster: &Cluster, ms: u64) {
 /// With default settings, slow links and idle times cause neither elections nor rejected commands.
 #[test]
 fn cluster_is_stable_on_slow_links() {
-    for seed in 0..3 {
+    for seed in seeds(3) {
         on_sim_with_seed(seed, |mut cluster| {
             Box::pin(async move {
                 cluster.config = Config::default();
@@ -42,7 +42,7 @@ fn cluster_is_stable_on_slow_links() {
 /// No call is necessary to complete the change.
 #[test]
 fn joint_configuration_ends_after_leader_failure() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         on_sim_with_seed(seed, |mut cluster| {
             Box::pin(async move {
                 set_round_trip(&cluster, 10);

@@ -1,4 +1,4 @@
-//! Transports.
+//! Transports. Without the feature `exhaustive`, each one runs on only one real runtime.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -189,6 +189,7 @@ impl TransportFixture for Real {
 mod tcp_on_real_sockets {
     use super::*;
 
+    #[cfg(feature = "exhaustive")]
     mod smol {
         use super::*;
         kontiki_conformance::transport_tests!(Real::on(Smol::new()));
@@ -205,6 +206,7 @@ mod tcp_on_real_sockets {
         kontiki_conformance::transport_tests!(Real::on(Secure::new(Smol::new())));
     }
 
+    #[cfg(feature = "exhaustive")]
     mod tokio {
         use super::*;
         kontiki_conformance::transport_tests!(Real::on_tokio());

@@ -24,7 +24,7 @@ async fn wait_for_healing(raft: &Raft) {
 
 #[test]
 fn corrupt_last_record_is_noticed_after_the_window() {
-    for seed in 0..10 {
+    for seed in crate::harness::seeds(10) {
         for (fsync_watermark, window_ms) in [(false, 120), (true, 0)] {
             run_with_seed(seed, |machines| async move {
                 let builder = machines.notes(1).single_server();
@@ -110,7 +110,7 @@ fn group_that_does_not_run_keeps_no_corrupt_segment() {
 
 #[test]
 fn one_kind_closes_the_window_for_its_host() {
-    for seed in 0..10 {
+    for seed in crate::harness::seeds(10) {
         run_with_seed(seed, |machines| async move {
             let kind = Kind::new("safe", |_| Notes::default());
             let kind = kind.configure(|it| it.fsync_watermark = true);

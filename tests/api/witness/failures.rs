@@ -119,7 +119,7 @@ fn witness_stays_while_the_disk_of_the_other_server_hangs() {
 /// at the same time, or almost two election timeouts later.
 #[test]
 fn intact_server_prevents_the_election_of_an_old_disk() {
-    for seed in 0..20 {
+    for seed in crate::harness::seeds(20) {
         run_with_seed(seed, |machines| async move {
             let (store, [(a, first), (b, _second)]) = machines.pair().await;
             machines.pause(SECOND).await;

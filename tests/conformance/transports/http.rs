@@ -83,11 +83,13 @@ fn with_http(real: Real) -> Real {
     Real { bind, ..real }
 }
 
+#[cfg(feature = "exhaustive")]
 mod smol {
     use super::*;
     kontiki_conformance::transport_tests!(with_http(Real::on(Smol::new())));
 }
 
+#[cfg(feature = "exhaustive")]
 mod async_std {
     use super::*;
     kontiki_conformance::transport_tests!(with_http(Real::on(AsyncStd::new())));
