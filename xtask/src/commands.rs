@@ -74,10 +74,10 @@ const SUITES: &[Command] = &[
         "Runs everything that must pass before a change is merged, or a quick part.",
         Options("[--quick]", steps::check),
     ),
-    ("test", "Runs the test command of the README.", Plain(steps::test)),
+    ("test", "Runs the test command of the README, with all features.", Plain(steps::test)),
     (
         "nightly",
-        "Runs the long test suite, which takes hours, and records the results.",
+        "Runs the long test suite, which takes hours, and writes a report.",
         Options("[PART …] | --list", nightly::run),
     ),
 ];
@@ -181,7 +181,11 @@ const COMPATIBILITY: &[Command] = &[
     ("package", "Packages the crates, and runs a program with them.", Plain(package::check)),
     ("protoc", "Compares the three ways to generate the engine's code.", Plain(protoc::check)),
     ("released", "Compiles the programs of each release.", Plain(released::programs::check)),
-    ("semver", "Compares the public API with those of the releases.", Plain(released::semver)),
+    (
+        "semver",
+        "Compares the public API with those of the releases.",
+        Options("[--newest]", released::semver::check),
+    ),
     (
         "systems",
         "Checks the oldest Rust, macOS and Windows, and runs the tests under Wine.",

@@ -1,6 +1,7 @@
 //! The steps of CI.
 
 use std::ffi::OsStr;
+use std::path::Path;
 use std::process::Command;
 
 use crate::commands::run_step;
@@ -36,7 +37,9 @@ fn test_everything() -> Result<(), String> {
         run(&mut chaos_command("witness --kills 3")?)?;
     }
     nomad_clients(&["curl"])?;
-    ["features", "docs", "released", "protoc", "package"].into_iter().try_for_each(run_step)
+    ["features", "docs", "released", "semver --newest", "protoc", "package"]
+        .into_iter()
+        .try_for_each(run_step)
 }
 
 /// Runs the simulator in the time that the other steps leave idle. Returns its output.
@@ -142,8 +145,9 @@ pub(crate) fn test() -> Result<(), String> {
     test_only(&[])
 }
 
-/// Runs the README's test command with more arguments. A selection of targets, unlike one of
-/// packages, keeps the features, so nothing is compiled a second time.
+/// Runs the README's test command with all features, which add the repetitions of the suites and
+/// the second TLS provider. A selection of targets, unlike one of packages, keeps the features, so
+/// nothing is compiled a second time.
 fn test_only(selection: &[&str]) -> Result<(), String> {
     // Some tests wait, so the default for two cores would not use both.
     run(cargo_command("test --workspace --all-features")
@@ -189,10 +193,13 @@ pub(crate) fn deny() -> Result<(), String> {
 
 /// Returns the metadata of the workspace members.
 pub(crate) fn packages() -> Result<Vec<serde_json::Value>, String> {
-    let metadata = output(&mut cargo_command("metadata --format-version 1 --no-deps"))?;
-    let metadata: serde_json::Value =
-        serde_json::from_str(&metadata).map_err(|error| error.to_string())?;
-    Ok(metadata["packages"].as_array().ok_or("no packages")?.clone())
+    Ok(metadata(Path::new("."))?["packages"].as_array().ok_or("no packages")?.clone())
+}
+
+/// Returns the metadata of the workspace in a directory.
+pub(crate) fn metadata(root: &Path) -> Result<serde_json::Value, String> {
+    let text = output(cargo_command("metadata --format-version 1 --no-deps").current_dir(root))?;
+    serde_json::from_str(&text).map_err(|error| error.to_string())
 }
 
 /// Checks that the library does not depend on a runtime without its features.

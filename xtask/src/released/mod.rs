@@ -3,6 +3,7 @@
 //! `tests/tools/released` contains the data of the releases, which the tests open.
 
 pub(crate) mod programs;
+pub(crate) mod semver;
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,41 +11,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::project::target;
-use crate::steps::{cargo, cargo_command, chaos_command, output, packages, run};
-
-/// Compares the public API of each published library with those of the releases.
-pub(crate) fn semver() -> Result<(), String> {
-    if run(Command::new("cargo").args(["semver-checks", "--version"])).is_err() {
-        cargo("install --locked cargo-semver-checks")?;
-    }
-    let libraries = libraries_of_programs()?;
-    let mut failed = Vec::new();
-    let libraries = libraries.iter().filter(|dependency| dependency["path"].is_string());
-    for (library, release) in libraries.flat_map(|one| RELEASES.map(|release| (one, release))) {
-        let name = library["name"].as_str().unwrap_or_default();
-        let first = match name {
-            "kontiki-sqlite" => FIRST_WITH_WITNESS,
-            "kontiki-transport-grpc" => FIRST_WITH_GRPC,
-            _ => 0,
-        };
-        if RELEASES[..first].contains(&release) {
-            continue;
-        }
-        // Additions and deprecated names are allowed in a minor release.
-        let mut check =
-            cargo_command("semver-checks --release-type minor --only-explicit-features");
-        check.args(["--baseline-rev", release, "--package", name]);
-        // Otherwise, each library of each release compiles all dependencies again.
-        check.env("CARGO_BUILD_BUILD_DIR", target()?.join("semver-checks/build"));
-        let features = library["features"].as_array().into_iter().flatten();
-        check.args(features.filter_map(|name| name.as_str()).flat_map(|name| ["--features", name]));
-        if run(&mut check).is_err() {
-            failed.push(format!("{name} (since {release})"));
-        }
-    }
-    if failed.is_empty() { Ok(()) } else { Err(format!("{} broke users", failed.join(", "))) }
-}
+use crate::steps::{cargo_command, chaos_command, output, packages, run};
 
 /// Upgrades servers of each release one after another under load. If the release has witnesses,
 /// also upgrades a pair with one.
@@ -108,9 +75,7 @@ fn build(release: &str, part: &str) -> Result<PathBuf, String> {
 
 /// The commits whose programs and data count as released, the oldest first.
 const RELEASES: [&str; 4] = ["96d5771", "276ef79", "de1bf6b", "0b3a334"];
-/// The first release with a witness and with `kontiki-sqlite`, as an index of [`RELEASES`].
+/// The first release with a witness, as an index of [`RELEASES`].
 const FIRST_WITH_WITNESS: usize = 2;
-/// The first release with `kontiki-transport-grpc`, as an index of [`RELEASES`].
-const FIRST_WITH_GRPC: usize = 3;
 /// The releases with the current version of kontiki's data, which still start after an upgrade.
 const SAME_VERSION: [&str; 2] = ["de1bf6b", "0b3a334"];

@@ -13,7 +13,7 @@ use crate::steps::run;
 /// Extracts the programs from git's history, and runs `cargo check` on them.
 pub(crate) fn check() -> Result<(), String> {
     let project = project::target()?.join("released/programs");
-    let mut manifest: String = libraries_of_programs()?.iter().map(dependency).collect();
+    let mut manifest = dependencies(&libraries_of_programs()?);
     let mut guides = Vec::new();
     for release in RELEASES {
         let sources = sources(release)?;
@@ -33,14 +33,22 @@ pub(crate) fn check() -> Result<(), String> {
         }
         guides.push((guide, blocks.concat() + "fn main() {}\n"));
     }
-    let patch = std::path::absolute("protoc/protobuf-build").map_err(|error| error.to_string())?;
-    let _ = write!(manifest, "\n[patch.crates-io]\nprotobuf-build.path = '{}'\n", patch.display());
-    project::create(&project, &(manifest + SETTINGS), "fn main() {}\n")?;
+    project::create(&project, &(manifest + &patch()? + SETTINGS), "fn main() {}\n")?;
     guides.iter().try_for_each(|(path, text)| write(path, text))?;
     run(&mut project::cargo(&project, "check --quiet --keep-going --bins --all-features")?)
 }
 
-/// Formats a dependency in the output of `cargo metadata` as a line of a manifest.
+/// Formats dependencies in the output of `cargo metadata` as lines of a manifest.
+pub(super) fn dependencies(libraries: &[Value]) -> String {
+    libraries.iter().map(dependency).collect()
+}
+
+/// Returns the section of a manifest with which a build needs no `protoc`.
+pub(super) fn patch() -> Result<String, String> {
+    let patch = std::path::absolute("protoc/protobuf-build").map_err(|error| error.to_string())?;
+    Ok(format!("\n[patch.crates-io]\nprotobuf-build.path = '{}'\n", patch.display()))
+}
+
 fn dependency(library: &Value) -> String {
     let source = match &library["path"] {
         Value::Null => format!("version = {}", library["req"]),
