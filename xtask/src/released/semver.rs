@@ -53,7 +53,7 @@ pub(crate) fn check(options: &[&str]) -> Result<(), String> {
 
 /// Runs rustdoc with JSON as its output, if Cargo has started this program in place of rustdoc.
 ///
-/// The format needs `RUSTC_BOOTSTRAP`. If Cargo saw that variable, it would compile all crates again.
+/// The format needs `RUSTC_BOOTSTRAP`. If Cargo saw that variable, it would rebuild all crates.
 pub(crate) fn act_as_rustdoc() -> Option<Result<(), String>> {
     let directory = std::env::var_os(JSON_DIRECTORY)?;
     let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -107,7 +107,7 @@ fn failed_lints(baseline: &Path, current: &Path) -> Result<BTreeMap<String, Stri
     Ok(failed)
 }
 
-/// Returns a dependency with the path and the features that it has in a release, if it exists there.
+/// Returns a dependency with the path and the features that it has in a release, if any.
 fn in_release(dependency: &Value, release: &Value) -> Option<Value> {
     let mut dependency = dependency.clone();
     if dependency["path"].is_string() {
