@@ -62,6 +62,7 @@ pub mod http;
 pub mod membership;
 #[cfg(feature = "operator")]
 pub mod operator;
+mod parts;
 pub mod recovery;
 mod results;
 pub mod runtime;
@@ -94,13 +95,14 @@ pub use self::handle::any_error::Error;
 pub use self::handle::builder::Builder;
 #[cfg(feature = "signal")]
 pub use self::handle::signal::{ShutdownSignal, shutdown_signal};
-pub use self::handle::{Leadership, Parts, Peers, Raft, Session};
+pub use self::handle::{Leadership, Peers, Raft, Session};
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub use self::host::Host;
 pub use self::membership::{
     Change, FormationProblem, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role,
     WitnessStatus,
 };
+pub use self::parts::Parts;
 pub use self::results::database::DatabaseMismatch;
 pub use self::results::event::{Event, EventKind, JoinRejection, StepDownReason};
 pub use self::results::may_stop::MayStopError;

@@ -177,6 +177,7 @@ const LAYERS: &[&str] = &[
     "format_0",
     "transport",
     "config",
+    "parts",
     "results",
     "backup",
     "core",
@@ -192,18 +193,32 @@ const LAYERS: &[&str] = &[
     "guide",
 ];
 
-/// Returns the imports of `module` that name a later layer. Tests may import everything.
+/// The file that may use a later layer, and that name: a companion receives a handle of its node.
+const UPWARD_IMPORT: (&str, &str) = ("src/state/companion.rs", "crate::Peers");
+
+/// Returns the layer of each name that the root of the crate re-exports.
+fn reexports() -> BTreeMap<String, String> {
+    let paths = imported_paths(&[], &sources(&["src/lib.rs"], ".rs")[0].1);
+    paths.into_iter().map(|path| (path[path.len() - 1].clone(), path[0].clone())).collect()
+}
+
+/// Returns the later layers that `module` uses, directly or through a re-export. Tests may import
+/// everything.
 fn upward_imports(module: &str, text: &str) -> Vec<String> {
     let position = |name: &str| LAYERS.iter().position(|layer| *layer == name);
     let Some(own) = position(module) else { return vec![format!("{module} has no layer")] };
-    let code = text.split("\nmod tests {").next().unwrap_or_default();
+    let product = text.split("\nmod tests {").next().unwrap_or_default();
     // Documentation may link to everything.
-    let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-    let names = lines.flat_map(|line| line.split("crate::").skip(1)).map(|rest| {
-        let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
-        &rest[..end.unwrap_or(rest.len())]
+    let product: String = product.lines().map(|line| code(line) + " ").collect();
+    let paths = product.split("crate::").skip(1).flat_map(|rest| match rest.strip_prefix('{') {
+        Some(list) => list.split(';').next().unwrap_or_default().split(',').collect(),
+        None => vec![rest],
     });
-    let upward = names.filter(|name| position(name).is_some_and(|layer| layer > own));
+    let ends_name = |c: char| !c.is_alphanumeric() && c != '_';
+    let (names, reexports) =
+        (paths.filter_map(|it| it.trim().split(ends_name).next()), reexports());
+    let layers = names.map(|name| reexports.get(name).map_or(name, String::as_str));
+    let upward = layers.filter(|name| position(name).is_some_and(|layer| layer > own));
     upward.map(|name| format!("{module} uses {name}")).collect()
 }
 
@@ -211,10 +226,16 @@ fn upward_imports(module: &str, text: &str) -> Vec<String> {
 fn modules_import_only_lower_layers() {
     each(sources(&["src"], ".rs"), |path, text| {
         let module = path.iter().nth(1).unwrap().to_string_lossy();
-        let module = module.trim_end_matches(".rs");
-        if is_test(path) || module == "lib" { Vec::new() } else { upward_imports(module, text) }
+        match module.trim_end_matches(".rs") {
+            module if is_test(path) || module == "lib" => Vec::new(),
+            module if path == Path::new(UPWARD_IMPORT.0) => {
+                upward_imports(module, &text.replace(UPWARD_IMPORT.1, ""))
+            }
+            module => upward_imports(module, text),
+        }
     });
     assert_eq!(upward_imports("core", "use crate::driver::Ask;"), ["core uses driver"]);
+    assert_eq!(upward_imports("driver", "use crate::{Parts, Raft};"), ["driver uses handle"]);
     assert_eq!(upward_imports("driver", "use crate::core::Node;"), [""; 0]);
 }
 

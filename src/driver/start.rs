@@ -32,7 +32,6 @@ use super::{
     LogClock, LogWriter, Machine, Members, NodeContext, Reads, RequestDeduplicator, ServerEnv,
     SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
 };
-use crate::Parts;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, Ticks};
@@ -41,6 +40,7 @@ use crate::core::{Core, DataLoss, HeadStart, Start, committed_membership};
 use crate::error::Removed;
 use crate::format_0;
 use crate::membership::Membership;
+use crate::parts::Parts;
 use crate::results::database::{DatabaseMismatch, RESET};
 use crate::results::operations::StartError;
 use crate::results::status::Status;

@@ -11,56 +11,23 @@ use super::envelopes::Envelopes;
 use super::reads::LastRead;
 use super::sessions::OwnSession;
 use super::{Handle, Peers, Raft};
-use crate::common::id::{ClusterId, GroupId};
+use crate::common::id::ClusterId;
 use crate::config::settings::Settings;
-use crate::config::{Config, ConfigError};
+use crate::config::ConfigError;
 use crate::driver::{self, Call, HostShare, ServerEnv};
 use crate::error::StopReason;
 use crate::format_0;
 use crate::membership::{Member, Membership};
+use crate::parts::Parts;
 use crate::results::operations::{BootstrapError, JoinError, SnapshotError, StartError};
-use crate::runtime::{BoxFuture, Runtime};
-use crate::state::machine::StateMachine;
-use crate::storage::{LogStore, SnapshotMeta, SnapshotStore};
-use crate::transport::Transport;
-
-/// The components of a node. See [`Raft::start`].
-#[expect(
-    clippy::exhaustive_structs,
-    reason = "users build it by literal, and must provide every component"
-)]
-pub struct Parts {
-    /// Timeouts, limits, and the address of this server.
-    pub config: Config,
-    /// The Raft group of this node, if several groups share a transport. Otherwise use
-    /// [`GroupId::default`].
-    pub group: GroupId,
-    /// Spawns tasks and provides timers and randomness.
-    pub runtime: Arc<dyn Runtime>,
-    /// Sends messages to other servers.
-    pub transport: Arc<dyn Transport>,
-    /// Stores the log.
-    pub log: Box<dyn LogStore>,
-    /// Stores snapshots.
-    pub snapshots: Arc<dyn SnapshotStore>,
-    /// The replicated state of the application.
-    pub state_machine: Box<dyn StateMachine>,
-}
-
-impl std::fmt::Debug for Parts {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Parts")
-            .field("config", &self.config)
-            .field("group", &self.group)
-            .finish_non_exhaustive()
-    }
-}
+use crate::runtime::BoxFuture;
+use crate::storage::SnapshotMeta;
 
 impl Raft {
     /// Starts a node from the data in its stores.
     ///
     /// A node with empty stores is uninitialized. It becomes part of a cluster by itself if
-    /// [`Config::cluster`] lists the servers, or after a call to [`bootstrap`](Self::bootstrap) or
+    /// [`Config::cluster`](crate::Config::cluster) lists the servers, or after a call to [`bootstrap`](Self::bootstrap) or
     /// [`join`](Self::join).
     ///
     /// # Errors
@@ -130,7 +97,7 @@ impl Raft {
     /// # }
     /// ```
     ///
-    /// Other fields of [`Config`] take effect after a restart.
+    /// Other fields of [`Config`](crate::Config) take effect after a restart.
     ///
     /// # Errors
     ///
@@ -148,10 +115,10 @@ impl Raft {
     /// members and the same `token`.
     ///
     /// The token is any text, for example the current date and time. It may be empty if the library
-    /// chose the id of this server. It is required with a fixed [`Config::id`].
+    /// chose the id of this server. It is required with a fixed [`Config::id`](crate::Config::id).
     ///
     /// A server with a fixed id first contacts the other members, for at most
-    /// [`Config::election_timeout`] or [`Config::request_timeout`], whichever is shorter. If one of
+    /// [`Config::election_timeout`](crate::Config::election_timeout) or [`Config::request_timeout`](crate::Config::request_timeout), whichever is shorter. If one of
     /// them reports that it was a voter before, it has lost its disk, and the call returns
     /// [`BootstrapError::LostData`]. This cannot be noticed while the others are down, or if
     /// `members` contain [versions](Member::version), so an id that the library chooses is safer.
@@ -166,7 +133,7 @@ impl Raft {
     /// [`BootstrapError`] for the other errors.
     ///
     /// The call takes as long as the state machine needs to write its first state. It returns
-    /// [`BootstrapError::Unknown`] if a store does not respond for [`Config::request_timeout`].
+    /// [`BootstrapError::Unknown`] if a store does not respond for [`Config::request_timeout`](crate::Config::request_timeout).
     pub async fn bootstrap(
         &self,
         members: Vec<Member>,
@@ -193,11 +160,11 @@ impl Raft {
     ///
     /// Returns when this server can serve requests: it has received the state of the cluster. The
     /// server is a learner first. The leader makes it a voter when it has caught up, unless
-    /// [`Config::role`] is [`Learner`](crate::Role::Learner).
+    /// [`Config::role`](crate::Config::role) is [`Learner`](crate::Role::Learner).
     ///
     /// # Errors
     ///
-    /// Returns an error if no cluster accepts this server within [`Config::request_timeout`]. See
+    /// Returns an error if no cluster accepts this server within [`Config::request_timeout`](crate::Config::request_timeout). See
     /// [`JoinError`].
     ///
     /// Afterwards, the call takes as long as the state requires. It returns
@@ -207,7 +174,7 @@ impl Raft {
     /// A server that has lost its disk is rejected with
     /// [`AddressTaken`](crate::MembershipError::AddressTaken) until it gets its voter slot back,
     /// and [`Status::lost_disks`](crate::Status::lost_disks) says what it waits for. Repeat the
-    /// call every second, or list the servers in [`Config::cluster`], which does this itself.
+    /// call every second, or list the servers in [`Config::cluster`](crate::Config::cluster), which does this itself.
     pub async fn join(
         &self,
         addresses: impl IntoIterator<Item = impl Into<String>>,
@@ -253,8 +220,8 @@ impl Raft {
     /// Returns when another node can use them, also if the node is stopping already.
     ///
     /// A leader first transfers its leadership to another voter, which takes at most
-    /// [`Config::election_timeout`]. Then pending calls return an error. The remaining steps take
-    /// at most [`Config::request_timeout`], even if the disk, the state machine or the transport
+    /// [`Config::election_timeout`](crate::Config::election_timeout). Then pending calls return an error. The remaining steps take
+    /// at most [`Config::request_timeout`](crate::Config::request_timeout), even if the disk, the state machine or the transport
     /// hangs. Work that takes longer keeps the stores locked until it ends. A leader that has just
     /// been removed first releases its [witness](crate::guide::witness), which takes at most half
     /// as long.

@@ -32,7 +32,6 @@ use self::atomic_batch::AtomicBatchLimits;
 pub use self::client_session::Session;
 use self::envelopes::Envelopes;
 pub use self::leadership::Leadership;
-pub use self::lifecycle::Parts;
 pub use self::peers::Peers;
 use self::reads::LastRead;
 use self::sessions::OwnSession;

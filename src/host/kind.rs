@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use crate::common::id::{GroupId, NodeId};
 use crate::config::{Config, ConfigError};
-use crate::handle::{Parts, Raft};
+use crate::handle::Raft;
+use crate::parts::Parts;
 use crate::state::machine::StateMachine;
 use crate::typed::{self, Node, State};
 

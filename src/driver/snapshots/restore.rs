@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use futures::io::AsyncRead;
 
 use super::save::{read_head, restore_cost};
-use crate::Parts;
 use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::position::Positions;
@@ -18,6 +17,7 @@ use crate::driver::jobs::call_application;
 use crate::driver::messages::{Cost, SnapshotKind};
 use crate::driver::sessions::table::SessionTable;
 use crate::membership::Membership;
+use crate::parts::Parts;
 use crate::results::database::{DatabaseMismatch, RESET};
 use crate::results::operations::StartError;
 use crate::runtime::ByteReader;
