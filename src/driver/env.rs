@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::host_share::HostShare;
 use super::server_env::ServerEnv;
+use super::shared::host_share::HostShare;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::config::{Config, Ticks};
 use crate::membership::Member;

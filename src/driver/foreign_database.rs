@@ -20,9 +20,9 @@ use async_trait::async_trait;
 use futures::future::{Either, select};
 
 use super::jobs::{Guarded, StoreUser, call_application};
-use super::mailbox::Mailbox;
 use super::messages::Call;
 use super::shared::SharedNode;
+use super::shared::mailbox::Mailbox;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::tree::CollectTree as _;
 use crate::config::Config;

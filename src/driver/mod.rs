@@ -20,7 +20,6 @@ use std::future::poll_fn;
 use std::mem;
 use std::task::{Context, Poll};
 
-mod applying_callers;
 mod catch_up_rounds;
 mod clock;
 mod commands;
@@ -30,26 +29,22 @@ mod dispatch;
 mod env;
 mod foreign_database;
 mod forming;
-mod host_share;
 mod internal_entry;
 pub(crate) mod jobs;
 mod leadership;
 mod log;
 mod log_time;
 mod machine;
-mod mailbox;
 mod members;
 mod messages;
-mod node_state;
 mod peers;
 mod pressure;
-pub(crate) mod queries;
 mod reads;
 mod recent_responses;
 mod report;
 mod server_env;
 mod sessions;
-mod shared;
+pub(crate) mod shared;
 mod shutdown;
 mod sleep;
 mod snapshots;
@@ -58,7 +53,6 @@ pub(crate) mod start;
 mod task;
 #[cfg(test)]
 mod tests;
-mod time_estimate;
 mod witness;
 
 use self::clock::Clock;
@@ -68,7 +62,6 @@ use self::context::NodeContext;
 use self::directory::Directory;
 pub(crate) use self::forming::first_members::cluster_of;
 use self::forming::state::Forming;
-pub(crate) use self::host_share::HostShare;
 #[cfg(feature = "backup")]
 pub(crate) use self::internal_entry::EFFECTIVE;
 pub(crate) use self::internal_entry::InternalEntry;
@@ -76,16 +69,13 @@ use self::leadership::Leadership;
 use self::log::writer::LogWriter;
 use self::log_time::LogClock;
 use self::machine::Machine;
-pub(crate) use self::mailbox::Rejected;
 use self::members::Members;
 #[cfg(feature = "backup")]
 pub(crate) use self::messages::Export;
 pub(crate) use self::messages::{Call, ChangeRequest, PeerTestState, ProposeCaller, Responder};
 use self::messages::{Inbound, JobDone};
-pub(crate) use self::node_state::NodeState;
 use self::peers::duplicates::RequestDeduplicator;
 use self::reads::Reads;
-pub use self::report::status_cell::{Events, StatusWatch};
 use self::report::timings::Timings;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::server_env::Groups;
@@ -93,6 +83,10 @@ pub(crate) use self::server_env::ServerEnv;
 #[cfg(feature = "fuzzing")]
 pub(crate) use self::sessions::table::SessionTable;
 pub(crate) use self::shared::SharedNode;
+pub(crate) use self::shared::host_share::HostShare;
+pub(crate) use self::shared::mailbox::Rejected;
+pub(crate) use self::shared::node_state::NodeState;
+pub use self::shared::status_cell::{Events, StatusWatch};
 use self::sleep::state::Sleep;
 use self::snapshots::Snapshots;
 #[cfg(feature = "operator")]

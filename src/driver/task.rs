@@ -9,9 +9,9 @@ use tracing::Instrument as _;
 use super::Driver;
 use super::jobs::{Guarded, StoreUser, caught, finish_jobs, spawn_job};
 use super::machine::applier::Applier;
-use super::mailbox::Mailbox;
 use super::messages::ApplyTask;
 use super::shared::SharedNode;
+use super::shared::mailbox::Mailbox;
 use crate::error::StopReason;
 use crate::results::event::EventKind;
 

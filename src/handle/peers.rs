@@ -11,7 +11,7 @@ use super::Raft;
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::Call;
-use crate::driver::queries::{MAX_QUERY_BYTES, PendingQuery};
+use crate::driver::shared::queries::{MAX_QUERY_BYTES, PendingQuery};
 use crate::error::StopReason;
 use crate::results::operations::{Applied, ProposeError};
 use crate::transport::probe::QueryMessage;

@@ -9,7 +9,7 @@ use super::{
 };
 
 /// All features may use these parts, which use no feature themselves.
-const SERVICES: &[&str] = &["peers", "report"];
+const SERVICES: &[&str] = &["peers", "report", "shared"];
 /// These parts create, connect and stop the features. All other single files are services.
 const WIRING: &[&str] = &["dispatch", "shutdown", "start", "task"];
 
@@ -27,7 +27,7 @@ const READ_ONLY: &[&str] = &[
 const STATUS_OUTPUTS: &[&str] = &[
     "src/driver/report/metrics.rs",
     "src/driver/report/stalled.rs",
-    "src/driver/report/status_cell.rs",
+    "src/driver/shared/status_cell.rs",
     "src/handle/mod.rs",
     // `ready` and `wait_until` are defined by the status, and errors take advice from it.
     "src/handle/waiting.rs",
@@ -73,7 +73,7 @@ fn added_import_or_call_is_found() {
         ("sleep/mod.rs", "fn f(&self) { self.start_apply(); }", "sleep calls start_apply"),
         ("context.rs", "use super::reads::Reads;", "context uses reads::Reads"),
         ("snapshots/mod.rs", "impl SharedNode {}", "snapshots extends SharedNode"),
-        ("shared.rs", "use super::commands::own::OwnCommands;", "shared uses commands::own"),
+        ("shared/mod.rs", "use super::commands::own::OwnCommands;", "shared uses commands::own"),
         (
             "witness/mod.rs",
             "node.core.set_witness_shared(true);",

@@ -11,10 +11,10 @@ use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Run};
 use crate::config::Config;
 use crate::core::{ApplyJob, disk_bytes};
-use crate::driver::applying_callers::ApplyingCallers;
 use crate::driver::messages::{Bundle, ProposeCaller};
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::applying_callers::ApplyingCallers;
 use crate::error::StopReason;
 use crate::results::operations::ProposeError;
 

@@ -50,7 +50,7 @@ impl Driver {
         }
         members.expire(node);
         snapshots.expire_transfers(node);
-        node.shared.interrupted_snapshot.discard_up_to(node.core.commit());
+        node.shared.reception.discard_up_to(node.core.commit());
 
         log.tick(node);
         if let Err(error) = directory.tick(node) {

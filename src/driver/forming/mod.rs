@@ -467,7 +467,7 @@ impl Forming {
     /// The leader may need long to write its state, and this server sees only heartbeats until
     /// then. But the leader may also be unable to write it, so this time is limited.
     fn catch_up(&mut self, node: &mut NodeContext, is_applying: bool) {
-        let received = node.shared.received_bytes.load(Ordering::Relaxed)
+        let received = node.shared.reception.bytes.load(Ordering::Relaxed)
             + node.core.last().index
             + node.core.applied().index;
         let is_restoring = node.core.is_installing() || is_applying;

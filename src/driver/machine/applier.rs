@@ -25,13 +25,13 @@ use crate::common::position::{EntryIndex, Positions};
 use crate::core::ApplyJob;
 use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
 use crate::driver::jobs::{call_application, caught, spawn_job};
-use crate::driver::mailbox::Mailbox;
 use crate::driver::messages::{
     AppliedEntries, ApplyTask, Cost, JobDone, Responder, SaveError, SnapshotKind, TakenSnapshot,
 };
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::mailbox::Mailbox;
 use crate::driver::snapshots::save::{
     Checkpoint, prune, read_sessions, restore_cost, write_snapshot,
 };

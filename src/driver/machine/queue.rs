@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::driver::mailbox::Mailbox;
 use crate::driver::messages::{ApplyTask, ReceivePermit};
+use crate::driver::shared::mailbox::Mailbox;
 use crate::storage::SnapshotMeta;
 
 /// Passes one piece of work at a time to the state machine's task. Entries that are committed in

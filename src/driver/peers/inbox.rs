@@ -4,9 +4,9 @@ use async_trait::async_trait;
 
 use crate::common::id::{ClusterId, NodeId};
 use crate::core::is_valid_snapshot;
-use crate::driver::mailbox::Rejected;
 use crate::driver::messages::Inbound;
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::mailbox::Rejected;
 use crate::error::Removed;
 use crate::results::event::EventKind;
 use crate::runtime::ByteReader;
@@ -53,7 +53,7 @@ impl Inbox for SharedNode {
         if !is_valid_snapshot(&message) {
             return Err(StreamRejected::Failed("the snapshot is invalid".to_owned()));
         }
-        let permit = self.receiving.try_lock_owned().ok_or(StreamRejected::Busy)?;
+        let permit = self.reception.permit.try_lock_owned().ok_or(StreamRejected::Busy)?;
         self.receive_snapshot(from, &meta, message.snapshot_from, body).await?;
         // There is only one at a time, and it would have to be sent again.
         let reported = self.inbound.push_last(Inbound::Snapshot { from, message, permit });
@@ -157,7 +157,7 @@ mod tests {
     use crate::config::Config;
     use crate::driver::NodeState;
     use crate::driver::messages::Budget;
-    use crate::driver::report::status_cell::StatusCell;
+    use crate::driver::shared::status_cell::StatusCell;
     use crate::membership::{Member, Membership};
     use crate::results::status::Status;
     use crate::storage::{MemorySnapshotStore, SnapshotMeta, SnapshotStore as _};
@@ -209,6 +209,6 @@ mod tests {
         // A second snapshot would replace the body of the first one, but not its length.
         assert_eq!(send(members.encode()), Err(StreamRejected::Busy), "not installed yet");
         shared.inbound.close();
-        assert!(shared.receiving.try_lock_owned().is_some());
+        assert!(shared.reception.permit.try_lock_owned().is_some());
     }
 }

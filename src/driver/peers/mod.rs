@@ -3,14 +3,12 @@
 //! `pending_requests.rs` tracks them, and `probes.rs` sends messages without a response.
 //! `replies.rs` converts results, and `network.rs` sends everything to the addresses in
 //! `addresses.rs`. `silence.rs` finds the members that do not respond. `receive_snapshot.rs` stores
-//! the snapshot of a leader in the transport's task, and `interrupted_snapshot.rs` keeps the
-//! received part if the connection is lost.
+//! the snapshot of a leader in the transport's task.
 
 mod addresses;
 mod backoff;
 pub(super) mod duplicates;
 mod inbox;
-pub(super) mod interrupted_snapshot;
 pub(super) mod network;
 pub(super) mod pending_requests;
 mod probes;

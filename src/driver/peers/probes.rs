@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::common::id::NodeId;
 use crate::driver::context::NodeContext;
-use crate::driver::queries::MAX_QUERY_BYTES;
+use crate::driver::shared::queries::MAX_QUERY_BYTES;
 use crate::membership::{Member, Role};
 use crate::transport::MessageBody;
 use crate::transport::probe::{QueryMessage, ShutdownMessage};

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use sha2::{Digest as _, Sha256};
 
-use super::interrupted_snapshot::ReceivedSnapshot;
 use crate::common::error_chain::Chain;
 use crate::common::id::NodeId;
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::reception::ReceivedSnapshot;
 use crate::runtime::ByteReader;
 use crate::storage::SnapshotMeta;
 use crate::transport::{ReceivedPart, StreamRejected};
@@ -24,7 +24,7 @@ impl SharedNode {
         from: Option<u64>,
         body: ByteReader,
     ) -> Result<(), StreamRejected> {
-        let earlier = self.interrupted_snapshot.take().filter(|part| part.meta == *meta);
+        let earlier = self.reception.take().filter(|part| part.meta == *meta);
         let part = match earlier {
             Some(part) if from.is_some_and(|from| part.is_offered_to(sender, from)) => part,
             Some(part) if from.is_none() && part.bytes > 0 && part.offers() < MAX_OFFERS => {
@@ -51,9 +51,9 @@ impl SharedNode {
 
     /// Keeps the received part, unless the node has stopped.
     fn keep(&self, part: ReceivedSnapshot) {
-        self.interrupted_snapshot.put(part);
+        self.reception.put(part);
         if self.snapshots().is_none() {
-            drop(self.interrupted_snapshot.take());
+            drop(self.reception.take());
         }
     }
 }
@@ -93,7 +93,7 @@ impl Receiving<'_> {
             part.sink.write_all(&chunk[..read]).await.map_err(|error| failed(&error))?;
             part.hash.update(&chunk[..read]);
             part.bytes = total;
-            self.shared.received_bytes.fetch_add(read as u64, Ordering::Relaxed);
+            self.shared.reception.bytes.fetch_add(read as u64, Ordering::Relaxed);
             self.part = Some(part);
         }
     }

@@ -1,6 +1,6 @@
 //! What users see of a node: its status, events and metrics. At the end of each turn, the event
 //! loop lets `reporter.rs` compare the core with the last status. It writes the changes to
-//! `status_cell.rs`, which handles read without the event loop. `timings.rs` measures durations for
+//! the shared status, which handles read without the event loop. `timings.rs` has durations for
 //! `metrics.rs`, which `no_metrics.rs` replaces if the feature `metrics` is disabled.
 //! `peer_gauges.rs` has the metrics about other members, and `lost_disks.rs` lists those without
 //! data. `catch_up.rs` finds out when a restarted server is ready, and `stalled.rs` when a state
@@ -14,7 +14,6 @@ pub(super) mod metrics;
 mod peer_gauges;
 pub(super) mod reporter;
 mod stalled;
-pub(super) mod status_cell;
 pub(super) mod timings;
 
 use self::reporter::publish_status;

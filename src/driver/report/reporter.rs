@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use crate::common::id::NodeId;
 use crate::core::Core;
-use crate::driver::node_state::NodeState;
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::node_state::NodeState;
 use crate::membership::{LostDisk, Member, Membership, Role};
 use crate::results::event::{EventKind, StepDownReason};
 use crate::results::status::Status;

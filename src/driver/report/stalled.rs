@@ -4,8 +4,8 @@
 //! transfers its leadership, but only to a server that has already applied the command. If the
 //! command hangs everywhere, another leader would be no better.
 
-use crate::driver::node_state::NodeState;
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::node_state::NodeState;
 use crate::results::event::EventKind;
 use crate::results::status::Status;
 use crate::state::applying::Stall;

@@ -9,7 +9,7 @@ use crate::common::id::LogId;
 use crate::config::{Config, DEFAULT_SNAPSHOT_BYTES, DEFAULT_SNAPSHOT_ENTRIES};
 use crate::core::Core;
 use crate::driver::context::NodeContext;
-use crate::driver::host_share::SnapshotPermit;
+use crate::driver::shared::host_share::SnapshotPermit;
 use crate::storage::SnapshotMeta;
 
 /// Decides when the next snapshot is taken, and when the snapshot store is used again after a

@@ -13,7 +13,7 @@ use futures::executor::block_on;
 use super::server::TestServer;
 use crate::common::interleavings::{Task, interleavings};
 use crate::driver::NodeState;
-use crate::driver::report::status_cell::{Events, StatusCell, StatusWatch};
+use crate::driver::shared::status_cell::{Events, StatusCell, StatusWatch};
 use crate::error::StopReason;
 use crate::membership::Change;
 use crate::results::event::{Event, EventKind};

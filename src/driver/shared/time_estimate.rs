@@ -12,7 +12,12 @@ pub(crate) struct TimeEstimate(Mutex<(LogTime, Option<Instant>)>);
 
 impl TimeEstimate {
     /// Records the time of the state. The clock runs only while the state has a deadline.
-    pub(super) fn set(&self, time: LogTime, is_running: bool, now: impl FnOnce() -> Instant) {
+    pub(in crate::driver) fn set(
+        &self,
+        time: LogTime,
+        is_running: bool,
+        now: impl FnOnce() -> Instant,
+    ) {
         let mut known = lock(&self.0);
         if (known.0, known.1.is_some()) != (time, is_running) {
             *known = (time, is_running.then(now));

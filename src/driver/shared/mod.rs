@@ -7,14 +7,23 @@ use std::time::Instant;
 
 use tracing::Span;
 
-use super::applying_callers::ApplyingCallers;
-use super::mailbox::Mailbox;
+pub(super) mod applying_callers;
+pub(super) mod host_share;
+pub(super) mod mailbox;
+pub(super) mod node_state;
+pub(crate) mod queries;
+pub(super) mod reception;
+pub(super) mod status_cell;
+pub(super) mod time_estimate;
+
+use self::applying_callers::ApplyingCallers;
+use self::mailbox::Mailbox;
+use self::node_state::NodeState;
+use self::queries::PendingQueries;
+use self::reception::SnapshotReception;
+use self::status_cell::StatusCell;
+use self::time_estimate::TimeEstimate;
 use super::messages::{Budget, Call, Inbound, JobDone};
-use super::node_state::NodeState;
-use super::peers::interrupted_snapshot::InterruptedSnapshot;
-use super::queries::PendingQueries;
-use super::report::status_cell::StatusCell;
-use super::time_estimate::TimeEstimate;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, NodeId};
 use crate::common::limits::Limits;
@@ -53,9 +62,7 @@ pub(crate) struct SharedNode {
     decoder: Option<Arc<dyn Decoder>>,
     pub(crate) companion: Option<Arc<dyn Companion>>,
     pub(crate) queries: PendingQueries,
-    /// Locked while a snapshot is received, installed and restored.
-    pub(super) receiving: Arc<futures::lock::Mutex<()>>,
-    pub(super) interrupted_snapshot: InterruptedSnapshot,
+    pub(super) reception: SnapshotReception,
     /// The configuration, and whether the event loop has to replace its copy of it.
     config: Mutex<(Config, bool)>,
     /// Held while an application changes the settings. Protects no value, so that foreign code may
@@ -75,8 +82,6 @@ pub(crate) struct SharedNode {
     /// Whether a call is pending with which this server writes a snapshot, and since when this is
     /// so.
     store_call: Mutex<(bool, Instant)>,
-    /// The size of all parts of snapshots that this server has received.
-    pub(super) received_bytes: AtomicU64,
     /// The size of the written part of the snapshot that this server is taking.
     pub(super) written_bytes: AtomicU64,
     /// The last position whose effects the state may show, or `u64::MAX` if it shows all applied
@@ -121,8 +126,7 @@ impl SharedNode {
             decoder,
             companion: None,
             queries: PendingQueries::default(),
-            receiving: Arc::default(),
-            interrupted_snapshot: InterruptedSnapshot::default(),
+            reception: SnapshotReception::default(),
             config: Mutex::new((config.clone(), false)),
             configuring: Mutex::default(),
             store_call: Mutex::new((false, runtime.now())),
@@ -131,7 +135,6 @@ impl SharedNode {
             id: local.node,
             local: Mutex::new(local),
             snapshots: Mutex::new(Some(snapshots)),
-            received_bytes: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
             max_readable: AtomicU64::new(u64::MAX),
             stop_reason: OnceLock::new(),
@@ -352,7 +355,7 @@ impl SharedNode {
     pub(super) fn release_store(&self) {
         let store = lock(&self.snapshots).take();
         drop(store);
-        self.interrupted_snapshot.discard_up_to(u64::MAX);
+        self.reception.discard_up_to(u64::MAX);
     }
 
     /// Publishes that the node has stopped, if this is not known yet. Callers then expect that the

@@ -23,7 +23,7 @@ struct Responses {
 }
 
 impl PendingQueries {
-    pub(super) fn add_response(&self, number: u64, from: NodeId, content: Bytes) {
+    pub(in crate::driver) fn add_response(&self, number: u64, from: NodeId, content: Bytes) {
         if let Some(responses) = lock(&self.0).get_mut(&number) {
             responses.received.insert(from, content);
             responses.incomplete.take_if(|_| responses.received.len() >= responses.expected);

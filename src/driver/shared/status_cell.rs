@@ -9,8 +9,8 @@ use std::task::{Context, Poll, Waker, ready};
 
 use futures::Stream;
 
+use super::node_state::NodeState;
 use crate::common::lock::lock;
-use crate::driver::node_state::NodeState;
 use crate::results::event::{Event, EventKind};
 use crate::results::status::Status;
 

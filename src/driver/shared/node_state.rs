@@ -22,7 +22,7 @@ pub(crate) struct NodeState {
     pub(crate) membership: Membership,
     /// The newest membership that a quorum has confirmed to this leader, or with which this server
     /// has followed another one. It is updated at each tick, and 0 after a start.
-    pub(super) confirmed_membership: u64,
+    pub(in crate::driver) confirmed_membership: u64,
     pub(crate) commit: u64,
     pub(crate) applied: u64,
     /// At most this many commands are committed, but not applied.
@@ -45,7 +45,7 @@ pub(crate) struct NodeState {
 
 impl NodeState {
     /// Returns the state of a server without data.
-    pub(super) fn new(id: NodeId, cluster: ClusterId) -> Self {
+    pub(in crate::driver) fn new(id: NodeId, cluster: ClusterId) -> Self {
         Self {
             id,
             cluster,
@@ -72,7 +72,7 @@ impl NodeState {
     }
 
     /// Returns the state of a server whose core has just started.
-    pub(super) fn at_start(id: NodeId, cluster: ClusterId, core: &Core) -> Self {
+    pub(in crate::driver) fn at_start(id: NodeId, cluster: ClusterId, core: &Core) -> Self {
         let mut state = Self {
             term: core.term(),
             membership: core.membership().clone(),
@@ -87,13 +87,13 @@ impl NodeState {
     }
 
     /// Records whether the stored data shows that this server was a member before its start.
-    pub(super) fn note_start(&mut self, was_member: bool) {
+    pub(in crate::driver) fn note_start(&mut self, was_member: bool) {
         self.has_joined |= was_member;
         self.is_catching_up = self.has_joined;
     }
 
     /// Updates whether this server has received the state of the cluster.
-    pub(super) fn update_joined(&mut self) {
+    pub(in crate::driver) fn update_joined(&mut self) {
         self.has_joined = self.has_joined
             || self.membership.member(self.id).is_some() && self.applied >= self.membership.index();
     }
@@ -103,7 +103,7 @@ impl NodeState {
     /// A server that the leader has removed gives up its data and its vote as soon as it knows. If
     /// only the leader knew of the commit, and failed then, the other two of four voters would wait
     /// for that vote.
-    pub(super) fn withholds_removal(&self, id: NodeId) -> bool {
+    pub(in crate::driver) fn withholds_removal(&self, id: NodeId) -> bool {
         self.membership.removal(id).is_some_and(|removed| {
             removed.by_autopilot
                 && removed.index >= self.membership.index()
@@ -112,7 +112,7 @@ impl NodeState {
     }
 
     /// Copies the fields that users see to `status`.
-    pub(super) fn show(&self, status: &mut Status) {
+    pub(in crate::driver) fn show(&self, status: &mut Status) {
         status.cluster = self.cluster;
         status.term = self.term;
         status.leader = self.leader;

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use super::messages::Budget;
-use super::shared::SharedNode;
+use super::SharedNode;
 use crate::common::lock::lock;
+use crate::driver::messages::Budget;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::storage::DataDir;
 
@@ -22,7 +22,7 @@ pub(crate) struct HostShare {
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) data_dir: OnceLock<Arc<DataDir>>,
     /// Limits the pending commands of all nodes.
-    pub(super) budget: Arc<Budget>,
+    pub(in crate::driver) budget: Arc<Budget>,
     /// The number of snapshots that nodes may take at the same time.
     max_snapshots: usize,
     /// The nodes that take a snapshot.
@@ -80,7 +80,7 @@ impl HostShare {
         self.is_version_held.swap(is_held, Ordering::Relaxed) != is_held
     }
 
-    pub(super) fn is_version_held(&self) -> bool {
+    pub(in crate::driver) fn is_version_held(&self) -> bool {
         self.is_version_held.load(Ordering::Relaxed)
     }
 
@@ -89,7 +89,7 @@ impl HostShare {
     /// A snapshot does not count while its state machine has written nothing for some time.
     /// Otherwise, a few that hang would prevent all others. One that waits for the disk still
     /// counts, because further ones would wait there too, each with a copy of its state.
-    pub(super) fn begin_snapshot_of(
+    pub(in crate::driver) fn begin_snapshot_of(
         self: &Arc<Self>,
         node: &Arc<SharedNode>,
     ) -> Option<SnapshotPermit> {
@@ -105,7 +105,7 @@ impl HostShare {
 
     /// Takes a permit that never expires.
     #[cfg(all(test, feature = "storage-file", feature = "typed"))]
-    pub(super) fn begin_snapshot(self: &Arc<Self>) -> Option<SnapshotPermit> {
+    pub(in crate::driver) fn begin_snapshot(self: &Arc<Self>) -> Option<SnapshotPermit> {
         self.permit(Weak::new(), |_| true)
     }
 
@@ -127,7 +127,7 @@ impl HostShare {
 
 /// The permission to take a snapshot. Another node gets it when this value is dropped.
 #[derive(Debug)]
-pub(super) struct SnapshotPermit {
+pub(in crate::driver) struct SnapshotPermit {
     host: Arc<HostShare>,
     node: Weak<SharedNode>,
 }
