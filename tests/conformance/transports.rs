@@ -17,6 +17,7 @@ mod http;
 #[path = "../../examples/custom_transport/local_network.rs"]
 mod local_network;
 mod messages;
+mod proxied;
 mod quic;
 mod sockets;
 
@@ -118,6 +119,11 @@ mod tcp_in_the_simulator {
     }
 
     kontiki_conformance::transport_tests!(fixture(1));
+
+    #[test]
+    fn only_a_dead_connection_behind_a_proxy_is_replaced() {
+        proxied::check(fixture(1));
+    }
 
     #[test]
     fn all_cases_pass_with_three_seeds() {

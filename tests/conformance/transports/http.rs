@@ -99,3 +99,8 @@ mod tokio {
     use super::*;
     kontiki_conformance::transport_tests!(with_http(Real::on_tokio()));
 }
+
+#[test]
+fn only_a_dead_connection_behind_a_proxy_is_replaced() {
+    proxied::check(InSim { sim: Sim::new(1), servers: Mutex::default(), count: AtomicU64::new(1) });
+}

@@ -23,6 +23,7 @@ use crate::handshake::{
     Purpose,
 };
 use crate::incoming::{Incoming, Slot};
+use crate::progress::{self, Reporting};
 use crate::signal::timeout;
 use crate::stats::{Rejection, host_of};
 use crate::{GroupTask, Shared, handshake, list};
@@ -78,7 +79,7 @@ type SocketHandshake = BoxFuture<'static, io::Result<BoxStream>>;
 
 async fn serve(shared: &Arc<Shared>, handshake: SocketHandshake, from: &str, slot: &Slot) {
     let reading = async {
-        let mut stream = BufReader::with_capacity(READ_BYTES, handshake.await?);
+        let mut stream = BufReader::with_capacity(READ_BYTES, Reporting::new(handshake.await?));
         Hello::read(&mut stream).await.map(|hello| (hello, stream))
     };
     let limit = shared.config.handshake_timeout;
@@ -139,7 +140,7 @@ async fn serve(shared: &Arc<Shared>, handshake: SocketHandshake, from: &str, slo
 async fn respond(
     shared: &Arc<Shared>,
     response: HelloResponse,
-    stream: &mut BufReader<BoxStream>,
+    stream: &mut BufReader<Reporting>,
 ) -> bool {
     let writing = response.write(stream.get_mut());
     let written = timeout(&shared.runtime, shared.config.handshake_timeout, writing).await;
@@ -189,8 +190,11 @@ enum Payload {
 }
 
 impl Session<'_> {
-    async fn messages(&self, mut stream: BufReader<BoxStream>) {
+    async fn messages(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
+        if self.hello.common_version() >= progress::FIRST_VERSION {
+            stream.get_mut().start(Arc::clone(&shared.runtime));
+        }
         // The peer may become identified during the connection, when this server joins the cluster.
         let began = shared.runtime.now();
         let mut expires_at = Some(began + shared.config.unidentified_timeout);
@@ -254,7 +258,7 @@ impl Session<'_> {
     /// keep-alive detects when the host of an identified peer is unreachable.
     async fn next_payload(
         &self,
-        stream: &mut BufReader<BoxStream>,
+        stream: &mut BufReader<Reporting>,
         expires_at: Option<Instant>,
         silent_until: Option<Instant>,
     ) -> Result<Payload, ConnectionEnd> {
@@ -290,7 +294,7 @@ impl Session<'_> {
     /// Reads a frame. Returns `None` if it was a ping.
     async fn read_payload(
         &self,
-        stream: &mut BufReader<BoxStream>,
+        stream: &mut BufReader<Reporting>,
     ) -> Result<Option<Payload>, ConnectionEnd> {
         let has_lists = self.hello.common_version() >= list::FIRST_VERSION;
         let max_list_bytes = if has_lists { list::MAX_BYTES as u64 } else { 0 };
@@ -326,7 +330,7 @@ impl Session<'_> {
 
     async fn respond_to_ping(
         &self,
-        stream: &mut BufReader<BoxStream>,
+        stream: &mut BufReader<Reporting>,
     ) -> Result<(), ConnectionEnd> {
         let responding = async {
             stream.get_mut().write_all(&frame(KIND_PONG, &[])).await?;
@@ -354,7 +358,7 @@ impl Session<'_> {
         is_identified
     }
 
-    async fn stream(&self, stream: BufReader<BoxStream>) {
+    async fn stream(&self, stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
         let receiving = self.receive_stream(stream);
         if self.identify() {
@@ -366,7 +370,7 @@ impl Session<'_> {
         }
     }
 
-    async fn receive_stream(&self, mut stream: BufReader<BoxStream>) {
+    async fn receive_stream(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, inbox, from, .. } = *self;
         let head = self.read_payload(&mut stream).await.and_then(|payload| match payload {
             Some(Payload::List(_)) => Err(unexpected_frame(KIND_LIST)),

@@ -86,7 +86,7 @@ struct MessageSource<'a> {
 impl MessageSource<'_> {
     /// Begins a new connection, which uses this version of the protocol.
     fn begin(&mut self, version: u8) {
-        self.round_trip = RoundTrip::default();
+        self.round_trip = RoundTrip::new(version);
         self.readiness = Readiness::default();
         self.shared.count(|counters| counters.connected += 1);
         self.outbox.update_link(|link| {
@@ -98,8 +98,11 @@ impl MessageSource<'_> {
     async fn send(&mut self, stream: &mut BoxStream, batch: Batch, version: u8) -> io::Result<()> {
         let Traffic { messages, bytes } = batch.size;
         let mut parts = list::frames(&batch.messages, version);
-        self.round_trip.add_to(&mut parts, self.shared.runtime.now());
+        let now = self.shared.runtime.now();
+        self.round_trip.check(&self.shared.config, now)?;
+        self.round_trip.add_to(&mut parts, now);
         write(self.shared, stream, parts).await?;
+        self.round_trip.write_ended(|| self.shared.runtime.now());
         self.shared.stats().sent.add(messages, bytes);
         self.outbox.update_link(|link| link.sent.add(messages, bytes));
         Ok(())
@@ -285,7 +288,9 @@ pub(crate) async fn send_stream(
     }
     // The receiver may reject the stream before everything was sent, and stop reading.
     let reading = read_frame(&mut stream, 1 + handshake::MAX_RESULT_TEXT as u64);
-    let read = timeout(&shared.runtime, shared.config.snapshot_ack_timeout, reading).await;
+    let config = &shared.config;
+    let limit = if sent.is_ok() { config.snapshot_ack_timeout } else { config.handshake_timeout };
+    let read = timeout(&shared.runtime, limit, reading).await;
     let stream_result = match read {
         Some(Ok((kind, bytes))) => handshake::decode_stream_result(kind, &bytes),
         _ => None,

@@ -203,7 +203,7 @@ fn id(bytes: &mut Bytes) -> Option<[u8; 16]> {
 
 const MAGIC: &[u8; 8] = b"kontiki\n";
 /// The newest version of the protocol that this release supports. The oldest is 1.
-pub(crate) const VERSION: u8 = 2;
+pub(crate) const VERSION: u8 = 3;
 pub(crate) const MAX_HELLO_BYTES: u64 = 256;
 pub(crate) const MAX_RESULT_TEXT: usize = 1_024;
 const KIND_HELLO: u8 = 1;
@@ -215,3 +215,4 @@ const KIND_RESULT: u8 = 6;
 pub(crate) const KIND_PING: u8 = 7;
 pub(crate) const KIND_PONG: u8 = 8;
 pub(crate) const KIND_LIST: u8 = 9;
+pub(crate) const KIND_PROGRESS: u8 = 10;

@@ -30,6 +30,7 @@ mod message_stream;
 #[cfg(feature = "options")]
 mod options;
 mod outbox;
+mod progress;
 mod readiness;
 mod round_trip;
 mod signal;
@@ -88,6 +89,10 @@ pub struct TcpConfig {
     /// The maximum duration of a handshake, for incoming and outgoing connections. Also limits each
     /// attempt to connect to an address. Defaults to 3 seconds. The lookup of a host name has its
     /// own limit; see [`Connector`].
+    ///
+    /// A connection also counts as dead if the peer is silent for this time after a ping, but at
+    /// least for 3 seconds. Long writes add up to one [`stall_timeout`](Self::stall_timeout), and
+    /// more for a peer with 0.1.3 or earlier.
     pub handshake_timeout: Duration,
     /// The maximum time without progress during a write, a message or a stream. Defaults to 10
     /// seconds. It does not apply between two messages. On Linux, it is also the time after which a

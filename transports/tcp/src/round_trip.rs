@@ -1,4 +1,7 @@
-//! Measures the round-trip time of an outgoing connection.
+//! Measures the round-trip time of an outgoing connection, and notices when it is dead.
+//!
+//! TCP and HTTP/2 only notice a failure of the first hop. A proxy continues to acknowledge data
+//! although it no longer reaches the peer, so only a frame of the peer proves anything.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -6,52 +9,101 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kontiki::transport::frame::{FRAME_HEAD_LEN, frame};
 
-use crate::handshake::{KIND_PING, KIND_PONG};
+use crate::handshake::{KIND_PING, KIND_PONG, KIND_PROGRESS};
+use crate::{TcpConfig, progress};
 
 /// Sends a ping with the next messages from time to time, and waits for the response.
 #[derive(Default)]
 pub(crate) struct RoundTrip {
-    sent_at: Option<Instant>,
+    /// Whether the peer reports its progress while a ping waits behind other data.
+    has_progress: bool,
+    ping: Option<Ping>,
     next_at: Option<Instant>,
-    /// The number of bytes of the response that have arrived.
-    received: usize,
+    /// How much of the data since the last ping the peer may receive without any response.
+    silent_bytes: usize,
+    /// The beginning of a frame of the peer.
+    received: Vec<u8>,
+}
+
+struct Ping {
+    sent_at: Instant,
+    /// The last sign of life, or the end of the write with the ping. `None` during that write.
+    silent_since: Option<Instant>,
+    silent_bytes: usize,
 }
 
 impl RoundTrip {
+    pub(crate) fn new(version: u8) -> Self {
+        Self { has_progress: version >= progress::FIRST_VERSION, ..Self::default() }
+    }
+
     /// Adds a ping to the data of a write if one is due.
     pub(crate) fn add_to(&mut self, parts: &mut Vec<Bytes>, now: Instant) {
-        if self.sent_at.is_none() && self.next_at.is_none_or(|next| now >= next) {
+        let bytes: usize = parts.iter().map(Bytes::len).sum();
+        self.silent_bytes = match self.has_progress {
+            // gRPC and HTTP deliver a write in large pieces, or as a whole.
+            true => self.silent_bytes.max(bytes).min(PIECE_BYTES),
+            false => self.silent_bytes.saturating_add(bytes),
+        };
+        if self.ping.is_none() && self.next_at.is_none_or(|next| now >= next) {
             parts.push(frame(KIND_PING, &[]));
-            (self.sent_at, self.next_at) = (Some(now), Some(now + INTERVAL));
+            let silent_bytes = std::mem::take(&mut self.silent_bytes);
+            self.ping = Some(Ping { sent_at: now, silent_since: None, silent_bytes });
+            self.next_at = Some(now + INTERVAL);
         }
     }
 
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.sent_at.is_some()
-    }
-
-    /// Returns the number of bytes of the response that are missing. At least 1, to detect
-    /// unexpected data and the end of the connection.
-    pub(crate) fn missing(&self) -> usize {
-        if self.is_waiting() { PONG_LEN - self.received } else { 1 }
+    pub(crate) fn write_ended(&mut self, now: impl FnOnce() -> Instant) {
+        if let Some(ping) = &mut self.ping {
+            ping.silent_since.get_or_insert_with(now);
+        }
     }
 
     /// Handles received bytes. Returns the round-trip time if the response is complete.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) -> io::Result<Option<Duration>> {
-        let expected = frame(KIND_PONG, &[]);
-        let received = self.received + bytes.len();
-        if !self.is_waiting() || expected.get(self.received..received) != Some(bytes) {
+        self.received.extend_from_slice(bytes);
+        let begins = |kind| frame(kind, &[]).starts_with(&self.received);
+        let is_pong = self.is_waiting() && begins(KIND_PONG);
+        if !(is_pong || self.has_progress && begins(KIND_PROGRESS)) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected data"));
         }
-        self.received = received;
-        if received < PONG_LEN {
+        if self.missing() > 0 {
             return Ok(None);
         }
-        self.received = 0;
-        Ok(self.sent_at.take().map(|sent_at| now.saturating_duration_since(sent_at)))
+        self.received.clear();
+        self.ping.iter_mut().for_each(|ping| ping.silent_since = Some(now));
+        Ok(self.ping.take_if(|_| is_pong).map(|ping| now.saturating_duration_since(ping.sent_at)))
+    }
+
+    /// Returns an error if the peer has been silent after a ping for longer than a slow link
+    /// explains.
+    pub(crate) fn check(&self, config: &TcpConfig, now: Instant) -> io::Result<()> {
+        let Some(Ping { silent_since: Some(since), silent_bytes, .. }) = self.ping else {
+            return Ok(());
+        };
+        let bytes = u32::try_from(silent_bytes).unwrap_or(u32::MAX);
+        let for_data = (config.stall_timeout / PIECE_BYTES as u32).saturating_mul(bytes);
+        let limit = config.handshake_timeout.max(MIN_TIMEOUT).saturating_add(for_data);
+        match now.saturating_duration_since(since) < limit {
+            true => Ok(()),
+            false => Err(io::Error::new(io::ErrorKind::TimedOut, "no response to a ping")),
+        }
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.ping.is_some()
+    }
+
+    /// Returns the number of bytes that complete the next frame of the peer.
+    pub(crate) fn missing(&self) -> usize {
+        PONG_LEN - self.received.len()
     }
 }
 
 /// The minimum time between two pings.
-const INTERVAL: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Well above the interval in which the peer reports its progress.
+const MIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The data that the slowest link carries in one `stall_timeout`.
+const PIECE_BYTES: usize = 128 << 10;
 pub(crate) const PONG_LEN: usize = FRAME_HEAD_LEN;

@@ -234,7 +234,7 @@ impl Outcome {
         }
         let len = 2 + 16 + 8 + 16 + 16;
         // Later versions may add fields.
-        if hello.len() < len || hello.len() > len && hello[0] <= 2 || hello[1] > 1 {
+        if hello.len() < len || hello.len() > len && hello[0] <= 3 || hello[1] > 1 {
             return None;
         }
         let id = |at: usize| -> [u8; 16] { std::array::from_fn(|n| hello[at + n]) };
@@ -282,7 +282,7 @@ fn codes(response: &[u8]) -> Vec<u8> {
     let mut rest = Frames { rest: response, ended: false };
     let mut codes = Vec::new();
     for kind in [2, 6] {
-        let is_pong = |frame: &(u8, Bytes)| frame.0 == 8;
+        let is_pong = |frame: &(u8, Bytes)| matches!(frame.0, 8 | 10);
         let next = std::iter::from_fn(|| rest.next(2_000)).find(|frame| !is_pong(frame));
         let Some((found, payload)) = next else { break };
         assert_eq!((found, payload.is_empty()), (kind, false), "{response:?}");

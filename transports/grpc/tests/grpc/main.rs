@@ -6,6 +6,8 @@
 mod authentication;
 #[path = "../../../../tests/api/logs.rs"]
 mod logs;
+#[path = "../../../../tests/conformance/transports/proxied.rs"]
+mod proxied;
 mod scenario;
 mod simulated;
 mod tonic_server;

@@ -125,6 +125,11 @@ impl TransportFixture for InSim {
 
 kontiki_conformance::transport_tests!(InSim { sim: Sim::new(1), count: AtomicU64::new(1) });
 
+#[test]
+fn only_a_dead_connection_behind_a_proxy_is_replaced() {
+    crate::proxied::check(InSim { sim: Sim::new(1), count: AtomicU64::new(1) });
+}
+
 /// Forwards connections to `server`, and ends each one after three seconds.
 async fn proxy(process: &Arc<SimProcess>, server: String) -> String {
     let runtime = Arc::clone(process);

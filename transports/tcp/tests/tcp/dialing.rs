@@ -122,7 +122,7 @@ fn error_names_the_address_and_the_step() {
 #[test]
 fn unsupported_version_is_not_used() {
     in_sim(|sim| async move {
-        bad_server(&sim, frame(2, &[0, 3]).to_vec());
+        bad_server(&sim, frame(2, &[0, 4]).to_vec());
         let inbox = send_for(&sim, 1, b"x").await;
         assert!(inbox.unreachable() > 0);
     });

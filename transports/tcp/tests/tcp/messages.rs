@@ -55,7 +55,7 @@ fn traffic_of_each_peer_is_measured() {
             sent: both,
             connections: 1,
             round_trip: measured.round_trip,
-            version: Some(2),
+            version: Some(3),
             ..PeerStats::default()
         };
         assert_eq!(*measured, expected);

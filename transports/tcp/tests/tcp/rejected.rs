@@ -167,7 +167,7 @@ fn newer_version_is_accepted() {
         stream.write_all(&message).await.unwrap();
         let mut response = [0; FRAME_HEAD_LEN + 2];
         stream.read_exact(&mut response).await.unwrap();
-        assert_eq!(response[FRAME_HEAD_LEN..], [0, 2]);
+        assert_eq!(response[FRAME_HEAD_LEN..], [0, 3]);
         pause(&*sim.process(0), 20).await;
         assert_eq!(in_two.messages(), 1);
     });
