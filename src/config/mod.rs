@@ -439,6 +439,11 @@ impl Config {
         self.max_append_bytes = self.max_append_bytes.min(max_message_part as u64);
     }
 
+    /// Returns the time after which a disk or a commit is no longer slow, but hangs.
+    pub(crate) fn hang_timeout(&self) -> Duration {
+        self.request_timeout.max(2 * self.election_timeout).min(30 * self.election_timeout)
+    }
+
     /// Returns a member with the id `id` and the properties of this configuration.
     pub(crate) fn member(&self, id: NodeId) -> Member {
         Member {

@@ -54,14 +54,10 @@ impl Core {
             // The other server of a pair responds also while its disk hangs. Without the witness,
             // all commits would wait for it.
             let is_behind = is_other(voter) && self.is_partner_behind();
-            !will_respond && (is_behind || !self.is_reachable(voter.id.raft_id()))
+            !will_respond && (is_behind || !self.responds(voter.id.raft_id()))
         };
         let silent: Vec<&Member> = after.voters().filter(is_silent).collect();
-        // This leader knows only that the witness serves itself. If it left, a successor without
-        // access to the store would stop a cluster that has worked until then.
-        let stays = after.voters().any(|voter| voter.id.raft_id() == self.raft_id());
-        let has_witness = stays && self.is_witness_reachable();
-        let failed = silent.len() + usize::from(after.has_witness() && !has_witness);
+        let failed = silent.len() + usize::from(self.lacks_witness(&after));
         match silent.first() {
             Some(voter) if changes_voters && failed > after.tolerated_failures() => {
                 // A new leader does not know yet which servers respond.
@@ -73,6 +69,15 @@ impl Core {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether a witness counts as failed `after` a change.
+    pub(super) fn lacks_witness(&self, after: &Membership) -> bool {
+        // This leader knows only that the witness serves itself. If it left, a successor without
+        // access to the store would stop a cluster that has worked until then.
+        let stays = after.voters().any(|voter| voter.id.raft_id() == self.raft_id());
+        let has_witness = stays && self.is_witness_reachable();
+        after.has_witness() && !has_witness
     }
 
     /// Rejects new voters that have never acknowledged an entry.

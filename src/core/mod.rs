@@ -21,8 +21,9 @@ mod change;
 mod command_counts;
 mod commit_index;
 mod confirmations;
-mod contacts;
 mod engine;
+mod guard;
+mod health;
 mod history;
 mod output;
 mod promises;
@@ -43,19 +44,24 @@ pub(crate) use self::engine::{
     DataLoss, Fetch, HeadStart, WriteJob, is_valid_snapshot, take_won_term,
 };
 use self::engine::{Engine, Proposal};
+use self::guard::Attempts;
+pub(crate) use self::health::{HealthModel, Release};
 pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;
 use self::promises::Leases;
 use self::snapshots::Transfer;
 pub(crate) use self::space::disk_bytes;
+use self::witness::WitnessVote;
 use crate::common::id::{LogId, NodeId};
 use crate::common::limits::Limits;
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::version::Version;
 use crate::config::{Config, Ticks};
+use crate::results::event::EventKind;
 use crate::storage::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::transport::RaftMessage;
+use crate::transport::health::{Survey, SurveyRequest};
 
 /// The consensus core of one server.
 pub(crate) struct Core {
@@ -79,6 +85,7 @@ pub(crate) struct Core {
     snapshot_receivers: BTreeMap<u64, bool>,
     confirmations: Confirmations,
     leases: Leases,
+    attempts: Vec<Attempts>,
 }
 
 /// The state and the configuration from which a node starts.
@@ -130,6 +137,7 @@ impl Core {
             max_kept_bytes: u64::MAX,
             confirmations: Confirmations::default(),
             leases: Leases::default(),
+            attempts: Vec::new(),
         };
         core.update_positions();
         Ok(core)
@@ -206,6 +214,32 @@ impl Core {
     /// Lets another server lead, because this one cannot do its work.
     pub(crate) fn hand_over(&mut self) {
         self.step(Engine::hand_over);
+    }
+
+    /// Returns the model of health, to pass it an observation.
+    pub(crate) fn observe(&mut self) -> &mut HealthModel {
+        self.engine.health_mut()
+    }
+
+    /// Returns the evidence that exists, and lets the members run the missing tests.
+    pub(crate) fn handle_survey(&mut self, request: SurveyRequest) -> Survey {
+        let survey = Survey { commit: self.commit(), ..self.health().survey(request.since) };
+        self.observe().want(SurveyRequest { since: survey.since, ..request });
+        survey
+    }
+
+    /// Returns which members have become silent or respond again. Call this once per tick.
+    pub(crate) fn take_health_events(
+        &mut self,
+        is_removed: bool,
+        witness: WitnessVote,
+    ) -> Vec<EventKind> {
+        self.engine.take_health_events(is_removed, witness)
+    }
+
+    /// Causes a write with an fsync that changes nothing.
+    pub(crate) fn test_disk(&mut self) {
+        self.engine.test_disk();
     }
 
     /// Includes the last known commit index in the next write, for a clean shutdown.

@@ -100,9 +100,9 @@ impl Core {
         if at <= self.engine.log().base().index {
             return;
         }
-        let contacts = self.engine.status().contacts;
-        self.catching_up.retain(|peer, _| contacts.is_reachable(*peer));
-        let needed = self.engine.replicated_to(|peer| contacts.is_reachable(peer));
+        let health = self.engine.status().health;
+        self.catching_up.retain(|peer, _| health.responds(*peer));
+        let needed = self.engine.replicated_to(|peer| health.responds(peer));
         let to = self.compaction_index(at, 0).min(needed);
         self.step(|engine| engine.compact(to));
     }
@@ -151,7 +151,7 @@ impl Core {
         // still on their way.
         let repeated = self.snapshot_receivers.iter().filter(|(_, is_repeated)| **is_repeated);
         let followers =
-            repeated.map(|(peer, _)| *peer).filter(|peer| leads && self.is_reachable(*peer));
+            repeated.map(|(peer, _)| *peer).filter(|peer| leads && self.responds(*peer));
         let matched = followers.filter_map(|peer| Some(self.engine.progress(peer)?.matched));
         let matched = matched.filter(|matched| *matched >= min.max(base));
         let mut to = matched.fold(default.max(min).max(trailing), u64::min);

@@ -1,13 +1,14 @@
 //! Read access to the state of the core.
 
-use super::Core;
 use super::witness::{State, WitnessVote};
-use crate::common::id::LogId;
+use super::{Core, HealthModel};
+use crate::common::id::{LogId, NodeId};
 use crate::common::position::{EntryIndex, Positions};
 use crate::error::StopReason;
-use crate::membership::Membership;
+use crate::membership::{Member, Membership};
 use crate::results::status::RaftRole;
 use crate::storage::SnapshotMeta;
+use crate::transport::health::{MemberHealth, Storing};
 
 impl Core {
     pub(crate) fn stop_reason(&self) -> Option<&StopReason> {
@@ -148,17 +149,29 @@ impl Core {
     }
 
     /// Returns whether the other servers should elect a new leader if the disk of this one does not
-    /// respond: they can, and this leader has entries that it could not write or read yet.
+    /// respond: they can, and their disks are much faster.
     pub(crate) fn should_be_replaced(&self, vote: WitnessVote) -> bool {
-        self.applied.index < self.engine.log().last() && self.is_replaceable(vote)
+        self.health().is_outpaced(self.raft_id()) && self.is_replaceable(vote)
+    }
+
+    /// Returns the best voter to replace this leader, of those that are eligible and can campaign.
+    pub(crate) fn successor(&self, is_eligible: impl Fn(&Member) -> bool) -> Option<NodeId> {
+        let is_candidate = |voter: &Member| is_eligible(voter) && self.can_vote(voter.id.raft_id());
+        self.engine.successor(&is_candidate).map(|voter| voter.id)
+    }
+
+    fn can_vote(&self, member: u64) -> bool {
+        let MemberHealth { responds, storing, is_leaving, .. } = self.health().of(member);
+        responds && !is_leaving && storing != Storing::Hangs
     }
 
     /// Returns whether the other servers can elect a leader without this one.
     pub(crate) fn is_replaceable(&self, vote: WitnessVote) -> bool {
         let witness = self.membership().witness().filter(|_| vote == WitnessVote::Available);
         let witness = witness.filter(|_| matches!(self.witness_state(), State::InSync { .. }));
-        let can_vote = |id| Some(id) == witness || id != self.raft_id() && self.is_reachable(id);
-        self.membership().has_majority(can_vote)
+        let can_vote = |id| Some(id) == witness || id != self.raft_id() && self.can_vote(id);
+        let newer = self.engine.unapplied_membership();
+        newer.as_ref().unwrap_or_else(|| self.membership()).has_majority(can_vote)
     }
 
     /// Returns the size of the entries that are not durable yet.
@@ -167,34 +180,32 @@ impl Core {
         self.engine.log().sizes.between(durable, self.engine.log().last())
     }
 
-    /// Returns the progress of a peer: its last matched position, whether it is
-    /// [reachable](Self::is_reachable), and whether it is receiving a snapshot.
+    /// Returns the progress of a peer: its last matched position, whether it
+    /// [responds](Self::responds), and whether it is receiving a snapshot.
     pub(crate) fn progress(&self, peer: u64) -> Option<(u64, bool, bool)> {
         let progress = self.engine.progress(peer)?;
         let matched = self.positions.of(EntryIndex(progress.matched));
-        Some((matched, self.is_reachable(peer), progress.receives_snapshot))
+        Some((matched, self.responds(peer), progress.receives_snapshot))
     }
 
-    /// Returns whether a member has sent a message to this leader within an election timeout.
-    pub(crate) fn is_reachable(&self, member: u64) -> bool {
-        self.engine.status().contacts.is_reachable(member)
+    pub(crate) fn health(&self) -> &HealthModel {
+        self.engine.status().health
+    }
+
+    /// Returns whether a round trip to a member has ended within an election timeout.
+    pub(crate) fn responds(&self, member: u64) -> bool {
+        self.health().responds(member)
     }
 
     /// Returns the number of ticks since this node has started.
     pub(crate) fn ticks(&self) -> u64 {
-        self.engine.status().contacts.ticks
-    }
-
-    /// Returns the number of ticks since the last message of a member, or since the start of this
-    /// node if there was none.
-    pub(crate) fn silent_ticks(&self, member: u64) -> u64 {
-        self.engine.status().contacts.silent_ticks(member)
+        self.health().ticks()
     }
 
     /// Returns whether this server has led for less than an election timeout. Followers do not talk
     /// to each other, so it may not have heard of all of them yet.
     pub(crate) fn is_new_leader(&self) -> bool {
-        self.engine.status().contacts.is_new_leader()
+        self.health().is_new_leader()
     }
 
     /// Returns the term of the entry at a position, or 0 if this node does not know it.

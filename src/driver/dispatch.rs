@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::Driver;
 use super::context::NodeContext;
 use super::forming::FirstWrite;
+use super::health::HealthExchange;
 use super::leadership::Leadership;
 use super::log::writer::{LogWriter, Write};
 use super::log_time::LogClock;
@@ -18,11 +19,13 @@ use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next, Respo
 use super::peers::replies::progress_result;
 use super::reads::Reads;
 use super::report::reporter::Source;
+use crate::common::id::NodeId;
 use crate::error::Removed;
 use crate::results::operations::ProposeError;
 use crate::results::wire::log_full;
 use crate::storage::EntryKind;
-use crate::transport::{Rejection, RequestBody};
+use crate::transport::health::SurveyRequest;
+use crate::transport::{MessageBody, Rejection, RequestBody};
 
 impl Driver {
     pub(super) fn handle_call(&mut self, call: Call) {
@@ -53,6 +56,7 @@ impl Driver {
             Call::Join { addresses, responder } => {
                 forming.join(node, addresses, responder, deadline)
             }
+            Call::Probe(to, probe) => node.send_probe(to, MessageBody::Probe(probe.encode())),
             Call::Progress(responder) if node.core.can_serve() => {
                 responder.respond_locally(Ok(snapshots.add_progress(members.progress(node))));
             }
@@ -76,6 +80,7 @@ impl Driver {
             }
             Call::Shutdown => leadership.request_shutdown(node),
             Call::Snapshot(responder) => snapshots.request(node, responder),
+            Call::Survey(number, request) => self.survey(self.node.env.id, number, request),
             Call::TestPeer(since, responder) => {
                 self.witness.peer_test.request(node, since, responder);
             }
@@ -86,6 +91,11 @@ impl Driver {
             // It has woken the node like every call.
             Call::Wake => {}
         }
+    }
+
+    fn survey(&mut self, requester: NodeId, number: u64, request: SurveyRequest) {
+        let is_log_full = self.snapshots.full_log(&self.node).is_some();
+        HealthExchange::survey(&mut self.node, requester, number, request, is_log_full);
     }
 
     /// Bypasses the queue, in which other commands could come first, and which forwards its

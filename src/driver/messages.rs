@@ -21,7 +21,8 @@ use crate::results::operations::{
 use crate::results::status::Progress;
 use crate::runtime::ByteReader;
 use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
-use crate::transport::probe::QueryMessage;
+use crate::transport::health::SurveyRequest;
+use crate::transport::probe::{Probe, QueryMessage};
 use crate::transport::{Message, RaftMessage, Rejection, Reply, RequestId};
 
 pub(crate) type BootstrapResult = Result<ClusterId, BootstrapError>;
@@ -67,6 +68,12 @@ pub(crate) enum Call {
         addresses: Vec<String>,
         responder: Responder<JoinResult>,
     },
+    /// Sends a probe to a member.
+    #[cfg_attr(
+        not(all(feature = "storage-file", feature = "typed")),
+        expect(dead_code, reason = "only hosts use it")
+    )]
+    Probe(NodeId, Box<Probe>),
     Progress(Responder<ProgressResult>),
     Propose(Bytes, ProposeCaller),
     /// An atomic batch: commands that must be proposed together.
@@ -76,6 +83,8 @@ pub(crate) enum Call {
     Read(Responder<ReadResult>),
     Shutdown,
     Snapshot(Responder<SnapshotResult>),
+    /// Requests a survey as the response to the query with this number.
+    Survey(u64, SurveyRequest),
     /// Requests a test of the store of the witness on the other server. The first call of a series
     /// returns the number that the later ones contain.
     TestPeer(Option<u64>, Responder<(u64, PeerTestState)>),
@@ -96,6 +105,21 @@ pub(crate) enum PeerTestState {
     /// It has confirmed no request.
     Ignored,
     Running,
+}
+
+/// How fast the disk of the log is. The times exclude an allowance for the size of a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DiskState {
+    pub(super) last_sync: Duration,
+    /// The age of the oldest write or read that has not ended.
+    pub(super) pending: Option<Duration>,
+    pub(super) is_writing: bool,
+}
+
+impl DiskState {
+    pub(super) fn time(self) -> Duration {
+        self.last_sync.max(self.pending.unwrap_or_default())
+    }
 }
 
 /// The state for a backup.
@@ -158,6 +182,8 @@ impl Call {
             }
             // Its caller watches the status.
             Self::Query(_) => {}
+            // Their callers have timeouts.
+            Self::Probe(..) | Self::Survey(..) => {}
             Self::Read(responder) => responder.fail(reason),
             // Its caller waits until the stores are released.
             Self::Shutdown | Self::Wake => {}

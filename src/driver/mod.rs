@@ -29,6 +29,7 @@ mod dispatch;
 mod env;
 mod foreign_database;
 mod forming;
+mod health;
 mod internal_entry;
 pub(crate) mod jobs;
 mod leadership;
@@ -62,6 +63,7 @@ use self::context::NodeContext;
 use self::directory::Directory;
 pub(crate) use self::forming::first_members::cluster_of;
 use self::forming::state::Forming;
+use self::health::HealthExchange;
 #[cfg(feature = "backup")]
 pub(crate) use self::internal_entry::EFFECTIVE;
 pub(crate) use self::internal_entry::InternalEntry;
@@ -105,6 +107,7 @@ struct Driver {
     commands: Commands,
     directory: Directory,
     forming: Forming,
+    health: HealthExchange,
     leadership: Leadership,
     log: LogWriter,
     log_time: LogClock,
@@ -212,6 +215,9 @@ impl Driver {
     fn poll_log(&mut self, cx: &mut Context<'_>) -> bool {
         let began = self.log.write_began();
         let Poll::Ready(written) = self.log.poll(cx) else { return false };
+        if written.is_ok() && self.log.finish_timing(&self.node) {
+            self.health.handle_synced(&mut self.node, |now| self.log.disk_state(now));
+        }
         if let Some(began) = began {
             let duration = self.node.now.saturating_duration_since(began);
             self.event_loop.timings.log_written(duration, &self.node.metrics);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, NodeId};
+use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::membership::Cluster;
 use crate::runtime::BoxFuture;
 use crate::storage::{DataDir, StorageError};
@@ -30,7 +30,7 @@ pub(crate) struct ServerEnv {
     pub(crate) groups: Option<Arc<OnceLock<Weak<dyn Groups>>>>,
 }
 
-/// Asks a [`Host`](crate::Host) whether its Raft groups permit a step after a lost disk. A group is
+/// Asks a [`Host`](crate::Host) about its Raft groups, mostly after a lost disk. A group is
 /// *settled* if its members are those that the catalog plans for it.
 pub(crate) trait Groups: Send + Sync {
     /// Returns whether all groups are settled, and have no replica on a removed server.
@@ -46,6 +46,13 @@ pub(crate) trait Groups: Send + Sync {
 
     /// Returns whether all groups are settled with as many replicas as they can have.
     fn are_fully_replicated(&self) -> bool;
+
+    /// Returns whether a group has waited long for the disk since the last call.
+    fn take_slow_disk(&self) -> bool;
+
+    /// Begins to check whether these groups can do without `server`. The result is the response to
+    /// the query with this requester and number.
+    fn check_stop_for(self: Arc<Self>, query: (NodeId, u64), server: NodeId, groups: Vec<GroupId>);
 
     /// Lets the application delete its own data of the replicas that `join_again` has moved aside.
     fn delete_old_replicas(
@@ -78,7 +85,11 @@ impl ServerEnv {
     /// Returns whether the groups fulfil a condition. Without a host, this is `true`. While a host
     /// starts or stops, it is `false`.
     pub(super) fn check_groups(&self, condition: impl FnOnce(&dyn Groups) -> bool) -> bool {
-        let Some(groups) = &self.groups else { return true };
-        groups.get().and_then(Weak::upgrade).is_some_and(|groups| condition(&*groups))
+        self.groups.is_none() || self.groups().is_some_and(|groups| condition(&*groups))
+    }
+
+    /// Returns the groups if this node replicates the catalog of a running host.
+    pub(super) fn groups(&self) -> Option<Arc<dyn Groups>> {
+        self.groups.as_ref()?.get()?.upgrade()
     }
 }

@@ -28,9 +28,9 @@ use super::snapshots::restore::{Restored, restore, usable_snapshots};
 use super::snapshots::save::prune;
 use super::witness::numbers::RecordNumbers;
 use super::{
-    Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HostShare, Leadership,
-    LogClock, LogWriter, Machine, Members, NodeContext, Reads, RequestDeduplicator, ServerEnv,
-    SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
+    Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HealthExchange, HostShare,
+    Leadership, LogClock, LogWriter, Machine, Members, NodeContext, Reads, RequestDeduplicator,
+    ServerEnv, SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
 };
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
@@ -329,8 +329,8 @@ async fn spawn(
     shared: &Arc<SharedNode>,
 ) -> Result<(), StartError> {
     let maintenance = parts.log.maintenance().map(|maintenance| maintenance.0);
-    let (runtime, log, apply_queue) = (parts.runtime, LogWriter::new(parts.log), ApplyQueue::new());
-    let now = runtime.now();
+    let (runtime, apply_queue) = (parts.runtime, ApplyQueue::new());
+    let (log, now) = (LogWriter::new(parts.log, Arc::clone(&runtime)), runtime.now());
     let env = Env {
         config: parts.config,
         ticks,
@@ -421,6 +421,7 @@ fn new_driver(
         commands: Commands::new(&node),
         directory,
         forming: Forming::new(shared.local().cluster, first.orphan, core, env, *now),
+        health: HealthExchange::default(),
         leadership: Leadership::default(),
         log,
         log_time: LogClock::default(),

@@ -12,8 +12,10 @@ use super::reads::LastRead;
 use super::sessions::OwnSession;
 use super::{Handle, Peers, Raft};
 use crate::common::id::ClusterId;
-use crate::config::settings::Settings;
+#[cfg(doc)]
+use crate::config::Config;
 use crate::config::ConfigError;
+use crate::config::settings::Settings;
 use crate::driver::{self, Call, HostShare, ServerEnv};
 use crate::error::StopReason;
 use crate::format_0;
@@ -27,7 +29,7 @@ impl Raft {
     /// Starts a node from the data in its stores.
     ///
     /// A node with empty stores is uninitialized. It becomes part of a cluster by itself if
-    /// [`Config::cluster`](crate::Config::cluster) lists the servers, or after a call to [`bootstrap`](Self::bootstrap) or
+    /// [`Config::cluster`] lists the servers, or after a call to [`bootstrap`](Self::bootstrap) or
     /// [`join`](Self::join).
     ///
     /// # Errors
@@ -97,7 +99,7 @@ impl Raft {
     /// # }
     /// ```
     ///
-    /// Other fields of [`Config`](crate::Config) take effect after a restart.
+    /// Other fields of [`Config`] take effect after a restart.
     ///
     /// # Errors
     ///
@@ -115,10 +117,10 @@ impl Raft {
     /// members and the same `token`.
     ///
     /// The token is any text, for example the current date and time. It may be empty if the library
-    /// chose the id of this server. It is required with a fixed [`Config::id`](crate::Config::id).
+    /// chose the id of this server. It is required with a fixed [`Config::id`].
     ///
     /// A server with a fixed id first contacts the other members, for at most
-    /// [`Config::election_timeout`](crate::Config::election_timeout) or [`Config::request_timeout`](crate::Config::request_timeout), whichever is shorter. If one of
+    /// [`Config::election_timeout`] or [`Config::request_timeout`], whichever is shorter. If one of
     /// them reports that it was a voter before, it has lost its disk, and the call returns
     /// [`BootstrapError::LostData`]. This cannot be noticed while the others are down, or if
     /// `members` contain [versions](Member::version), so an id that the library chooses is safer.
@@ -133,7 +135,7 @@ impl Raft {
     /// [`BootstrapError`] for the other errors.
     ///
     /// The call takes as long as the state machine needs to write its first state. It returns
-    /// [`BootstrapError::Unknown`] if a store does not respond for [`Config::request_timeout`](crate::Config::request_timeout).
+    /// [`BootstrapError::Unknown`] if a store does not respond for [`Config::request_timeout`].
     pub async fn bootstrap(
         &self,
         members: Vec<Member>,
@@ -160,11 +162,11 @@ impl Raft {
     ///
     /// Returns when this server can serve requests: it has received the state of the cluster. The
     /// server is a learner first. The leader makes it a voter when it has caught up, unless
-    /// [`Config::role`](crate::Config::role) is [`Learner`](crate::Role::Learner).
+    /// [`Config::role`] is [`Learner`](crate::Role::Learner).
     ///
     /// # Errors
     ///
-    /// Returns an error if no cluster accepts this server within [`Config::request_timeout`](crate::Config::request_timeout). See
+    /// Returns an error if no cluster accepts this server within [`Config::request_timeout`]. See
     /// [`JoinError`].
     ///
     /// Afterwards, the call takes as long as the state requires. It returns
@@ -174,7 +176,7 @@ impl Raft {
     /// A server that has lost its disk is rejected with
     /// [`AddressTaken`](crate::MembershipError::AddressTaken) until it gets its voter slot back,
     /// and [`Status::lost_disks`](crate::Status::lost_disks) says what it waits for. Repeat the
-    /// call every second, or list the servers in [`Config::cluster`](crate::Config::cluster), which does this itself.
+    /// call every second, or list the servers in [`Config::cluster`], which does this itself.
     pub async fn join(
         &self,
         addresses: impl IntoIterator<Item = impl Into<String>>,
@@ -220,8 +222,8 @@ impl Raft {
     /// Returns when another node can use them, also if the node is stopping already.
     ///
     /// A leader first transfers its leadership to another voter, which takes at most
-    /// [`Config::election_timeout`](crate::Config::election_timeout). Then pending calls return an error. The remaining steps take
-    /// at most [`Config::request_timeout`](crate::Config::request_timeout), even if the disk, the state machine or the transport
+    /// [`Config::election_timeout`]. Then pending calls return an error. The remaining steps take
+    /// at most [`Config::request_timeout`], even if the disk, the state machine or the transport
     /// hangs. Work that takes longer keeps the stores locked until it ends. A leader that has just
     /// been removed first releases its [witness](crate::guide::witness), which takes at most half
     /// as long.

@@ -23,6 +23,7 @@ mod sessions;
 pub(crate) mod signal;
 #[cfg(feature = "storage-file")]
 pub(crate) mod stores;
+mod survey;
 mod tasks;
 #[cfg(feature = "typed")]
 pub(crate) mod typed;
@@ -169,7 +170,7 @@ impl Raft {
         self.handle.net.get().cloned()
     }
 
-    fn shared(&self) -> &Arc<SharedNode> {
+    pub(crate) fn shared(&self) -> &Arc<SharedNode> {
         &self.handle.shared
     }
 

@@ -66,6 +66,14 @@ impl Groups for SharedHost {
             && self.all_groups(|group| group.replicas.len() >= group.size.min(servers))
     }
 
+    fn take_slow_disk(&self) -> bool {
+        self.limits.take_slow_disk()
+    }
+
+    fn check_stop_for(self: Arc<Self>, query: (NodeId, u64), server: NodeId, groups: Vec<GroupId>) {
+        self.check_for(query, server, groups);
+    }
+
     /// The normal cleanup never finds these replicas, because they belonged to the old id of this
     /// server. All groups are fully replicated by now, so nothing needs their data.
     fn delete_old_replicas(

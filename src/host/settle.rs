@@ -157,9 +157,9 @@ fn next_step(
         return None;
     }
     if is_removed {
-        let is_active = |voter: &&Member| node.active_members.contains(&voter.id);
+        let works = |voter: &&Member| node.working_members.contains(&voter.id);
         let others = membership.voters().filter(|voter| voter.id != node.id);
-        return others.max_by_key(is_active).map(|other| NextStep::Transfer(other.id));
+        return others.max_by_key(works).map(|other| NextStep::Transfer(other.id));
     }
     let is_changing =
         membership.is_joint() || !membership.staging.is_empty() || !membership.leaving.is_empty();

@@ -40,6 +40,8 @@ pub(super) struct SharedHost {
     pub(super) limits: Arc<HostShare>,
     /// Whether the catalog was up to date since the start.
     pub(super) is_current: AtomicBool,
+    /// Whether this server checks groups for the `may-stop` of another one.
+    pub(super) is_checking: AtomicBool,
     /// Whether a probe has found all replicas open.
     #[cfg(feature = "operator")]
     pub(super) was_open: AtomicBool,
@@ -135,6 +137,7 @@ impl SharedHost {
             link: Mutex::new(Some(link)),
             limits,
             is_current: AtomicBool::new(false),
+            is_checking: AtomicBool::new(false),
             #[cfg(feature = "operator")]
             was_open: AtomicBool::new(false),
             work: Signal::default(),

@@ -69,10 +69,10 @@ pub enum MembershipError {
     /// [`Raft::force_membership_change`]: crate::Raft::force_membership_change
     #[error(
         "after the change, a quorum of the voters could not be reached; \
-         member {unreachable} does not respond"
+         member {unreachable} does not respond, or does not work"
     )]
     WouldLoseQuorum {
-        /// A voter that does not respond.
+        /// A voter that does not respond, store or apply, or does not reach the other voters.
         unreachable: NodeId,
     },
     /// The new voter has not acknowledged any entry of this leader yet. As a voter it could block

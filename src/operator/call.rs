@@ -37,8 +37,10 @@ pub(crate) enum Operation {
     Console,
     /// Lists the groups.
     Groups,
-    /// Checks whether this server may be stopped.
+    /// Checks whether a server may be stopped.
     MayStop {
+        /// Its name, address or id. `None` is this server.
+        server: Option<String>,
         wait: Duration,
     },
     Metrics,

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::call::ApiReply;
+use super::contacts::PeerContacts;
 use super::nomad::ApiError;
 use super::{OperatorApi, leader_address};
 use crate::common::error_chain::Chain;
@@ -17,7 +18,7 @@ use crate::membership::{
     Change, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role, WitnessStatus,
 };
 use crate::results::event::Event;
-use crate::results::status::{Health, Progress, Status};
+use crate::results::status::{Health, Status};
 use crate::results::wire::ErrorClass;
 
 #[derive(Deserialize)]
@@ -103,74 +104,12 @@ impl RequestedChange {
     }
 }
 
-/// What this server knows about the others.
-pub(super) struct PeerContacts {
-    own: NodeId,
-    leader: Option<NodeId>,
-    /// The progress of all members, or `None` if no leader responds.
-    progress: Option<Vec<Progress>>,
-    /// The members that do not respond to this server.
-    silent: Vec<NodeId>,
-}
-
-impl PeerContacts {
-    /// Returns whether a server responds, or `None` if that is unknown.
-    pub(super) fn responds(&self, id: NodeId) -> Option<bool> {
-        if id == self.own || Some(id) == self.leader {
-            return Some(true);
-        }
-        let Some(all) = &self.progress else { return self.silent.contains(&id).then_some(false) };
-        Some(all.iter().any(|one| one.id == id && one.recently_active))
-    }
-
-    /// Returns whether so many voters are known to be silent that the others are no majority.
-    fn is_majority_lost(&self, status: &Status) -> bool {
-        let (membership, witness) = (&status.membership, status.useless_witness());
-        let is_silent = |member: &Member| self.responds(member.id) == Some(false);
-        let may_respond =
-            |id| Some(id) != witness && !membership.by_raft_id(id).is_some_and(is_silent);
-        membership.all_members().any(is_silent) && !membership.has_majority(may_respond)
-    }
-
-    /// Returns how many servers may still fail, or `None` if no leader responds.
-    fn tolerated_failures(&self, api: &OperatorApi, membership: &Membership) -> Option<usize> {
-        self.progress.as_ref()?;
-        Some(api.tolerated_failures(membership, |id| self.responds(id) == Some(true)))
-    }
-}
-
 impl OperatorApi {
-    /// Returns how many servers may still fail without interrupting the cluster or a group.
-    pub(super) fn tolerated_failures(
-        &self,
-        membership: &Membership,
-        responds: impl Fn(NodeId) -> bool,
-    ) -> usize {
-        let is_ready = self.raft.status().witness == Some(WitnessStatus::Ready);
-        let witness = membership.witness().filter(|_| is_ready);
-        let servers = membership.spare_voters(|id| Some(id.raft_id()) == witness || responds(id));
-        let works = |id: NodeId| membership.member(id).is_some() && responds(id);
-        let groups = self.groups.as_ref().map(|groups| groups.tolerated_failures(works));
-        groups.map_or(servers, |groups| groups.min(servers))
-    }
-
-    /// Returns which servers respond to the leader, or without one, to this server.
-    pub(super) async fn contacts(&self, deadline: Instant) -> PeerContacts {
-        let mut progress = None;
-        if self.raft.status().leader.is_some() {
-            let soon = self.raft.runtime().now() + PROGRESS_TIMEOUT;
-            let known = self.raft.until(deadline.min(soon), self.raft.progress()).await;
-            progress = known.and_then(Result::ok);
-        }
-        let status = self.raft.status();
-        PeerContacts { own: status.id, leader: status.leader, progress, silent: status.silent }
-    }
-
     /// Returns the state of the cluster, as far as this server knows it.
     pub(super) async fn cluster_status(&self, deadline: Instant) -> ApiReply {
         // Read first: the leader continues while it reports the progress of the others.
         let commit = self.raft.status().commit;
-        let contacts = self.contacts(deadline).await;
+        let contacts = self.examine(deadline).await;
         let status = self.status();
         let servers = self.server_states(&status, &contacts, commit);
         let (health, counters) = (status.health(), status.counters);
@@ -204,6 +143,7 @@ impl OperatorApi {
             "VersionHeld": status.membership.is_version_held(),
             "Witness": witness(&status),
         });
+        reply["Outage"] = contacts.outage(self, &status).into();
         if self.groups.is_some() {
             reply["HasGroups"] = true.into();
         }
@@ -238,6 +178,7 @@ impl OperatorApi {
             // Without the leader, this server does not know what the cluster has committed.
             let is_known = known.is_some() || status.leader == Some(member.id);
             server["MissingEntries"] = matched.filter(|_| is_known).map(missing).into();
+            server["Problem"] = contacts.problem(member.id).into();
             server["Responds"] = contacts.responds(member.id).into();
             server["SilentMs"] = known.map(|one| milliseconds(one.silent_for)).into();
             server["RoundTripMs"] = round_trip(member.id).into();
@@ -304,7 +245,7 @@ impl OperatorApi {
         };
         let changed = self.raft.until(deadline, changed).await.unwrap_or_else(timed_out);
         let after = changed.map_err(|error| rejected(&error))?;
-        let contacts = self.contacts(deadline).await;
+        let contacts = self.examine(deadline).await;
         let servers: Vec<Value> = after.members().map(|member| server(member, &after)).collect();
         Ok(ApiReply::Json(json!({
             "Index": after.index(),
@@ -410,7 +351,5 @@ fn lost_disk(lost: &LostDisk) -> Value {
 }
 
 const MAX_EVENTS: usize = 50;
-/// The maximum time to wait for the leader. It may have failed, and the response needs no leader.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Enough for the ids of a thousand servers.
 const MAX_CHANGE_BYTES: usize = 64 << 10;

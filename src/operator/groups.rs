@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::num::ParseIntError;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::StatusCode;
@@ -13,8 +13,10 @@ use serde_json::{Value, json};
 
 use super::auth::Authorizer;
 use super::call::ApiReply;
-use super::cluster::{PeerContacts, read_change, server};
+use super::cluster::{read_change, server};
+use super::contacts::PeerContacts;
 use super::nomad::ApiError;
+use super::selection::find_server;
 use super::{ApiConfig, OperatorApi};
 use crate::common::error_chain::Chain;
 use crate::common::id::{GroupId, NodeId};
@@ -74,7 +76,7 @@ impl OperatorApi {
     pub fn for_host(host: Host, authorizer: Arc<dyn Authorizer>, config: ApiConfig) -> Self {
         let raft = host.raft().clone();
         Self {
-            groups: Some(Groups { host, was_ready: AtomicBool::new(false) }),
+            groups: Some(Groups { host, ready_after: AtomicU64::new(u64::MAX) }),
             ..Self::new(raft, authorizer, config)
         }
     }
@@ -83,8 +85,8 @@ impl OperatorApi {
 /// The groups of a host.
 pub(super) struct Groups {
     host: Host,
-    /// Whether a probe has found that the groups have caught up.
-    was_ready: AtomicBool,
+    /// The interruptions after which a probe has last found that the groups have caught up.
+    ready_after: AtomicU64,
 }
 
 impl Groups {
@@ -93,10 +95,11 @@ impl Groups {
         self.host.group(group).map_err(|error| rejected(&error))
     }
 
-    /// Returns why this server is not ready after its start. Once it was, the result stays `None`:
-    /// a replica that is opened again later must not take the whole server out of service.
+    /// Returns why this server is not ready after its start or a partition. Once it was, the result
+    /// stays `None`: a replica that is opened again must not take the whole server out of service.
     pub(super) fn unready_reason(&self) -> Option<String> {
-        if self.was_ready.load(Ordering::Relaxed) {
+        let interruptions = self.host.raft().with_state(|node| node.interruptions);
+        if self.ready_after.load(Ordering::Relaxed) == interruptions {
             return None;
         }
         if !self.host.has_opened() {
@@ -104,12 +107,18 @@ impl Groups {
         }
         let is_behind = |group: &GroupId| self.host.group(*group).is_ok_and(|one| is_behind(&one));
         let behind = self.host.groups().into_iter().map(|group| group.id).find(is_behind);
-        self.was_ready.fetch_or(behind.is_none(), Ordering::Relaxed);
+        if behind.is_none() {
+            self.ready_after.store(interruptions, Ordering::Relaxed);
+        }
         behind.map(|group| format!("group {group} is {}", Health::CatchingUp))
     }
 
-    pub(super) async fn may_stop(&self, wait: Duration) -> Result<(), MayStopError> {
-        self.host.may_stop(wait).await
+    pub(super) async fn may_stop(
+        &self,
+        server: NodeId,
+        wait: Duration,
+    ) -> Result<(), MayStopError> {
+        self.host.may_stop_server(server, wait).await
     }
 
     /// Returns all groups, those with problems first, and the servers.
@@ -155,7 +164,7 @@ impl Groups {
         // A slow client may have used the time of the request.
         let deadline = api.deadline();
         let membership = api.raft.status().membership;
-        let servers = change.servers().iter().map(|text| find(&membership, text));
+        let servers = change.servers().iter().map(|text| find_server(&membership, text));
         let servers: Vec<NodeId> = servers.collect::<Result<_, _>>()?;
         let is_done = match api.raft.until(deadline, self.apply(&change, &servers)).await {
             Some(Ok(())) => true,
@@ -206,13 +215,6 @@ fn is_behind(replica: &Raft) -> bool {
         Health::NoLeader { since } => status.is_catching_up && now < since + limit,
         health => health == Health::CatchingUp,
     })
-}
-
-fn find(membership: &Membership, text: &str) -> Result<NodeId, ApiError> {
-    let is_selected =
-        |one: &&Member| one.name == text || one.address == text || one.id.to_string() == text;
-    let found = membership.members().find(is_selected).map(|member| member.id);
-    found.ok_or_else(|| ApiError::bad_request(format!("there is no server {text:?}")))
 }
 
 fn describe(group: &GroupStatus, state: &str, problem: Option<String>) -> Value {

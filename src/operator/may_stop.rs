@@ -1,4 +1,4 @@
-//! The route that says whether this server may be stopped.
+//! The routes that say whether a server may be stopped.
 
 use std::time::Duration;
 
@@ -7,14 +7,24 @@ use serde_json::json;
 
 use super::OperatorApi;
 use super::call::ApiReply;
+use super::nomad::ApiError;
+use super::selection::find_server;
 use crate::common::error_chain::Chain;
 use crate::results::may_stop::MayStopError;
 
 impl OperatorApi {
-    pub(super) async fn may_stop(&self, wait: Duration) -> ApiReply {
+    pub(super) async fn may_stop(
+        &self,
+        server: Option<&str>,
+        wait: Duration,
+    ) -> Result<ApiReply, ApiError> {
+        let server = match server {
+            Some(text) => find_server(&self.raft.status().membership, text)?,
+            None => self.raft.id(),
+        };
         let result = match &self.groups {
-            Some(groups) => groups.may_stop(wait).await,
-            None => self.raft.may_stop(wait).await,
+            Some(groups) => groups.may_stop(server, wait).await,
+            None => self.raft.may_stop_server(server, wait).await,
         };
         let error = result.as_ref().err();
         let (group, cause) = match error {
@@ -28,7 +38,7 @@ impl OperatorApi {
             "Reason": cause.map(reason),
             "Text": text.as_deref().unwrap_or("the cluster keeps its quorum without this server"),
         });
-        ApiReply::ordered(error.map_or(StatusCode::OK, MayStopError::http_status), &body)
+        Ok(ApiReply::ordered(error.map_or(StatusCode::OK, MayStopError::http_status), &body))
     }
 }
 
@@ -39,6 +49,8 @@ fn reason(error: &MayStopError) -> &'static str {
         MayStopError::Group { source, .. } => reason(source),
         MayStopError::NoLeader => "no-leader",
         MayStopError::NoRedundancy { .. } => "no-redundancy",
+        MayStopError::NotConnected { .. } => "not-connected",
+        MayStopError::NotWorking { .. } => "not-working",
         MayStopError::Opening => "opening",
         MayStopError::Silent { .. } => "silent",
         MayStopError::VacantPlace { .. } => "vacant-place",

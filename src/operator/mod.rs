@@ -19,6 +19,7 @@ mod backup;
 mod call;
 mod cluster;
 mod console;
+mod contacts;
 #[cfg_attr(not(all(feature = "storage-file", feature = "typed")), path = "no_groups.rs")]
 mod groups;
 mod may_stop;
@@ -152,10 +153,10 @@ impl OperatorApi {
             Operation::Configuration => Ok(self.configuration()),
             Operation::Console => Ok(ApiReply::Console),
             Operation::Groups => {
-                let (groups, contacts) = (self.groups()?, self.contacts(deadline).await);
+                let (groups, contacts) = (self.groups()?, self.examine(deadline).await);
                 Ok(groups.list(&self.raft.status().membership, &contacts))
             }
-            Operation::MayStop { wait } => Ok(self.may_stop(*wait).await),
+            Operation::MayStop { server, wait } => self.may_stop(server.as_deref(), *wait).await,
             Operation::Metrics => Ok(self.metrics()),
             Operation::Ping => Ok(ApiReply::Empty),
             Operation::Prometheus => self.prometheus(),

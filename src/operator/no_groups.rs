@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::OperatorApi;
 use super::call::ApiReply;
-use super::cluster::PeerContacts;
+use super::contacts::PeerContacts;
 use super::nomad::ApiError;
 use crate::common::id::{GroupId, NodeId};
 use crate::handle::Raft;
@@ -24,7 +24,7 @@ impl Groups {
         match *self {}
     }
 
-    pub(super) async fn may_stop(&self, _: Duration) -> Result<(), MayStopError> {
+    pub(super) async fn may_stop(&self, _: NodeId, _: Duration) -> Result<(), MayStopError> {
         match *self {}
     }
 

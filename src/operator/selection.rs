@@ -12,7 +12,7 @@ use super::auth::Permission;
 use super::call::{ApiCall, Selector};
 use super::groups::Groups;
 use super::nomad::ApiError;
-use crate::common::id::GroupId;
+use crate::common::id::{GroupId, NodeId};
 use crate::membership::{Member, Membership};
 use crate::results::status::Status;
 
@@ -82,6 +82,14 @@ impl OperatorApi {
     pub(super) fn server_list(&self) -> Option<Membership> {
         self.servers.as_ref().map(|servers| servers.status().membership)
     }
+}
+
+/// Returns the member with this name, address or id.
+pub(super) fn find_server(membership: &Membership, text: &str) -> Result<NodeId, ApiError> {
+    let is_selected =
+        |one: &&Member| one.name == text || one.address == text || one.id.to_string() == text;
+    let found = membership.members().find(is_selected).map(|member| member.id);
+    found.ok_or_else(|| ApiError::bad_request(format!("there is no server {text:?}")))
 }
 
 /// Compares the texts, as in Nomad: an id in upper case is not found.

@@ -68,6 +68,21 @@ pub enum MayStopError {
         /// The error of the store, or what is wrong with the record in it.
         reason: String,
     },
+    /// The other voters would have to elect a leader, but too few of them reach each other.
+    #[error("the quorum needs voters that do not reach the others: {}", servers.join(", "))]
+    NotConnected {
+        /// The voters that lack a link to another voter.
+        servers: Vec<String>,
+    },
+    /// The quorum needs a voter whose disk is full or does not respond, or whose state machine
+    /// hangs or is catching up.
+    #[error("the quorum needs {server}, which {reason}")]
+    NotWorking {
+        /// The voter.
+        server: String,
+        /// What is wrong with it, for display.
+        reason: String,
+    },
 }
 
 impl MayStopError {

@@ -13,6 +13,7 @@ use crate::runtime::{ByteReader, Net, Runtime};
 mod codec;
 #[cfg(feature = "transport-stream")]
 pub mod frame;
+pub(crate) mod health;
 mod layouts;
 mod message;
 pub(crate) mod probe;

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::health::{Report, SurveyRequest};
 use super::message::MessageBody;
 use crate::common::codec::{
     Encoder, Field, Nanos, Rest, conversions, decode, encode, read, tagged_enum,
 };
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::{GroupId, LogId, NodeId};
 use crate::error::DecodeError;
 use crate::membership::LostDiskStep;
 
@@ -72,11 +73,12 @@ probes! {
         [4, since 2, Extensible] Member { id: NodeId },
     }
 
-    /// Finds a successor for a leader whose state machine hangs.
+    /// Finds a successor for a leader whose state machine hangs, and reveals old releases.
     Applied(AppliedMessage) {
         /// Requests the last position that the receiver has applied.
         [2, since 2, Exact] Request,
-        [3, since 2, Extensible] Response { applied: u64 },
+        /// A sender that `sends_reports` knows [`HealthMessage`].
+        [3, since 2, Extensible] Response { applied: u64, sends_reports: bool as Appended },
     }
 
     /// Lets the replicas of an idle group agree to sleep. `number` identifies the attempt.
@@ -138,6 +140,30 @@ probes! {
         /// From a leader that accepts no commands: the receiver should use its spare bytes for the
         /// log up to the position `last`.
         [18, since 8, Extensible] Needed { last: LogId },
+    }
+
+    /// Feeds the model of health. Responses repeat the `stamp`, which is the time of the request.
+    Health(HealthMessage) {
+        /// Requests a report. The receiver must also run an fsync if `tests_disk` is set, and send
+        /// a request to the members with the Raft ids `peers`.
+        [19, since 8, Extensible] Request {
+            stamp: u64, report: Report, tests_disk: bool, peers: Vec<u64>,
+        },
+        /// Sent at once, and again with `has_stored` after the fsync. A leader adds whether the
+        /// disk of the receiver `is_outpaced`.
+        [20, since 8, Extensible] Response {
+            stamp: u64, report: Report, has_stored: bool, is_outpaced: bool,
+        },
+        /// One of the `peers` has responded.
+        [21, since 8, Extensible] Reached { stamp: u64, peer: u64 },
+    }
+
+    /// Lets another server run a check. The result is a [`QueryMessage::Response`].
+    Check(CheckMessage) {
+        /// To the leader, which responds with a survey.
+        [22, since 8, Extensible] Survey { number: u64, request: SurveyRequest },
+        /// To a host with replicas of the `groups`: may the host `server` be stopped?
+        [23, since 8, Extensible] Groups { number: u64, server: NodeId, groups: Vec<GroupId> },
     }
 }
 

@@ -56,6 +56,7 @@ impl Engine {
         );
         let (node, index) = (self.raw.raft.id, entry.index);
         tracing::debug!(node, index, members = notation(&membership), "a change is in force");
+        self.health.handle_membership(&membership);
         self.history.push(entry.index, membership);
         self.step_down_if_removed();
         if self.is_campaigning() {

@@ -1,10 +1,9 @@
 //! The clock of the engine, elections and the end of a leadership.
 
-use std::cmp::Reverse;
-
 use raft::StateRole;
 
 use super::Engine;
+use super::backoff::{Election, ElectionBackoff};
 
 /// The reason why a node may campaign before its election timeout.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -29,10 +28,9 @@ impl Engine {
     }
 
     pub(crate) fn tick(&mut self) {
-        let (is_leader, members) = (self.is_leader(), self.raw.raft.prs());
-        self.probes.tick(is_leader);
+        self.probes.tick(self.is_leader());
         self.promises.tick();
-        self.contacts.tick(is_leader, |id| members.get(id).is_some());
+        self.tick_health();
         self.reset_windows();
         self.tick_witness();
         self.guarded(|engine| {
@@ -44,6 +42,9 @@ impl Engine {
                 return;
             }
             engine.fix_election_timeout();
+            if engine.awaits_election() {
+                return;
+            }
             engine.raw.tick();
             engine.notice_lost_leader();
             engine.resend_timeout_now();
@@ -80,7 +81,7 @@ impl Engine {
 
     /// Lets another voter start an election, and steps down. This needs no disk.
     pub(super) fn step_down(&mut self) {
-        let successor = self.successor();
+        let successor = self.successor(&|_| true).map(|voter| voter.id.raft_id());
         let raft = &mut self.raw.raft;
         raft.bcast_append();
         if let Some(successor) = successor {
@@ -90,20 +91,26 @@ impl Engine {
         raft.become_follower(term, raft::INVALID_ID);
     }
 
-    /// Returns the reachable voter with the longest log. Of equal ones, it is the one that has
-    /// responded last, because the others may just have failed.
-    fn successor(&self) -> Option<u64> {
-        let voters = self.history.current().voters().map(|voter| voter.id.raft_id());
-        voters.filter(|&id| id != self.raw.raft.id).max_by_key(|&id| {
-            let matched = self.raw.raft.prs().get(id).map(|progress| progress.matched);
-            (self.contacts.is_reachable(id), matched, Reverse(self.contacts.silent_ticks(id)))
+    /// Returns whether the last election needs more time, so that this tick does not count.
+    fn awaits_election(&mut self) -> bool {
+        let raft = &self.raw.raft;
+        if raft.leader_id != raft::INVALID_ID {
+            self.backoff = ElectionBackoff::new(raft.term);
+            return false;
+        }
+        self.backoff.tick(&Election {
+            term: raft.term,
+            is_candidate: raft.state == StateRole::Candidate,
+            is_vote_durable: self.vote_barrier <= self.durable,
+            timeout: raft.randomized_election_timeout(),
+            election_ticks: self.election_ticks,
         })
     }
 
     /// Campaigns if the [`HeadStart`] permits it. Each tick tries again, because messages get lost,
     /// and the engine does not campaign before it has applied all committed changes.
     fn campaign_early(&mut self) {
-        let (raft, ticks) = (&self.raw.raft, self.contacts.ticks);
+        let (raft, ticks) = (&self.raw.raft, self.health.ticks());
         let Some(head_start) = self.head_start.filter(|_| raft.leader_id == raft::INVALID_ID)
         else {
             return;

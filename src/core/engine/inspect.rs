@@ -36,7 +36,7 @@ impl Engine {
     /// Checks a message and passes it to the engine if it is valid.
     pub(super) fn step_checked(&mut self, from: u64, mut message: RaftMessage) {
         if self.raw.raft.prs().get(from).is_some() {
-            self.contacts.record(from);
+            self.health.handle_message(from, message.kind);
             self.note_partner(from, &message);
         }
         self.guarded(|engine| match engine.inspect(from, &mut message) {

@@ -23,11 +23,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus};
 
+mod backoff;
 mod change;
 mod conflicts;
 mod convert;
 mod data_loss;
 mod election;
+mod health;
 mod inspect;
 mod log;
 mod probes;
@@ -40,6 +42,7 @@ mod window;
 mod witness;
 mod writes;
 
+use self::backoff::ElectionBackoff;
 pub(super) use self::convert::Proposal;
 pub(crate) use self::data_loss::{DataLoss, take_won_term};
 pub(crate) use self::election::HeadStart;
@@ -51,7 +54,7 @@ use self::window::Windows;
 use self::witness::Witness;
 pub(crate) use self::writes::WriteJob;
 use self::writes::Writes;
-use super::contacts::Contacts;
+use super::health::HealthModel;
 use super::history::History;
 use super::output::{ChangeOutcome, Output};
 use super::promises::Promises;
@@ -73,6 +76,7 @@ pub(super) struct Engine {
     attempt: u64,
     /// The number of ticks for which the clock of the engine still stands.
     paused_ticks: usize,
+    backoff: ElectionBackoff,
     head_start: Option<HeadStart>,
     /// Whether the only voter must not campaign, because its disk may be an old image.
     is_campaign_held: bool,
@@ -107,7 +111,7 @@ pub(super) struct Engine {
     windows: Windows,
     /// The last term whose leader had other entries than this node has committed.
     conflict_term: u64,
-    contacts: Contacts,
+    health: HealthModel,
     promises: Promises,
     witness: Option<Box<Witness>>,
     /// Peers to which the engine tried to send a snapshot that a newer one has replaced.
@@ -193,6 +197,7 @@ impl Engine {
                 engine.changes_done.push((number, ChangeOutcome::Unknown));
             }
             engine.raw.mut_store().set_snapshot(meta, &membership);
+            engine.health.handle_membership(&membership);
             engine.history = History::new(entry.index, membership);
             engine.ready_to_apply = entry.index;
             installed = Some(entry.index);

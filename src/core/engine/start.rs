@@ -5,8 +5,8 @@ use std::sync::Arc;
 use raft::RawNode;
 
 use super::{
-    Contacts, Engine, History, LogCache, Output, Probes, Promises, Windows, Writes, convert,
-    take_won_term,
+    ElectionBackoff, Engine, HealthModel, History, LogCache, Output, Probes, Promises, Windows,
+    Writes, convert, take_won_term,
 };
 use crate::common::id::LogId;
 use crate::core::Start;
@@ -50,6 +50,7 @@ impl Engine {
             election_ticks: ticks.election,
             attempt: 0,
             paused_ticks: 0,
+            backoff: ElectionBackoff::new(term),
             head_start: None,
             is_campaign_held: false,
             led_term: 0,
@@ -68,7 +69,7 @@ impl Engine {
             probes: Probes::new(&ticks),
             windows: Windows::new(),
             conflict_term: 0,
-            contacts: Contacts::new(id, ticks.election as u64),
+            health: HealthModel::new(id, config.tick, ticks.election),
             promises: Promises::new(config, ticks),
             witness: None,
             outdated_snapshot_sends: Vec::new(),
@@ -78,6 +79,7 @@ impl Engine {
             installing: None,
             stop_reason: None,
         };
+        engine.health.handle_membership(engine.history.current());
         engine.guarded(|_| {});
         Ok(engine)
     }

@@ -2,7 +2,7 @@
 
 use raft::{ProgressState, StateRole};
 
-use super::{Contacts, Engine, History, LogCache, Promises};
+use super::{Engine, HealthModel, History, LogCache, Promises};
 use crate::error::StopReason;
 use crate::results::status::RaftRole;
 
@@ -25,7 +25,7 @@ pub(crate) struct Status<'a> {
     pub(crate) is_installing: bool,
     pub(crate) stop_reason: Option<&'a StopReason>,
     pub(crate) history: &'a History,
-    pub(crate) contacts: &'a Contacts,
+    pub(crate) health: &'a HealthModel,
     pub(crate) promises: &'a Promises,
 }
 
@@ -57,7 +57,7 @@ impl Engine {
             is_installing: self.installing.is_some(),
             stop_reason: self.stop_reason.as_ref(),
             history: &self.history,
-            contacts: &self.contacts,
+            health: &self.health,
             promises: &self.promises,
         }
     }

@@ -1,7 +1,7 @@
 //! Commands, from the call until they are applied. A call adds its command to `own.rs`. At the end
 //! of a turn, the leader proposes all commands together. Other servers forward theirs to it, where
 //! they wait in `forwarded.rs`. When a command has a position in the log, its caller waits in
-//! `appended_callers.rs`, and then in `applying_callers.rs` for the task of the state machine,
+//! `appended_callers.rs`, and then in `ApplyingCallers` for the task of the state machine,
 //! which responds. `group_commit.rs` lets simultaneous commands share one log write.
 
 use std::sync::Arc;

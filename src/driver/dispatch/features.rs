@@ -25,7 +25,7 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             node, commands, directory, forming, leadership, log, log_time, machine, members, reads,
-            snapshots, space, witness, event_loop, sleep: _,
+            snapshots, space, witness, event_loop, health, sleep: _,
         } = self;
         if let Some(config) = node.shared.take_changed_config() {
             node.env.config = config;
@@ -52,6 +52,7 @@ impl Driver {
         snapshots.expire_transfers(node);
         node.shared.reception.discard_up_to(node.core.commit());
 
+        health.tick(node, log.disk_state(node.now), space.is_full());
         log.tick(node);
         if let Err(error) = directory.tick(node) {
             node.shutdown.fail(error.into());
@@ -89,7 +90,7 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             node, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
-            space,
+            health, space,
             // `max_sleep` wakes the node for its next entry.
             event_loop: _, log_time: _,
             // Only groups sleep, and their host watches the directory. They have no witness.
@@ -101,6 +102,7 @@ impl Driver {
             || !node.requests.is_empty()
             || commands.is_busy()
             || !forming.is_member()
+            || health.is_busy()
             || leadership.is_busy()
             || log.is_full()
             || machine.is_busy(node)
@@ -117,7 +119,7 @@ impl Driver {
             node, commands, forming, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
-            space: _,
+            health: _, space: _,
         } = self;
         for call in node.shared.calls.close() {
             call.fail(reason);

@@ -4,7 +4,7 @@ use super::write_first;
 use crate::common::id::NodeId;
 use crate::driver::Driver;
 use crate::driver::messages::RequestKind;
-use crate::transport::probe::{AppliedMessage, Probe, ShutdownMessage};
+use crate::transport::probe::{AppliedMessage, CheckMessage, Probe, ShutdownMessage};
 use crate::transport::{Message, MessageBody, RaftKind, Response};
 
 impl Driver {
@@ -16,6 +16,17 @@ impl Driver {
         let (network, membership) = (&mut self.node.network, self.node.core.membership());
         if is_member && !network.note_sender(membership, from, &message.from_address) {
             return self.node.shared.count(|counters| counters.misdirected += 1);
+        }
+        match &message.body {
+            // The core records its own messages.
+            MessageBody::Raft(_) => {}
+            _ if !is_member => {}
+            body => {
+                self.node.core.observe().handle_heard(from.raft_id());
+                if matches!(body, MessageBody::Response(_)) {
+                    self.node.core.observe().handle_response(from.raft_id());
+                }
+            }
         }
         match message.body {
             // The host has removed the messages that are not for this node.
@@ -49,14 +60,29 @@ impl Driver {
     }
 
     fn handle_probe(&mut self, from: NodeId, probe: Probe) {
-        let Self { node, leadership, members, witness, .. } = self;
+        let Self { node, health, leadership, log, members, witness, .. } = self;
         match probe {
             Probe::Applied(AppliedMessage::Request) => {
                 let applied = node.core.applied().index;
-                node.send_probe(from, AppliedMessage::Response { applied });
+                node.send_probe(from, AppliedMessage::Response { applied, sends_reports: true });
             }
-            Probe::Applied(AppliedMessage::Response { applied }) => {
+            Probe::Applied(AppliedMessage::Response { applied, sends_reports }) => {
+                if !sends_reports {
+                    health.handle_old_response(node, from.raft_id(), applied);
+                }
                 leadership.handle_applied(node, from, applied);
+            }
+            Probe::Check(_) if node.core.membership().member(from).is_none() => {}
+            Probe::Check(CheckMessage::Groups { number, server, groups }) => {
+                if let Some(host) = node.env.server.groups() {
+                    host.check_stop_for((from, number), server, groups);
+                }
+            }
+            Probe::Check(CheckMessage::Survey { number, request }) => {
+                self.survey(from, number, request);
+            }
+            Probe::Health(message) => {
+                health.handle_message(node, from.raft_id(), message, log.disk_state(node.now));
             }
             Probe::Replacement(message) => {
                 if let Some(response) = members.replacements.handle_message(node, from, message) {
@@ -65,10 +91,12 @@ impl Driver {
             }
             Probe::Query(message) => node.handle_query_message(from, message),
             Probe::Shutdown(ShutdownMessage::Own) => {
+                node.core.observe().handle_shutdown(from.raft_id());
                 members.autopilot.shutdown_announced(node, from);
                 node.report_shutdown(from);
             }
             Probe::Shutdown(ShutdownMessage::Member { id }) => {
+                node.core.observe().handle_shutdown(id.raft_id());
                 members.autopilot.shutdown_announced(node, id);
             }
             Probe::Sleep(message) => self.handle_sleep_message(from, message),

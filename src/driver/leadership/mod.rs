@@ -85,7 +85,8 @@ impl Leadership {
         request: ChangeRequest,
         after: &Membership,
     ) -> Next {
-        let target = best_target(node, after).filter(|_| !self.is_busy());
+        let target =
+            node.core.successor(|voter| after.is_voter(voter.id)).filter(|_| !self.is_busy());
         let Some(target) = target else { return Next::Propose(request) };
         let deadline = request.deadline;
         self.start(node, target, Trigger::Change(request), deadline);
@@ -99,7 +100,7 @@ impl Leadership {
             return;
         }
         if node.core.can_serve()
-            && let Some(target) = best_target(node, node.core.membership())
+            && let Some(target) = node.core.successor(|_| true)
         {
             // It would otherwise stop before the target of an earlier transfer can campaign.
             self.fail_all(node, &StopReason::Shutdown);
@@ -168,6 +169,9 @@ impl Leadership {
             Trigger::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
             // Another server leads now, or no other server can.
             Trigger::Shutdown => {
+                if node.core.is_leader() {
+                    tracing::warn!("the leadership transfer has failed, so an election follows");
+                }
                 node.shutdown.begin(StopReason::Shutdown);
                 Next::Nothing
             }
@@ -246,16 +250,4 @@ impl Leadership {
     fn may_transfer(&self, node: &NodeContext) -> bool {
         node.core.can_serve() && self.transfer.is_none()
     }
-}
-
-/// Returns the best target for a transfer: the reachable voter with the longest log. It must still
-/// be a voter in the membership `after` the transfer.
-fn best_target(NodeContext { core, env, .. }: &NodeContext, after: &Membership) -> Option<NodeId> {
-    let others = core.membership().voters().filter(|member| member.id != env.id);
-    let staying = others.filter(|member| after.is_voter(member.id));
-    let reachable = staying.filter_map(|member| {
-        let (matched, is_reachable, _) = core.progress(member.id.raft_id())?;
-        is_reachable.then_some((matched, member.priority, member.id))
-    });
-    reachable.max().map(|(.., id)| id)
 }

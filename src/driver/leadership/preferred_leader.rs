@@ -21,7 +21,7 @@ pub(crate) struct PreferredLeader {
 }
 
 impl PreferredLeader {
-    /// Returns the reachable voter with the highest priority, if it is higher than that of this
+    /// Returns the working voter with the highest priority, if it is higher than that of this
     /// server, and if the voter has kept up for long enough. Call this once per tick.
     ///
     /// Each transfer without lasting success doubles this time, because a server that cannot lead
@@ -33,7 +33,8 @@ impl PreferredLeader {
         self.rounds.retain(|id| preferred.iter().any(|(_, one)| *one == id));
         let ready =
             preferred.into_iter().filter(|(_, id)| self.rounds.keeps_up(*id, now, core, timeout));
-        let best = ready.max().map(|(_, id)| id);
+        let works = |(_, id): &(i32, NodeId)| core.health().of(id.raft_id()).works();
+        let best = ready.filter(works).max().map(|(_, id)| id);
         let candidate = self.candidate.take().filter(|(id, _)| best == Some(*id));
         let (id, since) = candidate.or_else(|| Some((best?, now)))?;
         let pause_after = |failures: u32| pause * 2_u32.pow(failures.min(MAX_DOUBLINGS));

@@ -1,10 +1,12 @@
 //! Writes and reads the log store. At the end of a turn, the event loop passes the next batch of
 //! the core to `writer.rs`. It takes the result at the beginning of a later turn. Each tick checks
-//! the disk. A leader whose disk does not respond steps down. The others would not replace it,
-//! because it still sends heartbeats, but its own callers would wait.
+//! the disk. A leader whose disk does not respond steps down if the others have faster ones. They
+//! would not replace it, because it still sends heartbeats, but its own callers would wait.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+mod reader;
 pub(super) mod writer;
 
 use self::writer::{LogWriter, RunningMaintenance};
@@ -87,11 +89,31 @@ impl LogWriter {
         }
     }
 
-    /// Steps down if the disk does not respond, but the others can elect a new leader.
+    /// Measures the write that has just finished, and warns if it was slow. Returns whether it
+    /// included an fsync.
+    pub(super) fn finish_timing(&mut self, node: &NodeContext) -> bool {
+        let Some(time) = self.take_sync_time(node.now) else { return false };
+        if time.is_zero() || time < node.env.config.election_timeout / SLOW_PART {
+            return true;
+        }
+        if let Some(host) = &node.env.host {
+            host.note_slow_disk();
+        } else if self.next_warning.is_none_or(|at| at <= node.now) {
+            self.next_warning = Some(node.now + WARNING_INTERVAL);
+            tracing::warn!(?time, "the disk is slow: an fsync of the log delays commands");
+        }
+        true
+    }
+
+    /// Steps down if the disk does not respond, but those of a quorum do.
     pub(super) fn tick(&mut self, node: &mut NodeContext) {
         self.check_space(node.now);
         let timeout = node.env.config.election_timeout;
-        let stalled_since = self.stalled_since(node.now, timeout);
+        let stalled = self.slowest_operation(node.now).filter(|(_, delay)| *delay >= timeout);
+        let stalled_since = stalled.map(|(began, _)| began);
+        if let Some(host) = node.env.host.as_ref().filter(|_| stalled.is_some()) {
+            host.note_slow_disk();
+        }
         if std::mem::replace(&mut self.reported_stall, stalled_since) != stalled_since {
             node.shared.show(|status| status.disk_stalled_since = stalled_since);
             node.shared.record(match stalled_since {
@@ -99,12 +121,19 @@ impl LogWriter {
                 None => EventKind::DiskResponds,
             });
         }
+        // A follower with an old release that waits for this read cannot show that it is faster.
+        let hangs = |began| began + node.env.config.hang_timeout() <= node.now;
+        let cannot_read = || self.oldest_read().is_some_and(hangs) && node.is_replaceable();
         if stalled_since.is_some()
             && node.core.is_leader()
-            && node.core.should_be_replaced(node.witness_vote)
+            && (node.core.should_be_replaced(node.witness_vote) || cannot_read())
         {
             node.reporter.disk_stalled();
             node.core.hand_over();
         }
     }
 }
+
+/// An fsync is slow if it takes this part of an election timeout.
+const SLOW_PART: u32 = 4;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use super::reader::TimedReader;
 use crate::core::WriteJob;
-use crate::runtime::BoxFuture;
+use crate::driver::messages::DiskState;
+use crate::runtime::{BoxFuture, Runtime};
 use crate::storage::{LogReader, LogStore, Maintain, StorageError, WriteBatch};
 
 type LogBox = Box<dyn LogStore>;
@@ -23,9 +25,15 @@ pub(crate) struct LogWriter {
     has_failed: bool,
     /// The time at which the store last checked whether it has space again.
     space_checked_at: Option<Instant>,
-    /// The beginning of the current write of a job, and the time that a slow disk may need for it.
+    /// The beginning of the current write, and the time that a slow disk may need for its size.
     current: Option<(Instant, Duration)>,
-    reader: Arc<dyn LogReader>,
+    /// Whether the current write includes an fsync.
+    is_synced: bool,
+    /// The duration of the last write with an fsync, beyond the time for its size.
+    last_sync: Duration,
+    /// The earliest time for the next warning about a slow disk.
+    pub(super) next_warning: Option<Instant>,
+    reader: Arc<TimedReader>,
     /// The beginning of the stalled write that the status shows.
     pub(super) reported_stall: Option<Instant>,
     pub(super) maintenance: Option<RunningMaintenance>,
@@ -60,15 +68,18 @@ enum StoreState {
 }
 
 impl LogWriter {
-    pub(crate) fn new(log: LogBox) -> Self {
+    pub(crate) fn new(log: LogBox, runtime: Arc<dyn Runtime>) -> Self {
         Self {
-            reader: log.reader(),
+            reader: Arc::new(TimedReader::new(log.reader(), runtime)),
             state: StoreState::Idle(log),
             write: Write::Initialization,
             is_full: false,
             has_failed: false,
             space_checked_at: None,
             current: None,
+            is_synced: false,
+            last_sync: Duration::ZERO,
+            next_warning: None,
             reported_stall: None,
             maintenance: None,
         }
@@ -97,6 +108,7 @@ impl LogWriter {
         let has_work = || self.maintenance.as_ref().is_some_and(|running| running.0.needs_write());
         if self.is_idle() && (self.is_full && is_due || has_work()) {
             self.space_checked_at = Some(now);
+            self.current = Some((now, Duration::ZERO));
             self.start(Write::SpaceCheck, WriteBatch::default());
         }
     }
@@ -128,20 +140,37 @@ impl LogWriter {
         self.is_full = log.is_full();
         self.has_failed |= result.is_err();
         self.state = StoreState::Idle(log);
-        self.current = None;
         Poll::Ready(result.map(|()| std::mem::replace(&mut self.write, Write::Initialization)))
     }
 
     /// Returns the beginning of the current write of a job.
     pub(crate) fn write_began(&self) -> Option<Instant> {
-        self.current.map(|(began, _)| began)
+        self.current.filter(|_| matches!(self.write, Write::Job(_))).map(|(began, _)| began)
     }
 
-    /// Returns the beginning of the current write if it takes `timeout` longer than a slow disk
-    /// needs.
-    pub(crate) fn stalled_since(&self, now: Instant, timeout: Duration) -> Option<Instant> {
-        let (since, allowed) = self.current?;
-        (now.saturating_duration_since(since) >= timeout + allowed).then_some(since)
+    /// Measures the write that has just finished. Returns `None` if it had no fsync.
+    pub(super) fn take_sync_time(&mut self, now: Instant) -> Option<Duration> {
+        let (began, allowed) = self.current.take().filter(|_| self.is_synced)?;
+        self.last_sync = now.saturating_duration_since(began).saturating_sub(allowed);
+        Some(self.last_sync)
+    }
+
+    /// Returns the beginning of the slowest pending write or read, and its delay so far.
+    pub(super) fn slowest_operation(&self, now: Instant) -> Option<(Instant, Duration)> {
+        let read = self.reader.oldest_read().map(|began| (began, Duration::ZERO));
+        let delays = self.current.into_iter().chain(read).map(|(began, allowed)| {
+            (began, now.saturating_duration_since(began).saturating_sub(allowed))
+        });
+        delays.max_by_key(|(_, delay)| *delay)
+    }
+
+    pub(super) fn oldest_read(&self) -> Option<Instant> {
+        self.reader.oldest_read()
+    }
+
+    pub(crate) fn disk_state(&self, now: Instant) -> DiskState {
+        let pending = self.slowest_operation(now).map(|(_, delay)| delay);
+        DiskState { last_sync: self.last_sync, pending, is_writing: !self.is_idle() }
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -153,11 +182,11 @@ impl LogWriter {
     }
 
     pub(crate) fn reader(&self) -> Arc<dyn LogReader> {
-        Arc::clone(&self.reader)
+        Arc::clone(&self.reader) as _
     }
 
     fn start(&mut self, write: Write, batch: WriteBatch) {
-        self.write = write;
+        (self.write, self.is_synced) = (write, batch.sync);
         let StoreState::Idle(mut log) = std::mem::replace(&mut self.state, StoreState::Taken)
         else {
             unreachable!("a write starts only while the writer is idle");
@@ -181,13 +210,14 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::runtime::sim::Sim;
     use crate::storage::{HardState, MemoryLogStore};
 
     /// W4: the event loop reports a write to the core before it sends messages.
     #[test]
     fn write_is_pending_until_its_result_is_taken() {
         let mut store = MemoryLogStore::new();
-        let mut writer = LogWriter::new(Box::new(store.clone()));
+        let mut writer = LogWriter::new(Box::new(store.clone()), Sim::new(1).process(1));
         let cx = &mut Context::from_waker(Waker::noop());
         let hard_state = HardState::new(7, None, 0);
         writer.initialize(WriteBatch { hard_state: Some(hard_state), ..WriteBatch::default() });

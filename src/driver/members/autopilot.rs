@@ -73,6 +73,9 @@ impl Autopilot {
         self.warn_if_late(&waiting, now);
         if !has_target {
             let may_promote = |id: &NodeId| self.observations.may_promote(membership, *id);
+            // The guard may refuse a broken learner, which would then hold up all other changes.
+            let may_promote =
+                |id: &NodeId| may_promote(id) && core.health().of(id.raft_id()).works();
             return ready.into_iter().find(may_promote).map(Change::Promote);
         }
         if !waiting.is_empty() {
@@ -118,15 +121,16 @@ pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
 /// machine is suspended. Otherwise, all servers would seem to have failed afterwards.
 fn observe(core: &Core, id: NodeId, tick: Duration) -> Option<Observation> {
     let raft_id = id.raft_id();
-    let (matched, is_reachable, receives_snapshot) = core.progress(raft_id)?;
+    let (matched, _, receives_snapshot) = core.progress(raft_id)?;
     Some(Observation {
-        silent_for: duration_of_ticks(tick, core.silent_ticks(raft_id)),
+        silent_for: duration_of_ticks(tick, core.health().unheard_ticks(raft_id)),
+        unresponsive_for: duration_of_ticks(tick, core.health().unresponsive_ticks(raft_id)),
         trailing: if receives_snapshot {
             u64::MAX
         } else {
             core.commands_between(matched, core.last().index)
         },
-        is_usable: is_reachable && !receives_snapshot,
+        is_usable: core.health().of(raft_id).acknowledges() && !receives_snapshot,
     })
 }
 

@@ -186,7 +186,7 @@ fn check_joiner(
 /// name.
 fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Role)> {
     let membership = node.core.membership();
-    let is_silent = |one: &&Member| !node.core.is_reachable(one.id.raft_id());
+    let is_silent = |one: &&Member| !node.core.health().is_heard(one.id.raft_id());
     let at_address = membership.member_at(&joiner.address).filter(|one| one.id != joiner.id);
     let mut same_name = membership.members().filter(|one| one.has_name_of(joiner));
     let holder = at_address.or_else(|| same_name.find(is_silent))?;

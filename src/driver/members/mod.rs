@@ -82,7 +82,13 @@ impl Members {
             self.changes.postpone(request.responder, request.deadline);
             return Next::Nothing;
         }
-        let planned = node.core.plan_change(&request.intent, request.options);
+        let mut planned = node.core.plan_change(&request.intent, request.options);
+        // A leader exchanges its witness by rules of its own.
+        let is_guarded =
+            !request.options.is_forced && !matches!(request.intent, Intent::Witness(_));
+        if is_guarded && let Ok(Some(record)) = &planned {
+            planned = node.core.check_evidence(&record.after).and(planned);
+        }
         if request.options.is_preview {
             let now = node.core.membership();
             let result = planned.map(|record| match record {
@@ -235,16 +241,16 @@ impl Members {
         let members = node.core.membership().all_members();
         let known = members.filter_map(|member| {
             let raft_id = member.id.raft_id();
-            let (matched, recently_active, snapshot) = node.core.progress(raft_id)?;
+            let (matched, _, snapshot) = node.core.progress(raft_id)?;
             let (health, unchanged_for) = self.autopilot.health(member.id);
             Some(Progress {
                 id: member.id,
                 matched,
                 matched_term: node.core.term_of(matched),
-                recently_active,
+                recently_active: node.core.health().is_heard(raft_id),
                 silent_for: duration_of_ticks(
                     node.env.config.tick,
-                    node.core.silent_ticks(raft_id),
+                    node.core.health().unheard_ticks(raft_id),
                 ),
                 health,
                 unchanged_for,

@@ -142,7 +142,7 @@ impl PendingReplacements {
     pub(crate) fn note_without_leader(&mut self, node: &NodeContext, joiner: &Member) {
         let membership = node.core.membership();
         let Some(old) = membership.voter_replaced_by(joiner) else { return };
-        let silent = node.network.silence.silent();
+        let silent: Vec<NodeId> = node.core.health().silent().collect();
         // The witness may refuse its vote, for example if the lost server has committed alone.
         let responds = |raft_id| {
             node.witness_vote != WitnessVote::Unavailable(raft_id)
@@ -250,7 +250,7 @@ impl ReplacementRequest {
         let is_same_leader = core.is_leader() && core.term() == self.term;
         // The disk was mounted after all: the old voter responds again, and the requests to join
         // have ended.
-        let has_returned = core.is_reachable(old.raft_id())
+        let has_returned = core.health().is_heard(old.raft_id())
             && paused > MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
         is_same_leader
             && core.membership().member(old).is_some()
@@ -260,7 +260,7 @@ impl ReplacementRequest {
 
     fn decide(&mut self, node: &NodeContext, old: NodeId) -> Verdict {
         let (core, wait) = (&node.core, node.env.config.replace_lost_after);
-        let responds = |id| id != old.raft_id() && core.is_reachable(id);
+        let responds = |id| id != old.raft_id() && core.responds(id);
         let obstacle = core.membership().replacement_obstacle(responds);
         // Each message of the old voter proves that its data exists, and restarts the waiting time.
         self.waiting_since =
@@ -272,7 +272,7 @@ impl ReplacementRequest {
         }
         // The old voter has sent a message after the first request to join, so two servers use its
         // address. An earlier message is normal, because the restart may have been quick.
-        if core.is_reachable(old.raft_id()) && self.waiting_since > self.first_join_at {
+        if core.health().is_heard(old.raft_id()) && self.waiting_since > self.first_join_at {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
         // The disk may just not be mounted yet. Without this wait, the server would lose its id,
@@ -288,7 +288,7 @@ impl ReplacementRequest {
         }
         // If only the link between this leader and a healthy voter were broken, a misconfigured
         // server at its address would replace it.
-        if core.is_reachable(old.raft_id()) || !self.is_silence_confirmed(node, old) {
+        if core.health().is_heard(old.raft_id()) || !self.is_silence_confirmed(node, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
         // On a host, this node replicates the list of all groups. A group that needs the old server
@@ -311,7 +311,7 @@ impl ReplacementRequest {
         let confirms = |it: &SilenceReport| it.silent_for >= node.env.config.replace_lost_after;
         let others = core.membership().voters().map(|voter| voter.id);
         let others = others.filter(|id| *id != old && *id != node.env.id);
-        let mut responding = others.filter(|id| core.is_reachable(id.raft_id()));
+        let mut responding = others.filter(|id| core.health().is_heard(id.raft_id()));
         responding.all(|id| self.recent_report(node, id).is_some_and(confirms))
     }
 
@@ -323,7 +323,7 @@ impl ReplacementRequest {
 
 /// Returns the ticks since the last message of a member, or since the start of this node.
 fn silent_ticks(node: &NodeContext, id: NodeId) -> u64 {
-    if id == node.env.id { 0 } else { node.network.silence.silent_ticks(id) }
+    node.core.health().unheard_ticks(id.raft_id())
 }
 
 /// A longer pause between two requests to join restarts the waiting time.

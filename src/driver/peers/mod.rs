@@ -2,8 +2,7 @@
 //! transport delivers messages to `inbox.rs`. `sent_requests.rs` sends requests,
 //! `pending_requests.rs` tracks them, and `probes.rs` sends messages without a response.
 //! `replies.rs` converts results, and `network.rs` sends everything to the addresses in
-//! `addresses.rs`. `silence.rs` finds the members that do not respond. `receive_snapshot.rs` stores
-//! the snapshot of a leader in the transport's task.
+//! `addresses.rs`. `receive_snapshot.rs` stores the snapshot of a leader in the transport's task.
 
 mod addresses;
 mod backoff;
@@ -15,19 +14,18 @@ mod probes;
 mod receive_snapshot;
 pub(super) mod replies;
 pub(super) mod sent_requests;
-pub(super) mod silence;
 
 use self::replies::IntoReply;
 use super::context::NodeContext;
 use super::messages::{Completion, Requester, Responder};
 use crate::common::id::NodeId;
 use crate::core::Outgoing;
-use crate::transport::{MessageBody, Rejection, Reply, RequestId, Response};
+use crate::transport::{MessageBody, RaftKind, Rejection, Reply, RequestId, Response};
 
 impl NodeContext {
     pub(super) fn handle_unreachable(&mut self, peer: NodeId) {
         self.network.peers.unreachable(peer.raft_id());
-        self.network.silence.attempted(peer.raft_id());
+        self.core.observe().handle_attempt(peer.raft_id());
         self.core.handle_unreachable(peer.raft_id());
         let deadline = self.now + self.env.config.election_timeout;
         let leads = peer.raft_id() == self.core.leader();
@@ -50,7 +48,9 @@ impl NodeContext {
     pub(super) fn send(&mut self, outgoing: Outgoing) {
         let to = outgoing.to;
         let Some(peer) = self.network.peers.find(self.core.membership(), to) else { return };
-        self.network.silence.sent(to, outgoing.message.kind);
+        if let RaftKind::Heartbeat | RaftKind::PreVote | RaftKind::Vote = outgoing.message.kind {
+            self.core.observe().handle_attempt(to);
+        }
         if !self.network.send(&peer, MessageBody::Raft(outgoing.message)) {
             self.core.handle_unreachable(to);
         }

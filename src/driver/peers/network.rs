@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::addresses::Peers;
-use super::silence::Silence;
 use crate::common::id::{ClusterId, NodeId};
 use crate::core::Core;
 use crate::driver::env::Env;
@@ -16,7 +15,8 @@ use crate::transport::{
 pub(crate) struct Network {
     transport: Arc<dyn Transport>,
     pub(crate) peers: Peers,
-    pub(crate) silence: Silence,
+    /// The servers that the transport could not reach since the last tick.
+    pub(crate) failed: Vec<u64>,
     /// The address of this server.
     address: Arc<str>,
     shared: Arc<SharedNode>,
@@ -33,9 +33,9 @@ impl Network {
         shared: Arc<SharedNode>,
     ) -> Self {
         let peers = Peers::new(Arc::clone(&shared.limits));
-        let silence = Silence::new(env.id, env.ticks.election);
+        let failed = Vec::new();
         let address = env.config.address.as_str().into();
-        Self { transport, peers, silence, address, shared, silent_ticks: 0, has_contact: false }
+        Self { transport, peers, failed, address, shared, silent_ticks: 0, has_contact: false }
     }
 
     /// Sends a message. Returns `false` if it was certainly not sent.
@@ -73,7 +73,6 @@ impl Network {
         let known = self.peers.note_sender(membership, from, address);
         if known {
             (self.silent_ticks, self.has_contact) = (0, true);
-            self.silence.received(from.raft_id());
         }
         known
     }
@@ -116,7 +115,9 @@ impl Network {
             tracing::debug!(peer = %peer.address, %error, "message dropped");
             if let (TransportError::Unreachable { .. }, Some(id)) = (error, peer.id) {
                 self.peers.unreachable(id.raft_id());
-                self.silence.attempted(id.raft_id());
+                if !self.failed.contains(&id.raft_id()) {
+                    self.failed.push(id.raft_id());
+                }
             }
             self.shared.count(|counters| counters.send_failures += 1);
         }

@@ -70,7 +70,12 @@ impl NodeContext {
 
     /// Sends a probe to one server, which need not be a member any more.
     pub(crate) fn send_probe(&mut self, to: NodeId, probe: impl Into<MessageBody>) {
-        if let Some(peer) = self.network.peers.find(self.core.membership(), to.raft_id()) {
+        self.send_probe_to(to.raft_id(), probe);
+    }
+
+    /// Like [`send_probe`](Self::send_probe), with a Raft id.
+    pub(crate) fn send_probe_to(&mut self, to: u64, probe: impl Into<MessageBody>) {
+        if let Some(peer) = self.network.peers.find(self.core.membership(), to) {
             self.network.send(&peer, probe.into());
         }
     }

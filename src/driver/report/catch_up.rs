@@ -1,9 +1,8 @@
-//! Finds out when a restarted server has applied what the leader had committed at their first
-//! contact. Until then, it is not ready.
+//! Finds out when a server has applied what the leader had committed at their first contact after a
+//! restart or a partition. Until then, it is not ready.
 //!
 //! Otherwise, a load balancer sends it requests that must wait, and a rollout stops the next server
-//! while this one lacks entries. Only the status depends on this, and only once after each start,
-//! so a server that serves never becomes unready because of it.
+//! while this one lacks entries.
 //!
 //! The own commit index says nothing, because heartbeats limit it to the entries that this server
 //! has. The index comes from a ReadIndex request instead. It is not requested again afterwards: a
@@ -23,6 +22,15 @@ impl CatchUp {
 }
 
 impl NodeContext {
+    /// Makes this server unready until it has caught up with the next leader that it reaches.
+    pub(crate) fn restart_catch_up(&mut self) {
+        (self.reporter.catch_up.is_done, self.reporter.catch_up.target) = (false, None);
+        self.shared.update(|node| {
+            node.is_catching_up = node.has_joined;
+            node.interruptions += 1;
+        });
+    }
+
     /// Requests the commit index of the leader if it is unknown, and publishes when it is applied.
     pub(super) fn track_catch_up(&mut self) {
         let state = &mut self.reporter.catch_up;

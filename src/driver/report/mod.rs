@@ -52,12 +52,10 @@ impl NodeContext {
 
     /// Publishes which members do not respond, and reports the changes. Called at every tick.
     pub(super) fn report_silence(&mut self) {
-        let membership = self.core.membership();
-        let has_other_leader = self.core.leader() != 0 && !self.core.is_leader();
-        // The members have no reason to respond to a server that they have removed.
-        let is_following = has_other_leader || self.shared.check_member().is_err();
-        let events = self.network.silence.handle_tick(membership, is_following, self.witness_vote);
-        let silent = self.network.silence.silent();
+        self.network.failed.drain(..).for_each(|id| self.core.observe().handle_attempt(id));
+        let is_removed = self.shared.check_member().is_err();
+        let events = self.core.take_health_events(is_removed, self.witness_vote);
+        let (membership, silent) = (self.core.membership(), self.core.health().silent().collect());
         self.shared.show_quietly(|status| status.silent = silent);
         // The cluster of the servers reports a failed server once for all groups.
         if self.env.host.is_some() {
@@ -80,18 +78,19 @@ impl NodeContext {
             true => self.core.is_membership_confirmed(),
             false => self.core.leader() != 0,
         };
+        let health = self.core.health();
         self.shared.status.publish(|node, status| {
             if is_confirmed {
                 node.confirmed_membership = node.membership.index();
             }
-            let active = progress.iter().filter(|member| member.recently_active);
-            node.active_members.clear();
-            node.active_members.extend(active.map(|member| member.id));
+            let working = progress.iter().filter(|member| health.of(member.id.raft_id()).works());
+            node.working_members.clear();
+            node.working_members.extend(working.map(|member| member.id));
             status.progress = progress;
             timings.publish(&mut status.counters);
             false
         });
-        let is_in_contact = |id| self.network.silence.is_in_contact(id);
+        let is_in_contact = |id: NodeId| health.is_heard(id.raft_id());
         self.metrics.publish(self.now, &self.shared, &**self.network.transport(), &is_in_contact);
     }
 }

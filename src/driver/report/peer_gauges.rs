@@ -83,5 +83,5 @@ fn round_trip(member: &Member, connections: &[PeerStats]) -> Option<Duration> {
 
 const ROUND_TRIP: &str = "raft.roundTrip";
 /// The time for which a measurement counts without a message of the member. The transport for TCP
-/// measures every five seconds while it has messages to send.
+/// measures every second while it has messages to send.
 const MAX_AGE: Duration = Duration::from_secs(8);

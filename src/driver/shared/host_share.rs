@@ -29,6 +29,8 @@ pub(crate) struct HostShare {
     snapshots: Mutex<Vec<Weak<SharedNode>>>,
     /// Whether the groups keep their versions, because the cluster of the servers does.
     is_version_held: AtomicBool,
+    /// Whether a group has waited long for the disk since the catalog has last looked.
+    has_slow_disk: AtomicBool,
     /// The failed servers, by the address that their replicas have in the memberships.
     failed: Mutex<BTreeSet<String>>,
 }
@@ -44,6 +46,7 @@ impl HostShare {
             max_snapshots,
             snapshots: Mutex::default(),
             is_version_held: AtomicBool::new(true),
+            has_slow_disk: AtomicBool::new(false),
             failed: Mutex::default(),
         })
     }
@@ -72,6 +75,15 @@ impl HostShare {
     /// Returns whether `server` has sent a message recently. Unknown servers count as alive.
     pub(crate) fn is_alive(&self, server: &str) -> bool {
         !lock(&self.failed).contains(server)
+    }
+
+    pub(in crate::driver) fn note_slow_disk(&self) {
+        self.has_slow_disk.store(true, Ordering::Relaxed);
+    }
+
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) fn take_slow_disk(&self) -> bool {
+        self.has_slow_disk.swap(false, Ordering::Relaxed)
     }
 
     /// Sets whether the groups keep their versions. Returns whether this is a change.

@@ -29,8 +29,8 @@ pub(crate) struct NodeState {
     pub(crate) lag: u64,
     pub(crate) snapshot: LogId,
     pub(crate) stalled_at: Option<LogId>,
-    /// On the leader: the members that have responded within the last election timeout.
-    pub(crate) active_members: Vec<NodeId>,
+    /// On the leader: the members that respond, store and apply.
+    pub(crate) working_members: Vec<NodeId>,
     /// The members that have lost their disks, and cannot be replaced before the groups of the host
     /// can do without them.
     pub(crate) waiting_for_groups: Vec<NodeId>,
@@ -38,6 +38,8 @@ pub(crate) struct NodeState {
     pub(crate) removed: Option<Removed>,
     pub(crate) has_joined: bool,
     pub(crate) is_catching_up: bool,
+    /// Increases while this server is cut off.
+    pub(crate) interruptions: u64,
     pub(crate) is_asleep: bool,
     pub(crate) is_disk_full: bool,
     pub(crate) stop_reason: Option<StopReason>,
@@ -59,12 +61,13 @@ impl NodeState {
             lag: 0,
             snapshot: LogId::default(),
             stalled_at: None,
-            active_members: Vec::new(),
+            working_members: Vec::new(),
             waiting_for_groups: Vec::new(),
             witness: None,
             removed: None,
             has_joined: false,
             is_catching_up: false,
+            interruptions: 0,
             is_asleep: false,
             is_disk_full: false,
             stop_reason: None,

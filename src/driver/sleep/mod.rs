@@ -120,7 +120,7 @@ impl Driver {
         let others = membership.members().map(|member| member.id).filter(|id| *id != own);
         let asked: BTreeSet<NodeId> = others.filter(|id| !failed.contains(id)).collect_tree();
         let has_all =
-            |id: &NodeId| self.has_all_entries(*id) && self.node.core.is_reachable(id.raft_id());
+            |id: &NodeId| self.has_all_entries(*id) && self.node.core.responds(id.raft_id());
         let is_alive = |raft_id| !failed.iter().any(|id| id.raft_id() == raft_id);
         if !asked.iter().all(has_all) || !membership.has_majority(is_alive) {
             return;
@@ -212,9 +212,10 @@ impl Driver {
     /// Returns whether a message to the leader is a late response that changes nothing.
     fn is_late(&self, message: &Message) -> bool {
         match &message.body {
-            // Its handler decides.
+            // The handler of the first kind decides. A sleeping node can respond to the others.
             MessageBody::Probe(content) => {
-                matches!(Probe::decode(content.clone()), Some(Probe::Sleep(_)))
+                let probe = Probe::decode(content.clone());
+                matches!(probe, Some(Probe::Sleep(_) | Probe::Applied(_) | Probe::Health(_)))
             }
             MessageBody::Raft(raft) => {
                 let is_response =

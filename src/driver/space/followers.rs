@@ -65,7 +65,7 @@ impl FullFollowers {
         }
     }
 
-    /// Returns the voter with space and the longest log, if such voters are a quorum.
+    /// Returns the best voter with space, if such voters are a quorum.
     pub(super) fn successor(&mut self, node: &NodeContext) -> Option<NodeId> {
         let core = &node.core;
         // A new leader may not have heard of all full disks yet.
@@ -79,13 +79,7 @@ impl FullFollowers {
             return None;
         }
         self.next_transfer = Some(node.now + 3 * node.env.config.election_timeout);
-        let others = core.membership().voters().filter(|voter| voter.id != node.env.id);
-        let candidates = others.filter_map(|voter| {
-            let (matched, is_reachable, _) = core.progress(voter.id.raft_id())?;
-            let has_space = !self.reports.contains_key(&voter.id.raft_id());
-            (is_reachable && has_space).then_some((matched, voter.priority, voter.id))
-        });
-        candidates.max().map(|(.., id)| id)
+        core.successor(|voter| !self.reports.contains_key(&voter.id.raft_id()))
     }
 
     /// Returns `false` if full disks prevent a quorum.
@@ -115,7 +109,7 @@ impl FullFollowers {
             _ if id == core.raft_id() => with_leader,
             Some(report) => counts(report),
             // A witness stores no commands.
-            None => core.is_reachable(id) || Some(id) == witness,
+            None => core.responds(id) || Some(id) == witness,
         })
     }
 }

@@ -196,6 +196,11 @@ impl Space {
         }
     }
 
+    /// Returns whether commands have no space, and this will not end within a moment.
+    pub(super) fn is_full(&self) -> bool {
+        self.level == DiskSpace::Full || matches!(self.shortage, Some((Shortage::Lasting, _)))
+    }
+
     pub(super) fn is_busy(&self) -> bool {
         self.shortage.is_some()
     }

@@ -25,7 +25,12 @@ fn member(id: u64, zone: u8) -> Member {
 }
 
 fn observation(silent_for: Duration) -> Observation {
-    Observation { silent_for, trailing: 0, is_usable: silent_for < SECOND }
+    Observation {
+        silent_for,
+        unresponsive_for: silent_for,
+        trailing: 0,
+        is_usable: silent_for < SECOND,
+    }
 }
 
 /// Servers crash, return and join at random. After that, every failed server must leave, unless too

@@ -27,7 +27,7 @@ use crate::storage::{
     Entry, EntryKind, LogReader, LogStore, MemoryLogStore, MemorySnapshotStore, Recovered,
     SnapshotMeta, StorageError, WriteBatch,
 };
-use crate::transport::probe::{Probe, SleepMessage};
+use crate::transport::probe::{AppliedMessage, Probe, SleepMessage};
 use crate::transport::{
     Inbox, Message, MessageBody, Peer, RaftKind, RaftMessage, Rejection, Reply, Request, Response,
 };
@@ -487,12 +487,18 @@ impl<T> Call<T> {
     }
 }
 
-/// Returns the response of a follower that agrees to sleep.
+/// Returns the response of a follower with 0.1.3 that agrees to sleep.
 fn agreement(probe: Bytes) -> Option<Bytes> {
-    let Probe::Sleep(SleepMessage::Request { number, .. }) = Probe::decode(probe)? else {
-        return None;
+    let response = match Probe::decode(probe)? {
+        Probe::Applied(AppliedMessage::Request) => {
+            Probe::Applied(AppliedMessage::Response { applied: 0, sends_reports: false })
+        }
+        Probe::Sleep(SleepMessage::Request { number, .. }) => {
+            Probe::Sleep(SleepMessage::Response { number, agrees: true })
+        }
+        _ => return None,
     };
-    Some(Probe::Sleep(SleepMessage::Response { number, agrees: true }).encode())
+    Some(response.encode())
 }
 
 pub(super) fn follower_response(raft: &RaftMessage) -> Option<RaftMessage> {

@@ -61,7 +61,7 @@ impl Exchange {
                 && members.newest_witness() != Some(new.id)
                 && (members.wants_witness() || members.has_witness() && problem.is_some())
         });
-        let works = |voter: &Member| core.is_reachable(voter.id.raft_id());
+        let works = |voter: &Member| core.responds(voter.id.raft_id());
         if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
             self.successor = None;
         } else if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {

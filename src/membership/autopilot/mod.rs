@@ -132,9 +132,11 @@ impl fmt::Display for ServerHealth {
 pub(crate) struct Observation {
     /// The time since the last message, or since the start of the leader if there was none.
     pub(crate) silent_for: Duration,
+    /// Like `silent_for`, but only responses count.
+    pub(crate) unresponsive_for: Duration,
     /// The number of log entries that the member lacks.
     pub(crate) trailing: u64,
-    /// Whether the member has responded recently and is not receiving a snapshot.
+    /// Whether the member acknowledges entries and is not receiving a snapshot.
     pub(crate) is_usable: bool,
 }
 
@@ -191,7 +193,8 @@ impl Observations {
             let Some(mut latest) = observe(member.id) else { continue };
             let known = self.members.get(&member.id);
             let first = known.map_or(now, |known| known.first);
-            let health = if latest.silent_for > config.last_contact_threshold.max(max_silence) {
+            let threshold = config.last_contact_threshold.max(max_silence);
+            let health = if latest.unresponsive_for > threshold {
                 ServerHealth::Silent
             } else if latest.trailing > config.max_trailing_logs {
                 ServerHealth::Behind

@@ -33,7 +33,12 @@ fn observed(membership: &Membership, silent: &[(u64, u32)]) -> Observations {
 }
 
 fn observation(silent_for: Duration) -> Observation {
-    Observation { silent_for, trailing: 0, is_usable: silent_for < SECOND }
+    Observation {
+        silent_for,
+        unresponsive_for: silent_for,
+        trailing: 0,
+        is_usable: silent_for < SECOND,
+    }
 }
 
 fn removes(id: u64) -> Option<Change> {
@@ -84,7 +89,8 @@ fn health_depends_on_the_last_contact_and_on_missing_entries() {
     let mut observations = Observations::default();
     let mut observe = |seconds, ms, trailing| {
         let silent_for = Duration::from_millis(ms);
-        let latest = Observation { silent_for, trailing, is_usable: true };
+        let latest =
+            Observation { silent_for, unresponsive_for: silent_for, trailing, is_usable: true };
         observations.update(seconds * SECOND, Duration::ZERO, &membership, |_| Some(latest));
         let (health, time) = observations.health(id).unwrap();
         (health, time.as_secs())

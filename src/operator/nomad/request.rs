@@ -96,7 +96,12 @@ fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Ope
         (CONSOLE, "GET") => Operation::Console,
         (GROUPS, "GET") => Operation::Groups,
         (GROUPS, "POST" | "PUT") => Operation::ChangeGroups,
-        (MAY_STOP, "GET") => Operation::MayStop { wait: query.wait()? },
+        (MAY_STOP, "GET") => Operation::MayStop { server: None, wait: query.wait()? },
+        (MAY_STOP_SERVER, "GET") => {
+            let server = query.first("server").filter(|server| !server.is_empty());
+            let server = server.ok_or_else(|| ApiError::bad_request("must specify server"))?;
+            Operation::MayStop { server: Some(server.to_owned()), wait: query.wait()? }
+        }
         (MEMBERSHIP, "POST" | "PUT") => Operation::ChangeMembers,
         (METRICS, "GET") if query.first("format") == Some("prometheus") => Operation::Prometheus,
         (METRICS, "GET") => Operation::Metrics,
@@ -203,12 +208,13 @@ impl QueryParameters {
 /// The limit of blocking queries in Nomad.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 const ROOT: &str = "/v1/operator/raft/";
-const ENDPOINTS: [&str; 17] = [
+const ENDPOINTS: [&str; 18] = [
     AUTOPILOT,
     AUTOPILOT_HEALTH,
     CONSOLE,
     GROUPS,
     MAY_STOP,
+    MAY_STOP_SERVER,
     MEMBERSHIP,
     METRICS,
     SNAPSHOT,
@@ -227,6 +233,8 @@ const AUTOPILOT_HEALTH: &str = "/v1/operator/autopilot/health";
 const CONSOLE: &str = "/ui/raft";
 const GROUPS: &str = "/v1/kontiki/groups";
 const MAY_STOP: &str = "/v1/kontiki/may-stop";
+/// Not a parameter of [`MAY_STOP`], which 0.1.3 would ignore, and answer about itself.
+const MAY_STOP_SERVER: &str = "/v1/kontiki/may-stop-server";
 const MEMBERSHIP: &str = "/v1/kontiki/membership";
 const METRICS: &str = "/v1/metrics";
 const STATUS: &str = "/v1/kontiki/status";

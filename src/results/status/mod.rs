@@ -31,7 +31,7 @@ pub struct Status {
     /// The time at which this node lost contact to the last leader, by the clock of its runtime.
     /// `None` while a leader is known.
     pub no_leader_since: Option<Instant>,
-    /// The beginning of the current write to the log, if the disk has not responded to it for an
+    /// The beginning of a write or read of the log, if the disk has not responded to it for an
     /// election timeout. A write of much data may take longer. `None` if the disk responds.
     pub disk_stalled_since: Option<Instant>,
     /// Whether the disk of the log has enough space.
@@ -76,8 +76,8 @@ pub struct Status {
     /// for two election timeouts.
     ///
     /// A leader contacts all members, and a voter without a leader the other voters. For all other
-    /// members, a server without a leader knows only the failures that its transport reports. The
-    /// list of a follower is empty: use [`Raft::progress`](crate::Raft::progress) there.
+    /// members, a server without a leader knows only the failures that its transport reports. A
+    /// follower lists at most its leader: use [`Raft::progress`](crate::Raft::progress) there.
     pub silent: Vec<NodeId>,
     /// The servers that have lost their disks and are not back yet, with what each one waits for.
     /// The members and the server itself know this.
@@ -102,9 +102,10 @@ pub struct Status {
     /// Whether this server has received the state of the cluster. Later changes of the membership
     /// do not matter: the state machine of a member may lag behind.
     pub(crate) has_joined: bool,
-    /// Whether this server has restarted, and has not yet applied what the leader had committed at
-    /// their first contact.
+    /// Whether this server has restarted or was cut off, and has not yet applied what the leader
+    /// had committed at their first contact.
     pub(crate) is_catching_up: bool,
+    pub(crate) impairment: Option<Impairment>,
     /// Converts between the positions in this status and the entries of the log.
     pub(crate) positions: Positions,
 }
@@ -145,6 +146,7 @@ impl Status {
             stop_reason: None,
             has_joined: false,
             is_catching_up: false,
+            impairment: None,
             positions: Positions::default(),
         }
     }
@@ -179,13 +181,15 @@ impl Status {
             let claim = claim.cloned().map(JoinError::LostDisk);
             return Health::Joining(claim.or_else(|| self.join_error.clone()).or_else(catching_up));
         }
-        if let Some(since) = self.disk_stalled_since {
-            return Health::DiskStalled { since };
-        }
-        match self.no_leader_since {
-            Some(since) => Health::NoLeader { since },
-            None if self.is_catching_up => Health::CatchingUp,
-            None => Health::Ready,
+        match (self.impairment, self.no_leader_since, self.disk_stalled_since) {
+            (Some(Impairment::Disk { since }), ..) | (_, Some(_), Some(since)) => {
+                Health::DiskStalled { since }
+            }
+            (_, Some(since), None) => Health::NoLeader { since },
+            (Some(Impairment::LeaderUnreachable), ..) => Health::LeaderUnreachable,
+            (Some(Impairment::Lag), ..) => Health::CatchingUp,
+            _ if self.is_catching_up => Health::CatchingUp,
+            _ => Health::Ready,
         }
     }
 
@@ -194,6 +198,14 @@ impl Status {
     pub fn member(&self) -> Option<&Member> {
         self.membership.member(self.id)
     }
+}
+
+/// The reason why a server cannot serve requests that other servers can serve.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Impairment {
+    Disk { since: Instant },
+    Lag,
+    LeaderUnreachable,
 }
 
 /// How much space is left on the disk of the log; see
@@ -224,10 +236,10 @@ impl fmt::Display for DiskSpace {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Health {
-    /// The disk does not respond. The server can neither apply commands nor become the leader, and
-    /// continues when the disk responds again.
+    /// The disk does not respond, or is much slower than those of a quorum. If the disks of all
+    /// servers are slow, they stay `Ready` while they have a leader.
     DiskStalled {
-        /// The beginning of the write that has not ended yet.
+        /// The beginning of the first slow operation.
         since: Instant,
     },
     /// The server is not part of a cluster yet, or has not received the state of the cluster.
@@ -238,7 +250,7 @@ pub enum Health {
         /// The time at which the node lost contact to the last leader.
         since: Instant,
     },
-    /// The server is a member, knows the leader, and has caught up since its start.
+    /// The server is a member, reaches the leader, and keeps up with it.
     Ready,
     /// The cluster has removed this server.
     Removed(Removed),
@@ -250,15 +262,18 @@ pub enum Health {
     },
     /// The node has stopped.
     Stopped(StopReason),
-    /// The server has restarted and knows the leader, but has not yet applied the commit index that
-    /// the leader had at their first contact. A server that falls behind later stays `Ready`.
+    /// The server knows the leader, but has not applied what it has missed during a restart or a
+    /// partition, or is half a [request timeout](crate::Config::request_timeout) behind.
     CatchingUp,
+    /// The server receives the messages of the leader, but its own messages get no response. A
+    /// firewall may block one direction.
+    LeaderUnreachable,
 }
 
 impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::CatchingUp => f.write_str("catching up with the leader after a restart"),
+            Self::CatchingUp => f.write_str("catching up with the leader"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
             Self::Joining(None) => f.write_str(
                 "not part of a cluster yet; unless the server has just started, \
@@ -266,6 +281,7 @@ impl fmt::Display for Health {
                  or call Builder::single_server for a cluster of one server",
             ),
             Self::Joining(Some(error)) => write!(f, "joining a cluster: {}", Chain(error)),
+            Self::LeaderUnreachable => f.write_str("the leader does not respond to this server"),
             Self::NoLeader { .. } => f.write_str("waiting for a leader"),
             Self::Ready => f.write_str("ready"),
             Self::Removed(removed) => write!(f, "{removed}"),

@@ -7,7 +7,7 @@ use crate::membership::WitnessStatus::Ready;
 
 impl Status {
     /// Returns the gauges. Indexes are those of entries, so that their differences count entries.
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 17] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 18] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
         let entry = |position| self.positions.entry(position).0 as f64;
         let steps = || self.lost_disks.iter().map(|lost| lost.step);
@@ -16,6 +16,7 @@ impl Status {
             (IS_READY, flag(self.health() == Health::Ready)),
             ("raft.disk.isFull", flag(self.disk_space == DiskSpace::Full)),
             ("raft.disk.isLow", flag(self.disk_space != DiskSpace::Enough)),
+            ("raft.disk.isStalled", flag(self.disk_stalled_since.is_some())),
             ("raft.fsm.isStalled", flag(self.stalled_at.is_some())),
             ("raft.lostDisks.isVacant", flag(steps().any(|step| step == Vacant))),
             ("raft.lostDisks.keepsOldData", flag(steps().any(|step| step == KeepsOldData))),

@@ -4,22 +4,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::common::codec::{decode, encode};
 use crate::common::fixture;
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::{GroupId, LogId, NodeId};
 use crate::membership::LostDiskStep;
+use crate::transport::health::{Finding, MemberHealth, Report, Storing, Survey, SurveyRequest};
 use crate::transport::probe::{
-    AppliedMessage, Probe, QueryMessage, ReplacementMessage, ShutdownMessage, SleepMessage,
-    SpaceMessage, TestMessage, WitnessMessage,
+    AppliedMessage, CheckMessage, HealthMessage, Probe, QueryMessage, ReplacementMessage,
+    ShutdownMessage, SleepMessage, SpaceMessage, TestMessage, WitnessMessage,
 };
 
 fn all_probes() -> Vec<Probe> {
     let (old, time, last) = (NodeId::from(3), Duration::from_nanos(5), LogId { term: 3, index: 9 });
     let step = LostDiskStep::Waiting { remaining: time };
     let tested = |result| TestMessage::Tested { process: 1, number: 2, result };
+    let disk_time = Duration::from_millis(2);
+    let report = Report { applied: 7, disk_time, disk_hangs: false, is_full: true, lags: false };
+    let request = SurveyRequest { since: 2, linked: vec![3] };
     vec![
         Probe::Shutdown(ShutdownMessage::Own),
         Probe::Applied(AppliedMessage::Request),
-        Probe::Applied(AppliedMessage::Response { applied: 7 }),
+        Probe::Applied(AppliedMessage::Response { applied: 7, sends_reports: false }),
         Probe::Shutdown(ShutdownMessage::Member { id: old }),
         Probe::Sleep(SleepMessage::Request { number: 7, last, failed: vec![1.into(), 2.into()] }),
         Probe::Sleep(SleepMessage::Response { number: 7, agrees: true }),
@@ -42,6 +47,21 @@ fn all_probes() -> Vec<Probe> {
         Probe::Space(SpaceMessage::Full { is_compacting: true, spare_bytes: 2 }),
         Probe::Space(SpaceMessage::Available),
         Probe::Space(SpaceMessage::Needed { last }),
+        Probe::Health(HealthMessage::Request {
+            stamp: 1,
+            report,
+            tests_disk: true,
+            peers: vec![3],
+        }),
+        Probe::Health(HealthMessage::Response {
+            stamp: 1,
+            report,
+            has_stored: true,
+            is_outpaced: false,
+        }),
+        Probe::Health(HealthMessage::Reached { stamp: 1, peer: 3 }),
+        Probe::Check(CheckMessage::Survey { number: 1, request }),
+        Probe::Check(CheckMessage::Groups { number: 1, server: old, groups: vec![GroupId(4)] }),
     ]
 }
 
@@ -63,8 +83,36 @@ fn encoding_of_probes_does_not_change() {
         0d 0100000000000000 0200000000000000 00 02000000 6162;
         0e 0900000000000000 6162;
         0f 0900000000000000;
-        10 01 0200000000000000; 11; 12 0300000000000000 0900000000000000;";
+        10 01 0200000000000000; 11; 12 0300000000000000 0900000000000000;
+        13 0100000000000000 0700000000000000 0200000000000000 00 01 00 01 01000000 0300000000000000;
+        14 0100000000000000 0700000000000000 0200000000000000 00 01 00 01 00;
+        15 0100000000000000 0300000000000000;
+        16 0100000000000000 0200000000000000 01000000 0300000000000000;
+        17 0100000000000000 00000000000000030000000000000000 01000000 0400000000000000;";
     fixture::check(fixtures, &all_probes(), Probe::encode, Probe::decode);
+}
+
+#[test]
+fn encoding_of_surveys_does_not_change() {
+    let storing = Storing::Outpaced;
+    let health =
+        MemberHealth { responds: true, storing, has_space: true, applies: false, is_leaving: true };
+    let member = Finding {
+        raft_id: 4,
+        health,
+        is_old: false,
+        has_responded: true,
+        has_stored: false,
+        applied: 5,
+        reaches: vec![6],
+    };
+    let commit_wait = Duration::from_millis(3);
+    let survey =
+        Survey { since: 1, commit: 2, commit_wait, is_log_full: false, members: vec![member] };
+    let fixtures = "
+        0100000000000000 0200000000000000 0300000000000000 00 01000000
+        0400000000000000 01 02 01 00 01 00 01 00 0500000000000000 01000000 0600000000000000;";
+    fixture::check(fixtures, &[survey], encode, |bytes| decode(bytes).ok());
 }
 
 #[test]
@@ -85,5 +133,5 @@ fn only_extensible_probes_accept_further_fields() {
         Probe::decode([&probe.encode()[..], &[0]].concat().into()).as_ref() == Some(probe)
     };
     let numbers = all_probes().into_iter().filter(is_extensible).map(|probe| probe.encode()[0]);
-    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8, 16, 17, 18]);
+    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23]);
 }

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
+mod other;
+
+use super::shared::SharedHost;
 use super::{GroupStatus, Host, ReplicaState};
 use crate::common::id::{GroupId, NodeId};
 use crate::common::tree::CollectTree as _;
@@ -27,10 +30,23 @@ impl Host {
     /// variants for the cluster of the servers. A group with fewer than three replicas is a
     /// [permanent](MayStopError::is_permanent) error: [place](Self::place) it on other servers.
     pub async fn may_stop(&self, wait: Duration) -> Result<(), MayStopError> {
+        self.may_stop_server(self.raft().id(), wait).await
+    }
+
+    /// Like [`may_stop`](Self::may_stop), for any server of the cluster.
+    pub(crate) async fn may_stop_server(
+        &self,
+        server: NodeId,
+        wait: Duration,
+    ) -> Result<(), MayStopError> {
         let deadline = self.raft().runtime().now() + wait.min(LONGEST);
         let mut suspect = None;
         loop {
-            let Err(error) = self.check_stop(suspect).await else { return Ok(()) };
+            let result = match server == self.raft().id() {
+                true => self.check_stop(suspect).await,
+                false => self.shared().check_other_server(server).await,
+            };
+            let Err(error) = result else { return Ok(()) };
             if error.is_permanent() || !self.raft().pause_before_check(deadline).await {
                 return Err(error);
             }
@@ -50,8 +66,9 @@ impl Host {
         let running: Vec<(&GroupStatus, Raft)> =
             groups.iter().filter_map(|one| Some((one, self.group(one.id).ok()?))).collect();
         // A permanent reason must not hide behind one for which the caller would wait.
-        let local = running.iter().map(|(one, raft)| self.in_group(one, raft.check_redundancy()));
-        let errors = [self.raft().check_redundancy()].into_iter().chain(local);
+        let local =
+            running.iter().map(|(one, raft)| self.in_group(one, raft.check_redundancy(raft.id())));
+        let errors = [self.raft().check_redundancy(self.raft().id())].into_iter().chain(local);
         if let Some(error) = errors.filter_map(Result::err).min_by_key(|one| !one.is_permanent()) {
             return Err(error);
         }
@@ -61,16 +78,16 @@ impl Host {
         }
         let check = |at: usize| {
             let (group, raft) = &running[at];
-            async move { self.in_group(group, raft.check_stop().await) }
+            async move { self.in_group(group, raft.check_stop(raft.id()).await) }
         };
         if let Some(at) = running.iter().position(|(one, _)| Some(one.id) == suspect) {
             check(at).await?;
         } else if suspect.is_some() {
-            self.raft().check_stop().await?;
+            self.raft().check_stop(self.raft().id()).await?;
         }
         stream::iter(0..running.len()).map(Ok).try_for_each_concurrent(MAX_CHECKS, check).await?;
         // Last, so that it notices a server that has failed while the groups were checked.
-        self.raft().check_stop().await?;
+        self.raft().check_stop(self.raft().id()).await?;
         if !knows_groups && self.raft().is_in_cluster() {
             return Err(MayStopError::Opening);
         }
@@ -83,29 +100,45 @@ impl Host {
         }
     }
 
-    /// Adds the group to its error, and replaces the ids of servers by their names.
+    /// Adds the group to its error.
     fn in_group(
         &self,
         group: &GroupStatus,
         result: Result<(), MayStopError>,
     ) -> Result<(), MayStopError> {
-        let Err(mut error) = result else { return Ok(()) };
         let will_tolerate = group.servers.len() >= 3 || !group.servers.contains(&self.raft().id());
-        match &mut error {
-            MayStopError::Behind { servers } | MayStopError::Silent { servers } => {
-                for server in servers {
-                    if let Ok(id) = server.parse::<NodeId>() {
-                        *server = self.shared().server(id).label().to_owned();
-                    }
-                }
-            }
+        let error = match result {
+            Ok(()) => return Ok(()),
             // The catalog has a new placement, which the leader of the group has not begun yet.
-            MayStopError::NoRedundancy { .. } if will_tolerate => {
-                error = MayStopError::ChangeInProgress;
+            Err(MayStopError::NoRedundancy { .. }) if will_tolerate => {
+                MayStopError::ChangeInProgress
             }
-            _ => {}
+            Err(error) => error,
+        };
+        Err(self.shared().needed_by(group.id, error))
+    }
+}
+
+impl SharedHost {
+    fn needed_by(&self, group: GroupId, error: MayStopError) -> MayStopError {
+        MayStopError::Group { group, source: Box::new(self.with_names(error)) }
+    }
+
+    /// Replaces the ids of servers by their names.
+    fn with_names(&self, mut error: MayStopError) -> MayStopError {
+        let servers = match &mut error {
+            MayStopError::Behind { servers }
+            | MayStopError::NotConnected { servers }
+            | MayStopError::Silent { servers } => &mut servers[..],
+            MayStopError::NotWorking { server, .. } => std::slice::from_mut(server),
+            _ => &mut [],
+        };
+        for server in servers {
+            if let Ok(id) = server.parse::<NodeId>() {
+                *server = self.server(id).label().to_owned();
+            }
         }
-        Err(MayStopError::Group { group: group.id, source: Box::new(error) })
+        error
     }
 }
 

@@ -1,0 +1,71 @@
+//! Connects the engine with the model of health in `src/core/health`.
+
+use super::{Engine, convert};
+use crate::core::health::{HealthModel, LeaderLog};
+use crate::core::witness::WitnessVote;
+use crate::membership::{ChangeRecord, Member, Membership};
+use crate::results::event::EventKind;
+
+impl Engine {
+    pub(crate) fn health_mut(&mut self) -> &mut HealthModel {
+        &mut self.health
+    }
+
+    pub(super) fn tick_health(&mut self) {
+        self.health.handle_tick(self.raw.raft.term, self.raw.raft.leader_id);
+        if self.is_leader() {
+            self.observe_progress();
+            let newer = self.unapplied_membership();
+            self.health.compare_disks(newer.as_ref().unwrap_or_else(|| self.history.current()));
+        }
+    }
+
+    pub(crate) fn observe_progress(&mut self) {
+        let (log, members) = (&self.raw.raft.raft_log, self.raw.raft.prs());
+        self.health.handle_progress(&LeaderLog {
+            committed: log.committed,
+            last: log.last_index(),
+            matched: &|id| members.get(id).map_or(0, |progress| progress.matched),
+        });
+    }
+
+    pub(crate) fn take_health_events(
+        &mut self,
+        is_removed: bool,
+        witness: WitnessVote,
+    ) -> Vec<EventKind> {
+        self.health.take_events(self.history.current(), is_removed, witness)
+    }
+
+    /// Writes the hard state again, with an fsync.
+    pub(crate) fn test_disk(&mut self) {
+        // A joining server has no hard state yet.
+        if self.raw.raft.term > 0 {
+            self.guarded(|engine| {
+                let state = convert::hard_state_from_engine(&engine.raw.raft.hard_state());
+                engine.writes.defer_hard_state(state);
+                engine.writes.must_sync();
+                engine.writes.flush();
+            });
+        }
+    }
+
+    /// Returns the result of a change that is committed, but waits for the disk of this server. The
+    /// other servers already use it, and an operator may have stopped a removed one.
+    pub(crate) fn unapplied_membership(&self) -> Option<Membership> {
+        let change = self.raw.store().changes_after(self.ready_to_apply).next();
+        let change = change.filter(|change| change.index <= self.raw.raft.raft_log.committed)?;
+        let record = ChangeRecord::decode(convert::change_from_engine(&change.data)).ok();
+        self.history.current().after(record.as_ref(), change.index)
+    }
+
+    /// Returns the best other voter to replace this leader, of those that are eligible.
+    pub(crate) fn successor(&self, is_eligible: &dyn Fn(&Member) -> bool) -> Option<&Member> {
+        let (raft, voters) = (&self.raw.raft, self.history.current().voters());
+        let others = voters.filter(|voter| voter.id.raft_id() != raft.id && is_eligible(voter));
+        others.max_by_key(|voter| {
+            let matched = raft.prs().get(voter.id.raft_id()).map_or(0, |one| one.matched);
+            self.health.rank_as_successor(voter, matched)
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! Evidence for checks that permit something.
+//!
+//! The absence of a known fault is not enough for them: in an idle cluster, no server notices a
+//! disk that hangs, or a broken link between two followers. A survey therefore lets the members
+//! test both. Its caller repeats the request until it has the evidence, or gives up.
+
+use super::{HealthModel, Record, Release};
+use crate::transport::health::{Finding, Survey, SurveyRequest};
+
+/// What a member has shown, each with the tick of the request that has caused it.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    answered_at: Option<u64>,
+    stored_at: Option<u64>,
+    /// Its round trips to other members.
+    links: Vec<(u64, u64)>,
+}
+
+impl Evidence {
+    pub(super) fn stored(&mut self, at: u64) {
+        self.stored_at = self.stored_at.max(Some(at));
+    }
+
+    pub(super) fn retain_links(&mut self, is_member: impl Fn(u64) -> bool) {
+        self.links.retain(|(peer, _)| is_member(*peer));
+    }
+
+    pub(super) fn has_stored(&self, since: u64) -> bool {
+        self.stored_at >= Some(since)
+    }
+}
+
+impl HealthModel {
+    /// Records the response to a health probe of the tick `asked_at`. Returns `false` if the
+    /// response to a later one has overtaken it.
+    pub(crate) fn handle_answer(&mut self, from: u64, asked_at: u64) -> bool {
+        let answered_at = Some(asked_at);
+        let is_new = self.record(from).is_some_and(|one| one.evidence.answered_at <= answered_at);
+        if is_new {
+            self.handle_response(from);
+            self.handle_link(self.own_id, from, asked_at);
+            self.update(from, |record, _| record.evidence.answered_at = answered_at);
+        }
+        is_new
+    }
+
+    /// Records that a member, or this server, has completed an fsync after the tick `at`.
+    pub(crate) fn handle_stored(&mut self, id: u64, at: u64) {
+        self.update(id, |record, _| record.evidence.stored(at));
+    }
+
+    /// Records that a member has completed a round trip to `peer` after the tick `at`.
+    pub(crate) fn handle_link(&mut self, id: u64, peer: u64, at: u64) {
+        if let (Ok(position), Ok(_)) = (self.position(id), self.position(peer)) {
+            let links = &mut self.members[position].evidence.links;
+            match links.iter_mut().find(|(known, _)| *known == peer) {
+                Some((_, last)) => *last = at.max(*last),
+                None => links.push((peer, at)),
+            }
+        }
+    }
+
+    /// Lets the members run the tests of a request at the next tick.
+    pub(in crate::core) fn want(&mut self, request: SurveyRequest) {
+        let mut wanted = self.wanted.take().unwrap_or_default();
+        wanted.since = wanted.since.max(request.since);
+        for id in request.linked {
+            if self.record(id).is_some() && !wanted.linked.contains(&id) {
+                wanted.linked.push(id);
+            }
+        }
+        self.wanted = Some(wanted);
+    }
+
+    pub(crate) fn take_wanted(&mut self) -> Option<SurveyRequest> {
+        self.wanted.take()
+    }
+
+    /// Returns whether a member has recently responded to a health probe with a report.
+    pub(crate) fn sends_reports(&self, id: u64) -> bool {
+        let record = self.record(id).filter(|record| record.release == Release::Current);
+        record.is_some_and(|record| self.is_recent(record.evidence.answered_at, 1))
+    }
+
+    /// Returns the evidence from the tick `since` on. The caller adds what concerns the log.
+    pub(crate) fn survey(&self, since: u64) -> Survey {
+        let since = match since {
+            SurveyRequest::RECENT => self.now.saturating_sub(RECENT_TIMEOUTS * self.election_ticks),
+            since => since.min(self.now + 1),
+        };
+        let waited = if self.leads() { self.now - self.commit.1 } else { 0 };
+        Survey {
+            since,
+            commit: 0,
+            commit_wait: self.tick.saturating_mul(u32::try_from(waited).unwrap_or(u32::MAX)),
+            is_log_full: false,
+            members: self.members.iter().map(|record| self.finding(record, since)).collect(),
+        }
+    }
+
+    fn finding(&self, record: &Record, since: u64) -> Finding {
+        let (raft_id, evidence) = (record.id.raft_id(), &record.evidence);
+        let mut health = self.of(raft_id);
+        let is_first = record.release == Release::First;
+        // Only its leader can tell whether such a member responds.
+        let is_assumed = raft_id == self.own_id || is_first && !self.leads();
+        health.responds |= is_assumed;
+        let has_answered = is_first || evidence.answered_at >= Some(since);
+        let is_old = record.release != Release::Current;
+        let links = evidence.links.iter().filter(|(_, at)| *at >= since);
+        Finding {
+            raft_id,
+            health,
+            is_old,
+            has_responded: is_assumed || has_answered && record.responded_at >= Some(since),
+            has_stored: is_old && has_answered || evidence.has_stored(since),
+            applied: if is_first { u64::MAX } else { record.report.unwrap_or_default().0.applied },
+            reaches: links.map(|(peer, _)| *peer).collect(),
+        }
+    }
+}
+
+/// The age of recent evidence, in election timeouts. A console that is open causes one fsync on
+/// each idle server in this time.
+const RECENT_TIMEOUTS: u64 = 3;

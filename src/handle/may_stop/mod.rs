@@ -1,0 +1,197 @@
+//! Checks whether the cluster keeps its quorum without a server, which is usually this one.
+//!
+//! The check never waits for the state machine of that server, because an operator must be able to
+//! restart a server whose state machine hangs or lags.
+
+use std::time::{Duration, Instant};
+
+mod voters;
+mod witness;
+
+use super::Raft;
+use crate::common::id::NodeId;
+use crate::core::witness::ObjectId;
+use crate::driver::{Call, ChangeRequest, NodeState};
+use crate::error::NoLeader;
+use crate::membership::{
+    Change, ChangeOptions, Intent, Membership, MembershipError, WitnessStatus,
+};
+use crate::results::may_stop::MayStopError;
+use crate::runtime::LONGEST;
+
+impl Raft {
+    /// Checks whether this server may be stopped now without quorum loss. Repeats the check for up
+    /// to `wait` until it succeeds.
+    ///
+    /// The check succeeds if a quorum of the other voters works. Since the check began, each of
+    /// them must have responded to the leader, completed an fsync, and stored and applied the
+    /// entries that existed then. Their disks must have space. Unless the leader is one of them,
+    /// they must also reach each other. A voter with 0.1.3 or earlier is judged by its responses
+    /// and its log.
+    ///
+    /// If the quorum needs a [witness](crate::guide::witness), its status must be `Ready`, and both
+    /// servers must read its record and write to its store during the check. A server whose release
+    /// lacks this method does not test the store on request, so only its last regular check counts.
+    ///
+    /// A learner may stop, unless its promotion is pending and would leave no redundancy. So may a
+    /// node that has stopped, was removed, or is not part of a cluster. For a host, use
+    /// [`Host::may_stop`](crate::Host::may_stop).
+    ///
+    /// **The check reserves nothing.** Two servers that ask at the same time can both get `Ok`, so
+    /// check and stop one server at a time. Do not use it as a readiness probe: a server that must
+    /// not stop is the one that clients need most.
+    ///
+    /// ```no_run
+    /// # async fn example(raft: kontiki::Raft) -> Result<(), kontiki::Error> {
+    /// raft.may_stop(std::time::Duration::from_secs(60)).await?;
+    /// raft.shutdown().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason of the last attempt. An attempt that has begun is completed, also after
+    /// `wait`; it usually takes a few heartbeats, and less than 30 election timeouts. A
+    /// [permanent](MayStopError::is_permanent) error is returned at once.
+    #[doc(alias("ok-to-stop", "quorum_critical", "safe_to_stop"))]
+    pub async fn may_stop(&self, wait: Duration) -> Result<(), MayStopError> {
+        self.may_stop_server(self.id(), wait).await
+    }
+
+    /// Like [`may_stop`](Self::may_stop), for any member.
+    pub(crate) async fn may_stop_server(
+        &self,
+        server: NodeId,
+        wait: Duration,
+    ) -> Result<(), MayStopError> {
+        let deadline = self.runtime().now() + wait.min(LONGEST);
+        loop {
+            let result = self.check_stop(server).await;
+            let is_final = result.as_ref().err().is_none_or(MayStopError::is_permanent);
+            if is_final || !self.pause_before_check(deadline).await {
+                return result;
+            }
+        }
+    }
+
+    /// Waits before the next attempt. Returns `false` if `deadline` has passed.
+    pub(crate) async fn pause_before_check(&self, deadline: Instant) -> bool {
+        let now = self.runtime().now();
+        if now >= deadline {
+            return false;
+        }
+        self.runtime().timer(deadline.min(now + self.election_timeout() / 2)).await;
+        true
+    }
+
+    /// Returns an error if the members that are known here have no quorum without `server`. This
+    /// needs no leader, so a cluster that can never tolerate a stop says so at once.
+    pub(crate) fn check_redundancy(&self, server: NodeId) -> Result<(), MayStopError> {
+        let node = self.node_state();
+        if is_outside(&node) { Ok(()) } else { self.check_members(server, &node.membership) }
+    }
+
+    /// Returns whether the node runs, and is a member as far as it knows.
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) fn is_in_cluster(&self) -> bool {
+        !is_outside(&self.node_state())
+    }
+
+    /// Makes one attempt.
+    pub(crate) async fn check_stop(&self, server: NodeId) -> Result<(), MayStopError> {
+        self.check_redundancy(server)?;
+        let own = self.node_state();
+        let is_own = server == own.id;
+        if is_outside(&own) {
+            return if is_own { Ok(()) } else { Err(MayStopError::NoLeader) };
+        }
+        let votes = |members: &Membership| {
+            members.is_voter(server) || members.outgoing_voters().any(|one| one.id == server)
+        };
+        let members = match self.confirmed_membership(&own).await {
+            Ok(members) => members,
+            // A learner does not help to elect a leader either.
+            Err(MayStopError::NoLeader) if is_own && !votes(&own.membership) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        self.check_members(server, &members)?;
+        if !votes(&members) {
+            return Ok(());
+        }
+        let before = self.node_state();
+        self.check_voters(server, &members, before.leader.ok_or(MayStopError::NoLeader)?).await?;
+        if let Some(witness) = members.witness() {
+            let object = ObjectId { cluster: before.cluster, witness };
+            self.check_witness(server, &members, object, before.term).await?;
+        }
+        // All evidence must concern one leader, and the voters that count now.
+        let after = self.node_state();
+        if (after.term, after.leader) != (before.term, before.leader) {
+            return Err(MayStopError::NoLeader);
+        }
+        let has_changed =
+            after.membership.index() > members.index() && !after.membership.has_voters_of(&members);
+        if has_changed { Err(MayStopError::ChangeInProgress) } else { Ok(()) }
+    }
+
+    /// Checks that there would be a quorum without `server` if all other voters worked.
+    fn check_members(&self, server: NodeId, members: &Membership) -> Result<(), MayStopError> {
+        let is_redundant = |members: &Membership| members.has_majority(|id| id != server.raft_id());
+        let is_promoted = |id: &NodeId| members.is_staging(*id) && !members.is_standby(*id);
+        if is_redundant(members) {
+            // The leader could promote this learner while it shuts down, and then wait for it.
+            let will_be_needed = is_promoted(&server) && !is_redundant(&members.target());
+            return if will_be_needed { Err(MayStopError::ChangeInProgress) } else { Ok(()) };
+        }
+        let voters = members.voters().count();
+        let has_store = self.shared().with_config(|config| config.witness.is_some());
+        let is_changing = members.staging.iter().any(is_promoted) || !members.leaving.is_empty();
+        if members.is_joint() || is_changing && is_redundant(&members.target()) {
+            Err(MayStopError::ChangeInProgress)
+        } else if let Some(server) = members.vacant_place() {
+            Err(MayStopError::VacantPlace { server: server.to_owned() })
+        } else if has_store && members.wants_witness() && members.target().voters().count() == 2 {
+            let status = self.node_state().witness.filter(|status| *status != WitnessStatus::Ready);
+            Err(MayStopError::WitnessNotReady(status.unwrap_or(WitnessStatus::NotAdded)))
+        } else {
+            Err(MayStopError::NoRedundancy { voters })
+        }
+    }
+
+    /// Returns the membership of the leader, which a quorum has confirmed. The own one may be old.
+    ///
+    /// This is the preview of a change without an effect. The leader rejects it during a joint
+    /// configuration, and while a change is not committed, which could make this server necessary.
+    async fn confirmed_membership(&self, own: &NodeState) -> Result<Membership, MayStopError> {
+        let deadline = self.runtime().now() + 2 * self.election_timeout();
+        let mut reason = MayStopError::NoLeader;
+        while self.runtime().now() < deadline {
+            let intent = Intent::Plain(Change::HoldVersion(own.membership.is_version_held()));
+            let options = ChangeOptions { is_preview: true, ..ChangeOptions::default() };
+            let request = |responder| ChangeRequest { intent, options, responder, deadline };
+            let call = |responder| Call::Change(Box::new(request(responder)));
+            match self.until(deadline, self.call(call, |_| NoLeader::default().into())).await {
+                Some(Ok(members)) => return Ok(members),
+                Some(Err(MembershipError::InProgress)) => reason = MayStopError::ChangeInProgress,
+                Some(Err(_)) | None => {}
+            }
+            self.pause_for_heartbeat().await;
+        }
+        Err(reason)
+    }
+
+    async fn pause_for_heartbeat(&self) {
+        let interval = self.shared().with_config(|config| config.heartbeat_interval);
+        self.runtime().timer(self.runtime().now() + interval).await;
+    }
+
+    pub(crate) fn election_timeout(&self) -> Duration {
+        self.shared().with_config(|config| config.election_timeout)
+    }
+}
+
+/// Returns whether the node takes part in no quorum.
+fn is_outside(node: &NodeState) -> bool {
+    node.stop_reason.is_some() || node.removed.is_some() || node.membership.index() == 0
+}
