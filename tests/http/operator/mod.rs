@@ -19,6 +19,7 @@ mod cases;
 mod console;
 mod forwarding;
 mod groups;
+mod half_broken;
 mod metrics;
 mod presentation;
 mod probes;

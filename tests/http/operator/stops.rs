@@ -22,21 +22,21 @@ const LIMIT: Duration = Duration::from_secs(100);
 const MAY_STOP: &str = "/v1/kontiki/may-stop";
 const STORE: FileStoreConfig = FileStoreConfig { segment_bytes: 1 << 20 };
 
-fn api(raft: &Raft) -> OperatorApi {
+pub(super) fn api(raft: &Raft) -> OperatorApi {
     OperatorApi::new(raft.clone(), Arc::new(AllowAll::new()), ApiConfig::default())
 }
 
-async fn json(api: &OperatorApi, uri: &str) -> (u16, Value) {
+pub(super) async fn json(api: &OperatorApi, uri: &str) -> (u16, Value) {
     let found = response(api, get(uri)).await;
     (found.status, serde_json::from_str(&found.body).unwrap())
 }
 
-fn run<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Sim) -> F) {
+pub(super) fn run<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Sim) -> F) {
     let sim = Sim::new(5);
     sim.run_until(10 * LIMIT, test(sim.clone())).unwrap();
 }
 
-async fn pause(sim: &Sim, ms: u64) {
+pub(super) async fn pause(sim: &Sim, ms: u64) {
     let process = sim.process(0);
     process.timer(process.now() + Duration::from_millis(ms)).await;
 }
@@ -140,5 +140,69 @@ fn restarted_host_waits_for_its_groups_except_those_without_a_quorum() {
         assert!(reasons.iter().any(|one| one.starts_with("group 8 is catching")), "{reasons:?}");
         let (status, body) = json(&api, MAY_STOP).await;
         assert_eq!((status, &body["Group"]), (409, &json!("8")), "{body}");
+    });
+}
+
+#[test]
+fn server_of_a_pair_can_be_asked_about_its_partner() {
+    run(|sim| async move {
+        let store = MemoryWitness::new();
+        let nodes = join_all([1, 2].map(|n| of_pair(&sim, n, &store).start())).await;
+        let first = nodes[0].as_ref().unwrap();
+        first.ready(LIMIT).await.unwrap();
+        let api = api(first.raft());
+        let ask = async |query| response(&api, get(&format!("{MAY_STOP}-server?{query}"))).await;
+        first.may_stop(LIMIT).await.unwrap();
+        assert_eq!(ask("server=n2").await.status, 200);
+        sim.kill(2);
+        pause(&sim, 10_000).await;
+        for (query, status) in
+            [("server=n2", 200), ("server=n1", 503), ("server=n3", 400), ("", 400)]
+        {
+            assert_eq!(ask(query).await.status, status, "{query}");
+        }
+    });
+}
+
+/// Returns five hosts, of which the first three have a group.
+async fn five_hosts(sim: &Sim) -> Vec<Host> {
+    let hosts = join_all((1..=5).map(async |n| {
+        let builder = Host::builder(sim.process(n)).data_dir("data").store_config(STORE);
+        let builder = builder.transport(Tcp::listen(address(n))).cluster((1..=5).map(address));
+        builder.name(format!("n{n}")).kind(Kind::new("empty", |_| Nothing)).start().await.unwrap()
+    }));
+    let hosts = hosts.await;
+    pause(sim, 10_000).await;
+    let ids: Vec<_> = hosts.iter().map(|host| host.raft().id()).collect();
+    hosts[0].create_on(GroupId(7), "empty", &ids[..3]).await.unwrap();
+    pause(sim, 10_000).await;
+    hosts
+}
+
+#[test]
+fn host_can_be_asked_about_another_one_also_without_a_replica_of_its_groups() {
+    run(|sim| async move {
+        let hosts = five_hosts(&sim).await;
+        sim.kill(3);
+        pause(&sim, 5_000).await;
+        for host in [hosts[0].clone(), hosts[4].clone()] {
+            let api = OperatorApi::for_host(host, Arc::new(AllowAll::new()), ApiConfig::default());
+            let ask = async |name| json(&api, &format!("{MAY_STOP}-server?server={name}")).await;
+            assert_eq!((ask("n3").await.0, ask("n4").await.0), (200, 200));
+            let (status, body) = ask("n2").await;
+            assert_eq!((status, &body["Group"]), (503, &json!("7")));
+            assert!(body["Text"].as_str().unwrap().ends_with("do not respond: n3"), "{body}");
+        }
+    });
+}
+
+#[test]
+fn host_is_not_ready_while_a_group_waits_for_its_disk() {
+    run(|sim| async move {
+        let hosts = five_hosts(&sim).await;
+        sim.process(3).files("data/log").set_stalled(true);
+        hosts[0].node::<Nothing>(GroupId(7)).unwrap().propose(&()).await.unwrap();
+        pause(&sim, 5_000).await;
+        assert_eq!(response(&api(hosts[2].raft()), get("/ready")).await.status, 503);
     });
 }

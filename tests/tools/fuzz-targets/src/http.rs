@@ -293,6 +293,7 @@ const PATHS: &[&[u8]] = &[
     b"/v1/kontiki/membership",
     b"/v1/kontiki/groups",
     b"/v1/kontiki/may-stop",
+    b"/v1/kontiki/may-stop-server",
     b"/v1/kontiki/status",
     b"/ui/raft",
     b"/v1/operator/raft",
