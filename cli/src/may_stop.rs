@@ -11,17 +11,22 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::nomad::{Connection, Endpoint, Format};
+use crate::status::find_id;
 
-/// Check whether the server at the address may be stopped now without quorum loss.
+/// Check whether a server may be stopped now without quorum loss.
 ///
 /// Exits with 0 if it may, and otherwise with 1 and the reason. The check reserves nothing, so
-/// check and stop one server at a time. Use the address of the server, not of a load balancer.
+/// check and stop one server at a time. Without --server, the check concerns the server at the
+/// address, which must then not be that of a load balancer.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
     endpoint: Endpoint,
     #[command(flatten)]
     format: Format,
+    /// Ask about the server with this name, peer address or id, for example because it is broken.
+    #[arg(long)]
+    server: Option<String>,
     /// Repeat the check for this time, for example 90s or 5m. If the cluster can never tolerate the
     /// stop, the command still ends at once.
     #[arg(long, value_name = "DURATION", default_value = "0s")]
@@ -40,8 +45,12 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let (connection, clock) = (options.endpoint.connection(), Smol::new());
     let began = clock.now();
     let remaining = || options.wait.saturating_sub(clock.now() - began);
+    let path = match &options.server {
+        Some(text) => format!("may-stop-server?server={}&", find_id(&connection, text).await?),
+        None => "may-stop?".to_owned(),
+    };
     let response = loop {
-        let (status, response) = request(&connection, remaining().min(MAX_WAIT)).await?;
+        let (status, response) = request(&connection, &path, remaining().min(MAX_WAIT)).await?;
         if status != StatusCode::SERVICE_UNAVAILABLE || remaining().is_zero() {
             break response;
         }
@@ -50,20 +59,22 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         println!("{response:#}");
     }
     let Verdict { may_stop, text } = Verdict::deserialize(&response)?;
+    let server = options.server.as_deref();
     if !may_stop {
-        return Err(format!("do not stop this server: {text}").into());
+        return Err(format!("do not stop {}: {text}", server.unwrap_or("this server")).into());
     }
     if !options.format.json {
-        println!("This server may be stopped: {text}");
+        println!("{} may be stopped: {text}", server.unwrap_or("This server"));
     }
     Ok(())
 }
 
 async fn request(
     connection: &Connection,
+    path: &str,
     wait: Duration,
 ) -> Result<(StatusCode, Value), Box<dyn Error>> {
-    let path = format!("/v1/kontiki/may-stop?wait={}ms", wait.as_millis());
+    let path = format!("/v1/kontiki/{path}wait={}ms", wait.as_millis());
     let response = connection.open(Method::GET, &path, Body::empty()).await?;
     let status = response.status();
     if status == StatusCode::NOT_FOUND {

@@ -13,10 +13,10 @@ use crate::nomad::{Connection, Format, print_table};
 use crate::output;
 use crate::versions::Versions;
 
-/// Show the leader of a running cluster, the servers that do not respond, and how many more may
-/// fail.
+/// Show the leader of a running cluster, the servers that do not work, and how many more may fail.
 ///
-/// Exits with 1 if the server knows no leader, or reaches no quorum of the voters.
+/// Exits with 1 if the server reaches no leader or no quorum of the voters, or if nothing can
+/// commit.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -40,6 +40,7 @@ struct Status {
     /// Missing in the responses of older releases.
     #[serde(default)]
     majority_lost: bool,
+    outage: Option<String>,
     ready: bool,
     servers: Vec<Server>,
     /// Missing in the responses of older releases.
@@ -64,6 +65,7 @@ struct Server {
     #[serde(default)]
     missing_entries: Option<u64>,
     name: String,
+    problem: Option<String>,
     responds: Option<bool>,
     role: String,
 }
@@ -153,6 +155,9 @@ fn print_text(status: &Status) {
 impl Status {
     /// Returns why the cluster does not work for this server.
     fn failure(&self) -> Option<String> {
+        if self.outage.is_some() {
+            return self.outage.clone();
+        }
         // A server that is behind may have a leader that is not in its list of servers yet.
         let has_leader = self.ready || !self.leader_address.is_empty();
         let problem = match (self.majority_lost, has_leader) {
@@ -175,11 +180,11 @@ impl Server {
     }
 
     fn row(&self, status: &Status) -> [String; 6] {
-        let state = match self.responds {
+        let state = self.problem.as_deref().unwrap_or(match self.responds {
             Some(true) => "responds",
             Some(false) => "does not respond",
             None => "unknown",
-        };
+        });
         // In older releases, each entry has its own index.
         let missing =
             || self.matched_index.map(|matched| status.commit_index.saturating_sub(matched));

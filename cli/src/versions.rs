@@ -53,11 +53,22 @@ struct Server {
 
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let connection = &options.connection;
-    if let Some(action) = options.action {
-        let change = json!({ "Change": { "HoldVersion": action == Action::Hold } });
-        connection.send(Method::POST, "/v1/kontiki/membership", change.to_string().into()).await?;
+    let changed = match options.action {
+        Some(action) => Some(change(connection, action).await?),
+        None => None,
+    };
+    let mut status: Value = connection.get("/v1/kontiki/status").await?;
+    match changed {
+        // A follower stores the change later than the leader confirms it.
+        Some(after) if after["Index"].as_u64() > status["Index"].as_u64() => {
+            status["VersionHeld"] = (options.action == Some(Action::Hold)).into();
+        }
+        None if status["Ready"] == false => {
+            let reason = status["Health"].as_str().unwrap_or_default();
+            eprintln!("This may be outdated, because the server is not ready: {reason}");
+        }
+        _ => {}
     }
-    let status: Value = connection.get("/v1/kontiki/status").await?;
     if options.format.json {
         println!("{status:#}");
         return Ok(());
@@ -65,13 +76,22 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let versions = Versions::deserialize(&status)?;
     let kontiki = known(versions.active_kontiki_version);
     println!("Active version: application {}, kontiki {kontiki}", versions.active_version);
-    println!("State: {}\n", versions.note().unwrap_or("all servers support the active version"));
+    println!("State: {}", versions.note().unwrap_or("all servers support the active version"));
+    println!("Servers announce kontiki 6 only with a witness, and 7 with a companion (SQLite).\n");
     let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];
     for Server { address, kontiki_version, name, version } in versions.servers {
         rows.push([name, address, known(Some(version)), known(kontiki_version)]);
     }
     print_table(&rows);
     Ok(())
+}
+
+/// Returns the membership after the change.
+async fn change(connection: &Connection, action: Action) -> Result<Value, Box<dyn Error>> {
+    let change = json!({ "Change": { "HoldVersion": action == Action::Hold } });
+    let response =
+        connection.send(Method::POST, "/v1/kontiki/membership", change.to_string().into()).await?;
+    Ok(serde_json::from_slice(&response.into_body().collect(MAX_BYTES).await?)?)
 }
 
 impl Versions {
@@ -95,3 +115,5 @@ impl Versions {
 fn known(version: Option<u32>) -> String {
     version.filter(|version| *version > 0).map_or_else(|| "unknown".to_owned(), |it| it.to_string())
 }
+
+const MAX_BYTES: usize = 1 << 20;

@@ -109,6 +109,8 @@ async fn check_stop_and_names(address: &str) {
     // The token has the line break of a file, and the wait would outlast the test.
     let (code, text) = run(address, "may-stop -token=secret\n --wait=1000h").await;
     assert!(code == 1 && text.contains("do not stop this server: there is never a"), "{text}");
+    let (code, text) = run(address, "may-stop -token=secret --server=one").await;
+    assert!(code == 1 && text.contains("do not stop one: there is never a"), "{text}");
     let (code, text) = run(address, "may-stop").await;
     assert!(code == 1 && text.contains("set NOMAD_TOKEN"), "{text}");
 
