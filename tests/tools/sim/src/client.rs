@@ -86,6 +86,9 @@ impl Client {
             let think = self.cluster.options.think_ms;
             let pause = self.rng.u64(..=2 * think);
             self.pause(pause).await;
+            while self.cluster.holds_clients.load(Ordering::Relaxed) {
+                self.pause(self.cluster.options.tick_ms).await;
+            }
             let servers = self.cluster.numbers(|_| true);
             let server = match self.cluster.options.is_overloaded {
                 // All servers have the same load.

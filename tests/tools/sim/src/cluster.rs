@@ -61,6 +61,8 @@ pub(crate) struct Cluster {
     pub(crate) requested_changes: AtomicU64,
     /// `true` while the operators must not request a change.
     pub(crate) holds_changes: AtomicBool,
+    /// While this is set, the clients pause.
+    pub(crate) holds_clients: AtomicBool,
     /// The number of clients that have called a server immediately after its start.
     pub(crate) callers: AtomicU64,
     /// The other groups of the servers, if each server has many.
@@ -181,6 +183,7 @@ impl Cluster {
             risky_changes: AtomicU64::new(0),
             requested_changes: AtomicU64::new(0),
             holds_changes: AtomicBool::new(false),
+            holds_clients: AtomicBool::new(false),
             callers: AtomicU64::new(0),
             groups: Groups::default(),
             losses: Mutex::default(),

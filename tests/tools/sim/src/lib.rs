@@ -43,6 +43,7 @@ mod dropped_calls;
 mod failing_disk;
 mod features;
 mod groups;
+mod half_broken;
 #[doc(hidden)]
 pub mod history;
 mod kinds;
@@ -89,6 +90,7 @@ pub use self::{
     features::lost_disks::{Disturbance, Loss, LossLimit, LossStep},
     features::witness::WitnessFault,
     features::{Combination, Feature},
+    half_broken::{Defect, HalfBroken},
     options::{DiskKind, Kind, NetworkKind, Options},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},

@@ -43,7 +43,8 @@ impl WatchedLog {
             self.process.timer(self.process.now() + Duration::from_millis(10)).await;
         }
         let times = disk_speed.times.load(Ordering::Relaxed).max(1);
-        let pause = Duration::from_micros(self.rng.u64(50..1_000)) * times;
+        let min_us = if disk_speed.is_steady.load(Ordering::Relaxed) { 400 } else { 50 };
+        let pause = Duration::from_micros(self.rng.u64(min_us..1_000)) * times;
         self.process.timer(self.process.now() + pause).await;
     }
 }
@@ -67,6 +68,8 @@ pub(crate) fn is_batch(entry: &Entry) -> bool {
 pub(crate) struct DiskSpeed {
     /// The factor by which the disk is slower than usual. 0 and 1 mean the usual speed.
     pub(crate) times: AtomicU32,
+    /// `true` if no write is much quicker than the others.
+    pub(crate) is_steady: AtomicBool,
     /// `true` if the disk is stalled.
     pub(crate) stalled: AtomicBool,
 }
@@ -112,6 +115,8 @@ impl LogStore for WatchedLog {
         }
         batch.identity.iter().for_each(|identity| self.id.set(identity.node));
         self.checker.write_begun(self.id.get(), &batch);
+        self.checker.time_write(self.id.get(), None);
+        let has_synced = Some(batch.sync);
         let late = self.rng.bool();
         if !late {
             self.pause().await;
@@ -123,6 +128,7 @@ impl LogStore for WatchedLog {
         if !self.process.is_running() {
             return Err(StorageError::Poisoned);
         }
+        self.checker.time_write(self.id.get(), has_synced);
         let watermark = self.files.as_ref().map(|files| files.watermark(self.process.id()));
         self.checker.write_done(self.id.get(), synced, watermark);
         let moments = [

@@ -339,7 +339,7 @@ impl Cluster {
     }
 
     /// Returns whether the voters with complete data would still be a quorum with one voter fewer.
-    fn can_spare_a_voter(&self) -> bool {
+    pub(crate) fn can_spare_a_voter(&self) -> bool {
         let membership = self.checker.membership();
         let lost = self.lost_members();
         let may_vote =

@@ -9,6 +9,7 @@ use crate::database::DatabaseFault;
 use crate::features::lost_disks::{Disturbance, Loss, LossStep};
 use crate::features::plugins;
 use crate::features::witness::WitnessFault;
+use crate::half_broken::{self, HalfBroken};
 use crate::options::{DiskKind, Kind, NetworkKind, Options};
 use crate::random::{Stream, stream};
 use crate::releases::NEWEST_RELEASE;
@@ -271,6 +272,8 @@ pub enum Fault {
     Loss { server: u64, loss: Loss, step: LossStep, disturbance: Disturbance },
     /// Only in runs with a witness.
     Witness { server: u64, fault: WitnessFault, for_ms: u64 },
+    /// Ends all other faults, and leaves this one on while an operator acts.
+    HalfBroken(HalfBroken),
 }
 
 impl Plan {
@@ -280,6 +283,7 @@ impl Plan {
         let mut faults = draw_faults(options);
         faults.extend(draw_rare_disk_faults(options));
         faults.extend(draw_lasting_outages(options));
+        faults.extend(half_broken::draw(options));
         faults.extend(draw_image(options));
         faults.extend(plugins(options).into_iter().flat_map(|one| (one.draw_faults)(options)));
         faults.sort_by_key(|timed| timed.at_ms);

@@ -50,6 +50,7 @@ pub(crate) enum Stream {
     Restores = 57,
     Hosts = 58,
     Disks = 59,
+    HalfBroken = 60,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

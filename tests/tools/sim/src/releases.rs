@@ -1,5 +1,7 @@
 //! Releases of the application. Each one supports the commands of all earlier releases.
 
+use kontiki::transport::Message;
+
 use fastrand::Rng;
 use kontiki::{LogId, Membership, NodeId};
 
@@ -44,3 +46,21 @@ impl Checker {
 }
 
 const NEEDS_SHIFT: u32 = 56;
+
+/// Returns whether a message is a probe about health, which 0.1.3 does not know.
+pub(crate) fn is_health_probe(message: &Message) -> bool {
+    matches!(message.probe_payload().and_then(|payload| payload.first()), Some(19..=23))
+}
+
+/// Returns what 0.1.3 would send instead of this message; see `docs/formats.md`.
+pub(crate) fn as_old_release(message: Message) -> Option<Message> {
+    let Some([payload @ .., 1]) =
+        message.probe_payload().map(|it| &it[..]).filter(|it| it.starts_with(&[3]))
+    else {
+        return Some(message).filter(|message| !is_health_probe(message));
+    };
+    // A probe ends with the length of its payload, and the payload.
+    let bytes = message.encode().into_bytes();
+    let (head, len) = (&bytes[..bytes.len() - payload.len() - 5], payload.len() as u32);
+    Message::decode([head, &len.to_le_bytes(), payload].concat().into()).ok()
+}

@@ -31,6 +31,7 @@ mod end;
 mod faults;
 mod formed_again;
 mod groups;
+mod half_broken;
 mod images;
 mod leaks;
 mod minority;

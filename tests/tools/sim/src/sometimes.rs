@@ -193,7 +193,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 164] = [
+const SOMETIMES: [Sometimes; 165] = [
     one("a command without an envelope followed an envelope", Companions),
     one("a query got a response", Companions),
     one("a state machine waited for a query", Companions),
@@ -291,6 +291,7 @@ const SOMETIMES: [Sometimes; 164] = [
     one("a server lost its data", Kinds(&[Wipe])),
     one("a server moved to another address", Kinds(&[Membership])),
     one("a server ran out of file descriptors", Descriptors),
+    one("a fault lasted while an operator acted", Kinds(&[DiskFailure, Partition, SlowDisk])),
     one("a server stayed off in the middle of a run", Kinds(&[Crash])),
     one("a server stayed off during a replacement", Kinds(&[Membership])),
     one("a server that lost its data joined under a new id", LOST),

@@ -24,6 +24,7 @@ use crate::options::Options;
 use crate::own_id::OwnId;
 use crate::plan::{Effect, MessageKind, Moment};
 use crate::random::{Stream, stream};
+use crate::releases::{as_old_release, is_health_probe};
 use crate::requests::Request;
 use crate::unknown_peers::as_unknown_peer;
 use kontiki::runtime::sim::Sim;
@@ -45,6 +46,8 @@ struct State {
     /// The number of bytes within which half of all transfers are cut, or 0.
     cut_within: u64,
     cuts: BTreeSet<(u64, u64)>,
+    /// Like `cuts`, but connections in the other direction work.
+    blocked_ports: BTreeSet<(u64, u64)>,
     planned_crashes: BTreeMap<u64, Moment>,
     /// Servers that are to be isolated at a moment, and for how long.
     planned_isolations: BTreeMap<u64, (Moment, Duration)>,
@@ -77,6 +80,7 @@ impl Links {
             stranger_ppm: 0,
             cut_within: 0,
             cuts: BTreeSet::new(),
+            blocked_ports: BTreeSet::new(),
             planned_crashes: BTreeMap::new(),
             planned_isolations: BTreeMap::new(),
             clogs: BTreeMap::new(),
@@ -94,6 +98,16 @@ impl Links {
         self.lock().cuts.insert((from, to));
     }
 
+    /// Drops all that `from` sends to the port of `to`, until all links are healed.
+    pub(crate) fn block_port(&self, from: u64, to: u64) {
+        self.cut(from, to);
+        self.lock().blocked_ports.insert((from, to));
+    }
+
+    fn is_blocked(&self, from: u64, to: u64) -> bool {
+        self.lock().blocked_ports.contains(&(from, to))
+    }
+
     pub(crate) fn reconnect(&self, from: u64, to: u64) {
         self.lock().cuts.remove(&(from, to));
     }
@@ -101,6 +115,7 @@ impl Links {
     pub(crate) fn heal(&self) {
         let mut state = self.lock();
         state.cuts.clear();
+        state.blocked_ports.clear();
         state.planned_crashes.clear();
         state.planned_isolations.clear();
         state.clogs.clear();
@@ -256,6 +271,8 @@ pub(crate) struct WatchedTransport {
     pub(crate) checker: Checker,
     /// `true` if whole messages are transferred. Only these are subject to the faults in [`Links`].
     pub(crate) messages: bool,
+    /// Whether the server must behave like a release without health probes.
+    pub(crate) is_old: bool,
     /// The inbox that the node has attached last.
     pub(crate) inbox: Mutex<Option<Weak<dyn Inbox>>>,
 }
@@ -373,12 +390,12 @@ impl WatchedTransport {
             self.kill_at_moment(moment);
             return Ok(());
         }
-        if effect == Some(Effect::Lose) {
+        let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
+        if effect == Some(Effect::Lose) || self.links.is_blocked(self.process.id(), to) {
             self.report_sent(request, &Ok(()));
             self.kill_at_moment(moment);
             return Ok(());
         }
-        let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         let delay = match effect {
             Some(Effect::Delay) => Some(DELAY),
             _ => self.links.delay_of(self.process.id(), to, self.sim.elapsed()),
@@ -444,6 +461,7 @@ fn peer_of(server: u64) -> Peer {
 struct WatchedInbox {
     inner: Arc<dyn Inbox>,
     id: NodeId,
+    is_old: bool,
     process: Arc<SimProcess>,
     checker: Checker,
 }
@@ -455,6 +473,9 @@ impl Inbox for WatchedInbox {
     }
 
     fn deliver(&self, message: Message) {
+        if self.is_old && is_health_probe(&message) {
+            return;
+        }
         if let Some(summary) = message.summary().filter(|_| message.to() == Some(self.id)) {
             self.checker.received(self.id, message.from(), &summary, self.process.now());
         }
@@ -493,6 +514,7 @@ impl Transport for WatchedTransport {
         *self.inbox.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(&inbox));
         self.inner.attach(Arc::new(WatchedInbox {
             inner: inbox,
+            is_old: self.is_old,
             id,
             process,
             checker: self.checker.clone(),
@@ -503,9 +525,12 @@ impl Transport for WatchedTransport {
         if !self.process.is_running() {
             return Err(TransportError::Detached);
         }
-        let is_heartbeat = message.summary().is_some_and(|summary| {
-            matches!(summary.kind, RaftKind::Heartbeat | RaftKind::HeartbeatResponse)
-        });
+        let message = if self.is_old { as_old_release(message) } else { Some(message) };
+        let Some(message) = message else { return Ok(()) };
+        let is_heartbeat = is_health_probe(&message)
+            || message.summary().is_some_and(|summary| {
+                matches!(summary.kind, RaftKind::Heartbeat | RaftKind::HeartbeatResponse)
+            });
         let disturbance = if is_heartbeat { None } else { self.links.next_disturbance() };
         let Some(Disturbance { effect, time, .. }) = disturbance else {
             return self.send_running(peer, message, None);
@@ -537,7 +562,7 @@ impl Transport for WatchedTransport {
         let reason = || "the link is cut".to_owned();
         let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         let from = self.process.id();
-        if self.messages && self.links.is_cut(from, to) {
+        if self.messages && self.links.is_cut(from, to) || self.links.is_blocked(from, to) {
             return Err(TransportError::Unreachable { reason: reason() });
         }
         self.checker.sometimes("a snapshot was sent");

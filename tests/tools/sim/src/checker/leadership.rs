@@ -31,6 +31,7 @@ pub(super) struct Leadership {
     /// Leaders with committed entries that their stalled disks delay, and since when, by their own
     /// clocks.
     stalled: BTreeMap<NodeId, Instant>,
+    disks: BTreeMap<NodeId, DiskTimes>,
     paused: BTreeSet<NodeId>,
     /// The servers whose last status has shown a full disk.
     full: BTreeSet<NodeId>,
@@ -40,6 +41,15 @@ pub(super) struct Leadership {
     starts_transfers: bool,
     /// `true` if messages can be delayed for a long time. A late vote may then depose a leader.
     late_messages: bool,
+}
+
+/// The fsyncs of a log.
+#[derive(Default)]
+struct DiskTimes {
+    pending_since: Option<Duration>,
+    is_slow: bool,
+    /// The end of the first quick fsync after a slow one.
+    recovered_at: Option<Duration>,
 }
 
 /// A series of messages of one term without a long gap.
@@ -80,6 +90,19 @@ impl Checker {
         *contact = Contact { since, ..new };
         if matches!(summary.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse) {
             state.leadership.responses.insert((to, from), now);
+        }
+    }
+
+    /// Records that a write of a log begins, or has ended with or without an fsync.
+    pub(crate) fn time_write(&self, id: NodeId, has_synced: Option<bool>) {
+        let mut state = self.lock();
+        let (now, limit) = (state.sim.elapsed(), state.election_timeout / 4);
+        let disk = state.leadership.disks.entry(id).or_default();
+        let began = std::mem::replace(&mut disk.pending_since, has_synced.is_none().then_some(now));
+        let Some((began, has_synced)) = began.zip(has_synced) else { return };
+        let is_slow = now - began > limit;
+        if is_slow || disk.is_slow {
+            (disk.is_slow, disk.recovered_at) = (is_slow || !has_synced, Some(now));
         }
     }
 
@@ -245,13 +268,21 @@ impl State {
     }
 
     /// Checks that a leader steps down if its disk does not respond, but the others can commit
-    /// entries.
+    /// entries, and their disks have been fast for a while.
     fn check_disk(&mut self, status: &Status, now: Instant) {
+        let (at, timeout) = (self.sim.elapsed(), self.election_timeout);
+        let is_fast = |disk: &DiskTimes| {
+            !disk.is_slow
+                && disk.pending_since.is_none_or(|since| at - since <= timeout / 4)
+                && disk.recovered_at.is_none_or(|since| at - since > 12 * timeout)
+        };
         let has_contact = |other| {
             let last = self.leadership.responses.get(&(status.id, other));
             let is_recent =
                 |last: &Instant| now.saturating_duration_since(*last) <= self.election_timeout / 2;
-            other != status.id && last.is_some_and(is_recent)
+            other != status.id
+                && last.is_some_and(is_recent)
+                && self.leadership.disks.get(&other).is_none_or(is_fast)
         };
         let is_stalled = status.role == RaftRole::Leader
             && status.disk_stalled_since.is_some()

@@ -132,8 +132,8 @@ pub enum Invariant {
     /// All members support the active version, and no server applies a command that its release
     /// does not know.
     KnownCommands = 28,
-    /// A leader whose disk does not respond steps down if the others can commit entries, and names
-    /// a successor that responds.
+    /// A leader whose disk does not respond steps down if the others commit entries quickly, and
+    /// names a successor that responds.
     LeaderResponds = 29,
     /// An overloaded cluster serves the clients of all servers: those of one server have at least
     /// half as many applied commands as those of any other.
@@ -175,11 +175,14 @@ pub enum Invariant {
     /// and is not kept in a store that ignores conditions. It is final after a removal.
     RecordKept = 45,
     /// The cluster commits commands while one server stays off, if the others have a quorum or
-    /// `may_stop` has just succeeded, also during a replacement.
+    /// `may_stop` has just succeeded, also during a replacement. It also does so while a minority
+    /// is half broken or all disks are slow, and after a stop or a removal that was permitted then.
     Available = 46,
     /// All servers apply a command with the same method, and no envelope precedes the change that
     /// activates envelopes. A response belongs to its query, and comes from the member named.
     EnvelopesAgree = 47,
+    /// A server that cannot serve requests, while the others can, is not ready.
+    Readiness = 48,
 }
 
 /// A violation of an invariant.

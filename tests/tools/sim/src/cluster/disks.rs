@@ -40,8 +40,16 @@ impl Cluster {
 
     pub(crate) fn set_slowness(&self, n: u64, times: u32) {
         self.with(n, |server| server.disk_speed.times.store(times, Ordering::Relaxed));
+        self.with(n, |server| server.disk_speed.is_steady.store(false, Ordering::Relaxed));
         let files = self.disturbed_directories(n, times > 1);
         files.iter().for_each(|files| files.set_slowness(times));
+    }
+
+    /// Lets each fsync of a server take up to `max_ms`. With objects, it takes at least 40 % of it.
+    pub(crate) fn set_fsync_time(&self, n: u64, max_ms: u64) {
+        let usual_ms = if self.options.disk == DiskKind::Bytes { 2 } else { 1 };
+        self.set_slowness(n, u32::try_from(max_ms / usual_ms).unwrap_or(u32::MAX));
+        self.with(n, |server| server.disk_speed.is_steady.store(true, Ordering::Relaxed));
     }
 
     /// Stalls the disk of a server, or resumes it.

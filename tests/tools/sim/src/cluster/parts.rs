@@ -64,6 +64,7 @@ impl Cluster {
             links: Arc::clone(&self.links),
             checker: self.checker.clone(),
             messages: self.network.is_some(),
+            is_old: parts.config.kontiki_version < self.options.config().kontiki_version,
             inbox: Mutex::default(),
         };
         let (log, snapshots) = (Box::new(log), Arc::new(snapshots));

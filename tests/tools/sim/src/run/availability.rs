@@ -37,14 +37,7 @@ impl Run {
             && let Some(n) = self.choose_server(target)
         {
             let old = replaces.and_then(|(old, us)| Some((self.choose_server(old)?, us)));
-            let result = Arc::new(OnceLock::new());
-            let (operator, reported) = (Arc::clone(&cluster), Arc::clone(&result));
-            spawn(&cluster.sim.process(OPERATOR), async move {
-                let _ = reported.set(operator.stop_if_permitted(n, old).await);
-            });
-            self.until(100 * timeout, |_| result.get().is_some());
-            cluster.sim.kill(OPERATOR);
-            if result.get() == Some(&true) {
+            if self.as_operator(Arc::clone(&cluster).stop_if_permitted(n, old)) {
                 self.check_without(n);
             }
         }
@@ -62,6 +55,21 @@ impl Run {
             self.check_without(n);
             cluster.holds_changes.store(false, Ordering::Relaxed);
         }
+    }
+
+    /// Runs the work of an operator. Returns its result, or `false` if it takes too long.
+    pub(super) fn as_operator(
+        &mut self,
+        work: impl Future<Output = bool> + Send + 'static,
+    ) -> bool {
+        let result = Arc::new(OnceLock::new());
+        let reported = Arc::clone(&result);
+        spawn(&self.cluster.sim.process(OPERATOR), async move {
+            let _ = reported.set(work.await);
+        });
+        self.until(100 * self.cluster.options.election_timeout(), |_| result.get().is_some());
+        self.cluster.sim.kill(OPERATOR);
+        result.get() == Some(&true)
     }
 
     /// Lets a spare server join, and keeps it a learner.
@@ -127,7 +135,7 @@ impl Cluster {
         self.kill(n)
     }
 
-    async fn may_stop(&self, n: u64) -> bool {
+    pub(super) async fn may_stop(&self, n: u64) -> bool {
         let wait = 4 * self.options.election_timeout();
         let Some(raft) = self.raft(n) else { return false };
         let result = match self.groups.host(n) {

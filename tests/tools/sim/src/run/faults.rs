@@ -108,6 +108,7 @@ impl Run {
             Fault::Witness { server, fault, for_ms } => self.witness_fault(server, fault, for_ms),
             Fault::Image { server, after_ms } => self.take_image(server, after_ms),
             Fault::FailForGood { .. }
+            | Fault::HalfBroken(_)
             | Fault::LoseHost { .. }
             | Fault::RestoreImage { .. }
             | Fault::StayOff { .. } => self.without_other_faults(|run| run.only_fault(&fault)),
@@ -136,6 +137,7 @@ impl Run {
     fn only_fault(&mut self, fault: &Fault) {
         match *fault {
             Fault::FailForGood { server } => self.fail_for_good(server),
+            Fault::HalfBroken(fault) => self.half_break(fault),
             Fault::LoseHost { server } => self.lose_host(server),
             Fault::RestoreImage { server } => self.restore_image(server),
             Fault::StayOff { target, replaces } => self.stay_off(target, replaces),

@@ -1,0 +1,209 @@
+//! Leaves a fault on while an operator stops or removes a server, and probes readiness.
+//!
+//! A fault of a minority must not stop the others, nor may slow disks everywhere. Whatever the
+//! library permits in the meantime must keep the cluster available.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use kontiki::{Change, EventKind, Health, MembershipError, Status, StepDownReason};
+
+use super::{Run, spawn};
+use crate::checker::Invariant;
+use crate::cluster::Cluster;
+use crate::half_broken::{Defect, HalfBroken};
+use crate::options::DiskKind;
+
+impl Run {
+    pub(super) fn half_break(&mut self, fault: HalfBroken) {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        cluster.holds_changes.store(true, Ordering::Relaxed);
+        cluster.holds_clients.store(fault.is_idle, Ordering::Relaxed);
+        if self.can_be_whole() && self.until(20 * timeout, Self::is_whole) && !self.has_violation()
+        {
+            self.operate_during(fault);
+        }
+        cluster.holds_clients.store(false, Ordering::Relaxed);
+        cluster.holds_changes.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns `false` if the cluster has a further fault, or a limit that "Guarantees" admits.
+    fn can_be_whole(&self) -> bool {
+        let (cluster, options) = (&self.cluster, &self.cluster.options);
+        // An old release tests neither its disk nor its links.
+        let has_old = options.servers().any(|n| options.is_old(cluster.release(n)));
+        !self.has_loss() && !has_old && !options.has_small_groups
+    }
+
+    fn is_whole(&self) -> bool {
+        let is_ready = |one: &Cluster| {
+            one.has_settled_members() && one.statuses().all(|it| it.health() == Health::Ready)
+        };
+        let has_witness = self.cluster.checker.membership().has_witness();
+        is_ready(&self.cluster)
+            && self.cluster.current_groups().iter().all(|group| is_ready(&group.cluster))
+            && (!has_witness || self.cluster.ready_pair().is_some())
+            && self.can_be_whole()
+    }
+
+    fn operate_during(&mut self, fault: HalfBroken) {
+        let cluster = Arc::clone(&self.cluster);
+        let victims: Vec<u64> = match fault.victim {
+            Some(target) => self.choose_server(target).into_iter().collect(),
+            None => cluster.options.servers().collect(),
+        };
+        let is_redundant = |one: &Arc<Cluster>| one.checker.membership().tolerated_failures() > 0;
+        let is_minority = fault.victim.is_some() && self.applications().iter().all(is_redundant);
+        let must_commit = is_minority || fault.defect == Defect::SlowDisk;
+        victims.iter().for_each(|n| cluster.break_server(*n, fault.defect));
+        cluster.checker.fault_began();
+        cluster.checker.sometimes("a fault lasted while an operator acted");
+        self.let_fault_show(fault);
+        if must_commit && !fault.is_idle {
+            self.check_commits(fault, "the cluster commits nothing");
+            victims.iter().filter(|_| is_minority).for_each(|n| self.check_unready(*n, fault));
+        }
+        let Some(n) = self.choose_server(fault.stops) else { return };
+        if fault.removes {
+            // Servers may be replaced although all disks are full.
+            if must_commit && self.try_to_remove(n) {
+                self.check_commits(fault, &format!("the removal of {n} stops all commits"));
+            }
+        } else if self.try_to_stop(n) {
+            self.check_commits(fault, &format!("the permitted stop of {n} stops all commits"));
+            cluster.start(n);
+        } else if must_commit && fault.is_idle {
+            self.check_commits(fault, "the cluster commits nothing");
+        }
+    }
+
+    /// Waits until the servers can have noticed the fault. A leader must not step down because of a
+    /// disk that is as slow as all others.
+    fn let_fault_show(&mut self, fault: HalfBroken) {
+        let cluster = Arc::clone(&self.cluster);
+        let leader = cluster.leader().and_then(|n| cluster.raft(n));
+        let term = cluster.checker.newest_term();
+        self.until(6 * cluster.options.election_timeout(), |_| false);
+        // The fsyncs of simulated files vary so much that the others may really be faster.
+        let are_equal = fault.victim.is_none() && cluster.options.disk == DiskKind::Objects;
+        let Some(mut events) = leader.filter(|_| are_equal).map(|it| it.events()) else { return };
+        let resignation = EventKind::SteppedDown { term, reason: StepDownReason::DiskStalled };
+        if std::iter::from_fn(|| events.try_next()).any(|event| event.kind == resignation) {
+            self.violated(Invariant::LeaderStable, &format!("the leader resigns during {fault:?}"));
+        }
+    }
+
+    fn try_to_stop(&mut self, n: u64) -> bool {
+        let cluster = Arc::clone(&self.cluster);
+        // A learner may also stop while the cluster does not work.
+        let votes = move |cluster: &Cluster| cluster.running_voters().contains(&n);
+        let stop = async move { cluster.may_stop(n).await && votes(&cluster) && cluster.kill(n) };
+        let is_permitted = self.as_operator(stop);
+        self.cluster.checker.note(|| format!("server {n} may stop: {is_permitted}"));
+        is_permitted
+    }
+
+    /// Returns whether the removal may have taken effect.
+    fn try_to_remove(&mut self, n: u64) -> bool {
+        let cluster = Arc::clone(&self.cluster);
+        self.as_operator(async move {
+            use MembershipError::{Unconfirmed, Unknown};
+            let change = Change::Remove(cluster.id(n));
+            cluster.can_spare_a_voter()
+                && matches!(
+                    cluster.request_change(change).await,
+                    Ok(()) | Err(Unconfirmed | Unknown)
+                )
+        })
+    }
+
+    /// Checks that the cluster, or each group, commits a new command through some server.
+    fn check_commits(&mut self, fault: HalfBroken, what: &str) {
+        let applications = self.applications();
+        let pending = Arc::new(AtomicUsize::new(applications.len()));
+        for cluster in applications {
+            let pending = Arc::clone(&pending);
+            spawn(&self.cluster.sim.process(0), async move {
+                cluster.commit_anywhere(fault.defect == Defect::SlowDisk).await;
+                pending.fetch_sub(1, Ordering::Relaxed);
+            });
+        }
+        let options = &self.cluster.options;
+        let within = 100 * options.election_timeout() + options.max_start_time();
+        if !self.until_progress_ends(within, |_| pending.load(Ordering::Relaxed) == 0) {
+            let groups = self.cluster.describe_groups();
+            self.violated(Invariant::Available, &format!("{what} during {fault:?}\n{groups}"));
+        }
+    }
+
+    /// Checks that a server that can serve no request becomes unready, and stays so.
+    fn check_unready(&mut self, n: u64, fault: HalfBroken) {
+        let (options, raft) = (&self.cluster.options, self.cluster.raft(n));
+        let is_useless = match fault.defect {
+            // With the witness, a leader needs no link. A leader with 0.1.0 responds to no probe.
+            Defect::Egress | Defect::Ingress => !options.witness && options.batches,
+            // A host without a busy replica does not write.
+            Defect::HungDisk => options.groups == 0,
+            _ => false,
+        };
+        let Some(raft) = raft.filter(|_| is_useless) else { return };
+        let is_ready = |_: &Self| raft.status().health() == Health::Ready;
+        let timeout = options.election_timeout();
+        if !self.until(10 * timeout, |run| !is_ready(run)) || self.until(3 * timeout, is_ready) {
+            self.violated(Invariant::Readiness, &format!("server {n} is ready during {fault:?}"));
+        }
+    }
+
+    /// Returns the clusters that accept the commands of clients.
+    fn applications(&self) -> Vec<Arc<Cluster>> {
+        match self.cluster.options.groups {
+            0 => vec![Arc::clone(&self.cluster)],
+            _ => self.cluster.current_groups().into_iter().map(|group| group.cluster).collect(),
+        }
+    }
+}
+
+impl Cluster {
+    fn break_server(&self, n: u64, defect: Defect) {
+        let others = |n| self.options.servers().filter(move |other| *other != n);
+        match defect {
+            Defect::Egress => others(n).for_each(|to| self.links.block_port(n, to)),
+            Defect::FollowersApart => {
+                let leader = self.leader().unwrap_or(n);
+                for from in others(leader) {
+                    others(leader).filter(|to| *to != from).for_each(|to| self.cut(from, to));
+                }
+            }
+            Defect::FullDisk => {
+                self.note_disk_failure(n);
+                self.set_free_bytes(n, Some(0));
+            }
+            Defect::HungDisk => self.set_disk_stalled(n, true),
+            Defect::Ingress => others(n).for_each(|from| self.links.block_port(from, n)),
+            Defect::OneWayLink => others(n).take(1).for_each(|to| self.cut(n, to)),
+            Defect::SlowDisk => self.set_fsync_time(n, 3 * self.options.election_ms()),
+        }
+    }
+
+    /// Writes at one ready server after another until a command succeeds. If the disks are slow,
+    /// the client may time out first, so the commit of a new entry is enough.
+    async fn commit_anywhere(self: Arc<Self>, is_slow: bool) {
+        let last = self.statuses().map(|status| status.last.index).max();
+        let mut client = self.new_old_client();
+        loop {
+            for raft in self.running_members().into_iter().filter_map(|n| self.raft(n)) {
+                let is_ready = raft.status().health() == Health::Ready;
+                let is_committed = || self.statuses().map(|status| status.commit).max() > last;
+                if is_ready && client.write(&raft).await || is_slow && is_committed() {
+                    return;
+                }
+            }
+            client.pause(self.options.tick_ms).await;
+        }
+    }
+
+    fn statuses(&self) -> impl Iterator<Item = Status> {
+        self.running_members().into_iter().filter_map(|n| Some(self.raft(n)?.status()))
+    }
+}
