@@ -25,8 +25,8 @@ pub(crate) fn run(old: &str, has_same_version: bool) -> Result<(), String> {
     if has_same_version {
         // The upgrade has activated nothing new, so all servers can be rolled back without a pin.
         for program in [old, PROGRAM] {
-            let install = |server| install(server, program, &load);
-            installed = installed.and_then(|()| cluster.iter_mut().try_for_each(install));
+            let install = |number| install_when_permitted(&mut cluster, number, program, &load);
+            installed = installed.and_then(|()| (0..3).try_for_each(install));
         }
     }
     let (acknowledged, _) = load.stop()?;
@@ -99,12 +99,31 @@ fn wait_for_witness(pair: &[Server]) -> Result<(), String> {
         serde_json::from_str::<Value>(&body).is_ok_and(|all| all["Witness"]["State"] == "ready")
     };
     until("the witness is ready", || pair.iter().all(is_ready))?;
-    // The other server may still run the earlier release.
-    let may_stop = |server: &Server| {
-        let status = || kv.get_path(&server.http, "/v1/kontiki/may-stop").unwrap_or_default().0;
-        server.program != PROGRAM || status() == 200
+    (0..2).try_for_each(|number| wait_for_permission(pair, number))
+}
+
+/// Waits until each server permits the stop of one of them, if its release has the check.
+fn wait_for_permission(cluster: &[Server], number: usize) -> Result<(), String> {
+    let (kv, stopped) = (Client::new(Duration::from_secs(40)), &cluster[number]);
+    let permits = |asked: &Server| {
+        let path = match asked.peer == stopped.peer {
+            true => "/v1/kontiki/may-stop".to_owned(),
+            false => format!("/v1/kontiki/may-stop-server?server={}", stopped.peer),
+        };
+        let status = kv.get_path(&asked.http, &path).unwrap_or_default().0;
+        status == 200 || status == 404 && asked.program != PROGRAM
     };
-    until("the upgraded servers may be stopped", || pair.iter().all(may_stop))
+    until(&format!("{} may be stopped", stopped.name), || cluster.iter().all(permits))
+}
+
+fn install_when_permitted(
+    cluster: &mut [Server],
+    number: usize,
+    program: &str,
+    load: &Load,
+) -> Result<(), String> {
+    wait_for_permission(cluster, number)?;
+    install(&mut cluster[number], program, load)
 }
 
 fn until(what: &str, condition: impl Fn() -> bool) -> Result<(), String> {
@@ -124,7 +143,9 @@ fn upgrade(cluster: &mut [Server], old: &str, load: &Load) -> Result<(), String>
     let (kv, address) = (Client::new(Duration::from_secs(10)), cluster[1].http.clone());
     let mut install_all = |steps: &[(usize, &str)]| {
         let mut steps = steps.iter();
-        steps.try_for_each(|(number, program)| install(&mut cluster[*number], program, load))
+        steps.try_for_each(|(number, program)| {
+            install_when_permitted(cluster, *number, program, load)
+        })
     };
     install_all(&[(0, PROGRAM), (0, old), (0, PROGRAM), (1, PROGRAM)])?;
     kv.hold_version(&address, true)?;
