@@ -64,6 +64,18 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} cannot take snapshots. When its log is full, the cluster rejects commands."
+      - alert: RaftDiskSlow
+        expr: rate(raft_log_write_sum[5m]) / rate(raft_log_write_count[5m]) > 100
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.node }} needs {{ $value | humanize }} ms for a write to the log."
+      - alert: RaftDiskStalled
+        expr: raft_disk_isStalled == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.node }} does not respond."
       - alert: RaftDiskLow
         expr: raft_disk_isLow == 1
         labels: { severity: warning }

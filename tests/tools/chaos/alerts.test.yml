@@ -104,6 +104,29 @@ tests:
           - exp_labels: { severity: warning, job: db, group: "0", node: b }
             exp_annotations:
               summary: "b has not applied 4M log entries yet."
+  - name: slow and stalled disks
+    interval: 30s
+    input_series:
+      - series: 'raft_log_write_sum{job="db", group="0", node="a"}'
+        values: '0+8000x60'
+      - series: 'raft_log_write_count{job="db", group="0", node="a"}'
+        values: '0+10x60'
+      - series: 'raft_disk_isStalled{job="db", group="0", node="b"}'
+        values: '0x9 1x50'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: RaftDiskSlow
+        exp_alerts:
+          - exp_labels: { severity: warning, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "The disk of a needs 800 ms for a write to the log."
+      - { eval_time: 4m, alertname: RaftDiskStalled }
+      - eval_time: 20m
+        alertname: RaftDiskStalled
+        exp_alerts:
+          - exp_labels: { severity: critical, job: db, group: "0", node: b }
+            exp_annotations:
+              summary: "The disk of b does not respond."
   - name: full and corrupt disks
     interval: 30s
     input_series:
