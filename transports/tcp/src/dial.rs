@@ -101,7 +101,8 @@ impl MessageSource<'_> {
         let now = self.shared.runtime.now();
         self.round_trip.check(&self.shared.config, now)?;
         self.round_trip.add_to(&mut parts, now);
-        write(self.shared, stream, parts).await?;
+        let limit = self.round_trip.stall_timeout(&self.shared.config);
+        write_within(limit, self.shared, stream, parts).await?;
         self.round_trip.write_ended(|| self.shared.runtime.now());
         self.shared.stats().sent.add(messages, bytes);
         self.outbox.update_link(|link| link.sent.add(messages, bytes));
@@ -256,12 +257,22 @@ async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
     parts: Vec<Bytes>,
 ) -> io::Result<()> {
+    write_within(shared.config.stall_timeout, shared, stream, parts).await
+}
+
+/// Fails if the write makes no progress for the time `limit`.
+async fn write_within(
+    limit: Duration,
+    shared: &Arc<Shared>,
+    stream: &mut (impl AsyncWrite + Unpin),
+    parts: Vec<Bytes>,
+) -> io::Result<()> {
     let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
         let writing = stream.write_vectored(&rest[..rest.len().min(MAX_SLICES)]);
         let stalled = || io::Error::from(io::ErrorKind::TimedOut);
-        let written = timeout(&shared.runtime, shared.config.stall_timeout, writing).await;
+        let written = timeout(&shared.runtime, limit, writing).await;
         let written = written.ok_or_else(stalled)??;
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
@@ -269,7 +280,7 @@ async fn write(
         IoSlice::advance_slices(&mut rest, written);
     }
     // An encrypted connection may still have to write all of it.
-    let flushed = timeout(&shared.runtime, shared.config.stall_timeout, stream.flush()).await;
+    let flushed = timeout(&shared.runtime, limit, stream.flush()).await;
     flushed.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
 }
 

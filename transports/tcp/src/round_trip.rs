@@ -21,6 +21,8 @@ pub(crate) struct RoundTrip {
     next_at: Option<Instant>,
     /// How much of the data since the last ping the peer may receive without any response.
     silent_bytes: usize,
+    /// The data after the last ping that has a response.
+    unconfirmed_bytes: usize,
     /// The beginning of a frame of the peer.
     received: Vec<u8>,
 }
@@ -30,6 +32,8 @@ struct Ping {
     /// The last sign of life, or the end of the write with the ping. `None` during that write.
     silent_since: Option<Instant>,
     silent_bytes: usize,
+    /// The data that its response confirms.
+    confirms: usize,
 }
 
 impl RoundTrip {
@@ -40,6 +44,7 @@ impl RoundTrip {
     /// Adds a ping to the data of a write if one is due.
     pub(crate) fn add_to(&mut self, parts: &mut Vec<Bytes>, now: Instant) {
         let bytes: usize = parts.iter().map(Bytes::len).sum();
+        self.unconfirmed_bytes = self.unconfirmed_bytes.saturating_add(bytes);
         self.silent_bytes = match self.has_progress {
             // gRPC and HTTP deliver a write in large pieces, or as a whole.
             true => self.silent_bytes.max(bytes).min(PIECE_BYTES),
@@ -48,7 +53,8 @@ impl RoundTrip {
         if self.ping.is_none() && self.next_at.is_none_or(|next| now >= next) {
             parts.push(frame(KIND_PING, &[]));
             let silent_bytes = std::mem::take(&mut self.silent_bytes);
-            self.ping = Some(Ping { sent_at: now, silent_since: None, silent_bytes });
+            let confirms = self.unconfirmed_bytes;
+            self.ping = Some(Ping { sent_at: now, silent_since: None, silent_bytes, confirms });
             self.next_at = Some(now + INTERVAL);
         }
     }
@@ -72,7 +78,9 @@ impl RoundTrip {
         }
         self.received.clear();
         self.ping.iter_mut().for_each(|ping| ping.silent_since = Some(now));
-        Ok(self.ping.take_if(|_| is_pong).map(|ping| now.saturating_duration_since(ping.sent_at)))
+        let Some(ping) = self.ping.take_if(|_| is_pong) else { return Ok(None) };
+        self.unconfirmed_bytes -= ping.confirms;
+        Ok(Some(now.saturating_duration_since(ping.sent_at)))
     }
 
     /// Returns an error if the peer has been silent after a ping for longer than a slow link
@@ -81,13 +89,16 @@ impl RoundTrip {
         let Some(Ping { silent_since: Some(since), silent_bytes, .. }) = self.ping else {
             return Ok(());
         };
-        let bytes = u32::try_from(silent_bytes).unwrap_or(u32::MAX);
-        let for_data = (config.stall_timeout / PIECE_BYTES as u32).saturating_mul(bytes);
-        let limit = config.handshake_timeout.max(MIN_TIMEOUT).saturating_add(for_data);
-        match now.saturating_duration_since(since) < limit {
+        match now.saturating_duration_since(since) < max_silence(config, silent_bytes) {
             true => Ok(()),
             false => Err(io::Error::new(io::ErrorKind::TimedOut, "no response to a ping")),
         }
+    }
+
+    /// Returns how long a write may make no progress. Over HTTP, a dead connection blocks the next
+    /// write at once, and with it the ping.
+    pub(crate) fn stall_timeout(&self, config: &TcpConfig) -> Duration {
+        max_silence(config, self.unconfirmed_bytes).min(config.stall_timeout)
     }
 
     pub(crate) fn is_waiting(&self) -> bool {
@@ -98,6 +109,13 @@ impl RoundTrip {
     pub(crate) fn missing(&self) -> usize {
         PONG_LEN - self.received.len()
     }
+}
+
+/// Returns the time in which the slowest link delivers this much data and a response.
+fn max_silence(config: &TcpConfig, bytes: usize) -> Duration {
+    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+    let for_data = (config.stall_timeout / PIECE_BYTES as u32).saturating_mul(bytes);
+    config.handshake_timeout.max(MIN_TIMEOUT).saturating_add(for_data)
 }
 
 /// The minimum time between two pings.
