@@ -171,7 +171,7 @@ impl OperatorApi {
     }
 }
 
-/// The maximum time to wait for the tests of idle disks.
-const MAX_TEST_TIME: Duration = Duration::from_secs(5);
+/// The maximum time to wait for the tests of idle disks. Below the default time of a request.
+const MAX_TEST_TIME: Duration = Duration::from_secs(4);
 /// The maximum time to wait for the leader. It may have failed, and the response needs no leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
