@@ -214,7 +214,9 @@ fn silent_server_probes_the_members() {
     server.sent();
     let probed = |server: &TestServer| {
         let sent = server.sent().into_iter();
-        let probes = sent.filter(|(_, message)| matches!(message.body, MessageBody::Probe(_)));
+        // Other probes carry reports to the leader.
+        let is_empty = |body: &_| matches!(body, MessageBody::Probe(content) if content.is_empty());
+        let probes = sent.filter(|(_, message)| is_empty(&message.body));
         probes.filter_map(|(peer, _)| peer.id).collect::<Vec<_>>()
     };
     server.ticks(29);

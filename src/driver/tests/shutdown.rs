@@ -16,7 +16,7 @@ use crate::results::operations::{
 };
 use crate::results::status::RaftRole;
 use crate::storage::{MemorySnapshotStore, SnapshotStore as _};
-use crate::transport::{MessageBody, Reply, Response};
+use crate::transport::{MessageBody, Reply, RequestBody, Response};
 
 #[test]
 fn command_expires_while_state_machine_hangs() {
@@ -326,7 +326,10 @@ fn retried_call_keeps_its_deadline() {
     server.ticks(5);
     assert!(change.poll().is_none() && transfer.poll().is_none());
     server.turn();
-    assert_eq!(server.requests().len(), 2);
+    // The server also asks how far it must catch up.
+    let calls =
+        server.requests().into_iter().filter(|it| !matches!(it.body, RequestBody::ReadIndex));
+    assert_eq!(calls.count(), 2);
     server.ticks(8);
     assert_eq!(change.poll(), Some(Err(MembershipError::Unknown)));
     assert_eq!(transfer.poll(), Some(Err(TransferError::Unknown)));

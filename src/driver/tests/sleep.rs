@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::executor::block_on;
 use futures::future::pending;
 
-use super::server::{TestServer, follower_response};
+use super::server::{TestServer, follower_response, respond};
 use crate::common::codec::decode;
 use crate::common::id::{LogId, NodeId};
 use crate::driver::HostShare;
@@ -14,8 +14,10 @@ use crate::handle::Raft;
 use crate::membership::{Change, Member};
 use crate::runtime::sim::SimError;
 use crate::storage::LogStore as _;
-use crate::transport::probe::SleepMessage;
-use crate::transport::{MessageBody, RaftKind, RaftMessage, Request, RequestBody, RequestId};
+use crate::transport::probe::{AppliedMessage, SleepMessage};
+use crate::transport::{
+    MessageBody, RaftKind, RaftMessage, Reply, Request, RequestBody, RequestId,
+};
 
 mod conditions;
 
@@ -341,9 +343,16 @@ fn woken_follower_contacts_the_leader_before_it_campaigns() {
             server.ticks(1);
             sent_kinds(&server).contains(&RaftKind::PreVote)
         });
-        // The next leader is server 2 again.
-        server.deliver(2, raft(RaftKind::Heartbeat, last.term));
-        server.turn();
+        // The next leader is server 2 again. The follower sleeps only once it is ready.
+        for _ in 0..5 * TIMEOUT_TICKS {
+            server.deliver(2, raft(RaftKind::Heartbeat, last.term));
+            let applied = AppliedMessage::Response { applied: 0, sends_reports: false };
+            server.deliver(2, applied.into());
+            server.ticks(1);
+            for request in server.requests() {
+                respond(&server, &request, Ok(Reply::ReadAt { index: 0 }));
+            }
+        }
         server.sent();
         (first.len(), ticks.unwrap())
     };

@@ -48,6 +48,8 @@ fn leader_with_stalled_disk_starts_an_election() {
         server.respond();
         server.ticks(1);
     }
+    // The next ticks compare the disk with those of the followers.
+    server.ticks(2);
     assert_eq!(server.raft.status().role, RaftRole::Follower);
     let sent = server.sent();
     let mut kinds = sent.iter().filter_map(|(_, message)| match &message.body {

@@ -34,10 +34,10 @@ fn every_server_knows_which_server_is_down() {
             let expected = expected.map(|(name, state)| (name.to_owned(), state.to_owned()));
             assert_eq!(found, expected, "server {n}");
         }
-        // Without a leader, it is unknown which servers are down.
+        // Without a leader, a server only knows of those that it has tried to reach for long.
         let alone = states(&cluster.request(3, "GET", MEMBERS).await.body);
-        assert_eq!(alone[2].1, "alive");
-        assert!(alone.iter().filter(|(_, state)| state == "none").count() == 3, "{alone:?}");
+        let alone: Vec<&str> = alone.iter().map(|(_, state)| state.as_str()).collect();
+        assert_eq!(alone, ["failed", "none", "alive", "none"]);
     });
 }
 
