@@ -211,6 +211,11 @@ impl Client {
         });
         // This needs no fault, and `check_expiry` judges it.
         let has_expired = matches!(result, Some(Err(ProposeError::SessionExpired)));
+        // A removed server must say so. Otherwise, its client cannot know that no retry will help.
+        if matches!(result, Some(Err(ProposeError::NoLeader(_)))) && raft.status().removed.is_some()
+        {
+            checker.outcome_unknown(raft.id(), since, || "a command after the removal".to_owned());
+        }
         let (outcome, response) = match result {
             Some(Ok(applied)) => (CommandResult::Done(applied.log_id), Some(applied.response)),
             Some(Err(error)) if !error.is_not_applied() => (CommandResult::Unknown, None),

@@ -1,8 +1,7 @@
 //! Releases of the application. Each one supports the commands of all earlier releases.
 
-use kontiki::transport::Message;
-
 use fastrand::Rng;
+use kontiki::transport::Message;
 use kontiki::{LogId, Membership, NodeId};
 
 use crate::checker::{Checker, Invariant};
@@ -52,7 +51,7 @@ pub(crate) fn is_health_probe(message: &Message) -> bool {
     matches!(message.probe_payload().and_then(|payload| payload.first()), Some(19..=23))
 }
 
-/// Returns what 0.1.3 would send instead of this message; see `docs/formats.md`.
+/// Returns what 0.1.3 sends or understands of this message; see `docs/formats.md`.
 pub(crate) fn as_old_release(message: Message) -> Option<Message> {
     let Some([payload @ .., 1]) =
         message.probe_payload().map(|it| &it[..]).filter(|it| it.starts_with(&[3]))

@@ -473,9 +473,8 @@ impl Inbox for WatchedInbox {
     }
 
     fn deliver(&self, message: Message) {
-        if self.is_old && is_health_probe(&message) {
-            return;
-        }
+        let message = if self.is_old { as_old_release(message) } else { Some(message) };
+        let Some(message) = message else { return };
         if let Some(summary) = message.summary().filter(|_| message.to() == Some(self.id)) {
             self.checker.received(self.id, message.from(), &summary, self.process.now());
         }

@@ -148,9 +148,13 @@ impl Cluster {
 
     /// Returns the size of a server's log, which all groups share.
     pub(crate) fn log_bytes(&self, n: u64) -> u64 {
+        self.log_segments(n).iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the names and lengths of those files.
+    pub(crate) fn log_segments(&self, n: u64) -> Vec<(String, u64)> {
         let [log, _] = self.directories(n, &self.sim.process(n));
-        let files = log.list().now_or_never().and_then(Result::ok).unwrap_or_default();
-        files.iter().map(|(_, bytes)| bytes).sum()
+        log.list().now_or_never().and_then(Result::ok).unwrap_or_default()
     }
 }
 

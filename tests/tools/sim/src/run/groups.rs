@@ -292,15 +292,22 @@ impl Run {
         };
         let is_empty = |run: &Self| {
             let (groups, files, bytes) = rest(run);
+            let is_short = |(n, bytes): (u64, u64)| {
+                let segments = run.cluster.log_segments(n);
+                let are_usual = segments.iter().all(|(_, len)| *len <= LONG_SEGMENT_BYTES);
+                bytes <= max_bytes || are_usual && segments.len() as u64 <= MAX_SEGMENTS
+            };
             groups == 0
                 && files.iter().all(Vec::is_empty)
-                && bytes.iter().all(|&bytes| bytes <= max_bytes)
+                && run.cluster.options.servers().zip(bytes).all(is_short)
         };
         if !self.until(MAX_SETTLE_TIME, is_empty) {
             let (groups, files, bytes) = rest(self);
+            let servers = self.cluster.options.servers();
+            let logs: Vec<_> = servers.map(|n| self.cluster.log_segments(n)).collect();
             let what = format!(
                 "after the removal of all groups, {groups} remain, files {files:?}, and {bytes:?} \
-                 bytes of the logs, the limit is {max_bytes}"
+                 bytes of the logs, the limit is {max_bytes}: {logs:?}"
             );
             self.violated(Invariant::GroupsRemoved, &what);
         }
@@ -329,5 +336,8 @@ const MAX_TIME_AWAKE: Duration = Duration::from_secs(10);
 /// catalog.
 const MAX_SEGMENTS: u64 = 8;
 const MAX_CATALOG_BYTES: u64 = 64 << 10;
+/// However small `segment_bytes` is, a segment has four times the length of its first record, which
+/// lists all logs.
+const LONG_SEGMENT_BYTES: u64 = 24 << 10;
 /// The step in which a segment grows if the log cannot begin another one.
 const SEGMENT_GROWTH_BYTES: u64 = 1 << 20;

@@ -53,6 +53,12 @@ impl Run {
             Some(target) => self.choose_server(target).into_iter().collect(),
             None => cluster.options.servers().collect(),
         };
+        // A group without a voter on the leader's server would have no link at all.
+        let hub = cluster.leader().unwrap_or_default();
+        let has_hub = |one: &Arc<Cluster>| one.running_voters().contains(&hub);
+        if fault.defect == Defect::FollowersApart && !self.applications().iter().all(has_hub) {
+            return;
+        }
         let is_redundant = |one: &Arc<Cluster>| one.checker.membership().tolerated_failures() > 0;
         let is_minority = fault.victim.is_some() && self.applications().iter().all(is_redundant);
         let must_commit = is_minority || fault.defect == Defect::SlowDisk;
