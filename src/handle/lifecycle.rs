@@ -191,7 +191,7 @@ impl Raft {
     ///
     /// The node takes snapshots itself. Use this method before maintenance, or for a backup. It
     /// takes as long as the state machine needs to write its state. With
-    /// [`StateMachine::sync`], the snapshot is only a checkpoint.
+    /// [`StateMachine::sync`](crate::StateMachine::sync), the snapshot is only a checkpoint.
     ///
     /// # Errors
     ///

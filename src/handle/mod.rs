@@ -50,7 +50,7 @@ use crate::transport::{Transport, TransportStats};
 /// its [tasks](Self::spawn) do not count.
 ///
 /// [`Builder`](crate::Builder) starts a node that stores its data in files, and
-/// [`start`](Self::start) a node with other [`Parts`].
+/// [`start`](Self::start) a node with other [`Parts`](crate::Parts).
 ///
 /// # Examples
 ///
