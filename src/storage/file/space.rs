@@ -109,10 +109,14 @@ impl Space {
         let (free, len, min) =
             (self.free.unwrap_or(u64::MAX), self.segment_len(), self.min_segment_len());
         let shortest = if is_saving { min } else { self.last_resort_len() };
-        match free.saturating_sub(self.snapshot()) >= len {
-            true => Some(len),
-            false => (is_needed && free >= shortest).then(|| min.min(free)),
-        }
+        let fitting = match free.saturating_sub(self.snapshot()) >= len {
+            true => len,
+            false => (is_needed && free >= shortest).then(|| min.min(free))?,
+        };
+        // Only the reserve comes before the snapshot, which is the one way to free older segments.
+        // The snapshot also gets half of the rest, because its size is an estimate.
+        let rest = free.checked_sub(self.last_resort_len().saturating_add(self.snapshot()));
+        Some(rest.map_or(fitting, |rest| fitting.min(self.last_resort_len() + rest / 2)))
     }
 
     /// Returns whether a new segment fits only if the current one frees its unused end.
@@ -191,3 +195,19 @@ impl Space {
 }
 
 const RECOMMENDED_SEGMENTS: u64 = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_segment_leaves_space_for_the_snapshot_if_the_reserve_fits_beside_it() {
+        let mut space = Space::new(64 << 10);
+        space.set_claim(1, Some(Claim { snapshot_bytes: 2_000, ..Claim::default() }));
+        for free in (7_200..20_000).step_by(100) {
+            space.free = Some(free);
+            let len = space.fitting_len(true, false).unwrap();
+            assert!(len >= space.reserve() && free - len >= 2_500, "{len} of {free}");
+        }
+    }
+}
