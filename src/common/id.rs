@@ -254,22 +254,29 @@ impl FromStr for Uuid {
         if text.len() != 36 {
             return Err(InvalidId::WrongLength { found: text.len() });
         }
-        // A host parses the id of a server for each message, so this allocates no memory.
+        // A host parses the id of a server for each message, so this loop has no branches.
         let text = text.as_bytes();
-        let digit = |at: usize| match text[at] {
-            digit @ b'0'..=b'9' => Ok(digit - b'0'),
-            letter @ (b'a'..=b'f' | b'A'..=b'F') => Ok(letter.to_ascii_lowercase() - b'a' + 10),
-            _ => Err(InvalidId::Malformed),
-        };
-        let mut bytes = [0; 16];
+        let (mut bytes, mut all_bits) = ([0; 16], 0);
         let starts = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
         for (byte, at) in bytes.iter_mut().zip(starts) {
-            *byte = (digit(at)? << 4) | digit(at + 1)?;
+            let (high, low) = (HEX[usize::from(text[at])], HEX[usize::from(text[at + 1])]);
+            (*byte, all_bits) = ((high << 4) | low, all_bits | high | low);
         }
         let has_dashes = [8, 13, 18, 23].into_iter().all(|at| text[at] == b'-');
-        if has_dashes { Ok(Self(bytes)) } else { Err(InvalidId::Malformed) }
+        if has_dashes && all_bits < 16 { Ok(Self(bytes)) } else { Err(InvalidId::Malformed) }
     }
 }
+
+/// The value of each hexadecimal digit, and 255 for other characters.
+const HEX: [u8; 256] = {
+    let (mut values, mut value) = ([u8::MAX; 256], 0);
+    while value < 16 {
+        values[b"0123456789abcdef"[value as usize] as usize] = value;
+        values[b"0123456789ABCDEF"[value as usize] as usize] = value;
+        value += 1;
+    }
+    values
+};
 
 #[cfg(test)]
 mod tests {

@@ -59,7 +59,7 @@ impl AsyncRead for Reporting {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if let Poll::Ready(Err(_)) = this.poll_report(cx) {
+        if this.unsent.is_some() && matches!(this.poll_report(cx), Poll::Ready(Err(_))) {
             // The messages that have arrived are still valid.
             (this.runtime, this.unsent) = (None, None);
         }
