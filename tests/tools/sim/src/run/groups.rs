@@ -337,7 +337,7 @@ const MAX_TIME_AWAKE: Duration = Duration::from_secs(10);
 const MAX_SEGMENTS: u64 = 8;
 const MAX_CATALOG_BYTES: u64 = 64 << 10;
 /// However small `segment_bytes` is, a segment has four times the length of its first record, which
-/// lists all logs.
+/// lists all logs. The log keeps three sparse segments, the current one and the next one anyway.
 const LONG_SEGMENT_BYTES: u64 = 24 << 10;
 /// The step in which a segment grows if the log cannot begin another one.
 const SEGMENT_GROWTH_BYTES: u64 = 1 << 20;
