@@ -156,7 +156,7 @@ impl Raft {
         mut first: Option<Results>,
     ) -> AtomicBatchAttempts {
         let (mut results, mut may_be_applied) = (Results::new(), false);
-        let mut pause = self.handle.tick;
+        let (mut pause, mut last_term) = (self.handle.tick, None);
         loop {
             // The node ends the attempt at the deadline, because it knows whether the entries were
             // sent or appended.
@@ -174,16 +174,22 @@ impl Raft {
             // The node has waited for space already.
             let is_final = *error == ProposeError::StorageFull && !may_be_applied;
             let may_retry = error.is_retriable() && !is_final || *error == ProposeError::Unknown;
-            let next = self.runtime().now() + pause;
+            // These errors usually mean that there is a new leader, which needs no pause.
+            let term = self.with_state(|node| node.term);
+            let has_new_leader = matches!(error, ProposeError::Superseded | ProposeError::Unknown)
+                && last_term.replace(term) != Some(term);
+            let next = self.runtime().now() + if has_new_leader { Duration::ZERO } else { pause };
             if !may_retry || next >= deadline || self.node_state().stop_reason.is_some() {
                 return AtomicBatchAttempts { results, may_be_applied };
             }
             // Each attempt contains all entries after those that were applied. Otherwise, a late
             // attempt could apply a later entry before an earlier one.
             results.truncate(applied);
-            // The leader may be overloaded.
-            self.runtime().timer(next).await;
-            pause = (2 * pause).min(MAX_PAUSE);
+            if !has_new_leader {
+                // The leader may be overloaded.
+                self.runtime().timer(next).await;
+                pause = (2 * pause).min(MAX_PAUSE);
+            }
         }
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct OwnCommands {
     applying: Arc<ApplyingCallers>,
     /// The last index that was passed to the state machine's task.
     last_applying: u64,
+    /// The term of the last entry that was passed to it, or 0.
+    applying_term: u64,
     /// Callers of forwarded commands whose position became known only after their entry was passed
     /// to the state machine's task.
     late: Vec<(LogId, ProposeCaller)>,
@@ -46,6 +48,7 @@ impl OwnCommands {
             appended: AppendedCallers::new(),
             applying,
             last_applying: applied,
+            applying_term: 0,
             late: Vec::new(),
             responses: RecentResponses::default(),
         }
@@ -117,6 +120,9 @@ impl OwnCommands {
                 self.late.push((log_id, caller));
             }
         }
+        if runs.first().is_some_and(|run| run.first.term < self.applying_term) {
+            self.reject_superseded();
+        }
         self.respond_late(applied);
     }
 
@@ -133,6 +139,9 @@ impl OwnCommands {
             self.responses.clear();
         }
         let mut callers = self.appended.take_up_to(job.last.index);
+        if std::mem::replace(&mut self.applying_term, job.last.term) != job.last.term {
+            self.reject_superseded();
+        }
         // The leader did not know that this index is no position.
         let is_misplaced = |(at, caller): &mut (LogId, ProposeCaller)| {
             caller.has_entry_index && job.positions.may_be_batch(EntryIndex(at.index))
@@ -234,6 +243,14 @@ impl OwnCommands {
 
     pub(crate) fn has_queued(&self) -> bool {
         !self.queued.is_empty()
+    }
+
+    /// Rejects the commands of earlier terms that lie behind a committed entry of a later one. The
+    /// terms in a log never decrease, and an idle leader might never reach their positions.
+    fn reject_superseded(&mut self) {
+        for caller in self.appended.take_if(|at, _| at.term < self.applying_term) {
+            caller.respond(Err(ProposeError::Superseded));
+        }
     }
 
     fn respond_late(&mut self, applied: u64) {

@@ -147,6 +147,11 @@ impl Driver {
         reads.handle_leader_change(node);
         // The old leader responds soon or not at all.
         node.requests.handle_leader_change(node.now + node.env.config.election_timeout);
+        if node.core.leader() != 0 {
+            for request in node.requests.take_repeatable(node.core.term()) {
+                request.respond(Err(Rejection::Unknown));
+            }
+        }
     }
 
     /// Returns whether the leader will change the group without a call, so that it must stay awake.

@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
+
 use super::backoff::Backoff;
 use crate::common::id::NodeId;
 use crate::config::Config;
-use crate::driver::messages::{Budget, Permit, RequestKind};
+use crate::driver::internal_entry::InternalEntry;
+use crate::driver::messages::{Budget, Bundle, Permit, RequestKind};
+use crate::storage::EntryKind;
 
 /// Tracks the requests that await a response, and limits how many are sent.
 ///
@@ -31,6 +35,7 @@ pub(crate) struct PendingRequests {
 #[derive(Debug)]
 struct PendingRequest {
     to: Option<NodeId>,
+    term: u64,
     deadline: Instant,
     kind: RequestKind,
 }
@@ -62,11 +67,17 @@ impl PendingRequests {
     }
 
     /// Records that the last request was sent.
-    pub(crate) fn sent(&mut self, to: Option<NodeId>, deadline: Instant, kind: RequestKind) {
+    pub(crate) fn sent(
+        &mut self,
+        to: Option<NodeId>,
+        term: u64,
+        deadline: Instant,
+        kind: RequestKind,
+    ) {
         if matches!(kind, RequestKind::Propose { .. }) {
             self.backoff.sent(self.last_number);
         }
-        self.pending.insert(self.last_number, PendingRequest { to, deadline, kind });
+        self.pending.insert(self.last_number, PendingRequest { to, term, deadline, kind });
     }
 
     /// Returns whether commands may be forwarded to the leader.
@@ -117,6 +128,15 @@ impl PendingRequests {
         self.backoff = Backoff::default();
     }
 
+    /// Removes and returns the commands that were sent before `term`, and that their callers can
+    /// repeat. The new leader then determines their outcome sooner than the old one would.
+    pub(crate) fn take_repeatable(&mut self, term: u64) -> Vec<RequestKind> {
+        self.take_if(|request| match &request.kind {
+            RequestKind::Propose { bundle, .. } => request.term < term && is_repeatable(bundle),
+            _ => false,
+        })
+    }
+
     /// Removes and returns the requests whose deadline has passed. Their outcome is unknown. Also
     /// fails single callers of forwarded commands at their deadlines.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<RequestKind> {
@@ -125,9 +145,7 @@ impl PendingRequests {
                 bundle.expire(now);
             }
         }
-        let expired = self.pending.iter().filter(|(_, request)| request.deadline <= now);
-        let expired: Vec<u64> = expired.map(|(&number, _)| number).collect();
-        expired.into_iter().filter_map(|number| self.take(number)).collect()
+        self.take_if(|request| request.deadline <= now)
     }
 
     /// Removes and returns all requests because the node stops. Their outcome is unknown.
@@ -156,9 +174,26 @@ impl PendingRequests {
         self.backoff.overloaded().or_else(|| has_pending.then_some(self.max_command_bytes))
     }
 
+    fn take_if(&mut self, filter: impl Fn(&PendingRequest) -> bool) -> Vec<RequestKind> {
+        let taken = self.pending.iter().filter(|(_, request)| filter(request));
+        let taken: Vec<u64> = taken.map(|(&number, _)| number).collect();
+        taken.into_iter().filter_map(|number| self.take(number)).collect()
+    }
+
     /// Starts with an unused budget. The pending commands were sent to another leader, or were lost
     /// with the connection.
     fn reset_budget(&mut self) {
         self.budget = Budget::new(self.max_command_bytes);
     }
+}
+
+/// Returns whether the callers repeat these entries after an unknown outcome, because a second
+/// copy has no effect.
+fn is_repeatable(bundle: &Bundle) -> bool {
+    let registers = |entry: &Bytes| {
+        let entry = InternalEntry::decode(entry.clone());
+        matches!(entry, Some(InternalEntry::RegisterSession { .. }))
+    };
+    let kind = bundle.kind();
+    kind.has_command_id() || kind == EntryKind::System && bundle.commands.iter().all(registers)
 }

@@ -27,7 +27,7 @@ impl NodeContext {
             self.requests.pause();
             return Err(kind);
         }
-        self.requests.sent(peer.id, deadline, kind);
+        self.requests.sent(peer.id, self.core.term(), deadline, kind);
         Ok(())
     }
 
