@@ -20,6 +20,7 @@ pages! {
     databases => "databases.md",
     errors => "errors.md",
     existing_program => "existing_program.md",
+    failover => "failover.md",
     faq => "faq.md",
     from_hashicorp_raft => "from_hashicorp_raft.md",
     from_openraft => "from_openraft.md",

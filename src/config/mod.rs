@@ -110,7 +110,7 @@ pub struct Config {
     pub tick: Duration,
     /// The interval between two heartbeats of the leader. Default: 100 ms. Minimum: one tick.
     pub heartbeat_interval: Duration,
-    /// The minimum time without a leader before a server starts an election. Default: 1 s.
+    /// The minimum time for which a leader must be silent before an election. Default: 1 s.
     ///
     /// Each server waits for a random time between this value and twice this value. Set it to at
     /// least ten times the sum of a network round trip and a disk sync. Lower values detect
@@ -118,6 +118,13 @@ pub struct Config {
     ///
     /// [`with_election_timeout`](Self::with_election_timeout) also adjusts the two intervals above.
     pub election_timeout: Duration,
+    /// Whether the voters elect a leader before the election timeout, if a quorum has evidence that
+    /// the process of the old one has ended, or if all have restarted. Default: `true`.
+    ///
+    /// A proxy or a firewall that refuses connections looks like a crash, and can then cause an
+    /// election. The guide explains [when to switch this off](crate::guide::failover).
+    #[doc(alias("ForgetLeader", "failover"))]
+    pub fast_elections: bool,
     /// The maximum duration of a request, such as a command or a linearizable read. Default: 10 s.
     /// Maximum: one day. A read that waits for a
     /// [membership change](crate::StateMachine::membership_changed) during a restore may take three
@@ -322,6 +329,7 @@ impl Default for Config {
             tick: Duration::from_millis(50),
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
+            fast_elections: true,
             request_timeout: Duration::from_secs(10),
             lease_reads: false,
             exactly_once: false,

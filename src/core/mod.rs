@@ -27,6 +27,7 @@ mod health;
 mod history;
 mod output;
 mod promises;
+mod short_reads;
 mod sizes;
 mod sleep;
 mod snapshots;
@@ -62,6 +63,7 @@ use crate::results::event::EventKind;
 use crate::storage::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::transport::RaftMessage;
 use crate::transport::health::{Survey, SurveyRequest};
+use crate::transport::probe::Announcement;
 
 /// The consensus core of one server.
 pub(crate) struct Core {
@@ -203,6 +205,27 @@ impl Core {
     /// Records that the last messages to `peer` may be lost.
     pub(crate) fn handle_unreachable(&mut self, peer: u64) {
         self.step(|engine| engine.handle_unreachable(peer));
+    }
+
+    /// Records evidence of the transport that the process of `peer` has ended.
+    pub(crate) fn handle_gone(&mut self, peer: u64) {
+        self.step(|engine| engine.handle_gone(peer));
+    }
+
+    /// Lets this restarted server campaign as soon as all voters lack a leader.
+    pub(crate) fn handle_restart(&mut self) {
+        self.step(Engine::handle_restart);
+    }
+
+    /// Records that a voter has no leader.
+    pub(crate) fn handle_vacancy(&mut self, from: u64, announcement: Announcement) {
+        self.step(|engine| engine.handle_vacancy(from, announcement));
+    }
+
+    /// Records a message that is not one of the Raft algorithm.
+    pub(crate) fn handle_heard(&mut self, from: u64) {
+        self.engine.refute_vacancy(from);
+        self.observe().handle_heard(from);
     }
 
     /// Starts a leadership transfer. It ends when the target leads or after an election timeout.

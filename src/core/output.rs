@@ -4,6 +4,7 @@ use super::{Fetch, LeaseGrant};
 use crate::membership::Membership;
 use crate::storage::SnapshotMeta;
 use crate::transport::RaftMessage;
+use crate::transport::probe::Announcement;
 
 /// The effects of all inputs so far. Effects of one kind must be executed in order; different kinds
 /// can be executed concurrently.
@@ -27,6 +28,8 @@ pub(crate) struct Output {
     pub(crate) reads: Vec<(u64, u64, u64)>,
     /// The newest lease that a majority has granted. The core adds it, not the engine.
     pub(crate) lease: Option<LeaseGrant>,
+    /// What the other voters must learn, because this server has no leader.
+    pub(crate) vacancy: Option<Announcement>,
     /// The outcomes of membership changes that are durable and can be reported.
     pub(crate) changes: Vec<ChangeOutcome>,
     /// The number of malformed messages.

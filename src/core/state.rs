@@ -26,7 +26,7 @@ impl Core {
         newest.map_or(own, |change| change.index) >= membership.index
     }
 
-    /// Returns the number of elections that this node has started after a timeout.
+    /// Returns the number of elections that this node has started because it had no leader.
     pub(crate) fn elections(&self) -> u64 {
         self.engine.status().elections
     }
@@ -61,6 +61,11 @@ impl Core {
     /// Returns the leader's [`raft_id`](crate::NodeId::raft_id), or 0 if it is unknown.
     pub(crate) fn leader(&self) -> u64 {
         self.engine.status().leader
+    }
+
+    /// Returns whether there is evidence that the [leader](Self::leader), if any, is gone.
+    pub(crate) fn has_vacancy(&self) -> bool {
+        self.engine.has_vacancy()
     }
 
     pub(crate) fn term(&self) -> u64 {

@@ -186,6 +186,7 @@ impl Driver {
     pub(super) fn handle_inbound(&mut self, inbound: Inbound) {
         self.wake_for(&inbound);
         match inbound {
+            Inbound::Gone(peer) => self.node.core.handle_gone(peer.raft_id()),
             Inbound::Message(message) => self.handle_message(message),
             // The end of the turn rejects the pending requests.
             Inbound::Removed => {}

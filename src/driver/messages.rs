@@ -501,6 +501,8 @@ pub(super) enum Trigger {
 /// An event that the transport reports to the event loop.
 #[derive(Debug)]
 pub(super) enum Inbound {
+    /// There is evidence that the process of this peer has ended.
+    Gone(NodeId),
     Message(Message),
     /// This server has learned that the cluster has removed it.
     Removed,

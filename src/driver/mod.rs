@@ -137,6 +137,8 @@ struct EventLoop {
 
 impl Driver {
     async fn run_loop(mut self: Box<Self>) {
+        // The first turn may be a whole tick away.
+        self.node.announce_vacancy();
         while !self.node.shutdown.has_begun() {
             poll_fn(|cx| self.take_turns(cx)).await;
             let have_responses = !self.machine.queue.is_busy();
@@ -290,6 +292,7 @@ impl Driver {
         self.members.finish_changes(&mut self.node, changes);
         let next = self.leadership.finish_transfer(&mut self.node);
         self.pass(next);
+        self.node.announce_vacancy();
         self.node.send_messages();
         let sends = mem::take(&mut self.node.core.output().snapshots);
         self.snapshots.start_transfers(&mut self.node, sends);

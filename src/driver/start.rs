@@ -96,6 +96,9 @@ pub(crate) async fn start(
     };
     let mut core = Core::start(start).map_err(StartError::Inconsistent)?;
     core.give_head_start(if is_in_memory { HeadStart::AtOnce } else { HeadStart::Restart });
+    if !is_in_memory && has_listed_voters(&core, &parts.config) {
+        core.handle_restart();
+    }
     let local = Local { cluster: identity.cluster, group: parts.group, node: identity.node };
     let mut state = NodeState::at_start(local.node, local.cluster, &core);
     // The state machine may still have to apply the membership again, but that is no joining.
@@ -305,6 +308,13 @@ async fn identify(parts: &mut Parts, recovered: &Recovered) -> Result<Identity, 
     let batch = WriteBatch { identity: Some(identity), sync: true, ..WriteBatch::default() };
     parts.log.write(batch).await?;
     Ok(identity)
+}
+
+/// Returns whether all other listed servers are voters. If not, the disks of all known voters may be
+/// old images, from before the others have joined. Their leader needs time to stop these servers.
+fn has_listed_voters(core: &Core, config: &Config) -> bool {
+    let is_voter = |address| core.membership().voters().any(|voter| &voter.address == address);
+    config.cluster.iter().all(|address| *address == config.address || is_voter(address))
 }
 
 fn first_status(state: NodeState, core: &Core, now: Instant) -> Arc<StatusCell> {

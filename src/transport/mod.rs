@@ -210,6 +210,19 @@ pub trait Inbox: Send + Sync + 'static {
     /// Reports that the last messages to `peer` may not have arrived.
     fn unreachable(&self, peer: NodeId);
 
+    /// Reports evidence that the process of `peer` has ended, such as a connection that the peer
+    /// has closed, followed by a refused new one. If a quorum has such evidence about its leader,
+    /// it [elects another one](crate::guide::failover) at once. This call is optional.
+    ///
+    /// Timeouts, failed handshakes, full queues and connections that this server has closed are no
+    /// evidence. A wrong report is safe, but can cause an election. The next message of `peer`
+    /// cancels the report, so repeat it for a moment if earlier messages may still arrive.
+    ///
+    /// The default implementation does nothing. A wrapper around an inbox should forward the call.
+    fn gone(&self, peer: NodeId) {
+        let _ = peer;
+    }
+
     /// Delivers a stream. Returns after the whole stream has been received or rejected.
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected>;
 

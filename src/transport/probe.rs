@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::health::{Report, SurveyRequest};
 use super::message::MessageBody;
 use crate::common::codec::{
-    Encoder, Field, Nanos, Rest, conversions, decode, encode, read, tagged_enum,
+    Encoder, Field, Nanos, Rest, conversions, decode, encode, fields, read, tagged_enum,
 };
 use crate::common::id::{GroupId, LogId, NodeId};
 use crate::error::DecodeError;
@@ -165,7 +165,27 @@ probes! {
         /// To a host with replicas of the `groups`: may the host `server` be stopped?
         [23, since 8, Extensible] Groups { number: u64, server: NodeId, groups: Vec<GroupId> },
     }
+
+    /// Lets the voters elect a leader before the election timeout.
+    Failover(FailoverMessage) {
+        /// To the other voters.
+        [24, since 8, Extensible] Vacancy { announcement: Announcement },
+    }
 }
+
+/// Says that its sender has no leader in `term`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Announcement {
+    pub(crate) term: u64,
+    /// The last entry of its log, not a position.
+    pub(crate) last: LogId,
+    /// Whether it has evidence that the leader is gone. Otherwise, it has had none since its start.
+    pub(crate) has_evidence: bool,
+    /// Whether the vacancy has just begun, so that the sender may have ignored earlier messages.
+    pub(crate) is_first: bool,
+}
+
+fields! { Announcement { term, last, has_evidence, is_first } }
 
 /// What a receiver does if bytes follow the last field of a probe.
 enum Length {

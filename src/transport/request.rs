@@ -141,6 +141,7 @@ pub(crate) struct Request {
     pub(crate) hops: u8,
     /// The term of the leader for which the request is meant, or 0 if the sender knows no leader.
     /// The leader of another term rejects the request, so a late duplicate has no effect.
+    /// `src/core/short_reads.rs` requires that it is the sender's term at the time of sending.
     pub(crate) term: u64,
     /// The remaining time of the sender's timeout, in milliseconds.
     pub(crate) timeout_ms: u32,

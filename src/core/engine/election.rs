@@ -31,6 +31,7 @@ impl Engine {
         self.probes.tick(self.is_leader());
         self.promises.tick();
         self.tick_health();
+        self.expire_announcements();
         self.reset_windows();
         self.tick_witness();
         self.guarded(|engine| {

@@ -41,11 +41,17 @@ impl Engine {
         }
         self.guarded(|engine| match engine.inspect(from, &mut message) {
             Inspection::Valid => {
+                let requests_vote = matches!(message.kind, RaftKind::PreVote | RaftKind::Vote);
                 let message = convert::message_to_engine(from, engine.raw.raft.id, message);
+                let done = match requests_vote {
+                    true => engine.step_vote_request(message),
+                    false => engine.step_with_limit(message),
+                };
                 // A message that the engine rejects is dropped. Raft tolerates lost messages.
-                if engine.step_with_limit(message).is_err() {
+                if done.is_err() {
                     engine.output.malformed += 1;
                 }
+                engine.refute_vacancy(from);
             }
             Inspection::Malformed => engine.output.malformed += 1,
             Inspection::Outdated => {}

@@ -29,6 +29,7 @@ mod conflicts;
 mod convert;
 mod data_loss;
 mod election;
+mod failover;
 mod health;
 mod inspect;
 mod log;
@@ -46,6 +47,7 @@ use self::backoff::ElectionBackoff;
 pub(super) use self::convert::Proposal;
 pub(crate) use self::data_loss::{DataLoss, take_won_term};
 pub(crate) use self::election::HeadStart;
+use self::failover::Failover;
 pub(crate) use self::inspect::is_valid_snapshot;
 pub(crate) use self::log::Fetch;
 pub(super) use self::log::LogCache;
@@ -77,6 +79,7 @@ pub(super) struct Engine {
     /// The number of ticks for which the clock of the engine still stands.
     paused_ticks: usize,
     backoff: ElectionBackoff,
+    failover: Failover,
     head_start: Option<HeadStart>,
     /// Whether the only voter must not campaign, because its disk may be an old image.
     is_campaign_held: bool,
@@ -345,6 +348,9 @@ impl Engine {
             self.process_ready();
             while self.stop_reason.is_none() && self.installing.is_none() && self.serve_witness() {
                 self.process_ready();
+            }
+            if self.has_vacancy() && self.stop_reason.is_none() && self.installing.is_none() {
+                self.fill_vacancy();
             }
         });
         if let Err(panic) = catch_unwind(run) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use raft::RawNode;
 
 use super::{
-    ElectionBackoff, Engine, HealthModel, History, LogCache, Output, Probes, Promises, Windows,
-    Writes, convert, take_won_term,
+    ElectionBackoff, Engine, Failover, HealthModel, History, LogCache, Output, Probes, Promises,
+    Windows, Writes, convert, take_won_term,
 };
 use crate::common::id::LogId;
 use crate::core::Start;
@@ -51,6 +51,7 @@ impl Engine {
             attempt: 0,
             paused_ticks: 0,
             backoff: ElectionBackoff::new(term),
+            failover: Failover::new(config.fast_elections),
             head_start: None,
             is_campaign_held: false,
             led_term: 0,

@@ -14,7 +14,7 @@ pub(crate) struct Status<'a> {
     /// The leader, or 0 if it is unknown.
     pub(crate) leader: u64,
     pub(crate) transfer_target: Option<u64>,
-    /// The number of elections that this node has started after a timeout.
+    /// The number of elections that this node has started because it had no leader.
     pub(crate) elections: u64,
     /// The last durable entry.
     pub(crate) stored: u64,

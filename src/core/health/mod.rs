@@ -129,7 +129,7 @@ impl HealthModel {
     }
 
     /// Records any other message.
-    pub(crate) fn handle_heard(&mut self, from: u64) {
+    pub(super) fn handle_heard(&mut self, from: u64) {
         self.update(from, |record, now| record.heard_at = Some(now));
     }
 
@@ -191,6 +191,12 @@ impl HealthModel {
 
     pub(crate) fn release(&self, id: u64) -> Release {
         self.record(id).map_or(Release::Current, |record| record.release)
+    }
+
+    /// Returns whether a member has recently sent a report, which 0.1.3 and earlier never do.
+    pub(super) fn has_reported(&self, id: u64) -> bool {
+        let record = self.record(id).filter(|record| record.release == Release::Current);
+        record.is_some_and(|record| self.report(record).is_some())
     }
 
     /// Orders the voters that could replace this leader. `matched` is the end of a voter's log.

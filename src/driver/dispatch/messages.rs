@@ -22,7 +22,7 @@ impl Driver {
             MessageBody::Raft(_) => {}
             _ if !is_member => {}
             body => {
-                self.node.core.observe().handle_heard(from.raft_id());
+                self.node.core.handle_heard(from.raft_id());
                 if matches!(body, MessageBody::Response(_)) {
                     self.node.core.observe().handle_response(from.raft_id());
                 }
@@ -81,6 +81,7 @@ impl Driver {
             Probe::Check(CheckMessage::Survey { number, request }) => {
                 self.survey(from, number, request);
             }
+            Probe::Failover(message) => node.handle_failover_message(from, &message),
             Probe::Health(message) => {
                 health.handle_message(node, from.raft_id(), message, log.disk_state(node.now));
             }

@@ -64,6 +64,14 @@ impl Driver {
             self.members.admission.report_unknown(&self.node, from);
             return self.node.respond_to(id, Err(Rejection::NotLeader));
         }
+        if matches!(request.body, RequestBody::ReadIndex)
+            && from == id.origin
+            && let Some(index) = self.node.core.short_read(from.raft_id(), request.term)
+        {
+            // The reader waits until its server can apply this index.
+            self.node.core.note_awaited_commit();
+            return self.node.respond_to(id, Ok(Reply::ReadAt { index }));
+        }
         self.execute_request(id, request.body, deadline);
     }
 

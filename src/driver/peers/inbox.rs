@@ -37,6 +37,11 @@ impl Inbox for SharedNode {
         let _ = self.inbound.push(Inbound::Unreachable(peer));
     }
 
+    fn gone(&self, peer: NodeId) {
+        // If the mailbox is full, the election timeout applies.
+        let _ = self.inbound.push(Inbound::Gone(peer));
+    }
+
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected> {
         if !self.accepts_message(&head) {
             self.count(|counters| counters.misdirected += 1);

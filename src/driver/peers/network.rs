@@ -82,10 +82,11 @@ impl Network {
         std::mem::take(&mut self.has_contact)
     }
 
-    /// Returns the leader, or `None` if this server leads or the leader is unknown.
+    /// Returns the leader, or `None` if this server leads or the leader is unknown. Requests also
+    /// wait while the leader seems to be gone, because their outcome would be unknown.
     pub(crate) fn leader(&self, core: &Core) -> Option<Peer> {
         let leader = core.leader();
-        if leader == 0 || leader == core.raft_id() {
+        if leader == 0 || leader == core.raft_id() || core.has_vacancy() {
             return None;
         }
         self.peers.find(core.membership(), leader)

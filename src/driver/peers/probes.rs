@@ -9,7 +9,7 @@ use crate::driver::context::NodeContext;
 use crate::driver::shared::queries::MAX_QUERY_BYTES;
 use crate::membership::{Member, Role};
 use crate::transport::MessageBody;
-use crate::transport::probe::{QueryMessage, ShutdownMessage};
+use crate::transport::probe::{FailoverMessage, QueryMessage, ShutdownMessage};
 
 impl NodeContext {
     /// Sends a message to every member if none has arrived for an election timeout. The cluster
@@ -46,6 +46,24 @@ impl NodeContext {
         }
         let probe = ShutdownMessage::Member { id };
         self.send_probes(probe, |member| member.role == Role::Voter && member.id != id);
+    }
+
+    /// Tells the other voters that this server has no leader, if the core requests it.
+    pub(crate) fn announce_vacancy(&mut self) {
+        if let Some(announcement) = self.core.output().vacancy.take()
+            && self.shared.check_member().is_ok()
+        {
+            self.send_to_voters(FailoverMessage::Vacancy { announcement });
+        }
+    }
+
+    pub(crate) fn handle_failover_message(&mut self, from: NodeId, message: &FailoverMessage) {
+        let FailoverMessage::Vacancy { announcement } = *message;
+        self.core.handle_vacancy(from.raft_id(), announcement);
+        // This server needs its own evidence, which some transports find only when they send.
+        if let Some(leader) = self.network.leader(&self.core) {
+            self.network.send(&leader, MessageBody::Probe(Bytes::new()));
+        }
     }
 
     /// Sends a probe to the other members for which `is_receiver` returns `true`.

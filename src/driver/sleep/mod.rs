@@ -64,6 +64,7 @@ impl Driver {
     /// Wakes the node unless the event is a late response, or the sleep of the group continues.
     pub(super) fn wake_for(&mut self, inbound: &Inbound) {
         match inbound {
+            Inbound::Gone(peer) if peer.raft_id() != self.node.core.leader() => {}
             Inbound::Unreachable(_) => {}
             Inbound::Message(message) if matches!(message.body, MessageBody::Request(_)) => {
                 self.note_use();

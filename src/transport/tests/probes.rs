@@ -10,8 +10,9 @@ use crate::common::id::{GroupId, LogId, NodeId};
 use crate::membership::LostDiskStep;
 use crate::transport::health::{Finding, MemberHealth, Report, Storing, Survey, SurveyRequest};
 use crate::transport::probe::{
-    AppliedMessage, CheckMessage, HealthMessage, Probe, QueryMessage, ReplacementMessage,
-    ShutdownMessage, SleepMessage, SpaceMessage, TestMessage, WitnessMessage,
+    Announcement, AppliedMessage, CheckMessage, FailoverMessage, HealthMessage, Probe,
+    QueryMessage, ReplacementMessage, ShutdownMessage, SleepMessage, SpaceMessage, TestMessage,
+    WitnessMessage,
 };
 
 fn all_probes() -> Vec<Probe> {
@@ -62,6 +63,9 @@ fn all_probes() -> Vec<Probe> {
         Probe::Health(HealthMessage::Reached { stamp: 1, peer: 3 }),
         Probe::Check(CheckMessage::Survey { number: 1, request }),
         Probe::Check(CheckMessage::Groups { number: 1, server: old, groups: vec![GroupId(4)] }),
+        Probe::Failover(FailoverMessage::Vacancy {
+            announcement: Announcement { term: 4, last, has_evidence: true, is_first: false },
+        }),
     ]
 }
 
@@ -88,7 +92,8 @@ fn encoding_of_probes_does_not_change() {
         14 0100000000000000 0700000000000000 0200000000000000 00 01 00 01 00;
         15 0100000000000000 0300000000000000;
         16 0100000000000000 0200000000000000 01000000 0300000000000000;
-        17 0100000000000000 00000000000000030000000000000000 01000000 0400000000000000;";
+        17 0100000000000000 00000000000000030000000000000000 01000000 0400000000000000;
+        18 0400000000000000 0300000000000000 0900000000000000 01 00;";
     fixture::check(fixtures, &all_probes(), Probe::encode, Probe::decode);
 }
 
@@ -133,5 +138,5 @@ fn only_extensible_probes_accept_further_fields() {
         Probe::decode([&probe.encode()[..], &[0]].concat().into()).as_ref() == Some(probe)
     };
     let numbers = all_probes().into_iter().filter(is_extensible).map(|probe| probe.encode()[0]);
-    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23]);
+    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24]);
 }

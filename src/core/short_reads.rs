@@ -1,0 +1,34 @@
+//! Confirms the read of a follower with its own request, which saves the round of heartbeats.
+//!
+//! A read index must cover each command that was acknowledged before the read began. The commit
+//! index of a leader that has committed in its term T does, unless a later term had a leader by
+//! then. ReadIndex excludes this with a quorum that was still in T after the read began.
+//!
+//! The follower puts its term into the request after its reads have begun, and the leader receives
+//! the request even later. If both are in T, and together a quorum, they are that proof: a later
+//! leader needs the vote of one of them, and a server that has voted in a later term never returns
+//! to T. No clock is involved.
+//!
+//! The request may have been delayed for any time, so it says nothing about reads that began after
+//! it was sent. It therefore confirms no other request, and extends no lease.
+
+use super::Core;
+
+impl Core {
+    /// Returns the read index for a request that `follower` has sent directly to this server in
+    /// `term`, or `None` if the request needs a round.
+    pub(crate) fn short_read(&self, follower: u64, term: u64) -> Option<u64> {
+        let membership = self.membership();
+        let is_current = self.can_serve() && term == self.term();
+        // Other servers may already use the quorums of a change that this one has not applied.
+        let is_stable = !membership.is_joint()
+            && self.engine.log().changes_after(membership.index).next().is_none()
+            && membership.witness().is_none()
+            && self.transfer_target().is_none();
+        // Older releases do not promise when they determine the term of a request.
+        let is_known = self.health().has_reported(follower)
+            && membership.voters().any(|voter| voter.id.raft_id() == follower);
+        let is_quorum = || membership.has_majority(|id| id == follower || id == self.raft_id());
+        (is_current && is_stable && is_known && is_quorum()).then(|| self.commit())
+    }
+}
