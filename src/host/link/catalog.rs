@@ -91,6 +91,13 @@ impl Inbox for SharedInbox {
         }
     }
 
+    fn gone(&self, peer: NodeId) {
+        self.node.gone(peer);
+        if let Some(link) = self.link.upgrade() {
+            link.report_gone(peer);
+        }
+    }
+
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected> {
         let Some(link) = self.link(&head) else {
             return self.node.receive_stream(head, body).await;

@@ -185,6 +185,14 @@ impl HostLink {
         lock(&self.servers).note_message(envelope.from, host)
     }
 
+    /// Reports to the groups that the process of a server has ended. Those that it leads wake.
+    fn report_gone(&self, server: NodeId) {
+        let replicas = lock(&self.replicas).all();
+        for replica in replicas {
+            replica.receivers_on(server).into_iter().for_each(|peer| replica.inbox.gone(peer));
+        }
+    }
+
     /// Reports to the groups that their recent messages to a server may not have arrived.
     fn report_unreachable(&self, server: NodeId) {
         let now = self.runtime.now();

@@ -133,6 +133,13 @@ impl AttachedReplica {
         receivers.push(ReplicaReceiver { id: to, server, last_sent: now });
     }
 
+    /// Returns the known replicas on `server`. They include the leader, however long this replica
+    /// has slept: it responds to the leader before it sleeps, and contacts it first when it wakes.
+    pub(super) fn receivers_on(&self, server: NodeId) -> Vec<NodeId> {
+        let receivers = lock(&self.receivers);
+        receivers.iter().filter(|one| one.server == server).map(|one| one.id).collect()
+    }
+
     /// Returns the replicas on `server` that may have missed recent messages.
     pub(super) fn recent_receivers(&self, server: NodeId, now: Instant) -> Vec<NodeId> {
         let receivers = lock(&self.receivers);
