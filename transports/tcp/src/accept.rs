@@ -203,6 +203,7 @@ impl Session<'_> {
         loop {
             if expires_at.is_some() && self.identify() {
                 (expires_at, silent_until) = (None, None);
+                shared.peer_connected(self.hello.group, self.hello.from);
             }
             let payload = match self.next_payload(&mut stream, expires_at, silent_until).await {
                 Ok(payload) => payload,

@@ -20,8 +20,9 @@ use crate::handshake::{
 };
 use crate::outbox::{Batch, Outbox};
 use crate::readiness::Readiness;
+use crate::redial::Redial;
 use crate::round_trip::{PONG_LEN, RoundTrip};
-use crate::signal::timeout;
+use crate::signal::{Signal, timeout};
 use crate::{Shared, list};
 
 /// Sends the messages of one outbox until it is closed or idle.
@@ -30,42 +31,49 @@ pub(crate) async fn run(
     inbox: &dyn Inbox,
     peer: Peer,
     outbox: Arc<Outbox>,
-    mut rng: fastrand::Rng,
+    rng: fastrand::Rng,
 ) {
     let group = inbox.local().group;
     let idle = shared.runtime.timer(shared.runtime.now() + shared.config.idle_timeout);
     let (round_trip, readiness) = (RoundTrip::default(), Readiness::default());
     let mut source = MessageSource { shared: &shared, outbox, group, idle, round_trip, readiness };
-    let mut failures = 0;
-    // Connect only when there is a message to send.
-    while let Ok(Some(mut batch)) = source.next(None).await {
+    let mut redial = Redial::new(rng);
+    loop {
+        let mut batch = None;
+        // Connect only when there is a message to send, or to find out whether the peer still runs.
+        if !redial.is_checking() {
+            let Ok(Some(first)) = source.next(None).await else { return };
+            batch = Some(first);
+        }
+        let peer_connected = source.outbox.watch_peer();
         let connecting = connect(&shared, inbox, &peer, Purpose::Messages);
         let Some(connected) = source.outbox.while_open(connecting).await else { return };
-        match connected {
-            Ok((mut stream, version)) => {
-                failures = 0;
-                source.begin(version);
-                let lost = loop {
-                    if let Err(error) = source.send(&mut stream, batch, version).await {
-                        break error;
-                    }
-                    match source.next(Some(&mut stream)).await {
-                        Ok(Some(next)) => batch = next,
-                        Ok(None) => return,
-                        Err(error) => break error,
-                    }
-                };
+        let has_lost = connected.is_ok() || batch.is_some() || !source.outbox.is_empty();
+        let (pause, is_gone) = match connected {
+            Ok((stream, version)) => {
+                let began = shared.runtime.now();
+                let Err(lost) = source.serve(stream, version, batch).await else { return };
                 tracing::debug!(peer = %peer.address, error = %lost, "connection lost");
+                let is_member = peer.id.is_some() && source.outbox.usage().is_member;
+                let age = shared.runtime.now().saturating_duration_since(began);
+                (redial.handle_loss(&lost, age, is_member), false)
             }
-            Err(error) => tracing::debug!(peer = %peer.address, %error, "connection failed"),
+            Err(error) => {
+                tracing::debug!(peer = %peer.address, error = %Chain(&error), "connection failed");
+                redial.handle_failure(&error)
+            }
+        };
+        if has_lost {
+            source.outbox.clear();
+            peer.id.into_iter().for_each(|id| inbox.unreachable(id));
         }
-        source.outbox.clear();
-        if let Some(id) = peer.id {
-            inbox.unreachable(id);
+        peer.id.filter(|_| is_gone).into_iter().for_each(|id| inbox.gone(id));
+        if pause.is_zero() {
+            continue;
         }
-        let pause = backoff(failures, &mut rng);
-        failures += 1;
-        let pause = shared.runtime.timer(shared.runtime.now() + pause);
+        // A peer that connects to this server has probably just started.
+        let end = if redial.has_failed() { peer_connected } else { Signal::default() };
+        let pause = end.until(shared.runtime.timer(shared.runtime.now() + pause));
         if source.outbox.while_open(pause).await.is_none() {
             return;
         }
@@ -84,6 +92,26 @@ struct MessageSource<'a> {
 }
 
 impl MessageSource<'_> {
+    /// Sends `first` and all further messages, until the outbox is closed or idle.
+    async fn serve(
+        &mut self,
+        mut stream: BoxStream,
+        version: u8,
+        first: Option<Batch>,
+    ) -> io::Result<()> {
+        self.begin(version);
+        let mut next = first;
+        loop {
+            if let Some(batch) = next {
+                self.send(&mut stream, batch, version).await?;
+            }
+            next = self.next(Some(&mut stream)).await?;
+            if next.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
     /// Begins a new connection, which uses this version of the protocol.
     fn begin(&mut self, version: u8) {
         self.round_trip = RoundTrip::new(version);
@@ -170,34 +198,26 @@ impl MessageSource<'_> {
     }
 }
 
-/// Returns the pause before the next attempt. It doubles from [`MIN_BACKOFF`] to [`MAX_BACKOFF`]
-/// and is reduced by a random part of up to half.
-fn backoff(failures: u32, rng: &mut fastrand::Rng) -> Duration {
-    let whole = MIN_BACKOFF.saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
-    whole.mul_f64(0.5 + rng.f64() / 2.0)
-}
-
 async fn connect(
     shared: &Arc<Shared>,
     inbox: &dyn Inbox,
     peer: &Peer,
     purpose: Purpose,
-) -> Result<(BoxStream, u8), TransportError> {
+) -> Result<(BoxStream, u8), ConnectError> {
     let handshake = |stream| shake_hands(shared, inbox, peer, purpose, stream);
     let limit = shared.config.handshake_timeout;
     let connected = shared.connector.connect(&peer.address, limit, handshake).await;
-    connected.map_err(|error| {
+    connected.inspect_err(|error| {
         if peer.id.is_some() {
-            shared.make_room_after(&error);
+            shared.make_room_after(error);
         }
-        let reason = Chain(&error).to_string();
+        let reason = Chain(error);
         if matches!(error, ConnectError::Lookup { .. }) && shared.may_warn("lookup failed") {
             tracing::warn!("{reason}");
         }
-        if is_misconfigured(&error) && shared.may_warn("handshake failed") {
+        if is_misconfigured(error) && shared.may_warn("handshake failed") {
             tracing::warn!("{reason}");
         }
-        unreachable(reason)
     })
 }
 
@@ -291,7 +311,8 @@ pub(crate) async fn send_stream(
     head: Message,
     body: ByteReader,
 ) -> Result<(), TransportError> {
-    let (mut stream, _) = connect(shared, inbox, peer, Purpose::Stream).await?;
+    let connected = connect(shared, inbox, peer, Purpose::Stream).await;
+    let (mut stream, _) = connected.map_err(|error| unreachable(Chain(&error).to_string()))?;
     let sent = send_all(shared, &mut stream, head, body).await;
     if sent.is_err() {
         // Close the stream, so that the receiver does not wait for more data.
@@ -341,28 +362,6 @@ fn unreachable(reason: String) -> TransportError {
     TransportError::Unreachable { reason }
 }
 
-/// The maximum pause after the first failed attempt to connect.
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-/// The maximum pause between two attempts to connect.
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// The maximum number of buffers in one write.
 const MAX_SLICES: usize = 64;
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backoff_doubles_up_to_the_limit_with_jitter() {
-        let mut rng = fastrand::Rng::with_seed(1);
-        for (failures, max) in [(0, 50), (1, 100), (4, 800), (6, 2_000), (u32::MAX, 2_000)] {
-            let max = Duration::from_millis(max);
-            let pauses: Vec<_> = (0..100).map(|_| backoff(failures, &mut rng)).collect();
-            let (shortest, longest) = (pauses.iter().min(), pauses.iter().max());
-            let (Some(&shortest), Some(&longest)) = (shortest, longest) else { unreachable!() };
-            assert!(shortest >= max / 2 && longest <= max, "{shortest:?} to {longest:?}");
-            assert!(longest - shortest > max / 3, "the pauses differ: {shortest:?} to {longest:?}");
-        }
-    }
-}

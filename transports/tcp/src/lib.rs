@@ -32,6 +32,7 @@ mod options;
 mod outbox;
 mod progress;
 mod readiness;
+mod redial;
 mod round_trip;
 mod signal;
 mod stats;
@@ -446,6 +447,16 @@ impl Shared {
             group.close_outboxes(|to| Some(to) == least.as_ref());
         }
         self.incoming.evict();
+    }
+
+    /// Ends the pause between two attempts to reach a member, because it has connected itself.
+    fn peer_connected(&self, group: GroupId, peer: NodeId) {
+        let state = lock(&self.state);
+        let outboxes = state.groups.get(&group).into_iter().flat_map(|group| &group.outboxes);
+        let outboxes = outboxes.filter(|(to, _)| to.id == Some(peer));
+        let outboxes: Vec<_> = outboxes.map(|(_, outbox)| Arc::clone(outbox)).collect();
+        drop(state);
+        outboxes.iter().for_each(|outbox| outbox.peer_connected());
     }
 
     fn has_groups(&self) -> bool {

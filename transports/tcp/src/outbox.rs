@@ -48,6 +48,7 @@ struct State {
     waker: Option<Waker>,
     closed: bool,
     usage: Usage,
+    peer_connected: Signal,
     /// The statistics of the connections. [`Outbox::stats`] adds the peer and the queued messages.
     link: PeerStats,
 }
@@ -107,6 +108,7 @@ impl Outbox {
             waker: None,
             closed: false,
             usage: Usage { is_member: false, last_push: now },
+            peer_connected: Signal::default(),
             link: PeerStats::default(),
         };
         Self {
@@ -198,6 +200,16 @@ impl Outbox {
         let state = lock(&self.state);
         let (id, address, queued) = (peer.id, peer.address.clone(), state.queued());
         PeerStats { id, address, queued, ..state.link }
+    }
+
+    /// Returns a signal that is set when the peer next connects to this server.
+    pub(crate) fn watch_peer(&self) -> Signal {
+        lock(&self.state).peer_connected.clone()
+    }
+
+    pub(crate) fn peer_connected(&self) {
+        let signal = std::mem::take(&mut lock(&self.state).peer_connected);
+        signal.set();
     }
 
     /// Runs `task` until the outbox is closed.

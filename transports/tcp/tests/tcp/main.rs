@@ -20,6 +20,7 @@ use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 mod addresses;
 mod descriptors;
 mod dialing;
+mod evidence;
 mod idle;
 mod lanes;
 mod logs;
@@ -42,6 +43,7 @@ pub(crate) struct Received {
     pub(crate) messages: Vec<Bytes>,
     pub(crate) streams: Vec<Vec<u8>>,
     pub(crate) unreachable: Vec<NodeId>,
+    pub(crate) gone: Vec<NodeId>,
     pub(crate) removals: Vec<(NodeId, Removed)>,
 }
 
@@ -90,6 +92,10 @@ impl Inbox for FakeInbox {
 
     fn unreachable(&self, peer: NodeId) {
         self.received.lock().unwrap().unreachable.push(peer);
+    }
+
+    fn gone(&self, peer: NodeId) {
+        self.received.lock().unwrap().gone.push(peer);
     }
 
     async fn receive_stream(&self, _: Message, mut body: ByteReader) -> Result<(), StreamRejected> {

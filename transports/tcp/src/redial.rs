@@ -1,0 +1,107 @@
+//! Decides when to connect again, and whether a failure is evidence that the peer is gone.
+//!
+//! When a process ends, its system closes the connections, and refuses new ones. A proxy that
+//! reloads also closes connections, but accepts the next one. So a check follows each connection
+//! that a member has closed: a few attempts to connect in quick succession.
+
+use std::io;
+use std::time::Duration;
+
+use kontiki::runtime::ConnectError;
+
+pub(crate) struct Redial {
+    rng: fastrand::Rng,
+    /// The number of pauses since the last connection, without those of a check.
+    pauses: u32,
+    /// The number of failed attempts of the current check.
+    check: Option<u32>,
+    has_failed: bool,
+}
+
+impl Redial {
+    pub(crate) fn new(rng: fastrand::Rng) -> Self {
+        Self { rng, pauses: 0, check: None, has_failed: false }
+    }
+
+    /// Returns the pause after the end of a connection that has lasted for the time `age`.
+    pub(crate) fn handle_loss(
+        &mut self,
+        error: &io::Error,
+        age: Duration,
+        is_member: bool,
+    ) -> Duration {
+        // With these errors, this server has closed the connection.
+        let is_own = matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut);
+        (self.pauses, self.has_failed) = (0, false);
+        self.check = (is_member && !is_own).then_some(0);
+        match self.check {
+            // A peer that closes each connection at once must not cause a busy loop.
+            Some(_) => MIN_BACKOFF.saturating_sub(age),
+            None => self.back_off(),
+        }
+    }
+
+    /// Returns the pause after a failed attempt, and whether the peer seems to be gone.
+    pub(crate) fn handle_failure(&mut self, error: &ConnectError) -> (Duration, bool) {
+        self.has_failed = true;
+        let Some(attempt) = self.check else { return (self.back_off(), false) };
+        let is_refused = matches!(error, ConnectError::Connect { source, .. }
+            if source.kind() == io::ErrorKind::ConnectionRefused);
+        // The system may close the listener of a process last, and then resets the first attempt.
+        // Refusals are repeated, because the last messages of the peer cancel the evidence.
+        self.check = Some(attempt + 1).filter(|&next| next == 1 || is_refused && next < CHECKS);
+        let pause = match self.check {
+            Some(_) => FIRST_CHECK_PAUSE * (1 << attempt),
+            None => self.back_off(),
+        };
+        (pause, is_refused)
+    }
+
+    /// Returns whether the next attempt is due even without a message.
+    pub(crate) fn is_checking(&self) -> bool {
+        self.check.is_some()
+    }
+
+    /// Returns whether the last attempt to connect has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    fn back_off(&mut self) -> Duration {
+        self.pauses = self.pauses.saturating_add(1);
+        backoff(self.pauses - 1, &mut self.rng)
+    }
+}
+
+/// Returns the pause before the next attempt. It doubles from [`MIN_BACKOFF`] to [`MAX_BACKOFF`]
+/// and is reduced by a random part of up to half.
+fn backoff(failures: u32, rng: &mut fastrand::Rng) -> Duration {
+    let whole = MIN_BACKOFF.saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
+    whole.mul_f64(0.5 + rng.f64() / 2.0)
+}
+
+/// The maximum pause after the first failed attempt to connect.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+/// The maximum pause between two attempts to connect.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The maximum number of attempts of a check. Its pauses double, and add up to a quarter second.
+const CHECKS: u32 = 8;
+const FIRST_CHECK_PAUSE: Duration = Duration::from_millis(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_up_to_the_limit_with_jitter() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        for (failures, max) in [(0, 50), (1, 100), (4, 800), (6, 2_000), (u32::MAX, 2_000)] {
+            let max = Duration::from_millis(max);
+            let pauses: Vec<_> = (0..100).map(|_| backoff(failures, &mut rng)).collect();
+            let (shortest, longest) = (pauses.iter().min(), pauses.iter().max());
+            let (Some(&shortest), Some(&longest)) = (shortest, longest) else { unreachable!() };
+            assert!(shortest >= max / 2 && longest <= max, "{shortest:?} to {longest:?}");
+            assert!(longest - shortest > max / 3, "the pauses differ: {shortest:?} to {longest:?}");
+        }
+    }
+}
