@@ -4,6 +4,7 @@
 mod databases;
 mod disks;
 mod images;
+mod network;
 mod parts;
 mod program;
 
@@ -321,6 +322,7 @@ impl Cluster {
         if let Some(network) = &self.network {
             // The inbox of the server must not receive messages any more.
             let _ = network.endpoint(self.address(n)).detach(GroupId::default()).now_or_never();
+            self.report_ended_process(n);
         }
     }
 

@@ -40,6 +40,7 @@ mod database;
 mod directory;
 mod disk_options;
 mod dropped_calls;
+mod evidence;
 mod failing_disk;
 mod features;
 mod groups;

@@ -119,6 +119,8 @@ pub struct Options {
     pub compare_states: bool,
     /// `true` if leaders confirm reads without messages.
     pub lease_reads: bool,
+    /// `true` if evidence that the leader is gone shortens the wait for an election.
+    pub fast_elections: bool,
     /// `true` if the servers have different priorities as leader.
     pub priorities: bool,
     /// The minimum number of voters that autopilot keeps, or `None` if it removes no servers.
@@ -231,7 +233,7 @@ impl Default for Options {
             lease_every: 0,
             max_lease_ms: 25_000,
             compare_states: false,
-            lease_reads: false,
+            lease_reads: false, fast_elections: false,
             priorities: false,
             min_quorum: None,
             sessions: None,
@@ -676,6 +678,7 @@ impl Options {
             self.lost_disks.map_or(Duration::ZERO, |_| self.replace_lost_after());
         config.check_witness_every = witness::CHECK * self.election_timeout();
         config.lease_reads = self.lease_reads;
+        config.fast_elections = self.fast_elections;
         config.exactly_once = self.sessions.is_some();
         config.sessions = self.sessions.map(SessionLimits::from).unwrap_or_default();
         config.join_policy = JoinPolicy::new().with_approval(|member| member.name != UNKNOWN_NAME);

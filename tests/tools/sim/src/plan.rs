@@ -6,6 +6,7 @@ use kontiki::transport::RaftKind;
 use serde::{Deserialize, Serialize};
 
 use crate::database::DatabaseFault;
+use crate::evidence;
 use crate::features::lost_disks::{Disturbance, Loss, LossStep};
 use crate::features::plugins;
 use crate::features::witness::WitnessFault;
@@ -274,6 +275,9 @@ pub enum Fault {
     Witness { server: u64, fault: WitnessFault, for_ms: u64 },
     /// Ends all other faults, and leaves this one on while an operator acts.
     HalfBroken(HalfBroken),
+    /// Tells these servers that another one is gone. For `cut_ms`, it also separates them from all
+    /// others, as a firewall that refuses connections does.
+    FalseEvidence { about: Target, servers: Vec<u64>, cut_ms: u64 },
 }
 
 impl Plan {
@@ -284,6 +288,7 @@ impl Plan {
         faults.extend(draw_rare_disk_faults(options));
         faults.extend(draw_lasting_outages(options));
         faults.extend(half_broken::draw(options));
+        faults.extend(evidence::draw(options));
         faults.extend(draw_image(options));
         faults.extend(plugins(options).into_iter().flat_map(|one| (one.draw_faults)(options)));
         faults.sort_by_key(|timed| timed.at_ms);

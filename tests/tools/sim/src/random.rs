@@ -51,6 +51,8 @@ pub(crate) enum Stream {
     Hosts = 58,
     Disks = 59,
     HalfBroken = 60,
+    Evidence = 61,
+    FastElections = 62,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -193,7 +193,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 165] = [
+const SOMETIMES: [Sometimes; 166] = [
     one("a command without an envelope followed an envelope", Companions),
     one("a query got a response", Companions),
     one("a state machine waited for a query", Companions),
@@ -286,6 +286,7 @@ const SOMETIMES: [Sometimes; 165] = [
     one("a server crashed repeatedly", Kinds(&[Crash])),
     one("a server crashed while it restored a snapshot", Others),
     one("a server crashed while it took a snapshot", Others),
+    one("a server got false evidence", Kinds(&[Message, Partition])),
     one("a server joined", CHANGE),
     one("a server learned that autopilot had removed it", Kinds(&[Membership])),
     one("a server lost its data", Kinds(&[Wipe])),

@@ -80,6 +80,7 @@ impl Scenario {
             trailing: 2,
             // Half of the runs have each of these features.
             batches: count % 4 < 2,
+            fast_elections: true,
             lease_reads: count.is_multiple_of(2),
             compare_states: count.is_multiple_of(2),
             sessions: (count % 2 == 1).then_some(SESSIONS),

@@ -20,6 +20,7 @@ use kontiki::{ClusterId, GroupId, NodeId, Removed};
 use crate::bandwidth::{Bandwidth, Throttled};
 use crate::checker::Checker;
 use crate::directory::{Directory, address};
+use crate::evidence::Inboxes;
 use crate::options::Options;
 use crate::own_id::OwnId;
 use crate::plan::{Effect, MessageKind, Moment};
@@ -32,6 +33,7 @@ use kontiki::runtime::sim::Sim;
 /// The faults and the bandwidth of the links between servers.
 pub(crate) struct Links {
     pub(crate) directory: Directory,
+    pub(crate) inboxes: Inboxes,
     sim: Sim,
     checker: Checker,
     servers: Vec<u64>,
@@ -91,7 +93,8 @@ impl Links {
             earlier: VecDeque::new(),
         };
         let servers = options.servers().collect();
-        Self { directory: Directory::default(), sim, checker, servers, state: Mutex::new(state) }
+        let (directory, inboxes) = (Directory::default(), Inboxes::default());
+        Self { directory, inboxes, sim, checker, servers, state: Mutex::new(state) }
     }
 
     pub(crate) fn cut(&self, from: u64, to: u64) {
@@ -486,6 +489,11 @@ impl Inbox for WatchedInbox {
 
     fn unreachable(&self, peer: NodeId) {
         self.inner.unreachable(peer);
+    }
+
+    fn gone(&self, peer: NodeId) {
+        self.checker.evidence_received(self.id, peer);
+        self.inner.gone(peer);
     }
 
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected> {

@@ -93,6 +93,14 @@ impl Checker {
         }
     }
 
+    /// Records evidence that `peer` is gone. Its receiver may then vote against that leader, as
+    /// after a gap in their messages. A quorum without evidence must still keep its leader.
+    pub(crate) fn evidence_received(&self, to: NodeId, peer: NodeId) {
+        let mut state = self.lock();
+        state.note(|| format!("{to} has evidence that {peer} is gone"));
+        state.leadership.contacts.remove(&(to, peer));
+    }
+
     /// Records that a write of a log begins, or has ended with or without an fsync.
     pub(crate) fn time_write(&self, id: NodeId, has_synced: Option<bool>) {
         let mut state = self.lock();

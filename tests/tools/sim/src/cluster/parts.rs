@@ -12,6 +12,7 @@ use kontiki::{Parts, StateMachine};
 use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
 use super::Cluster;
+use super::network::MachineTransport;
 use crate::features::companions::WatchedCompanion;
 use crate::features::lost_disks::Detour;
 use crate::leases::Leases;
@@ -126,10 +127,13 @@ impl Cluster {
         process: &Arc<SimProcess>,
     ) -> Result<Arc<dyn Transport>, StorageError> {
         let inner = self.bind(&self.address(n), process).await?;
-        Ok(match self.options.lost_disks.is_some() && self.network.is_some() {
+        let inner = match self.options.lost_disks.is_some() && self.network.is_some() {
             true => Arc::new(Detour { inner, machine: n, cluster: Arc::downgrade(self) }),
             false => inner,
-        })
+        };
+        let is_lossy = self.options.groups > 0 && self.network.is_some();
+        let links = Arc::clone(&self.links);
+        Ok(Arc::new(MachineTransport { inner, links, server: n, is_lossy }))
     }
 
     /// Opens a transport at an address.

@@ -106,6 +106,7 @@ impl Cluster {
         let release = self.release(n);
         config.application_version = release;
         config.kontiki_version = self.options.kontiki_version(release);
+        config.fast_elections &= !self.options.is_old(release);
         config
     }
 

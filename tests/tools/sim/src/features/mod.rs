@@ -151,6 +151,7 @@ impl Options {
             }
         }
         self.trials = Trial::draw(&mut stream(self.seed, Stream::Trials));
+        self.fast_elections = stream(self.seed, Stream::FastElections).u8(..8) > 0;
         self.draw_disks();
     }
 

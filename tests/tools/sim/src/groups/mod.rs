@@ -18,7 +18,6 @@ mod backups;
 mod broken;
 mod catalog;
 mod clients;
-mod network;
 mod operators;
 mod options;
 mod plan;

@@ -10,7 +10,6 @@ use kontiki::{Parts, Raft, StartError};
 
 use super::MAX_CREATIONS;
 use super::catalog::Numbered;
-use super::network::LossyTransport;
 use crate::cluster::Cluster;
 use crate::machine::Registers;
 use crate::own_id::OwnId;
@@ -23,11 +22,7 @@ impl Cluster {
         process: &Arc<SimProcess>,
         id: OwnId,
     ) -> Result<Raft, StartError> {
-        let mut transport = self.transport(n, process).await?;
-        if !self.options.network.is_streams() {
-            let links = Arc::clone(&self.links);
-            transport = Arc::new(LossyTransport { inner: transport, links, server: n });
-        }
+        let transport = self.transport(n, process).await?;
         let mut config = self.node_config(n);
         let scrub_every = if self.options.is_short { config.scrub_every } else { Duration::ZERO };
         let (snapshot_after, release) = (config.snapshot_after_entries, self.release(n));

@@ -85,6 +85,7 @@ impl Run {
             | Fault::HangingCommand { .. }
             | Fault::UnreadableState { .. } => self.application_fault(&fault, now),
             Fault::Clog { .. } | Fault::Mute { .. } => self.message_fault(&fault, now),
+            Fault::FalseEvidence { about, servers, cut_ms } => self.mislead(about, servers, cut_ms),
             Fault::Drift { .. } | Fault::WallClock { .. } => self.clock_fault(&fault),
             Fault::BitFlip { .. } | Fault::FileVanishes { .. } | Fault::Misdirected { .. } => {
                 self.damage(&fault, now);
@@ -311,6 +312,16 @@ impl Run {
         let cuts: Vec<_> = cuts.into_iter().filter(|(from, to)| from != to).collect();
         cuts.iter().for_each(|&(from, to)| self.cluster.cut(from, to));
         self.schedule_at(now + ms, Action::RestoreLinks(cuts));
+    }
+
+    fn mislead(&mut self, about: Target, mut servers: Vec<u64>, cut_ms: u64) {
+        let Some(n) = self.choose_server(about) else { return };
+        self.cluster.checker.sometimes("a server got false evidence");
+        self.cluster.report_gone(n, servers.iter().copied());
+        servers.retain(|server| *server != n);
+        if cut_ms > 0 {
+            self.network_fault(Fault::Split { side: servers, ms: cut_ms }, self.now_ms());
+        }
     }
 
     fn disk_fault(&mut self, fault: &Fault, now: u64) {

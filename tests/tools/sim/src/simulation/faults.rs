@@ -26,6 +26,7 @@ pub(super) fn draw(seed: u64, rounds: u8) -> (Options, Plan) {
         burst: 8,
         unit_commands: 8,
         batches: true,
+        fast_elections: true,
         faults_ms: (faults.len() as u64 + 1) * SLOT_MS,
         tick_ms: 100,
         election_ticks: 5,

@@ -1,4 +1,4 @@
-//! The connections between servers with many groups.
+//! The transport of a whole machine, below those of its groups.
 
 use std::sync::Arc;
 
@@ -9,28 +9,31 @@ use kontiki::{GroupId, NodeId};
 
 use crate::wire::Links;
 
-/// Loses the messages of interrupted links. Simulated connections do not need this, because the
-/// simulation interrupts them itself.
-pub(super) struct LossyTransport {
+/// Records the inbox of a machine, so that it can receive evidence about other servers.
+pub(super) struct MachineTransport {
     pub(super) inner: Arc<dyn Transport>,
     pub(super) links: Arc<Links>,
     pub(super) server: u64,
+    /// Whether it loses the messages of interrupted links. Only hosts without simulated connections
+    /// need this.
+    pub(super) is_lossy: bool,
 }
 
-impl LossyTransport {
+impl MachineTransport {
     fn is_cut(&self, peer: &Peer) -> bool {
-        let to = self.links.directory.machine_at(&peer.address);
-        to.is_some_and(|to| self.links.is_cut(self.server, to))
+        let to = || self.links.directory.machine_at(&peer.address);
+        self.is_lossy && to().is_some_and(|to| self.links.is_cut(self.server, to))
     }
 }
 
 #[async_trait]
-impl Transport for LossyTransport {
+impl Transport for MachineTransport {
     fn check(&self, address: &str, message_bytes: u64) -> Result<u64, TransportError> {
         self.inner.check(address, message_bytes)
     }
 
     fn attach(&self, inbox: Arc<dyn Inbox>) {
+        self.links.inboxes.insert(self.server, &inbox);
         self.inner.attach(inbox);
     }
 
