@@ -1,6 +1,7 @@
-//! Demonstrates an election, the loss of a leader and a leadership transfer.
+//! Demonstrates an election, the crash of a leader and a leadership transfer.
 
 use kontiki::Status;
+use kontiki::runtime::{Runtime as _, Smol};
 
 use crate::output::{Failure, say};
 use crate::store::{Command, Hex, Store};
@@ -19,11 +20,20 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<(), Failure> {
     }
     drop(node);
 
-    say(format_args!("2. {} is shut down.", cluster.name(first)));
-    cluster.stop_node(first).await?;
+    say(format_args!("2. {} crashes.", cluster.name(first)));
+    let (follower, clock) = (cluster.node((first + 1) % 3)?, Smol::new());
+    let crashed_at = clock.now();
+    cluster.crash(first);
+    let command = Command::Put { key: Hex(key(WRITES)), value: written.clone(), only_if: None };
+    follower.propose(&command).await?;
+    let outage = (clock.now() - crashed_at).as_millis();
     let second = cluster.leader().await?;
     let raft = cluster.raft(second)?;
-    say(format_args!("3. {} was elected in term {}.", cluster.name(second), raft.status().term));
+    say(format_args!(
+        "3. {} was elected in term {}. The next write succeeded {outage} ms after the crash.",
+        cluster.name(second),
+        raft.status().term
+    ));
 
     let count = |store: &Store| {
         let is_stored =

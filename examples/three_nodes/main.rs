@@ -9,9 +9,9 @@
 //! commands to try, and one line for each change of the leader or the membership. On Ctrl-C or
 //! SIGTERM, the leader transfers its leadership, and all three nodes shut down.
 //!
-//! With `--demo`, it runs these steps and exits: elect a leader, write a hundred values, shut down
-//! the leader, read the values with a linearizable read, restart the old leader, and transfer the
-//! leadership back to it.
+//! With `--demo`, it runs these steps and exits: elect a leader, write a hundred values, crash the
+//! leader, measure the outage, read the values with a linearizable read, restart the old leader,
+//! and transfer the leadership back to it.
 
 #[cfg(feature = "encryption")]
 #[path = "../../cli/src/certificates.rs"]
@@ -32,6 +32,7 @@ mod demo;
 mod encrypted;
 mod link;
 mod options;
+mod process;
 #[cfg(not(feature = "encryption"))]
 mod recompile;
 
@@ -43,7 +44,6 @@ use std::time::Duration;
 
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
-use kontiki::runtime::Smol;
 use kontiki::storage::FileStoreConfig;
 use kontiki::transport::Bound;
 use kontiki::{Member, Node, Raft, Role, Status};
@@ -52,6 +52,7 @@ use self::front::Front;
 use self::link::Links;
 use self::options::Options;
 use self::output::{Failure, say};
+use self::process::Process;
 use self::service::{MAX_COMMAND_BYTES, Service};
 use self::store::Store;
 
@@ -59,6 +60,7 @@ use self::store::Store;
 pub(crate) struct RunningNode {
     pub(crate) node: Node<Store>,
     server: Server,
+    process: Process,
 }
 
 /// The name, the directory and the addresses of a node, which need not be running.
@@ -75,6 +77,7 @@ pub(crate) struct NodeSettings {
 /// The open ports of a node that is about to start.
 struct Ports {
     server: Server,
+    process: Process,
     front: Arc<Front>,
     transport: Bound,
 }
@@ -237,7 +240,8 @@ impl Cluster {
     }
 
     async fn listen(&mut self, number: usize) -> Result<Ports, Failure> {
-        let (runtime, settings) = (Arc::new(Smol::new()), &mut self.settings[number]);
+        let process = Process::new();
+        let (runtime, settings) = (Arc::new(process.clone()), &mut self.settings[number]);
         let (front, config) = (Arc::<Front>::default(), ServerConfig::default());
         let (net, handler) = (runtime.clone(), front.clone());
         let server = Server::bind(runtime.clone(), net, &settings.http, handler, config).await?;
@@ -245,14 +249,14 @@ impl Cluster {
         let link = self.links.settings(settings, &front);
         let transport = link.bind(runtime.clone(), runtime).await?;
         settings.peer.clone_from(&transport.address);
-        Ok(Ports { server, front, transport })
+        Ok(Ports { server, process, front, transport })
     }
 
     async fn start_node(&mut self, number: usize, ports: Ports) -> Result<(), Failure> {
         let peers: Vec<String> =
             self.settings.iter().map(|settings| settings.peer.clone()).collect();
         let settings = &mut self.settings[number];
-        let node = Node::builder(Smol::new(), Store::default())
+        let node = Node::builder(ports.process.clone(), Store::default())
             .data_dir(&settings.directory)
             .transport(ports.transport)
             .cluster(peers)
@@ -265,7 +269,8 @@ impl Cluster {
         let (raft, authorizer) = (node.raft().clone(), Arc::new(AllowAll::new()));
         let operator = Arc::new(OperatorApi::new(raft, authorizer, ApiConfig::default()));
         ports.front.serve(Service { node: node.clone(), operator });
-        self.running[number] = Some(RunningNode { node, server: ports.server });
+        self.running[number] =
+            Some(RunningNode { node, server: ports.server, process: ports.process });
         Ok(())
     }
 
@@ -325,8 +330,15 @@ impl Cluster {
         )
     }
 
+    /// Ends a node without a shutdown. It neither transfers its leadership nor informs the others.
+    pub(crate) fn crash(&mut self, number: usize) {
+        if let Some(running) = self.running[number].take() {
+            running.process.crash();
+        }
+    }
+
     /// Shuts down a node.
-    pub(crate) async fn stop_node(&mut self, number: usize) -> Result<(), Failure> {
+    async fn stop_node(&mut self, number: usize) -> Result<(), Failure> {
         if let Some(running) = self.running[number].take() {
             // The HTTP transport needs the server until the node has transferred its leadership.
             // Requests that wait for a change end with the node.

@@ -80,7 +80,7 @@ Options:
                         + 20. Peers connect to the port after each HTTP port. With 0, all ports
                         are selected automatically. An existing cluster continues on the new
                         ports. Defaults to 4646.
-      --demo            Demonstrate an election, a leader's shutdown and a leadership transfer, and
+      --demo            Demonstrate an election, a leader's crash and a leadership transfer, and
                         exit.
       --transport NAME  The transport between the nodes: http, quic, tcp or tls. Defaults to tcp.
   -h, --help            Print this help.

@@ -15,6 +15,7 @@ fn demo_succeeds_twice_on_one_directory() {
             for step in ["1. ", "2. ", "3. ", "4. ", "5. ", "6. "] {
                 assert!(exit.out.contains(&format!("\n{step}")), "{step} in {}", exit.out);
             }
+            assert!(exit.out.contains(" ms after the crash"), "{}", exit.out);
             assert!(exit.out.contains("finds 100 of 100"), "{}", exit.out);
             assert!(exit.out.contains("its own copy has 100 of 100 writes"), "{}", exit.out);
             let head = "Node       ID                                    Address          State";
