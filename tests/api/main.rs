@@ -26,6 +26,7 @@ mod disks;
 mod dropped_calls;
 mod events;
 mod existing_types;
+mod failover;
 mod first_leader;
 mod forgotten_needs;
 mod formation;

@@ -266,6 +266,20 @@ impl Cluster {
             }
         }
         self.send_snapshots();
+        self.announce_vacancies();
+    }
+
+    fn announce_vacancies(&mut self) {
+        let ids =
+            Vec::from_iter(self.servers.keys().copied().filter(|id| !self.isolated.contains(id)));
+        for &from in &ids {
+            let Some(announcement) = self.node(from).output().vacancy.take() else { continue };
+            for &to in ids.iter().filter(|to| **to != from) {
+                self.node(to).handle_heard(from);
+                self.node(to).handle_vacancy(from, announcement);
+            }
+            self.work();
+        }
     }
 
     fn send_snapshots(&mut self) {

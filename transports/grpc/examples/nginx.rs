@@ -1,4 +1,5 @@
-//! Tests a cluster behind a real nginx that ends idle and long calls. `cargo xtask nginx` runs it.
+//! Tests a cluster behind a real nginx that ends idle and long calls, and reloads.
+//! `cargo xtask nginx` runs it.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -67,10 +68,26 @@ async fn main() {
         }
     };
     let runtime = Tokio::current();
-    tokio::select! {
-        () = scenario::run(&runtime, &addresses, builders) => {}
-        () = reload => {}
+    let nodes = tokio::select! {
+        nodes = scenario::run(&runtime, &addresses, builders) => nodes,
+        never = reload => never,
+    };
+    reload_often(&nginx, &nodes).await;
+}
+
+/// Each reload closes the connections to the leader, as its crash would.
+async fn reload_often(nginx: &Nginx, nodes: &[Node<scenario::Lines>]) {
+    let elections = || Vec::from_iter(nodes.iter().map(|node| node.status().counters.elections));
+    let connections = || nodes[0].raft().transport_stats().counters.connected;
+    let (elections_before, connections_before) = (elections(), connections());
+    for reload in 0..100 {
+        nginx.signal("-HUP");
+        tokio::time::sleep(Duration::from_millis(1_300)).await;
+        nodes[reload % 3].propose(&reload.to_string()).await.unwrap();
     }
+    assert!(connections() >= connections_before + 90, "the reloads have not closed connections");
+    assert_eq!(elections(), elections_before);
+    println!("100 reloads without an election");
 }
 
 const CONFIG: &str = "

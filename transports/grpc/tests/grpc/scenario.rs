@@ -21,11 +21,12 @@ impl State for Lines {
 
 /// Runs three servers with these addresses. A fourth one joins, and needs a snapshot whose transfer
 /// takes ten seconds. No command may fail or be repeated, and the leader must not change.
+/// Returns the servers.
 pub(crate) async fn run(
     runtime: &dyn Runtime,
     addresses: &[String],
     builders: Vec<Builder<Node<Lines>>>,
-) {
+) -> Vec<Node<Lines>> {
     let mut builders = builders.into_iter().map(|builder| {
         builder.in_memory().exactly_once().cluster(&addresses[..3]).configure(|config| {
             config.max_snapshot_rate = 100_000;
@@ -64,6 +65,8 @@ pub(crate) async fn run(
         nodes.iter().map(|node| node.raft().transport_stats().counters.connected).sum();
     assert!(connections > 25, "the proxy has not ended calls: {connections} connections");
     println!("400 commands and a snapshot without an election, in {connections} connections");
+    nodes.push(last);
+    nodes
 }
 
 const LIMIT: Duration = Duration::from_secs(120);
