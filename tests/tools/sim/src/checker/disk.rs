@@ -25,6 +25,9 @@ pub(super) struct Disk {
     in_flight: Option<WriteBatch>,
     /// For the newest writes: the log before each one, and the watermark at its end.
     recent: VecDeque<(Summary, u64)>,
+    /// What a start has found after a loss that Guarantees admits. The next start finds it again,
+    /// although the other groups of a host have moved the watermark in between.
+    admitted: Option<Summary>,
 }
 
 /// The base, the last entry with its term, and the hard state.
@@ -146,6 +149,7 @@ impl Disk {
         let newest = self.recent.iter().rev().take(window.max_writes);
         let mut unproven = newest.take_while(|(_, watermark)| *watermark >= window.min_watermark);
         unproven.any(|(before, _)| *before == found.summary())
+            || self.admitted == Some(found.summary())
     }
 
     fn describe(&self) -> String {
@@ -313,7 +317,7 @@ impl Checker {
         if damaged && !matches && before.may_become(&found, window) {
             state.sometimes("damage at the end looked like a torn write");
             // As with an erased disk, a leader may still receive and count its acknowledgements.
-            state.disks.insert(id, before);
+            state.disks.insert(id, Disk { admitted: Some(found.summary()), ..before });
             return false;
         }
         let invariant = if damaged { Invariant::DamageFound } else { Invariant::DurableBeforeAck };

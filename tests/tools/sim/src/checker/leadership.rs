@@ -103,15 +103,7 @@ impl Checker {
 
     /// Records that a write of a log begins, or has ended with or without an fsync.
     pub(crate) fn time_write(&self, id: NodeId, has_synced: Option<bool>) {
-        let mut state = self.lock();
-        let (now, limit) = (state.sim.elapsed(), state.election_timeout / 4);
-        let disk = state.leadership.disks.entry(id).or_default();
-        let began = std::mem::replace(&mut disk.pending_since, has_synced.is_none().then_some(now));
-        let Some((began, has_synced)) = began.zip(has_synced) else { return };
-        let is_slow = now - began > limit;
-        if is_slow || disk.is_slow {
-            (disk.is_slow, disk.recovered_at) = (is_slow || !has_synced, Some(now));
-        }
+        self.lock().time_write(id, has_synced);
     }
 
     /// Records that an operator requests a transfer, or a change that may begin with one.
@@ -204,6 +196,8 @@ impl State {
     /// Removes the contacts of a server whose process has ended.
     pub(super) fn forget_contacts(&mut self, id: NodeId) {
         self.disturbed();
+        // The leader remembers a slow write, even if it has never ended.
+        self.time_write(id, Some(false));
         self.forget_traffic(id);
         self.places.forget_messages_to(id);
         let now = self.sim.elapsed();
@@ -212,6 +206,17 @@ impl State {
         leaders.remove(&id);
         if paused.remove(&id) {
             resumed.insert(id, now);
+        }
+    }
+
+    fn time_write(&mut self, id: NodeId, has_synced: Option<bool>) {
+        let (now, limit) = (self.sim.elapsed(), self.election_timeout / 4);
+        let disk = self.leadership.disks.entry(id).or_default();
+        let began = std::mem::replace(&mut disk.pending_since, has_synced.is_none().then_some(now));
+        let Some((began, has_synced)) = began.zip(has_synced) else { return };
+        let is_slow = now - began > limit;
+        if is_slow || disk.is_slow {
+            (disk.is_slow, disk.recovered_at) = (is_slow || !has_synced, Some(now));
         }
     }
 

@@ -326,6 +326,16 @@ impl Run {
             let pause = options.max_message_delay().max(10 * timeout).max(IDLE_TIMEOUT);
             self.until(pause + comparison, |_| false);
         }
+        if options.min_quorum.is_some() && options.lookup_ms > 0 {
+            // With slow lookups, autopilot waits longer than this before it removes a server that
+            // stays down.
+            let has_all = |run: &Self| {
+                let (cluster, members) = (&run.cluster, run.cluster.checker.membership());
+                let mut down = cluster.numbers(|state| state == State::Down).into_iter();
+                down.all(|n| members.member(cluster.id(n)).is_none())
+            };
+            self.until(self.cluster.checker.membership().autopilot().dead_server_timeout, has_all);
+        }
         // A command that was still pending may have got a lease.
         self.end_leases(&[Arc::clone(&self.cluster)]);
         if let Some(sessions) = self.cluster.options.sessions {
