@@ -95,10 +95,7 @@ pub(crate) async fn start(
         applied: restored.replayed.last,
     };
     let mut core = Core::start(start).map_err(StartError::Inconsistent)?;
-    core.give_head_start(if is_in_memory { HeadStart::AtOnce } else { HeadStart::Restart });
-    if !is_in_memory && has_listed_voters(&core, &parts.config) {
-        core.handle_restart();
-    }
+    shorten_first_election(&mut core, &parts.config, is_in_memory);
     let local = Local { cluster: identity.cluster, group: parts.group, node: identity.node };
     let mut state = NodeState::at_start(local.node, local.cluster, &core);
     // The state machine may still have to apply the membership again, but that is no joining.
@@ -310,8 +307,15 @@ async fn identify(parts: &mut Parts, recovered: &Recovered) -> Result<Identity, 
     Ok(identity)
 }
 
-/// Returns whether all other listed servers are voters. If not, the disks of all known voters may be
-/// old images, from before the others have joined. Their leader needs time to stop these servers.
+fn shorten_first_election(core: &mut Core, config: &Config, is_in_memory: bool) {
+    core.give_head_start(if is_in_memory { HeadStart::AtOnce } else { HeadStart::Restart });
+    if !is_in_memory && has_listed_voters(core, config) {
+        core.handle_restart();
+    }
+}
+
+/// Returns whether all other listed servers are voters. If not, all known voters may have old
+/// images from before the others have joined, whose leader needs time to stop these servers.
 fn has_listed_voters(core: &Core, config: &Config) -> bool {
     let is_voter = |address| core.membership().voters().any(|voter| &voter.address == address);
     config.cluster.iter().all(|address| *address == config.address || is_voter(address))
