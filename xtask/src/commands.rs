@@ -199,7 +199,7 @@ const PERFORMANCE: &[Command] = &[
         "bench",
         "Compares throughput and latency with other libraries, or draws the charts.",
         Options(
-            "[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts | large-state",
+            "[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts | outage-chart | large-state",
             steps::bench,
         ),
     ),

@@ -37,7 +37,7 @@ pub(crate) fn of_failed_leader() -> Goal {
     });
     let timeout = Config::default().election_timeout;
     let measured = median(gaps.map(|gap| gap.div_duration_f64(timeout)).collect());
-    let name = "failed leader, in simulated time: election timeouts without writes";
+    let name = "isolated leader, in simulated time: election timeouts without writes";
     Goal::on_smol(name, measured, Limit::AtMost(1.5))
 }
 

@@ -37,30 +37,45 @@ impl Link {
         directory: &Path,
     ) -> (Bound, Option<Server>) {
         let directory = directory.join(name);
-        let issued = authority.issue(&directory, vec![format!("{name}.benchmark")], 2099);
-        issued.expect("a certificate can be written to an empty directory");
+        issue_certificate(authority, name, &directory);
+        self.open_at(runtime, ANY, &directory).await
+    }
+
+    /// Like [`open`](Self::open), with a fixed address and the directory of a certificate.
+    pub(crate) async fn open_at<R: Runtime + Net>(
+        self,
+        runtime: &Arc<R>,
+        address: &str,
+        directory: &Path,
+    ) -> (Bound, Option<Server>) {
         let (tls, mut server) = (Tls::new("benchmark", directory), None);
         let settings: Box<dyn Bind> = match self {
-            Self::Grpc => Box::new(serve_grpc(&**runtime)),
+            Self::Grpc => Box::new(serve_grpc(&**runtime, address)),
             Self::Http => {
                 let http = Http::new("the secret of the benchmark");
                 let (net, config) = (runtime.clone(), ServerConfig::default());
-                let bound = Server::bind(runtime.clone(), net, ANY, http.handler(), config).await;
+                let bound =
+                    Server::bind(runtime.clone(), net, address, http.handler(), config).await;
                 let bound = server.insert(bound.expect("a port is free"));
                 Box::new(http.advertise(bound.local_address()))
             }
-            Self::Quic => Box::new(Quic::listen(ANY, tls)),
-            Self::Tcp => Box::new(Tcp::listen(ANY)),
-            Self::Tls => Box::new(Tcp::listen(ANY).tls(tls)),
+            Self::Quic => Box::new(Quic::listen(address, tls)),
+            Self::Tcp => Box::new(Tcp::listen(address)),
+            Self::Tls => Box::new(Tcp::listen(address).tls(tls)),
         };
         let bound = settings.bind(runtime.clone(), runtime.clone()).await;
         (bound.expect("a port is free"), server)
     }
 }
 
+pub(crate) fn issue_certificate(authority: &Authority, name: &str, directory: &Path) {
+    let issued = authority.issue(directory, vec![format!("{name}.benchmark")], 2099);
+    issued.expect("a certificate can be written to an empty directory");
+}
+
 /// Starts a tonic server with default settings, which runs as long as the runtime.
-fn serve_grpc(tokio: &dyn Runtime) -> Grpc {
-    let listener = std::net::TcpListener::bind(ANY).expect("a port is free");
+fn serve_grpc(tokio: &dyn Runtime, address: &str) -> Grpc {
+    let listener = std::net::TcpListener::bind(address).expect("a port is free");
     listener.set_nonblocking(true).expect("the socket is open");
     let address = listener.local_addr().expect("the socket is open");
     let grpc = Grpc::new("the secret of the benchmark").advertise(address.to_string());

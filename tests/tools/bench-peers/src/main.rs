@@ -31,6 +31,7 @@ mod memory_cluster;
 mod network;
 mod openraft_cluster;
 mod openraft_store;
+mod outages;
 #[path = "../../../examples/ports.rs"]
 mod ports;
 mod process;
@@ -97,6 +98,8 @@ fn main() {
             return large_state::main(&words[1..]).expect("the benchmark completes");
         }
         Some(network::ARGUMENT) => return network::serve(&words[1..]),
+        Some(outages::server::ARGUMENT) => return outages::server::run(&words[1..]),
+        Some("outage-chart") => return outages::draw_chart(),
         Some("charts") => return charts::draw(),
         _ => {}
     }
@@ -121,6 +124,7 @@ fn main() {
     if options.selects_name("failover") {
         others.extend([failover::of_failed_leader(), failover::of_transfer(options.rounds)]);
     }
+    others.extend(outages::measure(&options));
     if options.selects_name("idle memory") {
         others.extend(idle_memory::measure());
     }
