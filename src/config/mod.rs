@@ -88,6 +88,12 @@ pub struct Config {
     /// Restricts which servers may join the cluster. A joining server needs the same secret in its
     /// own policy. Default: every server that reaches the peer port may join.
     pub join_policy: JoinPolicy,
+    /// Whether the state of a cluster or of a backup may replace
+    /// [data from before kontiki](crate::StateMachine::has_existing_data). Default: `false`.
+    ///
+    /// Set it if this server has only a copy of the data, or if `restore` sets the data aside. The
+    /// server then joins an existing cluster, but still forms none together with other servers.
+    pub discard_existing_data: bool,
     /// The time after which a server without data replaces the silent voter whose address
     /// and name it has. Default: 2 minutes. Zero switches this off. The value of the leader counts.
     ///
@@ -323,6 +329,7 @@ impl Default for Config {
             role: Role::Voter,
             cluster: Vec::new(),
             join_policy: JoinPolicy::new(),
+            discard_existing_data: false,
             replace_lost_after: Duration::from_secs(120),
             witness: None,
             check_witness_every: Duration::from_secs(600),

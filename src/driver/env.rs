@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::existing_data::ExistingData;
 use super::server_env::ServerEnv;
 use super::shared::host_share::HostShare;
 use crate::common::id::{ClusterId, GroupId, NodeId};
@@ -27,6 +28,7 @@ pub(super) struct Env {
     /// `None` if this node does not run in a [`Host`](crate::Host).
     pub(super) host: Option<Arc<HostShare>>,
     pub(super) server: ServerEnv,
+    pub(super) existing_data: ExistingData,
 }
 
 impl Env {

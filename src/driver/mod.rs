@@ -27,6 +27,7 @@ mod context;
 mod directory;
 mod dispatch;
 mod env;
+mod existing_data;
 mod foreign_database;
 mod forming;
 mod health;

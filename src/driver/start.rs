@@ -10,6 +10,7 @@ use tracing::Instrument as _;
 
 use super::context::Shutdown;
 use super::env::Env;
+use super::existing_data::ExistingData;
 use super::foreign_database::{find_removal, spawn_removed};
 use super::machine::applier::{Applier, Callbacks, Database};
 use super::machine::call_times::CallTimes;
@@ -41,11 +42,10 @@ use crate::error::Removed;
 use crate::format_0;
 use crate::membership::Membership;
 use crate::parts::Parts;
-use crate::results::database::{DatabaseMismatch, RESET};
+use crate::results::database::RESET;
 use crate::results::operations::StartError;
 use crate::results::status::Status;
 use crate::runtime::Files;
-use crate::state::companion::Companion;
 use crate::state::machine::StateMachine;
 use crate::storage::{
     Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch, log_dropped_write,
@@ -73,7 +73,6 @@ pub(crate) async fn start(
     check_data_loss(&parts.config, &recovered, host.is_some())?;
     let identity = identify(&mut parts, &recovered).await?;
     server.check_old_data(identity.cluster)?;
-    check_imported_state(&parts.config, identity, companion.as_deref())?;
     recovered.identity = Some(identity);
     warn_of_dropped_write(&parts, &recovered);
     let usable = usable_snapshots(&*parts.snapshots, &recovered, identity.node).await?;
@@ -82,8 +81,9 @@ pub(crate) async fn start(
     if let Some(removed) = find_removal(&mut parts, &recovered, &membership).await? {
         return start_removed(parts, recovered, usable.into_iter().next(), removed);
     }
+    let existing = ExistingData::examine(&mut parts, companion.as_deref(), &recovered).await?;
     let (snapshot, restored) =
-        restore(&mut parts, usable, &recovered, membership.positions()).await?;
+        restore(&mut parts, usable, &recovered, membership.positions(), existing).await?;
     let seed = parts.config.seed.unwrap_or_else(|| parts.runtime.random());
     let start = Start {
         id: identity.node,
@@ -119,8 +119,8 @@ pub(crate) async fn start(
         let keep = restored.kind.files_to_keep(parts.config.snapshots_to_keep);
         prune(&*parts.snapshots, &shared, newest, keep).instrument(shared.span.clone()).await;
     }
-    spawn(parts, Extras { host, server, log_directory, ticks, seed }, core, restored, &shared)
-        .await?;
+    let extras = Extras { host, server, log_directory, ticks, seed, existing };
+    spawn(parts, extras, core, restored, &shared).await?;
     Ok(shared)
 }
 
@@ -169,20 +169,6 @@ fn check_data_loss(
     )))
 }
 
-/// Returns an error if this server would form a cluster with others although only its own database
-/// has content. Each founder takes its own state as the first one, so the replicas would differ.
-fn check_imported_state(
-    config: &Config,
-    identity: Identity,
-    companion: Option<&dyn Companion>,
-) -> Result<(), DatabaseMismatch> {
-    let may_found = identity.cluster.is_nil() && config.cluster.len() > 1;
-    match may_found && companion.is_some_and(Companion::has_imported_state) {
-        true => Err(DatabaseMismatch::NotEmpty),
-        false => Ok(()),
-    }
-}
-
 fn budget(config: &Config, host: Option<&HostShare>) -> Arc<Budget> {
     host.map_or_else(|| Budget::new(config.max_pending_bytes), |host| host.budget.part())
 }
@@ -201,6 +187,7 @@ struct Extras {
     log_directory: Option<Arc<dyn Files>>,
     ticks: Ticks,
     seed: u64,
+    existing: ExistingData,
 }
 
 /// Checks that the transport supports the configuration, and limits the appends to its queue.
@@ -337,7 +324,7 @@ fn first_status(state: NodeState, core: &Core, now: Instant) -> Arc<StatusCell> 
 /// Restores the sessions, and starts the tasks of the node.
 async fn spawn(
     parts: Parts,
-    Extras { host, server, log_directory, ticks, seed }: Extras,
+    Extras { host, server, log_directory, ticks, seed, existing }: Extras,
     mut core: Core,
     restored: Restored,
     shared: &Arc<SharedNode>,
@@ -357,6 +344,7 @@ async fn spawn(
         maintenance,
         host,
         server,
+        existing_data: existing,
     };
     let (reader, tasks, machine) = (log.reader(), apply_queue.mailbox(), parts.state_machine);
     let witness = Witnessing::new(record_numbers(&env, log_directory.clone()).await?);
@@ -489,7 +477,9 @@ fn new_applier(
         cost: Cost::default(),
         sessions,
         callbacks: Callbacks::default(),
-        database: Database::default(),
+        database: Database::new(
+            env.existing_data == ExistingData::Unknown && core.applied().index == 0,
+        ),
         is_digesting: Arc::default(),
         call_times: CallTimes::new(env),
         last_at_start: entry_at(core.last().index),

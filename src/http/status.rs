@@ -192,7 +192,9 @@ impl JoinError {
             // The node sends several requests, of which an earlier one may have been accepted.
             Self::CatchingUp | Self::Formation(_) | Self::NoLeader(_) => UNKNOWN,
             Self::NoResponse { .. } | Self::Stopped(_) | Self::Unreachable { .. } => UNKNOWN,
-            Self::AlreadyInitialized | Self::LostDisk(_) => StatusCode::CONFLICT,
+            Self::AlreadyInitialized | Self::ExistingData | Self::LostDisk(_) => {
+                StatusCode::CONFLICT
+            }
             Self::NotApproved | Self::WrongSecret => StatusCode::FORBIDDEN,
             Self::Rejected { source, .. } => source.http_status(),
             Self::Snapshot { .. } => FAILED,

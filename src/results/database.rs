@@ -47,11 +47,9 @@ pub enum DatabaseMismatch {
         /// The oldest position from which the node can continue.
         needed: LogId,
     },
-    /// A new server of a cluster with several servers has a database that already has content.
-    #[error(
-        "the database has content that the other servers lack; start a single server with it and \
-         let the others join, or give this server an empty database"
-    )]
+    /// The database has [data from before kontiki](crate::StateMachine::has_existing_data), but
+    /// this server would form a cluster with others, join one, or load the state of one.
+    #[error("the database has content that the other servers lack; {REPLICATE_EXISTING}")]
     NotEmpty,
 }
 
@@ -70,6 +68,10 @@ impl StartError {
     }
 }
 
+/// The advice for a server with data from before kontiki.
+pub(crate) const REPLICATE_EXISTING: &str = "start a single server with it and an empty data \
+    directory, and let the others join, or give this server an empty database (see \"Existing \
+    data\" in kontiki::guide::own_database)";
 /// The advice for a server whose data is corrupt or incomplete. The server must not restart from an
 /// old copy of its files, because it would have forgotten votes and acknowledged entries.
 pub(crate) const RESET: &str = "if the other servers have a quorum, run `kontiki data reset` on \

@@ -224,6 +224,10 @@ pub enum JoinError {
     /// Only [`Status::health`](crate::Status::health) returns this variant.
     #[error("{0}")]
     LostDisk(crate::LostDisk),
+    /// The state of the cluster would replace
+    /// [data from before kontiki](crate::StateMachine::has_existing_data).
+    #[error("{}", DatabaseMismatch::NotEmpty)]
+    ExistingData,
 }
 
 /// A command that is committed and applied on this server, with its response of type `R`.

@@ -70,6 +70,16 @@ pub trait BlockingStateMachine: Send + 'static {
         Ok(owner)
     }
 
+    /// Returns whether the store contains data of the application. The node then protects data from
+    /// before kontiki; see [`StateMachine::has_existing_data`].
+    ///
+    /// # Errors
+    ///
+    /// After an error, the node does not start.
+    fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+        Ok(None)
+    }
+
     /// Returns whether equal states have equal snapshots; see
     /// [`StateMachine::has_comparable_snapshots`].
     fn has_comparable_snapshots(&self) -> bool {
@@ -231,6 +241,10 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
 
     async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
         self.call(move |machine| machine.claim(owner)).await
+    }
+
+    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+        self.call(M::has_existing_data).await
     }
 
     fn has_comparable_snapshots(&self) -> bool {

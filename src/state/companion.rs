@@ -46,5 +46,8 @@ pub trait Companion: Debug + Send + Sync {
 
     /// Returns whether the database has content that did not come from a cluster. Only a single
     /// server may form a cluster with such content, because other founders would lack it.
+    ///
+    /// Unlike with [`has_existing_data`](crate::StateMachine::has_existing_data), the server may
+    /// join a cluster, so `restore` must set this content aside.
     fn has_imported_state(&self) -> bool;
 }

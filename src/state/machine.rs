@@ -78,7 +78,7 @@ pub trait StateMachine: Send + 'static {
     /// before that of [`applied`](Self::applied), if the database syncs in the background. The node
     /// then calls this method again later. An error stops the node.
     ///
-    /// The [guide](crate::guide::databases#other-databases) lists what the database must guarantee.
+    /// The [guide](crate::guide::own_database) lists what the database must guarantee.
     #[doc(alias("checkpoint", "fsync"))]
     async fn sync(&mut self) -> Result<LogId, BoxError> {
         Ok(LogId::default())
@@ -90,6 +90,22 @@ pub trait StateMachine: Send + 'static {
     /// The default implementation stores nothing, and returns `owner`.
     async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
         Ok(owner)
+    }
+
+    /// Returns whether the store contains data of the application, apart from its position and its
+    /// owner. The node calls this method at its start, if [`applied`](Self::applied) returns no
+    /// position. Such data is from before kontiki, and no other server has it.
+    ///
+    /// With `Some(true)`, the server can only form a cluster alone, whose first state is this data.
+    /// It refuses to form one with others, to join one, and to load another state; see
+    /// [the guide](crate::guide::own_database#existing-data). The remains of an interrupted
+    /// [`restore`](Self::restore) must not count, and a state in memory returns `Some(false)`.
+    ///
+    /// With the default, `None`, the data has no protection. The node only logs a warning if a
+    /// snapshot of it has more than 64 bytes.
+    #[doc(alias("has_imported_state", "is_empty"))]
+    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+        Ok(None)
     }
 
     /// Returns whether equal states have equal snapshots. The default is `true`. With `false`, the

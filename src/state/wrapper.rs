@@ -101,6 +101,11 @@ pub trait Wrapper: Send + 'static {
         inner.claim(owner).await
     }
 
+    /// Wraps [`StateMachine::has_existing_data`].
+    async fn has_existing_data(&mut self, inner: &mut dyn StateMachine) -> BoxResult<Option<bool>> {
+        inner.has_existing_data().await
+    }
+
     /// Wraps [`StateMachine::has_comparable_snapshots`].
     fn has_comparable_snapshots(&self, inner: &dyn StateMachine) -> bool {
         inner.has_comparable_snapshots()
@@ -292,6 +297,10 @@ impl<W: Wrapper> StateMachine for Wrapped<W> {
 
     async fn claim(&mut self, owner: NodeId) -> BoxResult<NodeId> {
         self.wrapper.claim(&mut *self.inner, owner).await
+    }
+
+    async fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
+        self.wrapper.has_existing_data(&mut *self.inner).await
     }
 
     fn has_comparable_snapshots(&self) -> bool {

@@ -146,6 +146,10 @@ impl<S: State> StateMachine for Machine<S> {
         self.format = Format::Json;
     }
 
+    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+        Ok(Some(false))
+    }
+
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
         let (runtime, threads) = (self.runtime.clone(), self.threads());
         Some(Arc::new(TypedDecoder::<S> { runtime, threads, state: PhantomData }))

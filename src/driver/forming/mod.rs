@@ -36,6 +36,7 @@ use self::discovery::request_introduction;
 use self::first_members::{check_first_members, cluster_of};
 use self::state::{CatchingUp, Forming, Founding, Joining, Phase, no_response};
 use super::context::NodeContext;
+use super::existing_data::{ExistingData, MAX_EMPTY_BYTES, warn_of_unprotected};
 use super::messages::{
     BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
 };
@@ -86,7 +87,7 @@ impl Forming {
         let decision = match (search.next_step(node.now)?, self.orphan) {
             // Such a server reports no list, so the lists also differ if all servers are like it.
             (Decision::Create(_) | Decision::Wait(FormationProblem::DifferentLists { .. }), _)
-                if node.env.server.joins_only =>
+                if joins_only(node) =>
             {
                 Decision::Wait(FormationProblem::JoinsOnly)
             }
@@ -117,7 +118,9 @@ impl Forming {
             // With the first state, this server can vote immediately, even if all others have
             // crashed.
             Decision::JoinAsFounder(cluster)
-                if cluster.membership.is_first() && self.orphan.is_none() =>
+                if cluster.membership.is_first()
+                    && self.orphan.is_none()
+                    && node.env.existing_data.may_found(cluster.membership.members().count()) =>
             {
                 return Some(self.found(cluster, Responder::None));
             }
@@ -201,10 +204,7 @@ impl Forming {
             BootstrapError::Membership("the servers in Config::cluster form the cluster themselves")
         } else if let Err(reason) = check_first_members(&members, node.env.id) {
             BootstrapError::Membership(reason)
-        } else if members.len() > 1
-            && node.shared.companion.as_ref().is_some_and(|it| it.has_imported_state())
-        {
-            // Each founder takes its own state as the first one, so the replicas would differ.
+        } else if !node.env.existing_data.may_found(members.len()) {
             BootstrapError::Membership("only a single server can begin with a non-empty database")
         } else if token.is_empty() && node.env.config.id.is_some() {
             BootstrapError::MissingToken
@@ -238,7 +238,15 @@ impl Forming {
     ) -> Option<FirstWrite> {
         let Phase::Founding(founding) = &mut self.state else { return None };
         let meta = match result {
-            Ok(taken) => taken.meta,
+            Ok(taken) => {
+                if node.env.existing_data == ExistingData::Unknown
+                    && founding.cluster.membership.members().count() > 1
+                    && taken.cost.bytes > MAX_EMPTY_BYTES as u64
+                {
+                    warn_of_unprotected("and the other founders do not receive it");
+                }
+                taken.meta
+            }
             Err(error) => {
                 // The log was not written, so this server may form a cluster later.
                 let (responder, reason) = (founding.responder.take(), error.to_string());
@@ -286,6 +294,9 @@ impl Forming {
             matches!(self.state, Phase::Joining(Joining { responder: Responder::None, .. }));
         if !matches!(self.state, Phase::Searching) && !is_automatic {
             return responder.fail(JoinError::AlreadyInitialized);
+        }
+        if node.env.existing_data == ExistingData::Protected {
+            return responder.fail(JoinError::ExistingData);
         }
         self.state = Phase::Joining(Joining {
             addresses,
@@ -549,7 +560,7 @@ impl Forming {
         }
         let listed = self.search.as_ref().map(|search| search.formation.addresses());
         // With another list, the others do not form a cluster with this server.
-        let may_form = self.orphan.is_none() && !node.env.server.joins_only;
+        let may_form = self.orphan.is_none() && !joins_only(node);
         let addresses = listed.filter(|_| may_form).unwrap_or_default().to_vec();
         let introduction = Introduction { id: node.env.id, addresses, cluster };
         (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
@@ -568,6 +579,11 @@ impl Forming {
         };
         Some(Cluster { id, membership: node.shared.node_state().membership })
     }
+}
+
+/// Returns whether this server must not form a cluster with the listed servers.
+fn joins_only(NodeContext { env, .. }: &NodeContext) -> bool {
+    env.server.joins_only || !env.existing_data.may_found(env.config.cluster.len())
 }
 
 /// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines

@@ -129,6 +129,8 @@ pub(crate) struct Database {
     /// The last command that the state machine has received since the start.
     pub(super) last_command: LogId,
     pub(super) has_owner: bool,
+    /// Whether the state may be from before kontiki, although the state machine does not say so.
+    pub(super) may_be_unreplicated: bool,
     /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
     /// because the sync might never catch up with the commands.
     pub(super) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
@@ -638,6 +640,7 @@ impl Applier {
 
     async fn restore(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         let began = self.runtime.now();
+        self.warn_before_first_restore().await;
         let mut reader = match self.snapshots.open(&meta, 0).await {
             Err(error) if is_transient(&error) => return Ok(JobDone::NotRestored(meta, error)),
             opened => opened?,

@@ -14,6 +14,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
 use crate::common::version::Version;
+use crate::driver::existing_data::{seems_to_have_data, warn_of_unprotected};
 use crate::driver::jobs::{call_application, spawn_job};
 use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UploadEvent};
 use crate::driver::snapshots::save::{Checkpoint, export, write_checkpoint, write_snapshot};
@@ -44,9 +45,16 @@ enum Durability {
     SnapshotFiles,
 }
 
+impl Database {
+    pub(crate) fn new(may_be_unreplicated: bool) -> Self {
+        Self { may_be_unreplicated, ..Self::default() }
+    }
+}
+
 impl Applier {
     /// Starts to write a checkpoint if the state is in a database, and otherwise a snapshot.
     pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
+        self.database.may_be_unreplicated = false;
         self.report_changes().await?;
         match self.plan_save(meta).await? {
             SavePlan::AwaitSync { synced, last_change } => {
@@ -235,6 +243,15 @@ impl Applier {
         }
         self.database.has_owner = true;
         Ok(())
+    }
+
+    /// Warns if the state of the cluster is about to replace what seems to be existing data.
+    pub(super) async fn warn_before_first_restore(&mut self) {
+        if std::mem::take(&mut self.database.may_be_unreplicated)
+            && seems_to_have_data(&mut **self.machine.lock().await).await
+        {
+            warn_of_unprotected("and the state of the cluster replaces it");
+        }
     }
 
     /// Makes a newly restored state durable, with this server as its owner. Returns the kind of the

@@ -6,13 +6,16 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use futures::io::AsyncRead;
+use futures::io::{AsyncRead, AsyncWrite};
+use sha2::{Digest as _, Sha256};
 
+use super::checked_write::Inspect;
 use super::save::{read_head, restore_cost};
 use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::position::Positions;
 use crate::core::{ApplyJob, membership_at};
+use crate::driver::existing_data::{ExistingData, seems_to_have_data, warn_of_unprotected};
 use crate::driver::jobs::call_application;
 use crate::driver::messages::{Cost, SnapshotKind};
 use crate::driver::sessions::table::SessionTable;
@@ -90,10 +93,20 @@ pub(crate) async fn restore(
     usable: Vec<SnapshotMeta>,
     recovered: &Recovered,
     positions: Positions,
+    existing_data: ExistingData,
 ) -> Result<(Option<SnapshotMeta>, Restored), StartError> {
     let id = recovered.identity.expect("a node has an identity when it starts").node;
     let applied = call_machine(parts.state_machine.applied()).await?;
     let is_database = applied != LogId::default() && is_database(parts).await?;
+    let applied = match existing_data {
+        ExistingData::Protected if !usable.is_empty() => {
+            find_equal_snapshot(parts, &usable).await?
+        }
+        _ => applied,
+    };
+    let may_lose_data = existing_data == ExistingData::Unknown
+        && !usable.is_empty()
+        && seems_to_have_data(&mut *parts.state_machine).await;
     let mut start = StartAttempt { parts, recovered, positions, id, applied, is_database };
     let (mut corrupt, mut needed) = (Vec::new(), None);
     let mut rest = usable.into_iter().peekable();
@@ -101,6 +114,9 @@ pub(crate) async fn restore(
         let failure = FailureSlot::default();
         match start.start_from(&meta, &failure).await {
             Ok(restored) => {
+                if may_lose_data && start.is_database {
+                    warn_of_unprotected("and a snapshot has replaced it");
+                }
                 for old in corrupt {
                     start.parts.snapshots.remove(&old).await?;
                 }
@@ -143,6 +159,49 @@ pub(crate) async fn restore(
         None,
         Restored { orphan, ..restored(applied, applied, SessionTable::default(), positions) },
     ))
+}
+
+/// Returns the position of the snapshot that equals the data from before kontiki.
+///
+/// A database gets a position only with its first command, so the server that has formed a cluster
+/// with it may restart without one. But the cluster may also have been formed without this data,
+/// or the old service may have changed it since. Loading a snapshot would then erase it.
+async fn find_equal_snapshot(
+    parts: &mut Parts,
+    usable: &[SnapshotMeta],
+) -> Result<LogId, StartError> {
+    let mut own = Sha256::new();
+    let state = call_machine(parts.state_machine.snapshot()).await?;
+    call_machine(state.write_to(&mut hashing(&mut own))).await?;
+    let (own, mut error) = (own.finalize(), DatabaseMismatch::NotEmpty.into());
+    for meta in usable {
+        match hash_of_state(&*parts.snapshots, meta).await.map(Sha256::finalize) {
+            Ok(stored) if stored == own => return Ok(meta.log_id),
+            Ok(_) => {}
+            Err(unreadable) => error = unreadable.into(),
+        }
+    }
+    Err(error)
+}
+
+async fn hash_of_state(
+    store: &dyn SnapshotStore,
+    meta: &SnapshotMeta,
+) -> Result<Sha256, StorageError> {
+    let (mut reader, mut hash) = (store.open(meta, 0).await?, Sha256::new());
+    let read = async {
+        read_head(&mut reader).await?;
+        futures::io::copy(reader, &mut hashing(&mut hash)).await
+    };
+    read.await.map_err(StorageError::io("reading a snapshot"))?;
+    Ok(hash)
+}
+
+fn hashing(hash: &mut Sha256) -> impl AsyncWrite + Send + Unpin {
+    Inspect(|_: &mut Context<'_>, bytes: &[u8]| {
+        hash.update(bytes);
+        Poll::Ready(Ok(bytes.len()))
+    })
 }
 
 /// Compares the stored state with the log, and with one snapshot file after another.

@@ -103,6 +103,11 @@ impl StateMachine for Mock {
         Ok(self.choose(NodeId::from(2), owner))
     }
 
+    async fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
+        self.call("has_existing_data", ())?;
+        Ok(self.choose(Some(true), None))
+    }
+
     fn has_comparable_snapshots(&self) -> bool {
         self.record("has_comparable_snapshots", ());
         self.choose(false, true)

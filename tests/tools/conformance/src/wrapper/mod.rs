@@ -86,6 +86,8 @@ suite! {
         forwards_sync,
         /// `claim` must be forwarded. Otherwise, the node accepts the database of another server.
         forwards_claim,
+        /// `has_existing_data` must be forwarded. Otherwise, data from before kontiki can be lost.
+        forwards_has_existing_data,
         /// `has_comparable_snapshots` must be forwarded. Otherwise, the node can report equal
         /// states as different.
         forwards_has_comparable_snapshots,
@@ -149,6 +151,10 @@ async fn forwards_sync(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
 
 async fn forwards_claim(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
     compare(&*fixture, "claim", |machine, _| machine.claim(NodeId::from(1))).await
+}
+
+async fn forwards_has_existing_data(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
+    compare(&*fixture, "has_existing_data", |machine, _| machine.has_existing_data()).await
 }
 
 async fn forwards_has_comparable_snapshots(fixture: Arc<dyn WrapperFixture>) -> CaseResult {

@@ -1,0 +1,98 @@
+//! Protects data that a state machine has from before kontiki.
+//!
+//! Such data is in no log. Each founder of a cluster takes its own state as the first one, so with
+//! several founders, the replicas would differ. A server that joins receives the state of the
+//! cluster, which would erase the data. Only a server that forms a cluster alone replicates it.
+
+use futures::io::Cursor;
+
+use super::jobs::call_application;
+use crate::common::id::LogId;
+use crate::parts::Parts;
+use crate::results::database::{DatabaseMismatch, REPLICATE_EXISTING};
+use crate::results::operations::StartError;
+use crate::state::companion::Companion;
+use crate::state::machine::StateMachine;
+use crate::storage::Recovered;
+
+/// Whether the state machine had data without a position when the node started.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum ExistingData {
+    Absent,
+    /// The data may be the only copy, and `restore` would erase it.
+    Protected,
+    /// `restore` sets the data aside, or the application has chosen to discard it.
+    Replaceable,
+    /// The state machine does not say.
+    Unknown,
+}
+
+impl ExistingData {
+    /// Asks the state machine. Returns an error if the node would endanger the data by itself.
+    pub(super) async fn examine(
+        parts: &mut Parts,
+        companion: Option<&dyn Companion>,
+        recovered: &Recovered,
+    ) -> Result<Self, StartError> {
+        let (found, config) = (Self::ask(parts, companion).await?, &parts.config);
+        if recovered.base.log_id.index > 0 {
+            // The server has the state of its cluster. `restore.rs` compares protected data to it.
+            return Ok(found);
+        }
+        let is_accepted = recovered.identity.is_some_and(|identity| !identity.cluster.is_nil());
+        let may_found = !is_accepted && config.cluster.len() > 1;
+        let may_join = is_accepted || config.cluster.iter().any(|other| *other != config.address);
+        let is_refused = match found {
+            Self::Absent | Self::Unknown => false,
+            Self::Protected => may_join,
+            Self::Replaceable => may_found && !config.discard_existing_data,
+        };
+        if is_refused { Err(DatabaseMismatch::NotEmpty.into()) } else { Ok(found) }
+    }
+
+    /// Returns whether this server may be one of so many founders of a cluster.
+    pub(super) fn may_found(self, founders: usize) -> bool {
+        founders <= 1 || matches!(self, Self::Absent | Self::Unknown)
+    }
+
+    async fn ask(parts: &mut Parts, companion: Option<&dyn Companion>) -> Result<Self, StartError> {
+        if companion.is_some_and(Companion::has_imported_state) {
+            return Ok(Self::Replaceable);
+        }
+        let machine = &mut parts.state_machine;
+        let has_data = call_application(async {
+            match machine.applied().await? == LogId::default() {
+                true => machine.has_existing_data().await,
+                false => Ok(Some(false)),
+            }
+        });
+        Ok(match has_data.await.map_err(StartError::state_machine)? {
+            Some(true) if parts.config.discard_existing_data => Self::Replaceable,
+            Some(true) => Self::Protected,
+            None if companion.is_none() => Self::Unknown,
+            _ => Self::Absent,
+        })
+    }
+}
+
+/// Returns whether a snapshot of the state is longer than that of an empty one.
+pub(super) async fn seems_to_have_data(machine: &mut dyn StateMachine) -> bool {
+    let mut buffer = [0; MAX_EMPTY_BYTES + 1];
+    let mut beginning = Cursor::new(&mut buffer[..]);
+    // The write of a longer state fails.
+    let _ =
+        call_application(async { machine.snapshot().await?.write_to(&mut beginning).await }).await;
+    beginning.position() > MAX_EMPTY_BYTES as u64
+}
+
+/// Warns of a state that seems to have data, although its state machine does not say so.
+pub(super) fn warn_of_unprotected(consequence: &str) {
+    tracing::warn!(
+        "the state of this new server is not empty, {consequence}; implement `has_existing_data` \
+         to protect data from before kontiki; {REPLICATE_EXISTING}"
+    );
+}
+
+/// The size up to which a snapshot is assumed to be that of an empty state. The documentation of
+/// `has_existing_data` contains this number.
+pub(super) const MAX_EMPTY_BYTES: usize = 64;
