@@ -6,10 +6,8 @@ use std::time::Instant;
 
 use futures::future::select;
 
-use super::atomic_batch::AtomicBatchLimits;
-use super::envelopes::Envelopes;
+use super::commands::{AtomicBatchLimits, Envelopes, OwnSession};
 use super::reads::LastRead;
-use super::sessions::OwnSession;
 use super::{Handle, Peers, Raft};
 use crate::common::id::ClusterId;
 #[cfg(doc)]

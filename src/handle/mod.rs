@@ -3,22 +3,17 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 pub(crate) mod any_error;
-mod atomic_batch;
 #[cfg(feature = "backup")]
 mod backup;
 #[cfg(feature = "storage-file")]
 pub(crate) mod builder;
-mod client_session;
 mod commands;
-mod envelopes;
-mod first_attempt;
 mod leadership;
 mod lifecycle;
 mod may_stop;
 mod membership;
 mod peers;
 mod reads;
-mod sessions;
 #[cfg(feature = "signal")]
 pub(crate) mod signal;
 #[cfg(feature = "storage-file")]
@@ -29,13 +24,11 @@ mod tasks;
 pub(crate) mod typed;
 mod waiting;
 
-use self::atomic_batch::AtomicBatchLimits;
-pub use self::client_session::Session;
-use self::envelopes::Envelopes;
+pub use self::commands::Session;
+use self::commands::{AtomicBatchLimits, Envelopes, OwnSession};
 pub use self::leadership::Leadership;
 pub use self::peers::Peers;
 use self::reads::LastRead;
-use self::sessions::OwnSession;
 use crate::common::id::NodeId;
 use crate::driver::{Call, Events, NodeState, Rejected, Responder, SharedNode, StatusWatch};
 use crate::error::StopReason;

@@ -9,10 +9,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
-use super::Raft;
 use super::atomic_batch::only;
 use super::sessions::{Detached, Numbered, OwnSession};
 use crate::common::oneshot::Receiver;
+use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::state::sessions::{Outcome, encode_command};
 use crate::storage::EntryKind;
@@ -21,7 +21,7 @@ type ProposeResult = Result<Applied, ProposeError>;
 
 /// A command in the session of its node. It is no `async fn`, whose future would be several times
 /// as large, also for callers without `exactly_once`.
-pub(super) struct ExactlyOnce<'a> {
+pub(in crate::handle) struct ExactlyOnce<'a> {
     raft: &'a Raft,
     kind: EntryKind,
     stage: Stage,
@@ -42,7 +42,7 @@ struct Attempt {
 
 impl Raft {
     /// Applies a valid command once, in the session of this node.
-    pub(super) fn propose_exactly_once(
+    pub(in crate::handle) fn propose_exactly_once(
         &self,
         own: &OwnSession,
         kind: EntryKind,

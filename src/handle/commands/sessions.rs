@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::lock::Mutex;
 
-use super::Raft;
 use super::atomic_batch::{Results, count_applied, only};
 use crate::common::id::SessionId;
 use crate::common::lock::lock;
 use crate::driver::InternalEntry;
 use crate::error::NoLeader;
+use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::{BoxFuture, Runtime};
 use crate::state::sessions::{CommandId, NUMBER_ZERO, Outcome, encode_command};
@@ -259,7 +259,7 @@ impl Outcome {
 
 /// The session of a node, which is registered before its first command.
 #[derive(Debug, Default)]
-pub(super) struct OwnSession(Mutex<Option<Arc<Registered>>>);
+pub(in crate::handle) struct OwnSession(Mutex<Option<Arc<Registered>>>);
 
 #[derive(Debug)]
 struct Registered {

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::Raft;
 use crate::error::NoLeader;
+use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::yield_now;
 use crate::state::sessions::CommandId;

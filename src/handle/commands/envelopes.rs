@@ -6,14 +6,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::Raft;
 use super::atomic_batch::Results;
-use super::commands::may_support;
+use super::may_support;
 use super::sessions::Detached;
 use crate::common::error_chain::Chain;
 use crate::common::version::Version;
 use crate::driver::NodeState;
 use crate::error::NoLeader;
+use crate::handle::Raft;
 use crate::results::operations::ProposeError;
 use crate::state::batch::Batch;
 use crate::state::sessions::COMMAND_HEAD_BYTES;
@@ -21,7 +21,7 @@ use crate::storage::EntryKind;
 
 /// What a handle remembers about the version of the cluster, which never decreases.
 #[derive(Debug, Default)]
-pub(super) struct Envelopes {
+pub(in crate::handle) struct Envelopes {
     are_active: AtomicBool,
     has_waited: AtomicBool,
     /// The end of the wait. A member that never starts must delay only the first commands.
@@ -31,7 +31,7 @@ pub(super) struct Envelopes {
 }
 
 impl Envelopes {
-    pub(super) fn new(replica_since: Option<Instant>) -> Self {
+    pub(in crate::handle) fn new(replica_since: Option<Instant>) -> Self {
         Self { replica_since, ..Self::default() }
     }
 }
@@ -109,7 +109,7 @@ impl Raft {
     }
 
     /// Returns an error if this envelope cannot be proposed.
-    pub(super) fn check_envelope(
+    pub(in crate::handle) fn check_envelope(
         &self,
         kind: EntryKind,
         envelope: &Bytes,

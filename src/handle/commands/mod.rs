@@ -4,8 +4,18 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+mod atomic_batch;
+mod client_session;
+mod envelopes;
+mod first_attempt;
+mod sessions;
+
+pub(super) use self::atomic_batch::AtomicBatchLimits;
+use self::atomic_batch::only;
+pub use self::client_session::Session;
+pub(super) use self::envelopes::Envelopes;
+pub(super) use self::sessions::OwnSession;
 use super::Raft;
-use super::atomic_batch::only;
 use crate::common::oneshot::Receiver;
 use crate::common::version::Version;
 use crate::config::COMMAND_OVERHEAD_BYTES;

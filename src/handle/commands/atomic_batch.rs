@@ -8,11 +8,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::Raft;
 use super::sessions::Detached;
 use crate::common::oneshot::Receiver;
 use crate::config::{COMMAND_OVERHEAD_BYTES, Config};
 use crate::driver::{Call, ProposeCaller, Responder};
+use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::storage::EntryKind;
 
@@ -173,13 +173,13 @@ pub(super) fn only(results: Results) -> Result<Applied, ProposeError> {
 
 /// The limits of an atomic batch. It must fit in one proposal, and in the limit on pending bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AtomicBatchLimits {
+pub(in crate::handle) struct AtomicBatchLimits {
     max_commands: usize,
     max_bytes: usize,
 }
 
 impl AtomicBatchLimits {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(in crate::handle) fn new(config: &Config) -> Self {
         let max_bytes = usize::try_from(config.max_proposal_bytes()).unwrap_or(usize::MAX);
         Self {
             max_commands: config.limits.max_bundle_commands.max(),
