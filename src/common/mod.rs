@@ -4,6 +4,7 @@ pub(crate) mod codec;
 pub(crate) mod error_chain;
 #[cfg(test)]
 pub(crate) mod fixture;
+pub(crate) mod gate;
 pub(crate) mod id;
 #[cfg(test)]
 pub(crate) mod interleavings;

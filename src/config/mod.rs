@@ -136,6 +136,9 @@ pub struct Config {
     /// [membership change](crate::StateMachine::membership_changed) during a restore may take three
     /// times as long.
     pub request_timeout: Duration,
+    /// The time for which [`Raft::run_until`](crate::Raft::run_until) waits for pending commands
+    /// before it shuts the node down. Default: 2 s.
+    pub drain_timeout: Duration,
     /// Whether the leader confirms linearizable reads without messages while its lease is valid.
     /// Default: `false`.
     ///
@@ -338,6 +341,7 @@ impl Default for Config {
             election_timeout: Duration::from_secs(1),
             fast_elections: true,
             request_timeout: Duration::from_secs(10),
+            drain_timeout: Duration::from_secs(2),
             lease_reads: false,
             exactly_once: false,
             sessions: SessionLimits::default(),

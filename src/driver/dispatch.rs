@@ -78,7 +78,7 @@ impl Driver {
             Call::Read(responder) => {
                 reads.complete_when_confirmed(node, Completion::read(responder), deadline);
             }
-            Call::Shutdown => leadership.request_shutdown(node),
+            Call::Shutdown => leadership.request_shutdown(node, commands.expects_forwarded(node)),
             Call::Snapshot(responder) => snapshots.request(node, responder),
             Call::Survey(number, request) => self.survey(self.node.env.id, number, request),
             Call::TestPeer(since, responder) => {

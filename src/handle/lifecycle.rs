@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::select;
 
@@ -20,7 +20,7 @@ use crate::format_0;
 use crate::membership::{Member, Membership};
 use crate::parts::Parts;
 use crate::results::operations::{BootstrapError, JoinError, SnapshotError, StartError};
-use crate::runtime::BoxFuture;
+use crate::runtime::{BoxFuture, LONGEST};
 use crate::storage::SnapshotMeta;
 
 impl Raft {
@@ -203,21 +203,40 @@ impl Raft {
         self.call(Call::Snapshot, |limit| SnapshotError::Overloaded { limit }).await
     }
 
-    /// Waits until `signal` completes or the node stops, and then [shuts it down](Self::shutdown).
+    /// Waits until `signal` completes or the node stops, and then shuts it down gracefully:
+    ///
+    /// 1. New commands fail with [`Stopped`](crate::ProposeError::Stopped), and are not applied.
+    ///    Reads continue, and so do the commands that other servers forward.
+    /// 2. Pending commands complete, within [`Config::drain_timeout`].
+    /// 3. The node [shuts down](Self::shutdown). A leader stays for one heartbeat interval after
+    ///    its transfer, so that forwarded commands go to the next leader.
     ///
     /// `signal` is any future. For Ctrl-C and SIGTERM, use `kontiki::shutdown_signal`, which needs
     /// the feature `signal`. Return the error from `main`, so that a supervisor notices it.
+    /// With `async {}`, the shutdown begins at once.
     ///
     /// # Errors
     ///
     /// Returns the reason if the node has stopped because of a failure.
+    #[doc(alias("drain", "graceful shutdown"))]
     pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
         select(pin!(signal), pin!(self.stopped())).await;
+        self.until(self.runtime().now() + self.drain_timeout(), self.drain()).await;
         self.shutdown().await
+    }
+
+    /// Rejects further commands at once. The future completes when none is pending.
+    pub(crate) fn drain(&self) -> impl Future<Output = ()> + use<> {
+        self.shared().commands.close()
+    }
+
+    pub(crate) fn drain_timeout(&self) -> Duration {
+        self.shared().with_config(|config| config.drain_timeout.min(LONGEST))
     }
 
     /// Stops the node. It finishes the current write and releases its stores and its transport.
     /// Returns when another node can use them, also if the node is stopping already.
+    /// Unlike [`run_until`](Self::run_until), it does not wait for pending commands.
     ///
     /// A leader first transfers its leadership to another voter, which takes at most
     /// [`Config::election_timeout`]. Then pending calls return an error. The remaining steps take

@@ -38,6 +38,7 @@ impl Peers {
     pub async fn propose_envelope(&self, envelope: Bytes) -> Result<Applied, ProposeError> {
         let (raft, kind) = (&self.raft, self.raft.command_kind().as_envelope());
         raft.check_envelope(kind, &envelope)?;
+        let _pass = raft.admit()?;
         raft.ensure_versions(Version { kontiki: Version::ENVELOPES, application: 0 }).await?;
         match &raft.handle.own_session {
             Some(own) => raft.propose_exactly_once(own, kind, envelope).await,

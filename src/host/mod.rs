@@ -186,14 +186,28 @@ impl Host {
     }
 
     /// Waits until `signal` completes or the host stops, and then [shuts it down](Self::shutdown).
-    /// See [`Raft::run_until`].
+    /// Pending commands of its groups complete first; see [`Raft::run_until`].
     ///
     /// # Errors
     ///
     /// Returns the reason if the host has stopped because of a failure.
     pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
         select(pin!(signal), pin!(self.stopped())).await;
+        let raft = self.raft();
+        raft.until(raft.runtime().now() + raft.drain_timeout(), self.drain()).await;
         self.shutdown().await
+    }
+
+    /// Rejects further commands in all groups, and waits until none is pending.
+    pub(crate) async fn drain(&self) {
+        let drains: Vec<_> = {
+            let replicas = self.shared().replicas();
+            replicas.values().filter_map(|replica| Some(replica.running()?.raft.drain())).collect()
+        };
+        for drained in drains {
+            drained.await;
+        }
+        self.raft().drain().await;
     }
 
     /// Stops all groups and then the host. Groups that this server leads get another leader first.

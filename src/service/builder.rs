@@ -1,13 +1,13 @@
 //! Configures and starts an HTTP service.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
 use super::HttpService;
 use super::response::{HttpError, HttpResult, Request};
 use super::router::{Router, Routes};
-use crate::error::StopReason;
+use crate::common::gate::Gate;
 use crate::handle::Raft;
 use crate::host::Host;
 use crate::http::{Handler, Server, ServerConfig};
@@ -143,7 +143,8 @@ impl<H: Clone + Send + Sync + 'static> HttpServiceBuilder<H> {
     }
 
     /// Sets how long a [shutdown](HttpService::shutdown) waits for pending writes, and then again
-    /// for the last responses. Defaults to 2 seconds.
+    /// for the last responses. Defaults to
+    /// [`Config::drain_timeout`](crate::Config::drain_timeout).
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.settings.drain_timeout = timeout.min(LONGEST);
         self
@@ -170,6 +171,7 @@ impl Settings {
     fn new(raft: Raft, host: Option<Host>, address: String) -> Self {
         Self {
             sockets: raft.net(),
+            drain_timeout: raft.drain_timeout(),
             raft,
             host,
             address,
@@ -182,7 +184,6 @@ impl Settings {
             api_config: ApiConfig::default(),
             server_config: ServerConfig::default(),
             idle_timeout: None,
-            drain_timeout: Duration::from_secs(2),
         }
     }
 
@@ -202,26 +203,20 @@ impl Settings {
         };
         let (raft, has_operator_api) = (self.raft, self.authorizer.is_some());
         let authorizer = self.authorizer.unwrap_or_else(|| Arc::new(TokenList::new([""; 0])));
-        let (operator, shutdown): (_, BoxFuture<'_, Result<(), StopReason>>) = match self.host {
-            Some(host) => (
-                OperatorApi::for_host(host.clone(), authorizer, self.api_config),
-                Box::pin(host.shutdown()),
-            ),
-            None => (
-                OperatorApi::new(raft.clone(), authorizer, self.api_config),
-                Box::pin(raft.clone().shutdown()),
-            ),
+        let operator = match self.host.clone() {
+            Some(host) => OperatorApi::for_host(host, authorizer, self.api_config),
+            None => OperatorApi::new(raft.clone(), authorizer, self.api_config),
         };
         let operator = match self.prometheus {
             Some(render) => operator.with_prometheus(render),
             None => operator,
         };
-        let (mounted, routes, writes) = (self.mounted, self.routes, Mutex::default());
+        let (mounted, routes, writes) = (self.mounted, self.routes, Gate::default());
         let router = Arc::new(Router { mounted, operator, has_operator_api, routes, writes });
         let (runtime, handler) = (raft.shared_runtime(), Arc::clone(&router));
         let server = Server::bind(runtime, net, &self.address, handler, self.server_config).await?;
         let server = self.idle_timeout.into_iter().fold(server, Server::idle_timeout);
         tracing::info!(address = server.local_address(), "serving HTTP");
-        Ok(HttpService { server, router, raft, shutdown, drain_timeout: self.drain_timeout })
+        Ok(HttpService { server, router, raft, host: self.host, drain_timeout: self.drain_timeout })
     }
 }

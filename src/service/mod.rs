@@ -45,8 +45,8 @@ pub use self::response::{HttpError, HttpResult, Request, Response, json, read_js
 use self::router::Router;
 use crate::error::StopReason;
 use crate::handle::Raft;
+use crate::host::Host;
 use crate::http::Server;
-use crate::runtime::BoxFuture;
 
 /// A running HTTP service. [`Node::http_service`](crate::Node::http_service) returns its builder.
 ///
@@ -56,8 +56,7 @@ pub struct HttpService {
     server: Server,
     router: Arc<Router>,
     raft: Raft,
-    /// Shuts down the node or the host.
-    shutdown: BoxFuture<'static, Result<(), StopReason>>,
+    host: Option<Host>,
     drain_timeout: Duration,
 }
 
@@ -82,8 +81,8 @@ impl HttpService {
     /// Shuts down the service and the node, in this order:
     ///
     /// 1. `/ready` and new requests to the application's routes get status 503.
-    /// 2. Pending requests that may change something, such as a `POST`, complete. If the node
-    ///    stopped first, their outcome would be unknown.
+    /// 2. Pending requests that may change something, such as a `POST`, complete, and then the
+    ///    commands of other tasks. If the node stopped first, their outcome would be unknown.
     /// 3. The node transfers its leadership and stops. This ends long polls and subscriptions.
     /// 4. The port is closed, and the remaining responses are sent.
     ///
@@ -93,10 +92,18 @@ impl HttpService {
     ///
     /// Returns the reason if the node had stopped before because of a failure.
     pub async fn shutdown(self) -> Result<(), StopReason> {
-        let Self { server, router, raft, shutdown, drain_timeout } = self;
+        let Self { server, router, raft, host, drain_timeout } = self;
         let deadline = || raft.runtime().now() + drain_timeout;
-        raft.until(deadline(), router.drain()).await;
-        let stopped = shutdown.await;
+        let end = deadline();
+        // A route may propose several commands, so the node accepts them until all routes are done.
+        raft.until(end, router.writes.close()).await;
+        let stopped = if let Some(host) = host {
+            raft.until(end, host.drain()).await;
+            host.shutdown().await
+        } else {
+            raft.until(end, raft.drain()).await;
+            raft.clone().shutdown().await
+        };
         raft.until(deadline(), server.shutdown()).await;
         stopped
     }

@@ -1,14 +1,12 @@
 //! Passes each request to its handler, and counts those that a shutdown must wait for.
 
-use std::future::poll_fn;
-use std::sync::{Arc, Mutex};
-use std::task::{Poll, Waker};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use http::StatusCode;
 
 use super::response::{HttpError, HttpResult, Request, Response};
-use crate::common::lock::lock;
+use crate::common::gate::{Gate, Pass};
 use crate::http::Handler;
 use crate::operator::OperatorApi;
 use crate::runtime::BoxFuture;
@@ -22,37 +20,16 @@ pub(super) struct Router {
     /// Otherwise, the operator API serves only probes and metrics.
     pub(super) has_operator_api: bool,
     pub(super) routes: Routes,
-    pub(super) writes: Mutex<Writes>,
-}
-
-/// The requests to the application that may change something.
-#[derive(Default)]
-pub(super) struct Writes {
-    pending: usize,
-    is_draining: bool,
-    drained: Option<Waker>,
+    /// Counts the requests to the application that may change something.
+    pub(super) writes: Gate,
 }
 
 impl Router {
-    /// Rejects further requests to the application, and waits for its pending writes.
-    pub(super) async fn drain(&self) {
-        poll_fn(|cx| {
-            let mut writes = lock(&self.writes);
-            (writes.is_draining, writes.drained) = (true, Some(cx.waker().clone()));
-            if writes.pending == 0 { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
-    }
-
     /// Returns an error during a shutdown. Otherwise, counts the request if it is a write.
-    fn admit(&self, request: &Request) -> Result<Option<PendingWrite<'_>>, HttpError> {
-        let mut writes = lock(&self.writes);
-        if writes.is_draining {
-            return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the server shuts down"));
-        }
-        let is_write = !request.method().is_safe();
-        writes.pending += usize::from(is_write);
-        Ok(is_write.then(|| PendingWrite(&self.writes)))
+    fn admit(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
+        let closed = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the server shuts down");
+        let pass = self.writes.enter().ok_or_else(closed)?;
+        Ok((!request.method().is_safe()).then_some(pass))
     }
 
     async fn route(&self, request: Request) -> HttpResult {
@@ -76,18 +53,5 @@ impl Router {
 impl Handler for Router {
     async fn handle(&self, request: Request) -> Response {
         self.route(request).await.unwrap_or_else(Response::from)
-    }
-}
-
-/// Counts a write until it is dropped, also if its client disconnects or its route panics.
-struct PendingWrite<'a>(&'a Mutex<Writes>);
-
-impl Drop for PendingWrite<'_> {
-    fn drop(&mut self) {
-        let mut writes = lock(self.0);
-        writes.pending -= 1;
-        let drained = if writes.pending == 0 { writes.drained.take() } else { None };
-        drop(writes);
-        drained.into_iter().for_each(Waker::wake);
     }
 }

@@ -30,6 +30,7 @@ use crate::transport::{Rejection, Reply, RequestBody, RequestId};
 pub(super) struct Commands {
     pub(super) own: OwnCommands,
     forwarded: ForwardedCommands,
+    last_forwarded: Option<Instant>,
     /// The time since which commands wait for disk space.
     lacks_space_since: Option<Instant>,
 }
@@ -60,7 +61,12 @@ impl Commands {
     pub(super) fn new(node: &NodeContext) -> Self {
         let applying = Arc::clone(&node.shared.applying_callers);
         let own = OwnCommands::new(node.core.applied().index, applying);
-        Self { own, forwarded: ForwardedCommands::default(), lacks_space_since: None }
+        Self {
+            own,
+            forwarded: ForwardedCommands::default(),
+            last_forwarded: None,
+            lacks_space_since: None,
+        }
     }
 
     /// Returns the commands that this leader proposes next, unless it has reached a limit.
@@ -235,6 +241,7 @@ impl Commands {
         commands: Vec<Bytes>,
         deadline: Instant,
     ) {
+        self.last_forwarded = Some(node.now);
         let max_bytes = node.env.config.max_command_bytes;
         if commands.iter().any(|command| command.len() > max_bytes) {
             return node.respond_to(id, Err(Rejection::TooLarge { max_bytes }));
@@ -281,6 +288,13 @@ impl Commands {
         let commit = if hangs { 0 } else { node.core.commit() };
         self.own.expire(node.now, commit, &reason);
         self.lacks_space_since = self.lacks_space_since.filter(|_| self.has_queued());
+    }
+
+    /// Returns whether commands of other servers may be on their way. Idle groups of a host do not
+    /// count, because thousands of them would delay its shutdown.
+    pub(super) fn expects_forwarded(&self, node: &NodeContext) -> bool {
+        let is_recent = |at| node.now < at + node.env.config.request_timeout;
+        node.env.host.is_none() || self.last_forwarded.is_some_and(is_recent)
     }
 
     pub(super) fn is_busy(&self) -> bool {

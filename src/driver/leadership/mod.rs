@@ -3,7 +3,7 @@
 //! `preferred_leader.rs` finds a better leader in a tick. At the end of each turn, the event loop
 //! checks whether the transfer has ended.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 mod preferred_leader;
 
@@ -26,6 +26,9 @@ pub(super) struct Leadership {
     preferred_leader: PreferredLeader,
     /// The time at which a leader whose state machine hangs contacts the other voters again.
     next_applied_request: Option<Instant>,
+    /// How long this leader stays after the transfer of its shutdown, and then the end of that time.
+    linger: Duration,
+    stop_at: Option<Instant>,
 }
 
 struct PendingTransfer {
@@ -95,8 +98,13 @@ impl Leadership {
 
     /// Shuts the node down for a caller. A leader transfers its leadership first, so that the
     /// cluster does not wait for an election timeout.
-    pub(super) fn request_shutdown(&mut self, node: &mut NodeContext) {
-        if matches!(self.transfer, Some(PendingTransfer { trigger: Trigger::Shutdown, .. })) {
+    ///
+    /// If it `expects_commands` of other servers, it stays to reject those that are on their way.
+    /// Without a response, their senders could not pass them to the next leader.
+    pub(super) fn request_shutdown(&mut self, node: &mut NodeContext, expects_commands: bool) {
+        if self.stop_at.is_some()
+            || matches!(self.transfer, Some(PendingTransfer { trigger: Trigger::Shutdown, .. }))
+        {
             return;
         }
         if node.core.can_serve()
@@ -104,6 +112,9 @@ impl Leadership {
         {
             // It would otherwise stop before the target of an earlier transfer can campaign.
             self.fail_all(node, &StopReason::Shutdown);
+            if expects_commands && node.shared.commands.is_closed() {
+                self.linger = node.env.config.heartbeat_interval;
+            }
             let deadline = node.now + node.env.config.election_timeout;
             return self.start(node, target, Trigger::Shutdown, deadline);
         }
@@ -154,6 +165,9 @@ impl Leadership {
     /// Responds to the caller of a transfer that has ended, or continues with the removal of this
     /// server.
     pub(super) fn finish_transfer(&mut self, node: &mut NodeContext) -> Next {
+        if self.stop_at.is_some_and(|at| at <= node.now) {
+            node.shutdown.begin(StopReason::Shutdown);
+        }
         let Some((trigger, result)) = self.take_ended(node.now, &node.core) else {
             return Next::Nothing;
         };
@@ -167,6 +181,10 @@ impl Leadership {
             // The server that sent the request sends it to the new leader.
             Trigger::Change(request) => request.reject(NoLeader::default()),
             Trigger::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
+            Trigger::Shutdown if !self.linger.is_zero() && !node.core.is_leader() => {
+                self.stop_at = Some(node.now + self.linger);
+                Next::Nothing
+            }
             // Another server leads now, or no other server can.
             Trigger::Shutdown => {
                 if node.core.is_leader() {
@@ -239,7 +257,7 @@ impl Leadership {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.transfer.is_some()
+        self.transfer.is_some() || self.stop_at.is_some()
     }
 
     /// Returns whether this leader will transfer its leadership without a call.

@@ -25,6 +25,7 @@ use self::status_cell::StatusCell;
 use self::time_estimate::TimeEstimate;
 use super::messages::{Budget, Call, Inbound, JobDone};
 use crate::common::error_chain::Chain;
+use crate::common::gate::Gate;
 use crate::common::id::{ClusterId, NodeId};
 use crate::common::limits::Limits;
 use crate::common::lock::lock;
@@ -44,6 +45,8 @@ use crate::transport::Local;
 #[derive(Debug)]
 pub(crate) struct SharedNode {
     pub(crate) calls: Mailbox<Call>,
+    /// Counts the commands of callers in this process, including their retries.
+    pub(crate) commands: Gate,
     pub(crate) budget: Arc<Budget>,
     pub(crate) max_command_bytes: usize,
     /// The maximum size of a list of responses that are kept for late callers. There are at most
@@ -111,6 +114,7 @@ impl SharedNode {
         Self {
             span,
             calls: Mailbox::new(config.max_pending_requests),
+            commands: Gate::default(),
             budget,
             max_command_bytes: config.max_command_bytes,
             // While entries are applied, their responses are separate from the earlier ones.

@@ -56,18 +56,17 @@ impl Raft {
         &self,
         commands: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> Vec<Result<Applied, ProposeError>> {
-        let commands: Vec<Bytes> = commands.into_iter().map(Into::into).collect();
-        let kind = self.command_kind();
-        for (index, command) in commands.iter().enumerate() {
-            if let Err(error) = self.check_command(kind, command) {
-                return error.reject_all(index, commands.len());
-            }
+        let mut commands: Vec<Bytes> = commands.into_iter().map(Into::into).collect();
+        if commands.is_empty() {
+            return Vec::new();
         }
-        if self.must_await_versions() && !commands.is_empty() {
-            return self.propose_after_versions(commands).await;
-        }
-        let proposing = self.clone().propose_parts(commands, None);
-        if kind == EntryKind::Session {
+        let prepared = match self.prepare(self.command_kind(), &mut commands) {
+            Ok(prepared) => prepared,
+            Err(refusal) => return refusal.into_results(commands.len()).await,
+        };
+        let Some(kind) = prepared.kind else { return self.propose_after_versions(commands).await };
+        let proposing = self.clone().propose_parts(kind, commands, None);
+        if kind.has_command_id() {
             return Detached::new(&self.handle.runtime, proposing).await;
         }
         proposing.await
@@ -77,16 +76,10 @@ impl Raft {
     /// one ends at `deadline`, or by default after the request timeout.
     pub(super) async fn propose_parts(
         self,
-        mut commands: Vec<Bytes>,
+        kind: EntryKind,
+        commands: Vec<Bytes>,
         mut deadline: Option<Instant>,
     ) -> Results {
-        let (kind, count) = (self.current_kind(self.command_kind()), commands.len());
-        for (index, command) in commands.iter_mut().enumerate().take_while(|_| kind.is_envelope()) {
-            match self.wrap(kind, std::mem::take(command)) {
-                Ok(envelope) => *command = envelope,
-                Err(error) => return error.reject_all(index, count),
-            }
-        }
         let mut results = Results::new();
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];

@@ -121,7 +121,10 @@ impl Sequence {
         raft: &Raft,
         command: Bytes,
     ) -> Result<Applied, ProposeError> {
-        raft.check_command(EntryKind::Session, &command)?;
+        if self.may_be_applied {
+            // An invalid command must not count as another attempt of the earlier one.
+            raft.check_command(EntryKind::Session, &command)?;
+        }
         if let Some(earlier) = self.unresolved.clone().filter(|earlier| *earlier != command) {
             match self.attempt(raft, earlier).await {
                 Ok(_) | Err(ProposeError::AlreadyApplied) => {}
@@ -133,16 +136,16 @@ impl Sequence {
         self.attempt(raft, command).await
     }
 
-    /// Proposes the next command, which is valid. Advances if it was applied.
+    /// Proposes the next command. Advances if it was applied.
     async fn attempt(&mut self, raft: &Raft, command: Bytes) -> Result<Applied, ProposeError> {
         // The future may be dropped while the command is pending.
         let may_be_applied = std::mem::replace(&mut self.may_be_applied, true);
         let is_new = self.unresolved.replace(command.clone()).is_none();
-        let result = raft.propose_checked(self.next, &command).await;
+        let result = raft.propose_once(self.next, command).await;
         let is_invalid =
             matches!(result, Err(ProposeError::Encoding { .. } | ProposeError::TooLarge { .. }));
-        if is_new && is_invalid && raft.shared().companion.is_some() {
-            // The command has no valid envelope. A resumed session would otherwise repeat it before
+        if is_new && is_invalid {
+            // A resumed session would otherwise repeat an invalid envelope or number before
             // each later command, and never advance.
             (self.may_be_applied, self.unresolved) = (may_be_applied, None);
             return result;

@@ -46,13 +46,13 @@ impl Raft {
 
     /// Proposes valid commands after [`await_versions`](Self::await_versions). Like other commands,
     /// they are not cancelled if the caller drops the future.
-    pub(super) fn propose_after_versions(&self, commands: Vec<Bytes>) -> Detached<Results> {
+    pub(super) fn propose_after_versions(&self, mut commands: Vec<Bytes>) -> Detached<Results> {
         let raft = self.clone();
         Detached::new(&self.handle.runtime, async move {
             let deadline = raft.deadline();
-            match raft.await_versions(deadline).await {
-                Ok(()) => raft.propose_parts(commands, Some(deadline)).await,
-                Err(error) => vec![Err(error); commands.len()],
+            match raft.prepare_after_versions(raft.command_kind(), &mut commands, deadline).await {
+                Ok(kind) => raft.propose_parts(kind, commands, Some(deadline)).await,
+                Err(refusal) => refusal.into_results(commands.len()).await,
             }
         })
     }

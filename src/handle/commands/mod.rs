@@ -1,5 +1,6 @@
-//! Commands.
+//! Commands. `propose`, `propose_many` and `propose_once` all begin in `prepare.rs`.
 
+use std::slice;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ mod atomic_batch;
 mod client_session;
 mod envelopes;
 mod first_attempt;
+mod prepare;
 mod sessions;
 
 pub(super) use self::atomic_batch::AtomicBatchLimits;
@@ -38,13 +40,14 @@ impl Raft {
     /// The call ends within [`Config::request_timeout`](crate::Config::request_timeout) and one
     /// tick.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied, ProposeError> {
-        let command = command.into();
-        self.check_command(self.command_kind(), &command)?;
-        if self.must_await_versions() {
+        let mut command = command.into();
+        let prepared = match self.prepare(self.command_kind(), slice::from_mut(&mut command)) {
+            Ok(prepared) => prepared,
+            Err(refusal) => return only(refusal.into_results(1).await),
+        };
+        let Some(kind) = prepared.kind else {
             return only(self.propose_after_versions(vec![command]).await);
-        }
-        let kind = self.current_kind(self.command_kind());
-        let command = self.wrap(kind, command)?;
+        };
         if let Some(own) = &self.handle.own_session {
             return self.propose_exactly_once(own, kind, command).await;
         }

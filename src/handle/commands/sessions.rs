@@ -12,13 +12,14 @@ use bytes::Bytes;
 use futures::lock::Mutex;
 
 use super::atomic_batch::{Results, count_applied, only};
+use super::prepare::Refusal;
 use crate::common::id::SessionId;
 use crate::common::lock::lock;
 use crate::driver::InternalEntry;
 use crate::error::NoLeader;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
-use crate::runtime::{BoxFuture, Runtime};
+use crate::runtime::{BoxFuture, Runtime, yield_now};
 use crate::state::sessions::{CommandId, NUMBER_ZERO, Outcome, encode_command};
 use crate::storage::EntryKind;
 
@@ -35,6 +36,16 @@ impl Raft {
     /// See [`ProposeError`]. A retry is always safe.
     #[doc(alias("SyncGetSession"))]
     pub async fn register_session(&self) -> Result<SessionId, ProposeError> {
+        match self.admit() {
+            Ok(_pass) => self.register_admitted().await,
+            Err(error) => {
+                yield_now().await;
+                Err(error)
+            }
+        }
+    }
+
+    async fn register_admitted(&self) -> Result<SessionId, ProposeError> {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());
         let entry = InternalEntry::RegisterSession { session, limits: self.handle.session_limits };
@@ -55,7 +66,8 @@ impl Raft {
     ///
     /// # Errors
     ///
-    /// See [`ProposeError`]. After [`ProposeError::Unknown`], retry with the same id.
+    /// See [`ProposeError`]. After [`ProposeError::Unknown`], retry with the same id. The
+    /// [outcome](ProposeError::outcome) of an error says nothing about earlier calls with this id.
     pub async fn propose_once(
         &self,
         id: CommandId,
@@ -64,23 +76,18 @@ impl Raft {
         if id.number == 0 {
             return Err(ProposeError::Encoding { reason: NUMBER_ZERO.to_owned() });
         }
-        let command = command.into();
-        self.check_command(EntryKind::Session, &command)?;
-        self.propose_checked(id, &command).await
-    }
-
-    /// Like [`propose_once`](Self::propose_once), for a valid command.
-    pub(super) async fn propose_checked(
-        &self,
-        id: CommandId,
-        command: &Bytes,
-    ) -> Result<Applied, ProposeError> {
-        let deadline = self.deadline();
-        if self.must_await_versions() {
-            Box::pin(self.await_versions(deadline)).await?;
-        }
-        let kind = self.current_kind(EntryKind::Session);
-        let entry = encode_command(id, &self.wrap(kind, command.clone())?);
+        let (mut commands, deadline) = ([command.into()], self.deadline());
+        let prepare = async {
+            let prepared = self.prepare(EntryKind::Session, &mut commands)?;
+            let later = self.prepare_after_versions(EntryKind::Session, &mut commands, deadline);
+            let kind = if let Some(kind) = prepared.kind { kind } else { Box::pin(later).await? };
+            Ok::<_, Refusal>((kind, prepared))
+        };
+        let (kind, _prepared) = match prepare.await {
+            Ok(prepared) => prepared,
+            Err(refusal) => return only(refusal.into_results(1).await),
+        };
+        let entry = encode_command(id, &commands[0]);
         only(self.retry(kind, &[entry], deadline, None).await.outcomes())
     }
 
@@ -311,7 +318,7 @@ impl OwnSession {
         if let Some(session) = &*session {
             return Ok(Arc::clone(session));
         }
-        let id = raft.register_session().await?;
+        let id = raft.register_admitted().await?;
         let (next, unused) = (AtomicU64::new(1), std::sync::Mutex::default());
         let registered = Registered { id, next, unused };
         Ok(Arc::clone(session.insert(Arc::new(registered))))

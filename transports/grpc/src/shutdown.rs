@@ -9,13 +9,16 @@ use kontiki::{BoxError, Error, Raft};
 
 /// Runs a tonic server until `signal` completes or the node fails, and then shuts down both.
 ///
-/// `serve` receives the future to pass to `serve_with_shutdown`. The node stops first, because a
-/// leader needs the server to transfer its leadership, and tonic would wait forever for the calls
-/// of the other servers. Then pending calls have five seconds to complete. Without this limit,
-/// tonic would also wait for the connection of a server that has lost its power.
+/// `serve` receives the future to pass to `serve_with_shutdown`. First the node
+/// [drains](Raft::run_until) and stops: pending commands complete, and new ones are not applied.
+/// The server runs until then, because both need it to receive messages. Then the handlers have
+/// five seconds to respond. Without this limit, tonic would also wait for the connection of a
+/// server that has lost its power.
 ///
-/// With a `Host`, pass `host.raft()`, and let `signal` end with the shutdown of the
-/// host, which also stops its groups.
+/// tonic does not tell which handlers run, so a handler's second command counts as a new one. Use
+/// one command or [`Raft::propose_many`] for each call, or let `signal` wait for such handlers.
+///
+/// With a `Host`, pass `host.raft()`, and `host.clone().run_until(signal)` as the signal.
 ///
 /// # Errors
 ///
@@ -32,9 +35,8 @@ where
     let node = raft.clone();
     let server = serve(Box::pin(async move { drop(node.stopped().await) }));
     let stop = async {
-        select(pin!(signal), pin!(raft.stopped())).await;
         // The call below returns the result.
-        let _ = raft.clone().shutdown().await;
+        let _ = raft.clone().run_until(signal).await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
     };
     let served = match select(pin!(server), pin!(stop)).await {

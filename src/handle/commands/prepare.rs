@@ -1,0 +1,96 @@
+//! What every command passes before its first attempt: validation, admission and its envelope.
+//!
+//! Retries do not come here again. So a shutdown waits for them, and never reports a command as
+//! not applied after an attempt with an unknown outcome.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::atomic_batch::Results;
+use crate::common::gate::Pass;
+use crate::handle::Raft;
+use crate::results::operations::ProposeError;
+use crate::runtime::yield_now;
+use crate::storage::EntryKind;
+
+/// The commands of a call, which may be proposed. A shutdown waits until this value is dropped.
+pub(super) struct Prepared<'a> {
+    /// `None` if they need [`prepare_after_versions`](Raft::prepare_after_versions) first.
+    pub(super) kind: Option<EntryKind>,
+    _pass: Pass<'a>,
+}
+
+/// The reason why no command of a call is proposed.
+pub(super) struct Refusal {
+    /// The invalid command, unless the error concerns all of them.
+    index: Option<usize>,
+    error: Box<ProposeError>,
+}
+
+impl Raft {
+    /// Validates commands, admits them, and replaces them by their envelopes.
+    #[inline]
+    pub(super) fn prepare(
+        &self,
+        kind: EntryKind,
+        commands: &mut [Bytes],
+    ) -> Result<Prepared<'_>, Refusal> {
+        for (index, command) in commands.iter().enumerate() {
+            self.check_command(kind, command).map_err(Refusal::at(index))?;
+        }
+        let pass = self.admit()?;
+        let kind = (!self.must_await_versions()).then(|| self.wrap_all(kind, commands));
+        Ok(Prepared { kind: kind.transpose()?, _pass: pass })
+    }
+
+    /// Completes the preparation of the first commands of a state machine with a companion.
+    pub(super) async fn prepare_after_versions(
+        &self,
+        kind: EntryKind,
+        commands: &mut [Bytes],
+        deadline: Instant,
+    ) -> Result<EntryKind, Refusal> {
+        self.await_versions(deadline).await?;
+        self.wrap_all(kind, commands)
+    }
+
+    /// Returns an error if the node [drains](Self::run_until).
+    #[inline]
+    pub(in crate::handle) fn admit(&self) -> Result<Pass<'_>, ProposeError> {
+        self.shared().commands.enter().ok_or_else(|| self.stop_reason().into())
+    }
+
+    #[inline]
+    fn wrap_all(&self, kind: EntryKind, commands: &mut [Bytes]) -> Result<EntryKind, Refusal> {
+        let kind = self.current_kind(kind);
+        if kind.is_envelope() {
+            for (index, command) in commands.iter_mut().enumerate() {
+                *command = self.wrap(kind, std::mem::take(command)).map_err(Refusal::at(index))?;
+            }
+        }
+        Ok(kind)
+    }
+}
+
+impl Refusal {
+    fn at(index: usize) -> impl FnOnce(ProposeError) -> Self {
+        move |error| Self { index: Some(index), error: Box::new(error) }
+    }
+
+    /// Returns the results of a call with `count` commands.
+    pub(super) async fn into_results(self, count: usize) -> Results {
+        if let Some(index) = self.index {
+            return self.error.reject_all(index, count);
+        }
+        // A caller that retries in a loop would keep the node from finishing its shutdown.
+        yield_now().await;
+        vec![Err(*self.error); count]
+    }
+}
+
+impl From<ProposeError> for Refusal {
+    fn from(error: ProposeError) -> Self {
+        Self { index: None, error: Box::new(error) }
+    }
+}
