@@ -19,6 +19,7 @@ mod client;
 mod connections;
 #[cfg(feature = "http-server")]
 mod io_adapter;
+pub(crate) mod outcome;
 #[cfg(feature = "http-server")]
 mod request_clock;
 #[cfg(feature = "http-server")]
@@ -34,6 +35,7 @@ mod witness_handler;
 
 #[cfg(feature = "http-client")]
 pub use self::client::Client;
+pub use self::outcome::{OUTCOME_HEADER, error_response};
 #[cfg(feature = "http-server")]
 pub use self::server::{Server, ServerConfig};
 #[cfg(feature = "tower")]

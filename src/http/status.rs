@@ -29,6 +29,9 @@ impl Error {
     /// - 504: the request may have had an effect, or may still have one.
     /// - 4xx: the request had no effect, and the client must change it.
     /// - 500: any other failure. The request may have had an effect, and a retry does not help.
+    ///
+    /// A client cannot tell these from the statuses of a proxy, so prefer
+    /// [`error_response`](super::error_response), which adds the outcome.
     #[must_use]
     pub fn http_status(&self) -> StatusCode {
         match self {

@@ -8,7 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::handle::any_error::Error;
+use crate::http::outcome::{outcome_of, text_response};
 use crate::http::{Body, BodyError};
+use crate::results::operations::Outcome;
 
 /// A request to the routes of the application.
 pub type Request = http::Request<Body>;
@@ -20,19 +22,25 @@ pub type HttpResult = Result<Response, HttpError>;
 /// The failure of a route. The client receives its status, and its message as plain text.
 ///
 /// The operator `?` converts every error of kontiki, with its
-/// [`http_status`](crate::Error::http_status): 503 if the request had no effect, and 504 if its
-/// outcome is unknown.
+/// [`http_status`](crate::Error::http_status), and the [outcome](crate::http::OUTCOME_HEADER) of a
+/// command.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct HttpError {
     status: StatusCode,
     message: String,
+    outcome: Option<Outcome>,
 }
 
 impl HttpError {
     /// Creates an error with any status.
     pub fn new(status: StatusCode, message: impl Display) -> Self {
-        Self { status, message: message.to_string() }
+        Self { status, message: message.to_string(), outcome: None }
+    }
+
+    /// Creates the error for a request that does not reach the routes.
+    pub(super) fn refused(status: StatusCode, message: &str) -> Self {
+        Self { outcome: Some(Outcome::NotApplied), ..Self::new(status, message) }
     }
 
     /// Creates an error with status 400, as in `text.parse().map_err(HttpError::bad_request)?`.
@@ -56,7 +64,7 @@ impl HttpError {
 impl<E: Into<Error>> From<E> for HttpError {
     fn from(error: E) -> Self {
         let error = error.into();
-        Self::new(error.http_status(), error)
+        Self { outcome: outcome_of(&error), ..Self::new(error.http_status(), error) }
     }
 }
 
@@ -70,10 +78,8 @@ impl From<BodyError> for HttpError {
 }
 
 impl From<HttpError> for Response {
-    fn from(HttpError { status, message }: HttpError) -> Self {
-        let mut response = with_type("text/plain; charset=utf-8", format!("{message}\n").into());
-        *response.status_mut() = status;
-        response
+    fn from(HttpError { status, message, outcome }: HttpError) -> Self {
+        text_response(status, outcome, &message).map(Body::from)
     }
 }
 

@@ -27,7 +27,8 @@ pub(super) struct Router {
 impl Router {
     /// Returns an error during a shutdown. Otherwise, counts the request if it is a write.
     fn admit(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
-        let closed = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the server shuts down");
+        let closed =
+            || HttpError::refused(StatusCode::SERVICE_UNAVAILABLE, "the server shuts down");
         let pass = self.writes.enter().ok_or_else(closed)?;
         Ok((!request.method().is_safe()).then_some(pass))
     }

@@ -1,13 +1,17 @@
 //! The gRPC status for each error of kontiki.
 
+use http::HeaderName;
 use kontiki::Error;
+use kontiki::http::{OUTCOME_HEADER, error_response};
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 /// Converts an error of kontiki for the clients of your own services, as in
 /// `node.propose(&command).await.map_err(status)?`.
 ///
-/// The code is `UNAVAILABLE` only if the request had no effect, so clients may retry it. It is
-/// `UNKNOWN` if the command may have been applied. Other codes mean that a retry does not help.
+/// The error of a command has its [outcome](OUTCOME_HEADER) in the metadata `kontiki-outcome`.
+/// Only `not-applied` makes a retry safe: gRPC clients produce `UNAVAILABLE` themselves if the
+/// connection breaks after the command was applied.
 pub fn status(error: impl Into<Error>) -> Status {
     let error = error.into();
     let code = match error.http_status().as_u16() {
@@ -19,7 +23,10 @@ pub fn status(error: impl Into<Error>) -> Status {
         504 => Code::Unknown,
         _ => Code::Internal,
     };
-    Status::new(code, error.to_string())
+    let message = error.to_string();
+    let outcome = error_response(error).headers_mut().remove(OUTCOME_HEADER);
+    let headers = outcome.into_iter().map(|it| (HeaderName::from_static(OUTCOME_HEADER), it));
+    Status::with_metadata(code, message, MetadataMap::from_headers(headers.collect()))
 }
 
 #[cfg(test)]
@@ -30,15 +37,21 @@ mod tests {
 
     #[test]
     fn only_a_command_without_effect_may_be_retried() {
-        for (error, code) in [
-            (ProposeError::Superseded, Code::Unavailable),
-            (ProposeError::Unknown, Code::Unknown),
-            (ProposeError::SessionExpired, Code::FailedPrecondition),
-            (ProposeError::TooLarge { bytes: 2, max_bytes: 1 }, Code::InvalidArgument),
-            (ProposeError::AlreadyApplied, Code::Internal),
+        for (error, code, outcome) in [
+            (ProposeError::Superseded, Code::Unavailable, "not-applied"),
+            (ProposeError::Unknown, Code::Unknown, "unknown"),
+            (ProposeError::SessionExpired, Code::FailedPrecondition, "unknown"),
+            (
+                ProposeError::TooLarge { bytes: 2, max_bytes: 1 },
+                Code::InvalidArgument,
+                "not-applied",
+            ),
+            (ProposeError::AlreadyApplied, Code::Internal, "applied"),
         ] {
             let status = status(error.clone());
             assert_eq!((status.code(), status.message()), (code, &*error.to_string()));
+            assert_eq!(status.metadata().get(OUTCOME_HEADER).unwrap(), outcome);
         }
+        assert!(status(kontiki::ReadError::TimedOut).metadata().is_empty());
     }
 }
