@@ -125,7 +125,7 @@ fn digest(token: &str) -> [u8; 32] {
 
 /// Returns whether the page of another site has made a browser send this request. Browsers do not
 /// show the response to that page, so read requests are harmless.
-pub(super) fn is_forged(head: &Parts) -> bool {
+pub(crate) fn is_forged(head: &Parts) -> bool {
     let header = |name: &str| head.headers.get(name).map(HeaderValue::as_bytes);
     let is_foreign = match (header("sec-fetch-site"), header("origin")) {
         (Some(site), _) => matches!(site, b"cross-site" | b"same-site"),
@@ -141,6 +141,8 @@ pub(super) fn is_forged(head: &Parts) -> bool {
     };
     head.method != Method::GET && is_foreign
 }
+
+pub(crate) const FORGED: &str = "requests from pages of other sites are rejected";
 
 #[cfg(test)]
 mod tests {

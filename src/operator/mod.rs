@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use http::StatusCode;
 use http::request::Parts;
 
-mod auth;
+pub(crate) mod auth;
 mod backup;
 mod call;
 mod cluster;
@@ -106,8 +106,7 @@ impl OperatorApi {
             return result;
         }
         if auth::is_forged(head) {
-            let text = "requests from pages of other sites are rejected";
-            return Err(ApiError::new(StatusCode::FORBIDDEN, text));
+            return Err(ApiError::new(StatusCode::FORBIDDEN, auth::FORGED));
         }
         let call = nomad::parse(head)?;
         let Operation::AgentHealth { types } = &call.operation else {

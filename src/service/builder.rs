@@ -33,6 +33,7 @@ struct Settings {
     host: Option<Host>,
     address: String,
     routes: Routes,
+    rejects_cross_site: bool,
     mounted: Vec<(String, Arc<dyn Handler>)>,
     authorizer: Option<Arc<dyn Authorizer>>,
     prometheus: Option<Box<dyn Fn() -> String + Send + Sync>>,
@@ -77,12 +78,27 @@ impl<H: Clone + Send + Sync + 'static> HttpServiceBuilder<H> {
     ///
     /// If the function panics, only its request fails, with status 500. It shares the threads of
     /// the runtime with the heartbeats of the node, so it must not block.
+    ///
+    /// Its future is dropped if the client disconnects. A command may still be applied, but the
+    /// code after `propose` never runs. A response without a `Content-Type` is sent as plain text.
+    /// A `HEAD` request for which the function returns 404 or 405 is passed again as `GET`.
     pub fn routes<F>(mut self, routes: impl Fn(H, Request) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = HttpResult> + Send + 'static,
     {
         let handle = self.handle.clone();
         self.settings.routes = Box::new(move |request| Box::pin(routes(handle.clone(), request)));
+        self
+    }
+
+    /// Responds with status 403 if a page of another origin makes a browser send a request that may
+    /// change something, such as a `POST`. Other clients are not affected.
+    ///
+    /// Without it, any page that a user of your network visits can send commands. Omit it only if
+    /// the routes accept such requests on purpose, or check them themselves.
+    #[doc(alias("CORS", "CSRF"))]
+    pub fn reject_cross_site(mut self) -> Self {
+        self.settings.rejects_cross_site = true;
         self
     }
 
@@ -176,6 +192,7 @@ impl Settings {
             host,
             address,
             routes: Box::new(|_| Box::pin(async { Err(HttpError::not_found()) })),
+            rejects_cross_site: false,
             mounted: Vec::new(),
             authorizer: None,
             prometheus: None,
@@ -212,7 +229,14 @@ impl Settings {
             None => operator,
         };
         let (mounted, routes, writes) = (self.mounted, self.routes, Gate::default());
-        let router = Arc::new(Router { mounted, operator, has_operator_api, routes, writes });
+        let router = Arc::new(Router {
+            mounted,
+            operator,
+            has_operator_api,
+            routes,
+            rejects_cross_site: self.rejects_cross_site,
+            writes,
+        });
         let (runtime, handler) = (raft.shared_runtime(), Arc::clone(&router));
         let server = Server::bind(runtime, net, &self.address, handler, self.server_config).await?;
         let server = self.idle_timeout.into_iter().fold(server, Server::idle_timeout);

@@ -1,9 +1,10 @@
 //! The requests, responses and errors of an application's routes.
 
 use std::fmt::Display;
+use std::io;
 
 use http::StatusCode;
-use http::header::{CONTENT_TYPE, HeaderValue};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -14,7 +15,7 @@ use crate::results::operations::Outcome;
 
 /// A request to the routes of the application.
 pub type Request = http::Request<Body>;
-/// A response. `Response::new("text".into())` has status 200.
+/// A response. `Response::new("text".into())` has status 200, and is plain text.
 pub type Response = http::Response<Body>;
 /// The result of a route.
 pub type HttpResult = Result<Response, HttpError>;
@@ -71,6 +72,9 @@ impl<E: Into<Error>> From<E> for HttpError {
 impl From<BodyError> for HttpError {
     fn from(error: BodyError) -> Self {
         match error {
+            BodyError::Io(ref cause) if cause.kind() == io::ErrorKind::TimedOut => {
+                Self::new(StatusCode::REQUEST_TIMEOUT, error)
+            }
             BodyError::Io(_) => Self::bad_request(error),
             BodyError::TooLarge { .. } => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error),
         }
@@ -92,7 +96,9 @@ pub fn json(value: &impl Serialize) -> HttpResult {
     let failed = |error| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error);
     let mut body = serde_json::to_vec(value).map_err(failed)?;
     body.push(b'\n');
-    Ok(with_type("application/json", body.into()))
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
 }
 
 /// Reads the body of a request as JSON, whatever its `Content-Type` says. For another limit than
@@ -100,18 +106,17 @@ pub fn json(value: &impl Serialize) -> HttpResult {
 ///
 /// # Errors
 ///
-/// Returns status 413 if the body is longer, and 400 if it is invalid or incomplete.
+/// Returns status 413 if the body is longer, 408 if it stalls, and 400 if it is invalid.
 pub async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, HttpError> {
+    let announced = request.headers().get(CONTENT_LENGTH).and_then(|it| it.to_str().ok());
+    // The first read would send `100 Continue`.
+    if announced.and_then(|it| it.parse().ok()) > Some(MAX_JSON_BYTES as u64) {
+        return Err(BodyError::TooLarge { max_bytes: MAX_JSON_BYTES }.into());
+    }
     let body = request.into_body().collect(MAX_JSON_BYTES).await?;
     // Editors on Windows may save a file with a byte-order mark.
     let parsed = serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body));
     parsed.map_err(|error| HttpError::bad_request(format!("the body is invalid: {error}")))
-}
-
-fn with_type(content_type: &'static str, body: Body) -> Response {
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
 }
 
 const MAX_JSON_BYTES: usize = 1 << 20;

@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use http::StatusCode;
+use http::header::HOST;
+use http::{Method, StatusCode, Version};
 
 use super::response::{HttpError, HttpResult, Request, Response};
 use crate::common::gate::{Gate, Pass};
-use crate::http::Handler;
+use crate::http::outcome::without_sniffing;
+use crate::http::{Body, Handler};
 use crate::operator::OperatorApi;
+use crate::operator::auth::{FORGED, is_forged};
 use crate::runtime::BoxFuture;
 
 /// The routes of the application.
@@ -20,6 +23,7 @@ pub(super) struct Router {
     /// Otherwise, the operator API serves only probes and metrics.
     pub(super) has_operator_api: bool,
     pub(super) routes: Routes,
+    pub(super) rejects_cross_site: bool,
     /// Counts the requests to the application that may change something.
     pub(super) writes: Gate,
 }
@@ -34,9 +38,17 @@ impl Router {
     }
 
     async fn route(&self, request: Request) -> HttpResult {
+        let (head, body) = request.into_parts();
+        if self.rejects_cross_site && !head.method.is_safe() && is_forged(&head) {
+            return Err(HttpError::refused(StatusCode::FORBIDDEN, FORGED));
+        }
+        let request = Request::from_parts(head, body);
         let path = request.uri().path();
         if let Some((_, handler)) = self.mounted.iter().find(|(mounted, _)| mounted == path) {
-            return Ok(handler.handle(request).await);
+            return Ok(without_sniffing(handler.handle(request).await));
+        }
+        if request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST) {
+            return Err(HttpError::refused(StatusCode::BAD_REQUEST, "the header Host is missing"));
         }
         if path == "/ready" {
             self.admit(&request)?;
@@ -46,7 +58,21 @@ impl Router {
             return Ok(self.operator.handle(request).await);
         }
         let _pending = self.admit(&request)?;
-        (self.routes)(request).await
+        let (head, body) = request.into_parts();
+        let for_get = (head.method == Method::HEAD).then(|| head.clone());
+        let mut response = self.call_routes(Request::from_parts(head, body)).await;
+        // Routes that handle HEAD themselves come first. The server omits the body.
+        if let Some(mut head) = for_get
+            && [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&response.status())
+        {
+            head.method = Method::GET;
+            response = self.call_routes(Request::from_parts(head, Body::empty())).await;
+        }
+        Ok(without_sniffing(response))
+    }
+
+    async fn call_routes(&self, request: Request) -> Response {
+        (self.routes)(request).await.unwrap_or_else(Response::from)
     }
 }
 

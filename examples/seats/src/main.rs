@@ -30,7 +30,8 @@ fn main() -> Result<(), kontiki::Error> {
         let node = server.apply(Node::builder(Smol::new(), Seats::default()));
         let node = node.exactly_once().start().await?;
         node.spawn_while_leading(|node, _| confirm_bookings(node));
-        let service = node.http_service(http).routes(routes).operator_api(TokenList::new(token));
+        let service = node.http_service(http).routes(routes).reject_cross_site();
+        let service = service.operator_api(TokenList::new(token));
         Ok(service.bind().await?.run_until(signal).await?)
     })
 }
@@ -63,7 +64,7 @@ async fn routes(node: Node<Seats>, request: Request) -> HttpResult {
 async fn confirm_bookings(node: Node<Seats>) {
     loop {
         if let Ok((seat, owner)) = node.wait_until(Duration::MAX, Seats::unconfirmed).await {
-            println!("seat {seat} is booked for {owner}"); // A real service would send a mail.
+            println!("seat {seat} is booked for {owner:?}"); // A real service would send a mail.
             if node.propose(&Command::Confirmed { seat }).await.is_ok() {
                 continue;
             }

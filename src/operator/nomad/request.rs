@@ -93,7 +93,7 @@ fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Ope
             Operation::SetAutopilot { cas: query.first("cas").map(str::to_owned) }
         }
         (AUTOPILOT_HEALTH, "GET") => Operation::AutopilotHealth,
-        (CONSOLE, "GET") => Operation::Console,
+        (CONSOLE, "GET" | "HEAD") => Operation::Console,
         (GROUPS, "GET") => Operation::Groups,
         (GROUPS, "POST" | "PUT") => Operation::ChangeGroups,
         (MAY_STOP, "GET") => Operation::MayStop { server: None, wait: query.wait()? },
