@@ -125,5 +125,5 @@ pub use self::state::time::LogTime;
 pub use self::state::wrapper;
 #[cfg(feature = "typed")]
 pub use self::typed::{
-    Format, Node, Publish, Published, Replicate, Replicated, State, Subscription,
+    Format, Node, Publish, Published, Publisher, Replicate, Replicated, State, Subscription,
 };

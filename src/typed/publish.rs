@@ -43,7 +43,7 @@ pub trait Publish: State {
 
     /// The maximum number of events that a server retains for slow or new subscribers. It retains
     /// those of the last command in any case. Default: 10,000.
-    const MAX_RETAINED_EVENTS: usize = 10_000;
+    const MAX_RETAINED_EVENTS: usize = MAX_RETAINED_EVENTS;
 
     /// Publishes an event of the current command. Call this method only in
     /// [`apply`](State::apply), [`expire`](State::expire) and
@@ -97,6 +97,8 @@ pub(super) fn take() -> Option<PublishedEvents> {
 pub(super) fn of_type<E: Clone + 'static>(events: &[AnyEvent]) -> Vec<E> {
     events.iter().filter_map(|event| event.downcast_ref::<E>().cloned()).collect()
 }
+
+pub(super) const MAX_RETAINED_EVENTS: usize = 10_000;
 
 thread_local! {
     /// `None` outside of [`collect`].

@@ -13,6 +13,7 @@ use super::changes::ChangeWatch;
 use super::events::Incomplete;
 use super::progress::StateProgress;
 use super::publish::{Publish, of_type};
+use crate::handle::Raft;
 use crate::results::subscription::SubscriptionError;
 
 /// The events of a command.
@@ -27,7 +28,8 @@ pub struct Published<E> {
 }
 
 /// Returns the events that the commands of a state have [published](Publish), in the order of the
-/// log. No event is missing or repeated, unless there is an error. [`Node::subscribe`] creates it.
+/// log. No event is missing or repeated, unless there is an error. [`Node::subscribe`] and
+/// [`Publisher::subscribe`](super::Publisher::subscribe) create it.
 ///
 /// It is also a [`Stream`]. It does not keep the node running.
 #[derive(Debug)]
@@ -86,13 +88,16 @@ impl<S: Publish> Node<S> {
     /// ```
     #[must_use]
     pub fn subscribe(&self, after: u64) -> Subscription<S::Event> {
-        let progress = Arc::clone(self.state.progress());
-        let watch = progress.events.changes.watch(&self.raft);
-        Subscription { progress, watch, after, has_ended: false, event: PhantomData }
+        Subscription::new(Arc::clone(self.state.progress()), &self.raft, after)
     }
 }
 
 impl<E: Clone + 'static> Subscription<E> {
+    pub(super) fn new(progress: Arc<StateProgress>, raft: &Raft, after: u64) -> Self {
+        let watch = progress.events.changes.watch(raft);
+        Self { progress, watch, after, has_ended: false, event: PhantomData }
+    }
+
     /// Waits for the events of the next command that publishes some. Returns `None` after an error.
     /// No event is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Published<E>, SubscriptionError>> {
