@@ -3,14 +3,14 @@
 //! [`machine`] runs the methods of a [`BlockingStateMachine`] on threads that may block. With
 //! [`block_on`], ordinary threads call a node.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::channel::oneshot;
-use futures::io::AsyncWrite;
+use futures::io::{AllowStdIo, AsyncWrite};
 
 use crate::common::id::{LogId, NodeId};
 use crate::error::panic_text;
@@ -20,6 +20,7 @@ use crate::state::applying;
 use crate::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
 use crate::state::offload;
 pub use crate::state::offload::block_on;
+pub use crate::state::pairs::{WriteSnapshot, read_pairs, write_pairs};
 use crate::state::threads::Threads;
 use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
@@ -32,7 +33,7 @@ use crate::storage::SnapshotMeta;
 /// must therefore have no side effects, such as sending mail.
 ///
 /// [`StateMachine`] describes the requirements, including those for a state on disk.
-/// The crate `kontiki-sqlite` implements this trait with SQLite.
+/// [The guide](crate::guide::own_database) implements this trait with a key-value store.
 ///
 /// To add metrics or logging, [wrap](crate::wrapper) the result of [`machine`]. An implementation
 /// that wraps another one directly must forward all methods, also those with a default.
@@ -137,6 +138,16 @@ pub trait BlockingStateMachine: Send + 'static {
     /// After an error, the node continues, and tries again later.
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError>;
 
+    /// Returns whether several captures of one state can exist at a time, and write the same bytes,
+    /// as read transactions do. The default is `false`.
+    ///
+    /// With `true`, [`snapshot_size`](Self::snapshot_size) is not needed: the node counts the bytes
+    /// of one capture while commands continue, and sends another one. With neither method, it
+    /// copies the database to a file whenever a server or a backup needs the state.
+    fn has_repeatable_snapshots(&self) -> bool {
+        false
+    }
+
     /// Returns the number of bytes of the state that [`snapshot`](Self::snapshot) has just
     /// captured; see [`Snapshot::size`]. No command is applied in the meantime.
     ///
@@ -165,9 +176,6 @@ pub trait BlockingStateMachine: Send + 'static {
     /// An error stops the node.
     fn restore(&mut self, meta: &SnapshotMeta, snapshot: &mut dyn Read) -> Result<(), BoxError>;
 }
-
-/// A function that writes a captured state.
-pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError> + Send>;
 
 /// Creates a state machine that calls `machine` on threads that may block.
 #[must_use]
@@ -271,17 +279,19 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         // A panic must not prevent later commands.
         let capture = |machine: &mut M| {
-            let both = || Ok((machine.snapshot()?, machine.snapshot_size()?));
-            let captured = catch_unwind(AssertUnwindSafe(both));
+            let captured = catch_unwind(AssertUnwindSafe(|| {
+                let (write, size) = (machine.snapshot()?, machine.snapshot_size()?);
+                let is_counted = size.is_none() && machine.has_repeatable_snapshots();
+                Ok((write, size, is_counted.then(|| machine.snapshot()).transpose()?))
+            }));
             captured.unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
         };
-        let (write, size) = self.call(capture).await?;
-        Ok(Box::new(Captured {
-            write,
-            size,
-            runtime: self.runtime.clone(),
-            threads: Threads::default(),
-        }))
+        let (write, size, second) = self.call(capture).await?;
+        let captured = |write| {
+            let (runtime, threads) = (self.runtime.clone(), Threads::default());
+            Box::new(Captured { write, size, runtime, threads })
+        };
+        Ok(Box::new(Counted { state: captured(write), second: second.map(captured) }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
@@ -328,6 +338,44 @@ impl Snapshot for Captured {
     ) -> Result<(), BoxError> {
         let Self { write, runtime, threads, .. } = *self;
         offload::write(runtime.as_deref(), &threads, sink, write).await
+    }
+}
+
+/// A captured state whose size may come from a second capture.
+struct Counted {
+    state: Box<Captured>,
+    second: Option<Box<Captured>>,
+}
+
+#[async_trait]
+impl Snapshot for Counted {
+    async fn size(&mut self) -> Result<Option<u64>, BoxError> {
+        if let Some(second) = self.second.take() {
+            let mut counter = AllowStdIo::new(ByteCounter(0));
+            second.write_to(&mut counter).await?;
+            self.state.size = Some(counter.into_inner().0);
+        }
+        Ok(self.state.size)
+    }
+
+    async fn write_to(
+        self: Box<Self>,
+        sink: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<(), BoxError> {
+        self.state.write_to(sink).await
+    }
+}
+
+struct ByteCounter(u64);
+
+impl Write for ByteCounter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -6,6 +6,7 @@ pub mod blocking;
 pub(crate) mod companion;
 pub(crate) mod machine;
 pub(crate) mod offload;
+mod pairs;
 pub(crate) mod sessions;
 pub(crate) mod threads;
 pub(crate) mod time;

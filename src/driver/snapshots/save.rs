@@ -4,8 +4,9 @@
 //! For a state in a database, the file is only a [`Checkpoint`].
 
 use std::cmp::Reverse;
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -78,7 +79,7 @@ pub(crate) async fn export(
     sessions: Bytes,
     mut states: Vec<Box<dyn Snapshot>>,
 ) -> JobDone {
-    let size = match call_application(states[0].size()).await {
+    let size = match size_until_stop(shared, &mut *states[0]).await {
         Ok(Some(size)) => size,
         Ok(None) => {
             let (state, kind) = (states.swap_remove(0), SnapshotKind::Copy);
@@ -98,6 +99,23 @@ pub(crate) async fn export(
         |state| read_captured(head.clone(), state, meta.size_bytes, shared.snapshot_decoder());
     let readers = states.into_iter().map(read).collect();
     JobDone::Exported(Captures { meta, readers })
+}
+
+/// Returns the size of a state, which may have to be read for this. That counts as progress of the
+/// snapshot, and a shutdown does not wait for it.
+async fn size_until_stop(
+    shared: &SharedNode,
+    state: &mut dyn Snapshot,
+) -> Result<Option<u64>, BoxError> {
+    let mut size = pin!(call_application(state.size()));
+    let watched = poll_fn(|cx| {
+        shared.note_store_call(false);
+        match shared.stop_reason() {
+            Some(reason) => Poll::Ready(Err(reason.into())),
+            None => size.as_mut().poll(cx),
+        }
+    });
+    watched.await
 }
 
 async fn write_file(
