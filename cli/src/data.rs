@@ -20,10 +20,12 @@ use serde::Deserialize;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use self::bump::BumpOptions;
 use self::restore::Restore;
 use crate::skip::{self, Selection};
 use crate::witness::Retirement;
 
+mod bump;
 mod host;
 mod restore;
 
@@ -90,6 +92,8 @@ pub(crate) struct Recover {
     skip_leader_check: bool,
     #[command(flatten)]
     witness: Retirement,
+    #[command(flatten)]
+    bump: BumpOptions,
 }
 
 /// An entry of a peers.json file.
@@ -201,6 +205,7 @@ async fn recover(options: &Recover, mut server: StoppedServer) -> Result<(), Box
         println!("`kontiki data reset`. Then start all servers.");
         return Ok(());
     }
+    server.bump(options.bump.bump()?)?;
     let others = check_others(options, &server).await?;
     options.witness.run(&mut server, options.yes).await?;
     print_data_loss(&server);
@@ -236,6 +241,7 @@ async fn check_others(
 
 /// Prints what the operator has to do after a recovery.
 fn print_next_steps(options: &Recover, id: NodeId, others: &[String]) {
+    options.bump.explain();
     if !others.is_empty() {
         println!("These servers must not start with their old data:");
         others.iter().for_each(|other| println!("  {other}"));

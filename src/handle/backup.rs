@@ -96,7 +96,16 @@ impl Raft {
         let next = |mut backup: archive::ArchiveReader| async move {
             Ok(backup.next().await?.map(|bytes| (bytes, backup)))
         };
-        self.upload_state(stream::try_unfold(backup, next)).await
+        let taken = backup.log_id();
+        let at = self.upload_state(stream::try_unfold(backup, next)).await?;
+        if taken.index >= at.index || taken.term > at.term {
+            tracing::warn!(
+                node = %self.id(),
+                "the backup was taken at {taken}, but this cluster continues at {at}, so fencing \
+                 tokens from positions or terms go back; `kontiki data restore` can skip ahead"
+            );
+        }
+        Ok(at)
     }
 
     /// Replaces the sessions and the state by the content of a snapshot.

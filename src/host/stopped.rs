@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::catalog::{Catalog, GroupPlan};
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::tree::CollectTree as _;
-use crate::recovery::{RecoveryError, StoppedServer, has_groups};
+use crate::recovery::{Bump, RecoveryError, StoppedServer, has_groups};
 use crate::runtime::{Files, OsFiles, Runtime};
 use crate::storage::shared::{LogKey, SharedFiles, SharedLog};
 use crate::storage::{FileSnapshotStore, FileStoreConfig, LOG, SNAPSHOTS, StorageError};
@@ -45,6 +45,7 @@ mod tests;
 pub struct StoppedHost {
     stores: StoppedStores,
     cluster: StoredCluster,
+    bump: Bump,
 }
 
 /// A group of a cluster, as a stopped server knows it.
@@ -106,7 +107,7 @@ impl StoppedHost {
         let log = SharedLog::open(log, FileStoreConfig::default(), runtime).await?;
         let stores = StoppedStores { log, snapshots };
         match StoredCluster::read(&stores).await {
-            Ok(cluster) => Ok(Self { stores, cluster }),
+            Ok(cluster) => Ok(Self { stores, cluster, bump: Bump::default() }),
             Err(error) => {
                 stores.log.close().await;
                 Err(error)
@@ -159,6 +160,20 @@ impl StoppedHost {
         replica.ok_or(RecoveryError::NoGroup { group })
     }
 
+    /// Lets [`recover`](Self::recover) skip positions and terms in each group that it recovers.
+    ///
+    /// # Errors
+    ///
+    /// See [`StoppedServer::bump`].
+    pub async fn bump(&mut self, bump: Bump) -> Result<(), RecoveryError> {
+        self.server().await?.bump(bump)?;
+        for group in self.cluster.groups.values() {
+            self.replica(group).await?.map(|mut replica| replica.bump(bump)).transpose()?;
+        }
+        self.bump = bump;
+        Ok(())
+    }
+
     /// Makes this server the only one of a new cluster with the id `cluster`, and recovers all
     /// groups of which it has data. They keep their state. Other servers can then join, and get
     /// replicas.
@@ -173,16 +188,20 @@ impl StoppedHost {
     ///
     /// See [`RecoveryError`].
     pub async fn recover(&mut self, cluster: ClusterId) -> Result<(), RecoveryError> {
-        let server = self.server().await?;
+        let mut server = self.server().await?;
+        server.bump(self.bump)?;
         // After an interrupted call, this server is already alone.
-        if server.others().next().is_some() || server.data_loss().is_some() {
+        if server.others().next().is_some()
+            || server.data_loss().is_some()
+            || self.bump != Bump::default()
+        {
             server.recover(cluster).await?;
         }
         self.cluster.servers = Arc::new(BTreeSet::from([self.cluster.id.to_string()]));
         for group in self.cluster.groups.values() {
-            if let Some(replica) = self.replica(group).await?
-                && replica.ensure_majority_lost().is_ok()
-            {
+            let Some(mut replica) = self.replica(group).await? else { continue };
+            replica.bump(self.bump)?;
+            if replica.ensure_majority_lost().is_ok() {
                 replica.recover(cluster).await?;
             }
         }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use futures::io::AsyncReadExt as _;
 
+mod bump;
 #[cfg(feature = "storage-file")]
 mod directory;
 mod group;
@@ -31,6 +32,7 @@ mod stores;
 mod tests;
 mod witness;
 
+pub use self::bump::Bump;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::directory::has_groups;
 #[cfg(feature = "storage-file")]
@@ -71,6 +73,7 @@ pub struct StoppedServer {
     recovered: Recovered,
     membership: Membership,
     skipped: Skipped,
+    bump: Bump,
     /// The witness that may still vote for another server.
     witness: Option<u64>,
     /// The servers of the cluster, if this is a group of a host. The replicas have them as
@@ -137,6 +140,15 @@ pub enum RecoveryError {
         /// The reason why it was not retired.
         reason: String,
     },
+    /// A [`Bump`] exceeds its limit.
+    #[error(
+        "at most {max_positions} positions can be skipped; to skip more, take a backup of the new \
+         cluster, and restore it with another bump"
+    )]
+    BumpTooLarge {
+        /// The limit.
+        max_positions: u64,
+    },
 }
 
 impl std::fmt::Debug for StoppedServer {
@@ -177,8 +189,18 @@ impl StoppedServer {
         // A removal that is not known to be committed may not be in force on the other server.
         let committed = membership_at(&recovered, recovered.hard_state.commit());
         let witness = membership.witness().or_else(|| committed.ok()?.witness());
-        let servers = None;
-        Ok(Self { log, snapshots, identity, recovered, membership, skipped, witness, servers })
+        let (servers, bump) = (None, Bump::default());
+        Ok(Self {
+            log,
+            snapshots,
+            identity,
+            recovered,
+            membership,
+            skipped,
+            bump,
+            witness,
+            servers,
+        })
     }
 
     /// Returns the id of the server.
@@ -333,9 +355,12 @@ impl StoppedServer {
         }
         let cluster = if self.servers.is_some() { self.identity.cluster } else { cluster };
         let id = self.identity.node;
-        let term = self.recovered.hard_state.term() + 1;
-        let entries = removals(self.membership, id, self.recovered.last.index, term);
-        let entries = entries.map_err(|_| RecoveryError::NotMember { id })?;
+        let term = self.recovered.hard_state.term() + 1 + self.bump.terms;
+        // They come first, because the state machine also sees the positions of the removals.
+        let mut entries = self.empty_entries(term);
+        let last = self.recovered.last.index + entries.len() as u64;
+        let removals = removals(self.membership, id, last, term);
+        entries.extend(removals.map_err(|_| RecoveryError::NotMember { id })?);
         let last = entries.last().map_or(self.recovered.last, Entry::log_id);
         let batch = WriteBatch {
             identity: Some(Identity { cluster, ..self.identity }),

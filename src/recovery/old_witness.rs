@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::Bump;
 use super::restore::restore_after;
 use super::witness::{open_store, write_final_record};
 use crate::backup::RestoreError;
@@ -30,12 +31,13 @@ pub struct OldWitness {
     store: Arc<dyn Witness>,
     object: Option<String>,
     listing: BTreeSet<String>,
+    bump: Bump,
 }
 
 impl OldWitness {
     /// Uses the store in which the old cluster kept its witness.
     pub fn new(runtime: Arc<dyn Runtime>, store: Arc<dyn Witness>) -> Self {
-        Self { runtime, store, object: None, listing: BTreeSet::new() }
+        Self { runtime, store, object: None, listing: BTreeSet::new(), bump: Bump::default() }
     }
 
     /// Sets the name of the object, which must exist.
@@ -56,6 +58,12 @@ impl OldWitness {
         Self { listing: names.into_iter().collect(), ..self }
     }
 
+    /// Lets the new cluster skip positions and terms.
+    #[must_use]
+    pub fn with_bump(self, bump: Bump) -> Self {
+        Self { bump, ..self }
+    }
+
     /// Like [`restore`](super::restore()), but retires the witness after it has checked the backup.
     /// Returns the names of the objects that now have a final record.
     ///
@@ -72,7 +80,7 @@ impl OldWitness {
         let retire = |servers| async {
             self.retire(servers).await.map_err(|reason| RestoreError::Witness { reason })
         };
-        restore_after(retire, backup, &*self.runtime, log, snapshots).await
+        restore_after(retire, self.bump, backup, &*self.runtime, log, snapshots).await
     }
 
     /// Like [`restore`](Self::restore), with the [data directory](crate::Builder::data_dir) of the

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::io::AsyncWriteExt as _;
 
+use super::Bump;
 #[cfg(feature = "storage-file")]
 use super::directory::has_groups;
 use crate::backup::RestoreError;
@@ -18,7 +19,8 @@ use crate::storage::{
 /// Writes the data of a new server from a [backup](crate::Raft::backup). The server is the only
 /// voter of a new cluster with a random id. Other servers can join it.
 ///
-/// The stores must be empty. Start the server on them afterwards.
+/// The stores must be empty. Start the server on them afterwards. If positions or terms serve as
+/// fencing tokens, use [`Bump::restore`].
 ///
 /// If the new cluster replaces one with a witness, use [`OldWitness`](super::OldWitness) instead.
 /// Otherwise, one old server that starts again accepts writes, too (split brain).
@@ -32,7 +34,7 @@ pub async fn restore(
     log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
 ) -> Result<(), RestoreError> {
-    restore_after(|_| std::future::ready(Ok(())), backup, runtime, log, snapshots).await
+    Bump::default().restore(backup, runtime, log, snapshots).await
 }
 
 /// Like [`restore`], with the [data directory](crate::Builder::data_dir) of the new server.
@@ -48,8 +50,40 @@ pub async fn restore_directory(
     runtime: &dyn Runtime,
     data_dir: impl AsRef<std::path::Path>,
 ) -> Result<(), RestoreError> {
-    let (log, snapshots) = open_stores(data_dir.as_ref()).await?;
-    restore(backup, runtime, log, snapshots).await
+    Bump::default().restore_directory(backup, runtime, data_dir).await
+}
+
+impl Bump {
+    /// Like [`restore()`], but the new cluster begins so far after the position of the backup.
+    ///
+    /// # Errors
+    ///
+    /// See [`RestoreError`].
+    pub async fn restore(
+        self,
+        backup: ByteReader,
+        runtime: &dyn Runtime,
+        log: Box<dyn LogStore>,
+        snapshots: Arc<dyn SnapshotStore>,
+    ) -> Result<(), RestoreError> {
+        restore_after(|_| std::future::ready(Ok(())), self, backup, runtime, log, snapshots).await
+    }
+
+    /// Like [`restore`](Self::restore), with the data directory of the new server.
+    ///
+    /// # Errors
+    ///
+    /// See [`RestoreError`].
+    #[cfg(feature = "storage-file")]
+    pub async fn restore_directory(
+        self,
+        backup: ByteReader,
+        runtime: &dyn Runtime,
+        data_dir: impl AsRef<std::path::Path>,
+    ) -> Result<(), RestoreError> {
+        let (log, snapshots) = open_stores(data_dir.as_ref()).await?;
+        self.restore(backup, runtime, log, snapshots).await
+    }
 }
 
 #[cfg(feature = "storage-file")]
@@ -66,6 +100,7 @@ pub(super) async fn open_stores(
 /// Restores a backup if `retire` succeeds, which receives the servers that the backup names.
 pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>>(
     retire: impl FnOnce(Vec<NodeId>) -> F,
+    bump: Bump,
     backup: ByteReader,
     runtime: &dyn Runtime,
     mut log: Box<dyn LogStore>,
@@ -75,7 +110,9 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
         return Err(RestoreError::NotEmpty);
     }
     let mut backup = ArchiveReader::new(backup).await?;
-    let (version, log_id) = (backup.version()?, backup.log_id());
+    let (version, mut log_id) = (backup.version()?, backup.log_id());
+    log_id.term = log_id.term.saturating_add(bump.terms);
+    log_id.index = log_id.index.saturating_add(bump.positions);
     let node = NodeId::from_random(runtime.random() | 1 << 63, runtime.random());
     // The server sets its address and its name when it starts.
     let membership = Membership::first([Member::voter(node, "restored")]);

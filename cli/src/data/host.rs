@@ -53,7 +53,9 @@ async fn recover_group(
         println!("Nothing was changed.");
         return Ok(());
     }
+    replica.bump(options.bump.bump()?)?;
     replica.ensure_majority_lost()?;
+    options.bump.explain();
     super::print_data_loss(&replica);
     println!("This server has all entries of the group up to {}.", replica.last());
     if !options.yes {
@@ -67,6 +69,7 @@ async fn recover_group(
 }
 
 async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box<dyn Error>> {
+    host.bump(options.bump.bump()?).await?;
     let server = host.server().await?;
     let (id, last, members) = (server.id(), server.last(), server.membership().clone());
     let others = match server.others().next() {

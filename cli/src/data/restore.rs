@@ -9,6 +9,7 @@ use kontiki::backup::RestoreError;
 use kontiki::recovery::{self, StoppedServer};
 use kontiki::runtime::Smol;
 
+use super::bump::BumpOptions;
 use crate::new_file::sync_name;
 use crate::witness::Store;
 
@@ -33,16 +34,20 @@ pub(crate) struct Restore {
     /// for the witness of the servers in the backup.
     #[arg(long, value_name = "NAME", requires = "witness")]
     witness_object: Option<String>,
+    #[command(flatten)]
+    bump: BumpOptions,
 }
 
 pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     let (name, directory) = (options.file.display(), &options.directory);
+    let bump = options.bump.bump()?;
     let opened = smol::fs::File::open(&options.file).await;
     let backup = Box::pin(opened.map_err(|error| format!("{name}: {error}"))?);
     let old = old_server(directory).await.map(|server| server.witness_object());
     let Some(mut witness) = options.store.old_witness()? else {
-        recovery::restore_directory(backup, &Smol::new(), directory).await?;
+        bump.restore_directory(backup, &Smol::new(), directory).await?;
         println!("restored {name} to {}", directory.display());
+        options.bump.explain();
         // The old data of this server may be lost, and a backup does not tell.
         if old.is_none_or(|object| object.is_some()) {
             eprintln!("{UNRETIRED}");
@@ -54,13 +59,14 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     if let Some(object) = object {
         witness = witness.with_object(object);
     }
-    let retired = match witness.restore_directory(backup, directory).await {
+    let retired = match witness.with_bump(bump).restore_directory(backup, directory).await {
         Err(error @ RestoreError::Witness { .. }) => {
             return Err(format!("{error}; {advice}").into());
         }
         restored => restored?,
     };
     println!("restored {name} to {}", directory.display());
+    options.bump.explain();
     retired.iter().for_each(|object| println!("retired the witness {object}"));
     println!("If a server of the old cluster still runs, stop it now.");
     Ok(())
