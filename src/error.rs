@@ -92,14 +92,17 @@ pub struct NoLeader {
     pub is_lasting: bool,
     /// This server is not part of a cluster, and is not looking for one. Affects only the message.
     pub(crate) is_uninitialized: bool,
+    /// The task of the node does not run. Affects only the message.
+    pub(crate) is_stalled: bool,
 }
 
 impl NoLeader {
-    fn advice(&self) -> &'static str {
+    fn advice(&self) -> String {
         match self {
-            Self { is_uninitialized: true, .. } => UNINITIALIZED,
-            Self { is_lasting: true, .. } => LASTING,
-            _ => "",
+            Self { is_stalled: true, .. } => format!("; {EXECUTOR_STALLED}"),
+            Self { is_uninitialized: true, .. } => UNINITIALIZED.to_owned(),
+            Self { is_lasting: true, .. } => LASTING.to_owned(),
+            _ => String::new(),
         }
     }
 }
@@ -119,6 +122,8 @@ pub(crate) trait MayLackLeader {
 
 /// The time after which [`NoLeader::is_lasting`] is set.
 pub(crate) const LASTING_AFTER: Duration = Duration::from_secs(60);
+pub(crate) const EXECUTOR_STALLED: &str = "the tasks of this node do not run; keep a thread in \
+    `Executor::run` if you use Smol::on, and do not block the threads of the executor";
 /// The end of the message if this server is not part of a cluster.
 const UNINITIALIZED: &str = "; this server is not part of a cluster: \
                              list the other servers in Builder::cluster, \

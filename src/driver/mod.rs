@@ -201,6 +201,7 @@ impl Driver {
         }
         busy |= self.poll_inbound(cx);
         if self.event_loop.clock.poll_tick(self.node.now, cx) {
+            self.node.shared.note_tick(Some(self.node.now));
             self.handle_tick();
             busy = true;
         }

@@ -115,11 +115,14 @@ impl Raft {
 
     #[cold]
     fn with_advice<E: MayLackLeader>(&self, mut error: E) -> E {
-        if let Some(error) = error.no_leader()
-            && let Status { cluster, no_leader_since: Some(since), join_error, .. } = self.status()
-        {
-            error.is_uninitialized = cluster.is_nil() && join_error.is_none();
-            error.is_lasting = !cluster.is_nil() && self.runtime().now() >= since + LASTING_AFTER;
+        if let Some(error) = error.no_leader() {
+            let status = self.status();
+            error.is_stalled = status.health() == Health::ExecutorStalled;
+            if let Status { cluster, no_leader_since: Some(since), join_error, .. } = status {
+                error.is_uninitialized = cluster.is_nil() && join_error.is_none();
+                error.is_lasting =
+                    !cluster.is_nil() && self.runtime().now() >= since + LASTING_AFTER;
+            }
         }
         error
     }

@@ -31,7 +31,8 @@ impl Smol {
         Self::default()
     }
 
-    /// Creates an adapter that runs tasks on `executor`. The application must run the executor.
+    /// Creates an adapter that runs tasks on `executor`. The application must run the executor
+    /// until the node has stopped, as the example `own_executor` does beside a `LocalExecutor`.
     #[must_use]
     pub fn on(executor: Arc<Executor<'static>>) -> Self {
         Self { executor: Some(executor) }

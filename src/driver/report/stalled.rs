@@ -4,17 +4,31 @@
 //! transfers its leadership, but only to a server that has already applied the command. If the
 //! command hangs everywhere, another leader would be no better.
 
+use std::time::{Duration, Instant};
+
+use crate::common::lock::lock;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::node_state::NodeState;
 use crate::results::event::EventKind;
-use crate::results::status::Status;
+use crate::results::status::{Impairment, Status};
 use crate::state::applying::Stall;
 
 impl SharedNode {
     /// Returns the status, which includes a stall that the event loop has not noticed.
     pub(crate) fn status(&self) -> Status {
         self.watch_state_machine();
-        self.status.with_status(Status::clone)
+        let mut status = self.status.with_status(Status::clone);
+        let timeout = self.with_config(|config| config.election_timeout).max(MIN_EXECUTOR_STALL);
+        let is_late = lock(&self.last_tick).is_some_and(|at| self.now() > at + timeout);
+        if is_late && !status.is_asleep && self.stop_reason().is_none() {
+            status.impairment = Some(Impairment::Executor);
+        }
+        status
+    }
+
+    /// Records a tick, or with `None` that no further one is expected.
+    pub(in crate::driver) fn note_tick(&self, at: Option<Instant>) {
+        *lock(&self.last_tick) = at;
     }
 
     /// Like [`status`](Self::status), for the state of the node.
@@ -41,3 +55,6 @@ impl SharedNode {
         stall
     }
 }
+
+/// A busy machine can delay an executor for longer than a short election timeout.
+const MIN_EXECUTOR_STALL: Duration = Duration::from_secs(1);

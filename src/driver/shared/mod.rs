@@ -85,6 +85,8 @@ pub(crate) struct SharedNode {
     /// Whether a call is pending with which this server writes a snapshot, and since when this is
     /// so.
     store_call: Mutex<(bool, Instant)>,
+    /// The time of the last tick of the event loop, or `None` while it sleeps.
+    pub(super) last_tick: Mutex<Option<Instant>>,
     /// The size of the written part of the snapshot that this server is taking.
     pub(super) written_bytes: AtomicU64,
     /// The last position whose effects the state may show, or `u64::MAX` if it shows all applied
@@ -134,6 +136,7 @@ impl SharedNode {
             config: Mutex::new((config.clone(), false)),
             configuring: Mutex::default(),
             store_call: Mutex::new((false, runtime.now())),
+            last_tick: Mutex::new(Some(runtime.now())),
             runtime,
             address: config.address.clone(),
             id: local.node,

@@ -174,6 +174,7 @@ impl Driver {
         self.free_memory();
         self.node.core.pause(0);
         self.event_loop.clock.stop(&*self.node.env.runtime, self.node.now, self.max_sleep());
+        self.node.shared.note_tick(None);
         self.sleep.fall_asleep(self.node.now);
         self.node.shared.update(|state| state.is_asleep = true);
         // `configure` wakes a node only if its published state shows that it sleeps.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::position::Positions;
-use crate::error::{Removed, StopReason};
+use crate::error::{EXECUTOR_STALLED, Removed, StopReason};
 use crate::membership::{LostDisk, Member, Membership, ServerHealth, WitnessStatus};
 use crate::results::operations::JoinError;
 
@@ -173,6 +173,9 @@ impl Status {
         if let Some(at) = self.stalled_at {
             return Health::StateMachineStalled { at };
         }
+        if self.impairment == Some(Impairment::Executor) {
+            return Health::ExecutorStalled;
+        }
         if self.member().is_none() || !self.has_joined {
             let is_accepted = !self.cluster.is_nil();
             let catching_up = || is_accepted.then_some(JoinError::CatchingUp);
@@ -204,6 +207,7 @@ impl Status {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Impairment {
     Disk { since: Instant },
+    Executor,
     Lag,
     LeaderUnreachable,
 }
@@ -268,6 +272,9 @@ pub enum Health {
     /// The server receives the messages of the leader, but its own messages get no response. A
     /// firewall may block one direction.
     LeaderUnreachable,
+    /// The task of the node has not run for an election timeout, and for at least a second. No
+    /// thread runs its executor, or other tasks block all threads.
+    ExecutorStalled,
 }
 
 impl fmt::Display for Health {
@@ -275,6 +282,7 @@ impl fmt::Display for Health {
         match self {
             Self::CatchingUp => f.write_str("catching up with the leader"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
+            Self::ExecutorStalled => f.write_str(EXECUTOR_STALLED),
             Self::Joining(None) => f.write_str(
                 "not part of a cluster yet; unless the server has just started, \
                  list the other servers in Builder::cluster, \
