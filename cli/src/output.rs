@@ -17,10 +17,25 @@ macro_rules! println {
 
 /// Prints a text. Ends the process if it cannot be written, for example because the disk is full.
 pub(crate) fn print(text: fmt::Arguments<'_>) {
-    if let Err(error) = ignore_closed(stdout().write_fmt(text)) {
+    if let Err(error) =
+        ignore_closed(stdout().write_all(escape(&text.to_string(), &['\n', '\t']).as_bytes()))
+    {
         eprintln!("kontiki: cannot write the output: {error}");
         exit(1);
     }
+}
+
+/// Escapes the control characters that are not `kept`. Servers choose their own names, with which
+/// they could otherwise control the terminal, or forge a line.
+pub(crate) fn escape(text: &str, kept: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character.is_control() && !kept.contains(&character) {
+            true => escaped.extend(character.escape_default()),
+            false => escaped.push(character),
+        }
+    }
+    escaped
 }
 
 /// Writes bytes to the standard output.
@@ -37,5 +52,13 @@ fn ignore_closed(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(super::escape("ä\u{1b}[2J\r\n", &['\n']), "ä\\u{1b}[2J\\r\n");
     }
 }

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::nomad::{Connection, Format, print_table};
 use crate::output;
+use crate::output::escape;
 use crate::versions::Versions;
 
 /// Show the leader of a running cluster, the servers that do not work, and how many more may fail.
@@ -98,7 +99,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     loop {
         if stdout().is_terminal() {
             // Clears the terminal.
-            output::print(format_args!("\x1b[2J\x1b[H"));
+            output::write(b"\x1b[2J\x1b[H")?;
         }
         match print(options).await {
             // Programs read the output.
@@ -198,7 +199,7 @@ impl Server {
             Some(missing) => format!("{missing} entries behind"),
         };
         let role = if self.leader { "leader" } else { &self.role };
-        [self.title(), &self.address, role, state, &log, &self.id].map(str::to_owned)
+        [self.title(), &self.address, role, state, &log, &self.id].map(|cell| escape(cell, &[]))
     }
 }
 

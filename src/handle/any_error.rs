@@ -108,6 +108,8 @@ others! {
     InvalidId,
     Removed,
     String,
+    std::env::VarError,
+    std::net::AddrParseError,
     #[cfg(feature = "runtime-sim")]
     crate::runtime::sim::SimError,
     #[cfg(feature = "tls")]

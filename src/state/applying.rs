@@ -26,6 +26,8 @@ pub(crate) struct Applying {
     /// The time of the current command in nanoseconds, if `has_time` is set.
     time: AtomicU64,
     has_time: AtomicBool,
+    /// The state machine applies its commands on other threads than those of the executor.
+    pub(crate) is_offloaded: AtomicBool,
     /// The last position that [`stalled`](Self::stalled) has seen, and the time of the first call
     /// that has seen it. The state machine itself therefore needs no clock.
     seen: Mutex<Option<Stall>>,

@@ -5,6 +5,7 @@
 
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
@@ -211,6 +212,7 @@ impl<M: BlockingStateMachine> Adapter<M> {
         let Some(runtime) = &self.runtime else { return call(&mut *lock(&self.machine)?) };
         let machine = Arc::clone(&self.machine);
         let applying = applying::on_this_thread();
+        applying.iter().for_each(|applying| applying.is_offloaded.store(true, Ordering::Relaxed));
         let (sender, result) = oneshot::channel();
         let work = runtime.spawn_blocking(Box::new(move || {
             let _entered = applying::enter(applying);

@@ -3,6 +3,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::common::id::LogId;
@@ -40,8 +41,10 @@ impl CallTimes {
         }
         // Thousands of fast commands also take long, for example after a restart.
         let average = time.total / u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
+        // On a busy machine, the thread that takes over a call can displace that of the executor.
+        let may_block = !shared.applying.is_offloaded.load(Ordering::Relaxed);
         let (duration, advice) = match time.blocked {
-            blocked if blocked >= SLOW => (blocked, BLOCKING_APPLY),
+            blocked if may_block && blocked >= SLOW => (blocked, BLOCKING_APPLY),
             _ if average >= SLOW => (average, SLOW_APPLY),
             _ => return,
         };

@@ -193,7 +193,11 @@ impl Snapshots {
         self.upkeep.snapshot_taken(node, taken.oldest < meta.log_id);
         self.snapshots_succeed(node);
         let (log_id, bytes) = (meta.log_id, meta.size_bytes);
-        node.shared.record(EventKind::SnapshotTaken { log_id, bytes });
+        let details = match taken.kind {
+            SnapshotKind::Checkpoint => "only a checkpoint; the state is in the database",
+            SnapshotKind::Copy | SnapshotKind::State => "",
+        };
+        node.shared.record_with(EventKind::SnapshotTaken { log_id, bytes }, details.to_owned());
         Source::compact_log(node, taken);
         // The leader's snapshot may have been installed since this one was started.
         let newest = node.core.snapshot().map(|meta| meta.log_id);

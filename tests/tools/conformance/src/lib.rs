@@ -145,7 +145,7 @@ pub use self::rehearsal::{Place, Rehearsal, RehearsalError, Rehearsed, ReverseRe
 pub use self::runtime::RuntimeFixture;
 pub use self::snapshot_store::{SnapshotStoreFixture, SnapshotsOnDisk};
 pub use self::sockets::Sockets;
-pub use self::state_machine::StateMachineFixture;
+pub use self::state_machine::{OpenStateMachine, StateMachineFixture};
 pub use self::test_runtime::TestRuntime;
 pub use self::transport::{Server, TransportFixture};
 pub use self::typed_state::{TypedState, typed_state};
