@@ -7,7 +7,7 @@
 //! Most programs need two of its parts: [`typed_state()`] tests their [`State`](kontiki::State),
 //! and a [`Rehearsal`] tests whether a new release applies stored commands like the old one. A
 //! [`ReverseRehearsal`] tests whether the old release reads the commands of the new one. For a
-//! state in a database, a [`KillTest`] kills the process at random moments.
+//! state in a database, [`database_tests!`] tests the whole contract.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -117,6 +117,7 @@ macro_rules! suite {
     };
 }
 
+mod database;
 pub mod disk;
 pub mod files;
 mod kills;
@@ -136,6 +137,7 @@ pub mod wrapper;
 /// The argument of the functions that return random commands.
 pub use fastrand::Rng;
 
+pub use self::database::Databases;
 pub use self::disk::Disk;
 pub use self::files::FilesFixture;
 pub use self::kills::KillTest;

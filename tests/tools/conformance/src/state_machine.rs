@@ -10,7 +10,7 @@ use futures::io::{AsyncRead, AsyncWrite, Cursor};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxError, Command, StateMachine};
-use kontiki::{LogId, LogTime};
+use kontiki::{LogId, LogTime, NodeId};
 use kontiki_values::{excerpt, first_difference, of_bytes};
 
 use super::{CaseResult, Fixture, PASSED, Violation, not_applicable};
@@ -63,6 +63,7 @@ pub trait StateMachineFixture: Fixture {
 
     /// Returns a function that opens a state machine with data on disk. Each call opens the same
     /// data, which is empty at first. Defaults to `None`, for states in memory.
+    /// [`database_tests!`](crate::database_tests) needs no fixture.
     fn durable(&self) -> Option<OpenStateMachine> {
         None
     }
@@ -150,10 +151,13 @@ suite! {
         restored_position_survives_reopening,
         /// A snapshot that tells its size has this size, and a second capture has the same bytes.
         snapshot_has_its_size,
+        /// `claim` keeps the first owner. `restore` removes it, and does not take that of the
+        /// snapshot.
+        restore_removes_the_owner,
     }
     deadlines {
         /// `expire` moves each deadline, however long it is, and has the same effect on all
-        /// replicas.
+        /// replicas. A state with a position stores that of `expire`, too.
         deadlines_expire,
     }
 }
@@ -255,7 +259,7 @@ async fn state_is_the_same_without_responses(fixture: Arc<dyn StateMachineFixtur
     PASSED
 }
 
-async fn apply_all(fixture: &dyn StateMachineFixture) -> Result<Machine, Violation> {
+pub(super) async fn apply_all(fixture: &dyn StateMachineFixture) -> Result<Machine, Violation> {
     let mut machine = fixture.new_state_machine();
     apply_commands(fixture, &mut machine, 1..=COMMANDS, COMMANDS).await?;
     Ok(machine)
@@ -425,8 +429,28 @@ async fn snapshot_has_its_size(fixture: Arc<dyn StateMachineFixture>) -> CaseRes
     PASSED
 }
 
+async fn restore_removes_the_owner(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
+    let [sender, old, new] = [1, 2, 3].map(NodeId::from);
+    let mut machine = apply_all(&*fixture).await?;
+    required(machine.claim(sender).await, "`claim`")?;
+    if required(machine.claim(old).await, "`claim`")? == old {
+        return not_applicable("the state machine stores no owner");
+    }
+    let snapshot = capture(&mut machine).await?;
+    let mut machine = fixture.new_state_machine();
+    required(machine.claim(old).await, "`claim`")?;
+    restore(&mut machine, &snapshot, usize::MAX).await?;
+    let owner = required(machine.claim(new).await, "`claim`")?;
+    ensure!(
+        owner == new,
+        "`claim` returned the earlier owner {owner} after `restore`, so a server would not start \
+         after it was reset, or restored from a backup"
+    );
+    PASSED
+}
+
 /// Compares two state machines by their snapshots and their responses to further commands.
-async fn compare_state(
+pub(super) async fn compare_state(
     fixture: &dyn StateMachineFixture,
     found: &mut Machine,
     wanted: &mut Machine,
@@ -501,7 +525,7 @@ fn commands(fixture: &dyn StateMachineFixture, first: u64, count: u64) -> Vec<Co
     (first..first + count).map(command).collect()
 }
 
-async fn capture(machine: &mut Machine) -> Result<Vec<u8>, Violation> {
+pub(super) async fn capture(machine: &mut Machine) -> Result<Vec<u8>, Violation> {
     let captured = required(machine.snapshot().await, "`snapshot`")?;
     let mut sink = Sink::default();
     required(captured.write_to(&mut sink).await, "writing a snapshot")?;

@@ -23,12 +23,20 @@ struct Replicas<'a> {
     index: u64,
     now: LogTime,
     expirations: u64,
+    /// Whether `applied` has returned the position of each last command.
+    has_position: bool,
 }
 
 pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let machines = [(); 2].map(|()| fixture.new_state_machine());
-    let mut both =
-        Replicas { fixture: &*fixture, machines, index: 0, now: LogTime::ZERO, expirations: 0 };
+    let mut both = Replicas {
+        fixture: &*fixture,
+        machines,
+        index: 0,
+        now: LogTime::ZERO,
+        expirations: 0,
+        has_position: true,
+    };
     for (round, first) in (1..=COMMANDS).step_by(BATCH as usize).enumerate() {
         both.apply(first).await?;
         // Several deadlines pass together if the call is late.
@@ -66,6 +74,7 @@ impl Replicas<'_> {
         let [one, two] = &mut self.machines;
         let wanted = call(self.now, "`apply`", one.apply(commands.clone())).await?;
         let found = call(self.now, "`apply`", two.apply(commands)).await?;
+        self.has_position &= required(one.applied().await, "`applied`")?.index == self.index;
         compare_responses(self.fixture, &found, &wanted, first, "a replica whose deadlines expire")
     }
 
@@ -88,6 +97,12 @@ impl Replicas<'_> {
                 call(self.now, "`expire`", machine.expire(at, self.now)).await?;
             }
             if self.machines[0].next_deadline() != Some(deadline) {
+                let stored = required(self.machines[0].applied().await, "`applied`")?;
+                ensure!(
+                    !self.has_position || stored == at,
+                    "`applied` returned {stored} after `expire` has changed the state at {at}; \
+                     store this position like that of a command"
+                );
                 return Ok(true);
             }
             // A state may wait until the deadline is in the past.

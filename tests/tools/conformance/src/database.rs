@@ -1,0 +1,236 @@
+//! Tests the whole contract of a state machine that keeps its state in a database.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::io::Cursor;
+use kontiki::runtime::sim::Sim;
+use kontiki::storage::{MemoryLogStore, MemorySnapshotStore, SnapshotMeta};
+use kontiki::transport::Bound;
+use kontiki::wrapper::{self, Wrapper};
+use kontiki::{Builder, DatabaseMismatch, LogTime, Raft, StartError, StateMachine, recovery};
+use kontiki_transport_memory::Network;
+use tempfile::TempDir;
+
+use crate::state_machine::{apply_all, capture, compare_state, required};
+use crate::{Fixture, KillTest, OpenStateMachine, Required as _, StateMachineFixture, Violation};
+
+/// Creates the tests for a state machine with [`sync`](StateMachine::sync):
+///
+/// - all of [`state_machine_tests!`](crate::state_machine_tests),
+/// - a [`KillTest`],
+/// - data from before kontiki is protected, and reaches a server that joins,
+/// - a backup replaces the database in a new cluster.
+///
+/// The first function opens the database in a directory, which is empty at first. The second one
+/// returns the command with a number, always the same one. Its response should depend on earlier
+/// commands. No test notices a `sync` without an fsync.
+///
+/// ```no_run
+/// # fn open(_: std::path::PathBuf) -> Box<dyn kontiki::StateMachine> { panic!() }
+/// kontiki_conformance::database_tests!(
+///     |directory| open(directory.join("state")),
+///     |number| format!("add {number}").into(),
+/// );
+/// ```
+#[macro_export]
+macro_rules! database_tests {
+    ($open:expr, $command:expr $(,)?) => {
+        $crate::state_machine_tests!($crate::Databases::new($open, $command));
+
+        #[test]
+        fn database_survives_kills() {
+            $crate::Databases::new($open, $command).test_kills().expect("the contract holds");
+        }
+
+        #[test]
+        fn existing_data_is_protected_and_replicated() {
+            $crate::Databases::new($open, $command)
+                .test_existing_data()
+                .expect("the contract holds");
+        }
+
+        #[test]
+        fn backup_replaces_the_database_in_a_new_cluster() {
+            $crate::Databases::new($open, $command).test_new_cluster().expect("the contract holds");
+        }
+    };
+}
+
+/// The fixture of [`database_tests!`]. Not part of the API.
+#[doc(hidden)]
+pub struct Databases {
+    open: Arc<Open>,
+    command: Arc<dyn Fn(u64) -> Bytes + Send + Sync>,
+    /// Created on demand, because a killed process would leave it behind.
+    root: LazyLock<TempDir>,
+    count: AtomicU64,
+}
+
+type Open = dyn Fn(&Path) -> Box<dyn StateMachine> + Send + Sync;
+
+impl Databases {
+    pub fn new(
+        open: impl Fn(&Path) -> Box<dyn StateMachine> + Send + Sync + 'static,
+        command: impl Fn(u64) -> Bytes + Send + Sync + 'static,
+    ) -> Self {
+        let root: fn() -> _ = || tempfile::tempdir().expect("the temporary directory is writable");
+        let (open, command) = (Arc::new(open), Arc::new(command));
+        Self { open, command, root: LazyLock::new(root), count: AtomicU64::new(0) }
+    }
+
+    pub fn test_kills(self) -> Result<(), Violation> {
+        let Self { open, command, .. } = self;
+        KillTest::new(move |directory| open(directory), move |number| command(number)).run()
+    }
+
+    pub fn test_existing_data(self) -> Result<(), Violation> {
+        self.simulate(async |cluster| cluster.replicate_existing_data().await)
+    }
+
+    pub fn test_new_cluster(self) -> Result<(), Violation> {
+        self.simulate(async |cluster| cluster.restore_backup().await)
+    }
+
+    fn simulate<F>(self, test: impl FnOnce(Cluster) -> F) -> Result<(), Violation>
+    where
+        F: Future<Output = Result<(), Violation>> + Send + 'static,
+    {
+        let sim = Sim::new(1);
+        let (network, directories) =
+            (Network::new(sim.process(0)), [(); 2].map(|()| self.directory()));
+        let cluster = Cluster { sim: sim.clone(), network, directories, databases: self };
+        sim.run_until(10 * TIMEOUT, test(cluster)).required("the simulation")?
+    }
+
+    fn directory(&self) -> PathBuf {
+        let path = self.root.path().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
+        std::fs::create_dir(&path).expect("the temporary directory is writable");
+        path
+    }
+}
+
+impl Fixture for Databases {}
+
+impl StateMachineFixture for Databases {
+    fn new_state_machine(&self) -> Box<dyn StateMachine> {
+        (self.open)(&self.directory())
+    }
+
+    fn command(&self, number: u64) -> Bytes {
+        (self.command)(number)
+    }
+
+    fn durable(&self) -> Option<OpenStateMachine> {
+        let (open, directory) = (Arc::clone(&self.open), self.directory());
+        Some(Box::new(move || open(&directory)))
+    }
+
+    fn has_deterministic_snapshots(&self) -> bool {
+        self.new_state_machine().has_comparable_snapshots()
+    }
+}
+
+impl fmt::Debug for Databases {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Databases").finish_non_exhaustive()
+    }
+}
+
+/// Two servers in virtual time, whose databases are real.
+struct Cluster {
+    sim: Sim,
+    network: Network,
+    directories: [PathBuf; 2],
+    databases: Databases,
+}
+
+impl Cluster {
+    async fn replicate_existing_data(&self) -> Result<(), Violation> {
+        let mut old = self.open(0);
+        required(old.claim(1.into()).await, "`claim`")?;
+        let found = required(old.has_existing_data().await, "`has_existing_data`")?;
+        ensure!(found == Some(false), "`has_existing_data` returned {found:?} for an empty store");
+        // The result has data, but no position and no owner.
+        let data = Cursor::new(capture(&mut apply_all(&self.databases).await?).await?);
+        required(old.restore(&SnapshotMeta::default(), Box::pin(data)).await, "`restore`")?;
+        drop(old);
+        let started = self.builder(0).cluster(ADDRESSES).start().await;
+        ensure!(
+            matches!(started, Err(StartError::Database(DatabaseMismatch::NotEmpty))),
+            "a server with data but no position would form a cluster with empty ones; \
+             `has_existing_data` must return `Some(true)` if the store has any data"
+        );
+        let first = ready(self.builder(0).single_server()).await?;
+        stop(ready(self.builder(1).cluster(ADDRESSES)).await?).await?;
+        stop(first).await?;
+        let (mut joined, mut original) = (self.open(1), self.open(0));
+        compare_state(&self.databases, &mut joined, &mut original, "a server that joined").await
+    }
+
+    async fn restore_backup(&self) -> Result<(), Violation> {
+        let (old, mut backup) = (ready(self.builder(0).single_server()).await?, Vec::new());
+        for number in 1..=2 * COMMANDS {
+            old.propose(self.databases.command(number)).await.required("a command")?;
+            if number == COMMANDS {
+                old.backup(&mut backup).await.required("a backup")?;
+            }
+        }
+        stop(old).await?;
+        // The first database is ahead of the backup, and has an owner. The second one is empty.
+        for n in 0..2 {
+            let (log, snapshots) = (MemoryLogStore::new(), Arc::new(MemorySnapshotStore::new()));
+            let (backup, process) = (Box::pin(Cursor::new(backup.clone())), self.sim.process(0));
+            let restored =
+                recovery::restore(backup, &*process, Box::new(log.clone()), snapshots.clone());
+            restored.await.required("restoring the backup")?;
+            stop(ready(self.builder(n).log_store(Box::new(log)).snapshot_store(snapshots)).await?)
+                .await?;
+        }
+        let (mut replaced, mut new) = (self.open(0), self.open(1));
+        let synced = required(new.sync().await, "`sync`")?;
+        ensure!(
+            synced.index > 0,
+            "`sync` returned no position, so the node writes whole snapshots"
+        );
+        compare_state(&self.databases, &mut replaced, &mut new, "a restored server").await
+    }
+
+    fn open(&self, n: usize) -> Box<dyn StateMachine> {
+        (self.databases.open)(&self.directories[n])
+    }
+
+    fn builder(&self, n: usize) -> Builder<Raft> {
+        let machine = wrapper::machine(WithoutDeadlines, self.open(n));
+        let transport = Bound::new(self.network.endpoint(ADDRESSES[n]), ADDRESSES[n]);
+        Raft::builder(self.sim.process(n as u64 + 1), machine).in_memory().transport(transport)
+    }
+}
+
+/// Keeps the states comparable, although their servers run for different times.
+struct WithoutDeadlines;
+
+impl Wrapper for WithoutDeadlines {
+    fn next_deadline(&self, _: &dyn StateMachine) -> Option<LogTime> {
+        None
+    }
+}
+
+async fn ready(builder: Builder<Raft>) -> Result<Raft, Violation> {
+    let raft = builder.start().await.required("starting a server")?;
+    raft.ready(TIMEOUT).await.required("starting a server")?;
+    Ok(raft)
+}
+
+async fn stop(raft: Raft) -> Result<(), Violation> {
+    raft.shutdown().await.required("a server")
+}
+
+const ADDRESSES: [&str; 2] = ["first", "second"];
+const COMMANDS: u64 = 100;
+/// In virtual time.
+const TIMEOUT: Duration = Duration::from_secs(60);
