@@ -142,7 +142,7 @@ pub(crate) enum State {
 impl Cluster {
     pub(crate) fn new(mut options: Options, workload: Option<Arc<dyn Workload>>) -> Arc<Self> {
         options.drop_impossible_features();
-        options.database &= workload.is_none();
+        options.database &= workload.as_ref().is_none_or(|it| it.database().is_some());
         options.disks.is_small &= workload.is_none();
         options.durable_state |= options.database;
         let sim = Sim::new(options.seed);

@@ -1,9 +1,12 @@
 //! A database that syncs. After a power failure, it has any state since its last sync.
 
+use std::sync::Arc;
+
 use kontiki::{LogId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::machine::Stored;
+use crate::real_database::RealDatabase;
 
 /// What happens to the database of a server while it is down.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -32,6 +35,8 @@ pub(crate) struct Database {
     syncing: usize,
     /// Some earlier synced states, oldest first.
     copies: Vec<Stored>,
+    /// Replaces the other fields if the state machine is a user's.
+    pub(crate) real: Option<Arc<RealDatabase>>,
 }
 
 impl Database {
@@ -77,6 +82,10 @@ impl Database {
         let back = usize::try_from(random >> 33).unwrap_or(0) >> 28 >> (random % 4);
         let copy = self.copies.iter().rev().nth(back).or_else(|| self.copies.first());
         Self { synced: copy.cloned().unwrap_or_default(), ..Self::default() }
+    }
+
+    pub(crate) fn is_used(&self) -> bool {
+        self.current().owner.is_some() || self.real.is_some()
     }
 
     pub(crate) fn current(&self) -> &Stored {

@@ -3,6 +3,9 @@
 //! state, [`Simulation`](crate::Simulation) is faster, and also compares the states.
 
 use std::fmt;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki::StateMachine;
@@ -17,9 +20,18 @@ pub trait Workload: Send + Sync + 'static {
     /// Returns a new state machine in its initial state.
     fn machine(&self) -> Box<dyn StateMachine>;
 
+    /// Returns a function that opens the state machine in a directory, if it has a database. Only
+    /// [`check_database`] implements it. Not part of the API.
+    #[doc(hidden)]
+    fn database(&self) -> Option<&OpenDatabase> {
+        None
+    }
+
     /// Returns a random command. Use only `rng` for randomness.
     fn command(&self, rng: &mut fastrand::Rng) -> Bytes;
 }
+
+type OpenDatabase = dyn Fn(&Path) -> Box<dyn StateMachine> + Send + Sync;
 
 /// A violation and the seed that reproduces it.
 #[derive(Clone, Debug)]
@@ -41,7 +53,7 @@ impl std::error::Error for Failure {}
 
 /// Runs a cluster with your state machine for each seed. Each run takes one to two minutes of
 /// virtual time. The runs do not use your [`companion`](StateMachine::companion), so all commands
-/// reach [`StateMachine::apply`].
+/// reach [`StateMachine::apply`]. For a state in a database, use [`check_database`].
 ///
 /// Servers on which no caller waits for the responses apply some commands with
 /// [`StateMachine::apply_without_responses`].
@@ -50,10 +62,7 @@ impl std::error::Error for Failure {}
 ///
 /// Returns the first violation. If two replicas respond differently to the same command, it is a
 /// violation of [`Invariant::StateMachineSafety`](crate::Invariant::StateMachineSafety).
-pub fn check(
-    workload: std::sync::Arc<dyn Workload>,
-    seeds: std::ops::Range<u64>,
-) -> Result<Vec<Report>, Failure> {
+pub fn check(workload: Arc<dyn Workload>, seeds: Range<u64>) -> Result<Vec<Report>, Failure> {
     let mut reports = Vec::new();
     for seed in seeds {
         let mut options = Options::from_seed(seed);
@@ -61,12 +70,53 @@ pub fn check(
         (options.bytes_per_second, options.waiting_bytes) = (0, Options::default().waiting_bytes);
         // The groups of a host have the simulator's own state machine.
         options.groups = 0;
+        if workload.database().is_some() {
+            // The leases of the simulator would replace the deadlines of the state machine.
+            (options.database, options.batches, options.lease_every) = (true, true, 0);
+        }
         let plan = Plan::from_options(&options);
-        let report = run_workload(&options, &plan, Some(std::sync::Arc::clone(&workload)));
+        let report = run_workload(&options, &plan, Some(Arc::clone(&workload)));
         if let Some(violation) = report.violation {
             return Err(Failure { seed, violation });
         }
         reports.push(report);
     }
     Ok(reports)
+}
+
+/// Like [`check`], for a state machine with [`sync`](StateMachine::sync). `open` opens it in a
+/// directory, which is empty at first.
+///
+/// Each server keeps its real database through crashes, writes checkpoints, and sends its state
+/// directly from the database. Servers also lose their log or their database. A simulated crash
+/// closes the database regularly, so use `database_tests!` of `kontiki-conformance` for kills.
+///
+/// # Errors
+///
+/// Returns the first violation.
+pub fn check_database(
+    open: impl Fn(&Path) -> Box<dyn StateMachine> + Send + Sync + 'static,
+    command: impl Fn(&mut fastrand::Rng) -> Bytes + Send + Sync + 'static,
+    seeds: Range<u64>,
+) -> Result<Vec<Report>, Failure> {
+    check(Arc::new(InDatabase { open: Box::new(open), command }), seeds)
+}
+
+struct InDatabase<C> {
+    open: Box<OpenDatabase>,
+    command: C,
+}
+
+impl<C: Fn(&mut fastrand::Rng) -> Bytes + Send + Sync + 'static> Workload for InDatabase<C> {
+    fn machine(&self) -> Box<dyn StateMachine> {
+        unreachable!("the servers open their databases")
+    }
+
+    fn database(&self) -> Option<&OpenDatabase> {
+        Some(&*self.open)
+    }
+
+    fn command(&self, rng: &mut fastrand::Rng) -> Bytes {
+        (self.command)(rng)
+    }
 }

@@ -62,6 +62,7 @@ mod own_id;
 mod pairs;
 mod plan;
 mod random;
+mod real_database;
 mod releases;
 mod requests;
 mod responses;

@@ -22,6 +22,7 @@ use crate::database::Database;
 use crate::features::companions::{WatchedCompanion, open_envelope};
 use crate::leases::Leases;
 use crate::own_id::OwnId;
+use crate::real_database::RealDatabase;
 use crate::responses::Responses;
 
 /// Removes the number from each command and reports it to the checker.
@@ -35,6 +36,8 @@ pub(crate) struct WatchedMachine {
     pub(crate) leases: Option<Leases>,
     /// The stored state, if the state machine is durable.
     pub(crate) durable: Option<Durable>,
+    /// The database of `inner`, if it has its own.
+    pub(crate) real: Option<Arc<RealDatabase>>,
     pub(crate) companion: Option<Arc<WatchedCompanion>>,
 }
 
@@ -138,6 +141,7 @@ impl WatchedMachine {
         for command in &mut commands {
             heads.push(self.take_head(command, method)?);
         }
+        self.expect_commands(&heads);
         let later = commands.split_off(self.commands_to_store(commands.len()));
         let mut responses = Vec::new();
         let mut heads = heads.into_iter();
@@ -180,6 +184,15 @@ impl WatchedMachine {
             return Err(failing.apply());
         }
         Ok(responses)
+    }
+
+    /// Records the positions that a real database is about to reach.
+    fn expect_commands(&self, heads: &[(LogId, u64, u64)]) {
+        let (Some(real), mut chain) = (&self.real, self.chain) else { return };
+        for (log_id, _, what) in heads {
+            chain = hash(chain, &what.to_le_bytes());
+            real.may_reach(*log_id, (log_id.index, chain));
+        }
     }
 
     /// Removes the envelope and the number of a command. Returns its position, its number and its
@@ -251,7 +264,12 @@ impl StateMachine for WatchedMachine {
     async fn applied(&mut self) -> Result<LogId, BoxError> {
         let in_database = self.database().map(|database| database.current().clone());
         let Some(Durable { registers, stored, is_open, .. }) = &mut self.durable else {
-            return self.inner.applied().await;
+            let applied = self.inner.applied().await?;
+            if let Some(real) = self.real.as_ref().filter(|_| self.at == 0) {
+                (self.at, self.chain) = real.head_at(applied);
+                self.watch.checker.state_reached(self.watch.id.get(), applied);
+            }
+            return Ok(applied);
         };
         let stored = in_database
             .unwrap_or_else(|| stored.lock().unwrap_or_else(PoisonError::into_inner).clone());
@@ -269,6 +287,9 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn sync(&mut self) -> Result<LogId, BoxError> {
+        if self.real.is_some() {
+            return self.inner.sync().await;
+        }
         let Some(mut database) = self.database() else { return Ok(LogId::default()) };
         let syncs_late = self.durable.as_ref().is_some_and(|durable| durable.syncs_late);
         let is_late = syncs_late && self.watch.process.random().is_multiple_of(2);
@@ -280,7 +301,17 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
+        if self.real.is_some() {
+            return self.inner.claim(owner).await;
+        }
         Ok(self.database().map_or(owner, |mut database| database.claim(owner)))
+    }
+
+    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+        if self.real.is_some() {
+            return self.inner.has_existing_data().await;
+        }
+        Ok(Some(false))
     }
 
     fn has_comparable_snapshots(&self) -> bool {
@@ -337,10 +368,13 @@ impl StateMachine for WatchedMachine {
     }
 
     /// Servers need different times to check a backup.
-    async fn check(&mut self, snapshot: ByteReader) -> Result<(), BoxError> {
+    async fn check(&mut self, mut snapshot: ByteReader) -> Result<(), BoxError> {
         let process = &self.watch.process;
         let time = Duration::from_millis(process.random() % (self.watch.check_ms + 1));
         process.timer(process.now() + time).await;
+        if self.real.is_some() {
+            snapshot.read_exact(&mut vec![0; self.head_bytes()]).await?;
+        }
         self.inner.check(snapshot).await
     }
 
@@ -362,7 +396,17 @@ impl StateMachine for WatchedMachine {
         let head = self.head_bytes();
         let size =
             sized.map(|durable| (head + 8 + 16 * durable.registers.lock().values.len()) as u64);
-        Ok(Box::new(WatchedSnapshot { inner, at, chain, leases, is_readable, size, watch }))
+        let real_head = self.real.is_some().then_some(head as u64);
+        Ok(Box::new(WatchedSnapshot {
+            inner,
+            at,
+            chain,
+            leases,
+            is_readable,
+            size,
+            real_head,
+            watch,
+        }))
     }
 
     async fn restore(
@@ -391,6 +435,7 @@ impl StateMachine for WatchedMachine {
         } else {
             checker.restored(id.get(), self.at, self.chain, meta.log_id);
         }
+        self.real.iter().for_each(|real| real.may_reach(meta.log_id, (self.at, self.chain)));
         let situation = match self.database() {
             Some(_) => "a server crashed while it restored a database",
             None => "a server crashed while it restored a snapshot",
@@ -416,12 +461,17 @@ struct WatchedSnapshot {
     leases: Vec<u8>,
     is_readable: bool,
     size: Option<u64>,
+    /// The bytes before the state of a real database, which knows its own size.
+    real_head: Option<u64>,
     watch: Watch,
 }
 
 #[async_trait]
 impl Snapshot for WatchedSnapshot {
     async fn size(&mut self) -> Result<Option<u64>, BoxError> {
+        if let Some(head) = self.real_head {
+            self.size = self.inner.size().await?.map(|size| head + size);
+        }
         self.watch.checker.sometimes(match self.size {
             Some(_) => "a state was read from a database",
             None => "a database was copied to a file",

@@ -9,6 +9,7 @@ use super::Cluster;
 use crate::database::{Database, DatabaseFault};
 use crate::machine::{Durable, Registers, Stored};
 use crate::random::{Stream, stream};
+use crate::real_database::RealDatabase;
 
 /// The durable state of a machine, which is lost or hidden together with its data directory.
 #[derive(Clone, Default)]
@@ -46,10 +47,23 @@ impl Cluster {
         })
     }
 
+    /// Returns whether the state is in real databases, which the simulator cannot copy.
+    pub(crate) fn has_real_databases(&self) -> bool {
+        self.workload.is_some() && self.options.database
+    }
+
+    /// Returns the real database of a server, if it has one.
+    pub(crate) fn real_database(&self, n: u64) -> Option<Arc<RealDatabase>> {
+        let database = self.has_real_databases().then(|| self.with(n, |it| it.database.clone()))?;
+        let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
+        Some(Arc::clone(database.real.get_or_insert_with(|| Arc::new(RealDatabase::new()))))
+    }
+
     /// Changes the database of a server that is down. The server may not start with it.
     pub(crate) fn change_database(&self, n: u64, fault: DatabaseFault) {
         let (situation, database) = match fault {
             DatabaseFault::Deleted => ("a database was deleted", Database::default()),
+            _ if self.has_real_databases() => return,
             DatabaseFault::OfOtherServer(other) => {
                 ("a server got the database of another one", self.database(other))
             }
@@ -108,7 +122,7 @@ impl Cluster {
     /// Gives a server that is down its database back. If the server has run with the empty one, its
     /// own database is an old copy now.
     pub(crate) fn mount_database(&self, n: u64, volume: Volume) {
-        let has_run = self.database(n).current().owner.is_some();
+        let has_run = self.database(n).is_used();
         // Another fault may have replaced the database that showed this.
         let has_run = self.replace_volume(n, volume).is_changed || has_run;
         self.with(n, |server| {

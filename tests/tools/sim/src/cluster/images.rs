@@ -34,7 +34,8 @@ pub(crate) struct MemoryStores {
 impl Cluster {
     /// Takes an image, if the server runs and is a member.
     pub(crate) fn take_image(&self, n: u64) -> Option<Image> {
-        let status = self.raft(n).filter(|_| !self.uses_path(n))?.status();
+        let status =
+            self.raft(n).filter(|_| !self.uses_path(n) && !self.has_real_databases())?.status();
         status.member().filter(|_| status.stop_reason.is_none() && self.has_data_of(status.id))?;
         let stores = self.with(n, |server| MemoryStores {
             log: server.log.clone(),

@@ -96,7 +96,8 @@ impl Cluster {
         let leases = (self.options.lease_every > 0).then(Leases::default);
         let has_companion = self.options.has_companion(watch.release);
         let companion = has_companion.then(|| WatchedCompanion::new(&watch));
-        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable, companion }
+        let real = self.real_database(n);
+        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable, real, companion }
     }
 
     /// Opens the stores of a server.

@@ -165,7 +165,10 @@ impl Cluster {
         let transport = Bound::new(self.transport(n, process).await?, self.address(n));
         let registers = Registers::default();
         let machine: (Box<dyn StateMachine>, _) = match &self.workload {
-            Some(workload) => (workload.machine(), None),
+            Some(workload) => match workload.database().zip(self.real_database(n)) {
+                Some((open, database)) => (open(database.path()), None),
+                None => (workload.machine(), None),
+            },
             None => {
                 self.with(n, |server| server.registers = registers.clone());
                 let durable = self.open_durable(n, &registers);

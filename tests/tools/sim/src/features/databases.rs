@@ -47,7 +47,7 @@ impl Run {
         self.until(Duration::from_millis(ms), |_| false);
         // A server that has joined with the new database may be needed by now, even if it is down.
         // The mount would hide its writes ("A volume is mounted late" in Guarantees).
-        let is_unused = cluster.raft(n).is_none() && cluster.database(n).current().owner.is_none();
+        let is_unused = cluster.raft(n).is_none() && !cluster.database(n).is_used();
         if cluster.id(n) == id && (is_unused || self.can_lose(&[n])) {
             self.crash(n, self.now_ms() + 1);
             cluster.mount_database(n, volume);

@@ -52,6 +52,9 @@ impl Run {
 impl Cluster {
     /// Returns whether the server with the old log found a leader or changed its log.
     async fn serve_reformed(self: Arc<Self>, old: u64) -> Result<bool, StartError> {
+        if self.has_real_databases() {
+            return Ok(false);
+        }
         let process = self.sim.process(old);
         let stores = self.stores(old, &process).await?;
         let stateless = |n| -> Box<dyn StateMachine> {
