@@ -24,6 +24,8 @@ pub enum DatabaseFault {
     OfOtherServer(u64),
     /// It is replaced by an old copy.
     OldCopy,
+    /// It is replaced by one that has data, but no position.
+    FromBeforeKontiki,
 }
 
 /// The disk of a database. Its current state is the last one that was stored.
@@ -40,6 +42,12 @@ pub(crate) struct Database {
 }
 
 impl Database {
+    pub(crate) fn from_before_kontiki() -> Self {
+        let mut database = Self::default();
+        database.synced.values.values.insert(u64::MAX, 1);
+        database
+    }
+
     pub(crate) fn store(&mut self, state: Stored) {
         if self.unsynced.len() == MAX_STATES {
             // It is one state less to which a power failure can return.
@@ -82,6 +90,10 @@ impl Database {
         let back = usize::try_from(random >> 33).unwrap_or(0) >> 28 >> (random % 4);
         let copy = self.copies.iter().rev().nth(back).or_else(|| self.copies.first());
         Self { synced: copy.cloned().unwrap_or_default(), ..Self::default() }
+    }
+
+    pub(crate) fn is_from_before_kontiki(&self) -> bool {
+        self.current().values.values.contains_key(&u64::MAX)
     }
 
     pub(crate) fn is_used(&self) -> bool {

@@ -235,6 +235,10 @@ impl WatchedMachine {
         let leases = self.leases.clone();
         let state = Stored { log_id, owner, at: self.at, chain: self.chain, leases, values };
         match self.database() {
+            Some(database) if database.is_from_before_kontiki() => {
+                let what = format!("server {} changes unreplicated data", self.watch.id.get());
+                self.watch.checker.violated(Invariant::StateMachineSafety, what);
+            }
             Some(mut database) => database.store(state),
             None => *stored.lock().unwrap_or_else(PoisonError::into_inner) = state,
         }
@@ -311,7 +315,7 @@ impl StateMachine for WatchedMachine {
         if self.real.is_some() {
             return self.inner.has_existing_data().await;
         }
-        Ok(Some(false))
+        Ok(Some(self.database().is_some_and(|database| database.is_from_before_kontiki())))
     }
 
     fn has_comparable_snapshots(&self) -> bool {
@@ -503,7 +507,7 @@ pub(crate) struct Registers(Arc<Mutex<Values>>);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Values {
-    values: BTreeMap<u64, u64>,
+    pub(crate) values: BTreeMap<u64, u64>,
     /// The index of the last applied command.
     at: u64,
 }

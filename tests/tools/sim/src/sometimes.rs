@@ -193,7 +193,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 166] = [
+const SOMETIMES: [Sometimes; 168] = [
     one("a command without an envelope followed an envelope", Companions),
     one("a query got a response", Companions),
     one("a state machine waited for a query", Companions),
@@ -202,6 +202,7 @@ const SOMETIMES: [Sometimes; 166] = [
     one("a database lost commands that it had not synced", Databases),
     one("a database was copied to a file", Databases),
     one("a database was deleted", Databases),
+    one("a server got data from before kontiki", Databases),
     one("a database was replaced by an old copy", Databases),
     one("a mark followed entries without a command", Databases),
     one("a mark was damaged", Databases),
@@ -305,6 +306,7 @@ const SOMETIMES: [Sometimes; 166] = [
     one("a server was isolated at a chosen moment", Kinds(&[Partition])),
     one("a server was paused", Kinds(&[Pause])),
     one("a server was restarted", Kinds(&[Restart])),
+    one("a server drained its commands", Kinds(&[Restart])),
     one("a server was set back to an image", Kinds(&[Wipe])),
     one("a server was shut down during a snapshot", Kinds(&[Restart])),
     one("a server was shut down in a joint configuration", Kinds(&[Restart])),

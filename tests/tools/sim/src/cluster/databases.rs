@@ -64,6 +64,9 @@ impl Cluster {
         let (situation, database) = match fault {
             DatabaseFault::Deleted => ("a database was deleted", Database::default()),
             _ if self.has_real_databases() => return,
+            DatabaseFault::FromBeforeKontiki => {
+                ("a server got data from before kontiki", Database::from_before_kontiki())
+            }
             DatabaseFault::OfOtherServer(other) => {
                 ("a server got the database of another one", self.database(other))
             }

@@ -1,7 +1,9 @@
 //! The program that each machine runs. It is what a user deploys: a builder with a data directory
 //! and a list of addresses, and the loop of the guide for a server that the cluster has removed.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,6 +91,23 @@ impl Cluster {
         }
     }
 
+    /// Like [`shut_down`](Self::shut_down), after the pending commands.
+    pub(crate) async fn drain(&self, n: u64, raft: &Raft) {
+        self.checker.sometimes("a server drained its commands");
+        let mut stopping = pin!(async {
+            match self.groups.host(n).filter(|host| host.raft().id() == raft.id()) {
+                Some(host) => host.run_until(async {}).await,
+                None => raft.clone().run_until(async {}).await,
+            }
+        });
+        poll_fn(|cx| {
+            // The server may have become the leader in the meantime.
+            self.shutdown_requested(n, &raft.status());
+            stopping.as_mut().poll(cx).map(drop)
+        })
+        .await;
+    }
+
     /// Returns the configuration of the node with which a server takes part in this cluster.
     pub(crate) fn node_config(&self, n: u64) -> Config {
         let mut config = self.options.config();
@@ -106,6 +125,7 @@ impl Cluster {
         let release = self.release(n);
         config.application_version = release;
         config.kontiki_version = self.options.kontiki_version(release);
+        config.drain_timeout = config.election_timeout;
         config.fast_elections &= !self.options.is_old(release);
         config
     }
@@ -253,6 +273,9 @@ impl Cluster {
             self.checker.sometimes("a server with an old release did not start");
             self.set_release(n, NEWEST_RELEASE);
             return self.with(n, |server| server.state = State::Stopped);
+        }
+        if self.database(n).is_from_before_kontiki() {
+            return self.give_up(n);
         }
         if matches!(error, StartError::Database(_)) {
             // Another directory of this machine may have started with the changed database.

@@ -67,6 +67,10 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
     let draw_one = |_| {
         let (at_ms, server) = (rng.u64(..options.faults_ms), rng.u64(options.servers()));
         let fault = match rng.u8(..6) {
+            // A single server would form a cluster with this data, which the clients do not know.
+            0 if at_ms % 2 == 0 && options.has_list && options.voters > 1 => {
+                DatabaseFault::FromBeforeKontiki
+            }
             0 => DatabaseFault::Deleted,
             1 => DatabaseFault::LogLost,
             2 => DatabaseFault::MarkDamaged,

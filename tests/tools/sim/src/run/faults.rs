@@ -234,6 +234,13 @@ impl Run {
                     // The result is also in the status.
                     spawn(&cluster.sim.process(0), async move {
                         let limit = cluster.max_shutdown_time();
+                        if cluster.options.drains {
+                            let limit = limit + 2 * cluster.options.election_timeout();
+                            cluster
+                                .call_within(limit, raft.id(), "drain", cluster.drain(n, &raft))
+                                .await;
+                            return;
+                        }
                         let shutdown = cluster.shut_down(n, &raft);
                         cluster.call_within(limit, raft.id(), "shutdown", shutdown).await;
                     });

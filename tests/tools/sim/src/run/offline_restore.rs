@@ -6,9 +6,10 @@ use futures::io::Cursor;
 use kontiki::recovery::OldWitness;
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::transport::Bound;
-use kontiki::{BoxError, Raft};
+use kontiki::{BoxError, LogId, Raft};
 
 use super::Run;
+use super::recovered::check_bumped;
 use crate::checker::Invariant;
 use crate::cluster::{Cluster, State};
 use crate::machine::{Registers, Write, with_number};
@@ -16,6 +17,7 @@ use crate::machine::{Registers, Write, with_number};
 /// A backup, and the state that it must contain.
 pub(super) struct Backup {
     bytes: Vec<u8>,
+    at: LogId,
     state: Registers,
     server: u64,
 }
@@ -27,11 +29,11 @@ impl Run {
         let (raft, state) = (self.cluster.raft(server)?, self.cluster.registers(server));
         let writing = async move {
             let mut bytes = Vec::new();
-            raft.backup(&mut bytes).await.map(|_| bytes)
+            raft.backup(&mut bytes).await.map(|at| (bytes, at))
         };
         let within = 100 * self.cluster.options.election_timeout();
-        let bytes = self.cluster.sim.run_until(within, writing).ok()?.ok()?;
-        Some(Backup { bytes, state, server })
+        let (bytes, at) = self.cluster.sim.run_until(within, writing).ok()?.ok()?;
+        Some(Backup { bytes, at, state, server })
     }
 
     /// Restores a backup on an empty server. The old servers are off, and may start again.
@@ -70,20 +72,19 @@ impl Run {
 impl Cluster {
     /// Returns whether the new server has the state of the backup.
     async fn serve_restored(self: Arc<Self>, backup: Backup) -> Result<bool, BoxError> {
-        let Backup { bytes, state, server: n } = backup;
+        let Backup { bytes, at, state, server: n } = backup;
         let (process, bytes) = (self.sim.process(n), Box::pin(Cursor::new(bytes)));
         let (log, snapshots) = (MemoryLogStore::new(), Arc::new(MemorySnapshotStore::new()));
         let empty_log = Box::new(log.clone());
+        let (bump, min) = self.bump(at, u32::MAX)?;
         match self.read_stopped(n).await?.witness_object() {
             Some(object) => {
                 let names = self.objects().names();
                 let old = OldWitness::new(process.clone(), Arc::new(self.witness_of(n)));
-                let old = old.with_object(object).with_listing(names);
+                let old = old.with_object(object).with_listing(names).with_bump(bump);
                 old.restore(bytes, empty_log, snapshots.clone()).await?;
             }
-            None => {
-                kontiki::recovery::restore(bytes, &*process, empty_log, snapshots.clone()).await?
-            }
+            None => bump.restore(bytes, &*process, empty_log, snapshots.clone()).await?,
         }
         let (machine, registers) = self.empty_unwatched_machine(n);
         let transport = Bound::new(self.transport(n, &process).await?, self.address(n));
@@ -97,7 +98,8 @@ impl Cluster {
             .await?;
         raft.ensure_linearizable().await?;
         let is_same = registers.is_equal(&state);
-        raft.propose(with_number(0, &Write::Put { key: 0, value: 0 }.encode(), &[])).await?;
+        let command = with_number(0, &Write::Put { key: 0, value: 0 }.encode(), &[]);
+        check_bumped(raft.propose(command).await?.log_id, min)?;
         Ok(is_same)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::{Buf as _, Bytes};
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use kontiki::recovery::{RecoveryError, StoppedServer};
+use kontiki::recovery::{Bump, RecoveryError, StoppedServer};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::transport::Bound;
@@ -125,6 +125,14 @@ impl Cluster {
         )
     }
 
+    /// Returns what the operator skips after `last`, and the position and term to be exceeded.
+    pub(super) fn bump(&self, last: LogId, version: u32) -> Result<(Bump, LogId), RecoveryError> {
+        let count = u32::try_from(self.options.seed % 3 * 20).expect("it is small");
+        let positions = u64::from(count) * if version > 1 { 4_001 } else { 1 };
+        let min = LogId { term: last.term + u64::from(count), index: last.index + positions };
+        Ok((Bump::new(positions, count)?, min))
+    }
+
     /// Returns whether the survivor has the same state as before.
     async fn serve_recovered(self: Arc<Self>) -> Result<bool, BoxError> {
         let members = self.checker.membership();
@@ -138,6 +146,8 @@ impl Cluster {
         let cluster = ClusterId::from_random(1, 2);
         let mut survivor = self.read_stopped(n).await?;
         survivor.retire_witness(self.sim.process(n), Arc::new(self.witness_of(n))).await?;
+        let (bump, min) = self.bump(survivor.last(), survivor.membership().version().kontiki)?;
+        survivor.bump(bump)?;
         survivor.recover(cluster).await?;
         let machine = self.unwatched_machine(n);
         let registers = machine.inner.clone();
@@ -146,8 +156,15 @@ impl Cluster {
         raft.ensure_linearizable().await?;
         let is_same = registers.is_equal(&self.registers(n));
         let write = Write::Put { key: 0, value: 0 }.encode();
-        raft.propose(crate::machine::with_number(0, &write, &[])).await?;
+        check_bumped(raft.propose(crate::machine::with_number(0, &write, &[])).await?.log_id, min)?;
         Ok(is_same && raft.status().cluster == cluster)
+    }
+}
+
+pub(super) fn check_bumped(first: LogId, min: LogId) -> Result<(), BoxError> {
+    match first.term > min.term && first.index > min.index {
+        true => Ok(()),
+        false => Err(format!("its first command is at {first}, not after {min}").into()),
     }
 }
 
