@@ -87,6 +87,7 @@ const CODE: &[Command] = &[
     ("deny", "Checks the licenses and sources of the dependencies.", Plain(steps::deny)),
     ("docs", "Builds the documentation, and fails on broken links.", Plain(steps::docs)),
     ("features", "Compiles the library with each single feature.", Plain(steps::features)),
+    ("fjall", "Lints and tests the example on fjall.", Plain(steps::fjall)),
     ("fmt", "Checks the formatting.", Plain(steps::fmt)),
     ("frameworks", "Tests the examples for actix-web, tide and S3.", Plain(steps::frameworks)),
     ("peers", "Lints the benchmarks, which are a separate workspace.", Plain(steps::peers)),

@@ -37,7 +37,7 @@ fn test_everything() -> Result<(), String> {
         run(&mut chaos_command("witness --kills 3")?)?;
     }
     nomad_clients(&["curl"])?;
-    ["features", "docs", "released", "semver --newest", "protoc", "package"]
+    ["fjall", "features", "docs", "released", "semver --newest", "protoc", "package"]
         .into_iter()
         .try_for_each(run_step)
 }
@@ -79,6 +79,15 @@ pub(crate) fn nginx() -> Result<(), String> {
 pub(crate) fn formation() -> Result<(), String> {
     let mut tests = cargo_command("test --profile sim --all-features --test faults formation::");
     run(tests.env("FORMATION_SEEDS", "2000"))
+}
+
+/// Lints and tests the example on fjall, which is a separate workspace.
+pub(crate) fn fjall() -> Result<(), String> {
+    let manifest = "--manifest-path examples/fjall/Cargo.toml";
+    cargo(&format!("fmt --check {manifest}"))?;
+    let options = format!("--locked --target-dir target {manifest}");
+    cargo(&format!("clippy --all-targets {options} -- -D warnings"))?;
+    cargo(&format!("test {options}"))
 }
 
 /// Tests the examples for other web frameworks, which are a separate workspace.
