@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use futures::future::{join, join_all, pending};
+use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::host::{Host, Kind};
 use kontiki::http::Client;
 use kontiki::operator::TokenList;
-use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::Sim;
-use kontiki::service::{HttpError, HttpResult, HttpService, Request, json, read_json};
+use kontiki::runtime::{Net as _, Runtime as _};
+use kontiki::service::{HttpError, HttpResult, HttpService, Request, Response, json, read_json};
 use kontiki::{Builder, CommandId, GroupId, LogId, Node, State, StopReason};
 use kontiki_transport_http::Http;
 use kontiki_transport_tcp::Tcp;
@@ -40,6 +41,7 @@ async fn routes(node: Node<Sum>, request: Request) -> HttpResult {
             let _ = node.wait_until(SECOND, |_| None::<()>).await;
             json(&node.propose(&1).await?)
         }
+        ("GET", "/text") => Ok(Response::new("<html>".into())),
         (_, "/hang") => pending().await,
         (_, "/panic") => panic!("planted"),
         _ => Err(HttpError::not_found()),
@@ -119,6 +121,59 @@ fn server_without_a_cluster_has_probes_but_no_operator_api_by_default() {
         let error = node.http_service("host-1:80").bind().await.unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
         assert!(error.to_string().starts_with("cannot listen on host-1:80: "), "{error}");
+    });
+}
+
+/// Sends a request line and headers to a port of server 1, and returns the whole response.
+async fn exchange(sim: &Sim, port: u16, line: &str, headers: &str, body: &str) -> String {
+    let mut stream = sim.process(0).dial(&format!("host-1:{port}")).await.unwrap();
+    let headers = headers.replace(';', "\r\n");
+    let request = format!("{line} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n{body}");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[test]
+fn responses_suit_browsers_and_follow_the_standard() {
+    in_sim(async |sim| {
+        let (node, _open) = single(&sim).await;
+        let strict = node.http_service("host-1:81").routes(routes).reject_cross_site();
+        let _strict = strict.bind().await.unwrap();
+        let large = "host: h;expect: 100-continue;content-length: 900000000;";
+        for (port, line, headers, status, text) in [
+            (80, "GET /text", "host: h;", 200, "content-type: text/plain"),
+            (80, "GET /text", "host: h;", 200, "x-content-type-options: nosniff"),
+            (80, "HEAD /text", "host: h;", 200, "content-length: 6"),
+            (80, "HEAD /ui/raft", "host: h;", 200, "text/html"),
+            (80, "GET /text", "", 400, "Host is missing"),
+            (80, "POST /sum", "host: h;content-length: 1;", 408, ""),
+            (80, "POST /sum", large, 413, ""),
+            (80, "POST /session", "host: h;sec-fetch-site: cross-site;", 200, "application/json"),
+            (81, "POST /session", "host: h;sec-fetch-site: cross-site;", 403, "other sites"),
+            (81, "POST /session", "host: h;origin: http://other;", 403, "other sites"),
+            (81, "POST /session", "host: h;origin: http://h;", 200, ""),
+            (81, "POST /session", "host: h;", 200, ""),
+            (81, "GET /sum", "host: h;sec-fetch-site: cross-site;", 200, ""),
+        ] {
+            let response = exchange(&sim, port, line, headers, "").await;
+            let has_status = response.starts_with(&format!("HTTP/1.1 {status}"));
+            assert!(has_status && response.contains(text), "{line} {headers}: {response}");
+        }
+    });
+}
+
+#[test]
+fn only_errors_of_commands_have_an_outcome() {
+    in_sim(async |sim| {
+        let (node, _service) = single(&sim).await;
+        let send = async |line| exchange(&sim, 80, line, "host: h;content-length: 2;", "13").await;
+        assert!(send("POST /sum").await.contains("kontiki-outcome: unknown"));
+        node.raft().stopped().await;
+        assert!(send("POST /sum").await.contains("kontiki-outcome: not-applied"));
+        let read = send("GET /sum").await;
+        assert!(read.contains(" 503 ") && !read.contains("kontiki-outcome"), "{read}");
     });
 }
 
