@@ -117,7 +117,7 @@ impl HostState {
 }
 
 impl OpenReplica {
-    fn running(&self) -> Option<&Running> {
+    pub(super) fn running(&self) -> Option<&Running> {
         match &self.state {
             HostState::Running(running) => Some(running),
             _ => None,

@@ -5,7 +5,7 @@ use std::future::pending;
 use futures::future::join;
 use kontiki::host::Kind;
 use kontiki::transport::Bound;
-use kontiki::{GroupId, Host, StopReason};
+use kontiki::{GroupId, Health, Host, StopReason};
 
 use crate::harness::address;
 use crate::machines::{LIMIT, Machines, SECOND, run};
@@ -61,4 +61,17 @@ async fn start_host(machines: &Machines) -> Host {
     let host = builder.start().await.unwrap();
     host.ready(LIMIT).await.unwrap();
     host
+}
+
+#[test]
+fn executor_that_does_not_run_is_diagnosed() {
+    run(|machines| async move {
+        let node = machines.single(()).await;
+        machines.sim.pause(1);
+        machines.pause(2 * SECOND).await;
+        assert_eq!(node.status().health(), Health::ExecutorStalled);
+        machines.sim.resume(1);
+        machines.pause(SECOND / 10).await;
+        assert_eq!(node.status().health(), Health::Ready);
+    });
 }

@@ -121,6 +121,8 @@ pub struct Options {
     pub lease_reads: bool,
     /// `true` if evidence that the leader is gone shortens the wait for an election.
     pub fast_elections: bool,
+    /// `true` if servers wait for their pending commands before a planned restart.
+    pub drains: bool,
     /// `true` if the servers have different priorities as leader.
     pub priorities: bool,
     /// The minimum number of voters that autopilot keeps, or `None` if it removes no servers.
@@ -233,7 +235,7 @@ impl Default for Options {
             lease_every: 0,
             max_lease_ms: 25_000,
             compare_states: false,
-            lease_reads: false, fast_elections: false,
+            lease_reads: false, fast_elections: false, drains: false,
             priorities: false,
             min_quorum: None,
             sessions: None,

@@ -53,6 +53,7 @@ pub(crate) enum Stream {
     HalfBroken = 60,
     Evidence = 61,
     FastElections = 62,
+    Drains = 63,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

@@ -157,12 +157,13 @@ impl Search {
     }
 
     fn simplify_options(&mut self) {
-        let simpler: [fn(&mut Options); 19] = [
+        let simpler: [fn(&mut Options); 20] = [
             |o| o.companions = false,
             |o| o.database = false,
             |o| o.lease_every = 0,
             |o| o.lease_reads = false,
             |o| o.fast_elections = false,
+            |o| o.drains = false,
             |o| o.sessions = None,
             |o| o.store_fault_percent = 0,
             |o| o.groups = o.groups.min(2),

@@ -152,6 +152,7 @@ impl Options {
         }
         self.trials = Trial::draw(&mut stream(self.seed, Stream::Trials));
         self.fast_elections = stream(self.seed, Stream::FastElections).u8(..8) > 0;
+        self.drains = stream(self.seed, Stream::Drains).bool();
         self.draw_disks();
     }
 
