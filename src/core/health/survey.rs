@@ -108,6 +108,11 @@ impl HealthModel {
         let has_answered = is_first || evidence.answered_at >= Some(since);
         let is_old = record.release != Release::Current;
         let links = evidence.links.iter().filter(|(_, at)| *at >= since);
+        let reaches = match is_first {
+            // No member can test a link to it, so no leader could stop during an upgrade.
+            true => self.members.iter().map(|peer| peer.id.raft_id()).collect(),
+            false => links.map(|(peer, _)| *peer).collect(),
+        };
         Finding {
             raft_id,
             health,
@@ -115,7 +120,7 @@ impl HealthModel {
             has_responded: is_assumed || has_answered && record.responded_at >= Some(since),
             has_stored: is_old && has_answered || evidence.has_stored(since),
             applied: if is_first { u64::MAX } else { record.report.unwrap_or_default().0.applied },
-            reaches: links.map(|(peer, _)| *peer).collect(),
+            reaches,
         }
     }
 }
@@ -123,3 +128,23 @@ impl HealthModel {
 /// The age of recent evidence, in election timeouts. A console that is open causes one fsync on
 /// each idle server in this time.
 const RECENT_TIMEOUTS: u64 = 3;
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::common::version::Version;
+    use crate::membership::{Member, Membership};
+
+    #[test]
+    fn only_links_to_the_first_release_need_no_test() {
+        for (kontiki, connected) in [(1, 2), (2, 1)] {
+            let version = Version { kontiki, application: 1 };
+            let other = Member { version, ..Member::voter(2.into(), "b") };
+            let mut model = HealthModel::new(1, Duration::from_millis(50), 20);
+            model.handle_membership(&Membership::first([Member::voter(1.into(), "a"), other]));
+            assert_eq!(model.survey(0).connected(vec![1, 2]).len(), connected);
+        }
+    }
+}
