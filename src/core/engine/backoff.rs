@@ -45,7 +45,8 @@ impl ElectionBackoff {
         }
         // The request has not left yet. The voters probably have equally slow disks, and may have
         // to complete another write first.
-        if election.is_candidate && self.wait < MAX_DISK_TIMEOUTS * election.election_ticks {
+        let max_timeouts = MAX_DISK_TIMEOUTS << self.elections.saturating_sub(1);
+        if election.is_candidate && self.wait < max_timeouts * election.election_ticks {
             self.wait += 2;
         }
         true
@@ -54,7 +55,8 @@ impl ElectionBackoff {
 
 /// A server waits at most eight times as long as usual.
 const MAX_DOUBLINGS: u32 = 3;
-/// The election timeouts that a candidate adds at most because its own disk was slow.
+/// The election timeouts that a candidate adds at most because its own disk was slow. Failed
+/// elections double this, too, or all votes of very slow disks would arrive too late.
 const MAX_DISK_TIMEOUTS: usize = 8;
 
 #[cfg(test)]
@@ -82,5 +84,7 @@ mod tests {
     #[test]
     fn candidate_with_a_slow_disk_waits_for_those_of_the_voters() {
         assert_eq!([30, 500].map(|ticks| wait(&mut ElectionBackoff::new(1), 2, ticks)), [60, 80]);
+        let mut backoff = ElectionBackoff::new(1);
+        assert_eq!([2, 3, 4, 5].map(|term| wait(&mut backoff, term, 500)), [80, 161, 321, 321]);
     }
 }
