@@ -435,6 +435,9 @@ impl Cluster {
                 if status.disk_space == DiskSpace::Full {
                     self.checker.disk_is_full(status.id);
                 }
+                if status.disk_space != DiskSpace::Enough && status.can_serve {
+                    self.checker.leader_lacks_space();
+                }
                 if status.disk_stalled_since.is_some() {
                     self.checker.sometimes("a stalled disk was detected");
                 }

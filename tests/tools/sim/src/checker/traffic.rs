@@ -66,6 +66,11 @@ impl Checker {
         self.lock().traffic.snapshots.remove(&id);
     }
 
+    /// Records a leader that gives up the entries of lagging followers, as the same section says.
+    pub(crate) fn leader_lacks_space(&self) {
+        self.lock().traffic.snapshots.clear();
+    }
+
     /// Records a request that a server sends.
     pub(crate) fn request_sent(&self, from: NodeId, request: Request) {
         let Request::Proposal(number) = request else { return };

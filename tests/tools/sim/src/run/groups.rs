@@ -220,8 +220,9 @@ impl Run {
         let within = MAX_TIME_AWAKE + 40 * timeout;
         let have_slept = self.until(within, are_asleep);
         // After an upgrade, the clock of a group may have become active only in the meantime.
+        let had_leases = groups.iter().any(|group| group.checker.longest_lease().is_some());
         self.end_leases(&groups);
-        if !have_slept || !self.until(within, are_asleep) {
+        if !have_slept && !had_leases || !self.until(within, are_asleep) {
             let groups = self.cluster.describe_groups();
             return self.violated(Invariant::GroupsSleep, &format!("a group is awake\n{groups}"));
         }

@@ -20,7 +20,10 @@ impl Run {
             return cluster.checker.sometimes("the store ignored conditions");
         }
         // A follower that is slower than the clients never lets the leader close the record.
-        if cluster.options.is_fast() {
+        // Neither does one whose round trip exceeds the lag that the guide permits.
+        let options = &cluster.options;
+        let max_lag = options.election_timeout() * 7 / 10 - Duration::from_millis(options.tick_ms);
+        if options.is_fast() && 2 * Duration::from_micros(options.min_delay_us) < max_lag {
             self.expect_pair("under load");
             self.check_return_under_load();
         }
@@ -141,6 +144,10 @@ impl Run {
         let count = cluster.objects().operations_of(&servers);
         // A preferred server may have taken over, and a comparison of the states blocks a server.
         if cluster.checker.newest_term() != term || cluster.options.compare_states {
+            return;
+        }
+        // The last commands of the clients may have left a slow follower behind.
+        if !cluster.options.is_fast() && after.is_some_and(|record| record.is_open) {
             return;
         }
         // Two checks, each with a replacement and a read of each server, and the regular reads. The
