@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use http::{Method, Request, Response, StatusCode};
-use kontiki::http::{Body, BodyError, Handler};
+use kontiki::http::{Body, BodyError, Handler, OUTCOME_HEADER, error_response};
 use kontiki::operator::OperatorApi;
 use kontiki::{Chain, Freshness, Node, Outcome, ProposeError, ReadError};
 use percent_encoding::NON_ALPHANUMERIC;
@@ -134,7 +134,10 @@ fn read_error(error: &ReadError) -> Response<Body> {
 }
 
 fn propose_error(error: &ProposeError) -> Response<Body> {
-    node_error(error.http_status(), error, error.outcome())
+    let mut response = node_error(error.http_status(), error, error.outcome());
+    let outcome = error_response(error.clone()).headers()[OUTCOME_HEADER].clone();
+    response.headers_mut().insert(OUTCOME_HEADER, outcome);
+    response
 }
 
 fn node_error(

@@ -253,7 +253,7 @@ async fn serve<R: Runtime + Net + Clone>(
     let ended = signals::until(shutdown, work).await.transpose();
     // The HTTP transport needs the server until the node has transferred its leadership. Requests
     // that wait for a change end with the node.
-    let stopped = raft.shutdown().await;
+    let stopped = raft.run_until(async {}).await;
     select(Box::pin(server.shutdown()), runtime.timer(runtime.now() + DRAIN_TIMEOUT)).await;
     let was_removed = ended?.is_some();
     stopped?;

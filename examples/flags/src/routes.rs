@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::{Json, Router, http::StatusCode, routing::get};
+use kontiki::Node;
+use kontiki::http::{Tower, error_response};
 use kontiki::operator::{ApiConfig, OperatorApi, TokenList};
-use kontiki::{Chain, Node, http::Tower};
 use metrics_exporter_prometheus::PrometheusHandle;
 
 use crate::state::{Command, Flags};
@@ -25,13 +26,13 @@ pub(crate) fn router(node: &Node<Flags>, token: Option<&str>, metrics: Prometheu
 }
 
 type Server = State<Node<Flags>>;
-type Response<T> = Result<Json<T>, (StatusCode, String)>;
+type Response<T> = Result<Json<T>, axum::response::ErrorResponse>;
 
 async fn read(State(node): Server, Path(name): Path<String>) -> Response<bool> {
     match node.read(|flags| flags.value(&name)).await {
         Ok(Some(value)) => Ok(Json(value)),
-        Ok(None) => Err((StatusCode::NOT_FOUND, "unknown flag".to_owned())),
-        Err(error) => Err((error.http_status(), Chain(&error).to_string())),
+        Ok(None) => Err((StatusCode::NOT_FOUND, "unknown flag").into()),
+        Err(error) => Err(error_response(error).into()),
     }
 }
 
@@ -42,5 +43,5 @@ async fn write(
     Json(value): Json<bool>,
 ) -> Response<Option<bool>> {
     let previous = node.propose(&Command::Set { name, value }).await;
-    previous.map(Json).map_err(|error| (error.http_status(), Chain(&error).to_string()))
+    Ok(Json(previous.map_err(error_response)?))
 }
