@@ -33,6 +33,7 @@ pages! {
     monitoring => "monitoring.md",
     operating => "operating.md",
     operator_api => "../operator-api.md",
+    own_database => "own_database.md",
     production => "production.md",
     reads => "reads.md",
     runtimes => "runtimes.md",
