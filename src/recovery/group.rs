@@ -4,7 +4,7 @@
 //! from the cluster, so a group has lost its quorum if most of its replicas are on removed
 //! servers. Only then can it be recovered alone.
 
-use super::{RecoveryError, StoppedServer};
+use super::{Bump, RecoveryError, StoppedServer};
 
 impl StoppedServer {
     /// Returns an error if this is a group of a host that can continue without a recovery, because
@@ -19,7 +19,9 @@ impl StoppedServer {
     /// Returns [`RecoveryError::HasMajority`] in this case.
     pub fn ensure_majority_lost(&self) -> Result<(), RecoveryError> {
         let Some(servers) = &self.servers else { return Ok(()) };
-        let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some();
+        let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some()
+            // An operator may notice only after a recovery that it needed a bump.
+            || self.bump != Bump::default() && self.others().next().is_none();
         let can_continue = |id: u64| {
             let member = self.membership.by_raft_id(id);
             let is_left = member.is_some_and(|member| servers.contains(&member.address));
