@@ -36,7 +36,7 @@ impl ExistingData {
     ) -> Result<Self, StartError> {
         let (found, config) = (Self::ask(parts, companion).await?, &parts.config);
         if recovered.base.log_id.index > 0 {
-            // The server has the state of its cluster. `restore.rs` compares protected data to it.
+            // The server has a state of its cluster. The restore compares protected data to it.
             return Ok(found);
         }
         let is_accepted = recovered.identity.is_some_and(|identity| !identity.cluster.is_nil());

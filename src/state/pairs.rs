@@ -22,9 +22,10 @@ use crate::state::machine::BoxResult;
 /// assert_eq!(keys, [b"a", b"b"]);
 /// # kontiki::BoxResult::Ok(())
 /// ```
-pub fn write_pairs(
-    scan: impl FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> BoxResult<()>) -> BoxResult<()> + Send + 'static,
-) -> WriteSnapshot {
+pub fn write_pairs<F>(scan: F) -> WriteSnapshot
+where
+    F: FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> BoxResult<()>) -> BoxResult<()> + Send + 'static,
+{
     Box::new(move |to| {
         to.write_all(HEADER)?;
         scan(&mut |key, value| {

@@ -26,7 +26,7 @@ pub(super) struct Leadership {
     preferred_leader: PreferredLeader,
     /// The time at which a leader whose state machine hangs contacts the other voters again.
     next_applied_request: Option<Instant>,
-    /// How long this leader stays after the transfer of its shutdown, and then the end of that time.
+    /// How long this leader stays after the transfer of its shutdown, and the end of that time.
     linger: Duration,
     stop_at: Option<Instant>,
 }

@@ -155,10 +155,8 @@ pub(crate) async fn restore(
     // So its position is ignored, and the leader replaces it before any command.
     let (orphan, applied) =
         if is_database { (Some(applied), LogId::default()) } else { (None, applied) };
-    Ok((
-        None,
-        Restored { orphan, ..restored(applied, applied, SessionTable::default(), positions) },
-    ))
+    let restored = restored(applied, applied, SessionTable::default(), positions);
+    Ok((None, Restored { orphan, ..restored }))
 }
 
 /// Returns the position of the snapshot that equals the data from before kontiki.

@@ -116,6 +116,11 @@ impl StateMachine for Defective {
         self.result("claim", result, Ok(owner))
     }
 
+    async fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
+        let result = self.target_mut("has_existing_data").has_existing_data().await;
+        self.result("has_existing_data", result, Ok(None))
+    }
+
     fn has_comparable_snapshots(&self) -> bool {
         let result = self.target("has_comparable_snapshots").has_comparable_snapshots();
         self.result("has_comparable_snapshots", result, false)

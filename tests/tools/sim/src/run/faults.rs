@@ -223,29 +223,7 @@ impl Run {
                 self.cluster.pause(n);
                 self.schedule_at(now + ms, Action::Resume(n));
             }
-            Fault::Restart { target, down_ms } => {
-                if let Some(n) = self.choose_server(target)
-                    && let Some(raft) = self.cluster.raft(n)
-                {
-                    self.outages.insert(n, down_ms);
-                    self.cluster.checker.sometimes("a server was restarted");
-                    let cluster = Arc::clone(&self.cluster);
-                    cluster.shutdown_requested(n, &raft.status());
-                    // The result is also in the status.
-                    spawn(&cluster.sim.process(0), async move {
-                        let limit = cluster.max_shutdown_time();
-                        if cluster.options.drains {
-                            let limit = limit + 2 * cluster.options.election_timeout();
-                            cluster
-                                .call_within(limit, raft.id(), "drain", cluster.drain(n, &raft))
-                                .await;
-                            return;
-                        }
-                        let shutdown = cluster.shut_down(n, &raft);
-                        cluster.call_within(limit, raft.id(), "shutdown", shutdown).await;
-                    });
-                }
-            }
+            Fault::Restart { target, down_ms } => self.restart_gracefully(target, down_ms),
             Fault::RollingRestart { pause_ms } => {
                 for (turn, n) in (0..).zip(all) {
                     let crash = Fault::Crash { target: Target::Server(n), down_ms: pause_ms / 2 };
@@ -253,6 +231,29 @@ impl Run {
                 }
             }
             _ => {}
+        }
+    }
+
+    fn restart_gracefully(&mut self, target: Target, down_ms: u64) {
+        if let Some(n) = self.choose_server(target)
+            && let Some(raft) = self.cluster.raft(n)
+        {
+            self.outages.insert(n, down_ms);
+            self.cluster.checker.sometimes("a server was restarted");
+            let cluster = Arc::clone(&self.cluster);
+            cluster.shutdown_requested(n, &raft.status());
+            // The result is also in the status.
+            spawn(&cluster.sim.process(0), async move {
+                let limit = cluster.max_shutdown_time();
+                if cluster.options.drains {
+                    let limit = limit + 2 * cluster.options.election_timeout();
+                    let drain = cluster.drain(n, &raft);
+                    cluster.call_within(limit, raft.id(), "drain", drain).await;
+                    return;
+                }
+                let shutdown = cluster.shut_down(n, &raft);
+                cluster.call_within(limit, raft.id(), "shutdown", shutdown).await;
+            });
         }
     }
 
