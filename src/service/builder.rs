@@ -92,7 +92,7 @@ impl<H: Clone + Send + Sync + 'static> HttpServiceBuilder<H> {
     }
 
     /// Responds with status 403 if a page of another origin makes a browser send a request that may
-    /// change something, such as a `POST`. Other clients are not affected.
+    /// change something, such as a `POST`. A request of HTTP/1.1 without `Host` gets status 400.
     ///
     /// Without it, any page that a user of your network visits can send commands. Omit it only if
     /// the routes accept such requests on purpose, or check them themselves.

@@ -47,7 +47,10 @@ impl Router {
         if let Some((_, handler)) = self.mounted.iter().find(|(mounted, _)| mounted == path) {
             return Ok(without_sniffing(handler.handle(request).await));
         }
-        if request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST) {
+        let lacks_host =
+            request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST);
+        // Earlier releases serve such requests, so handwritten clients may rely on that.
+        if lacks_host && self.rejects_cross_site {
             return Err(HttpError::refused(StatusCode::BAD_REQUEST, "the header Host is missing"));
         }
         if path == "/ready" {

@@ -59,7 +59,9 @@ mod service {
             let mut stream = TcpStream::connect(&self.address).unwrap();
             let head = format!("Content-Length: {}\r\nConnection: close", body.len());
             stream
-                .write_all(format!("{request} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes())
+                .write_all(
+                    format!("{request} HTTP/1.1\r\nhost: h\r\n{head}\r\n\r\n{body}").as_bytes(),
+                )
                 .unwrap();
             stream
         }
