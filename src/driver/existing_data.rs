@@ -33,8 +33,9 @@ impl ExistingData {
         parts: &mut Parts,
         companion: Option<&dyn Companion>,
         recovered: &Recovered,
+        applied: LogId,
     ) -> Result<Self, StartError> {
-        let (found, config) = (Self::ask(parts, companion).await?, &parts.config);
+        let (found, config) = (Self::ask(parts, companion, applied).await?, &parts.config);
         if recovered.base.log_id.index > 0 {
             // The server has a state of its cluster. The restore compares protected data to it.
             return Ok(found);
@@ -55,13 +56,17 @@ impl ExistingData {
         founders <= 1 || matches!(self, Self::Absent | Self::Unknown)
     }
 
-    async fn ask(parts: &mut Parts, companion: Option<&dyn Companion>) -> Result<Self, StartError> {
+    async fn ask(
+        parts: &mut Parts,
+        companion: Option<&dyn Companion>,
+        applied: LogId,
+    ) -> Result<Self, StartError> {
         if companion.is_some_and(Companion::has_imported_state) {
             return Ok(Self::Replaceable);
         }
         let machine = &mut parts.state_machine;
         let has_data = call_application(async {
-            match machine.applied().await? == LogId::default() {
+            match applied == LogId::default() {
                 true => machine.has_existing_data().await,
                 false => Ok(Some(false)),
             }

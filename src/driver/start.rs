@@ -25,7 +25,7 @@ use super::sessions::table::SessionTable;
 use super::shared::mailbox::Mailbox;
 use super::shared::node_state::NodeState;
 use super::shared::status_cell::StatusCell;
-use super::snapshots::restore::{Restored, restore, usable_snapshots};
+use super::snapshots::restore::{Restored, call_machine, restore, usable_snapshots};
 use super::snapshots::save::prune;
 use super::witness::numbers::RecordNumbers;
 use super::{
@@ -81,9 +81,11 @@ pub(crate) async fn start(
     if let Some(removed) = find_removal(&mut parts, &recovered, &membership).await? {
         return start_removed(parts, recovered, usable.into_iter().next(), removed);
     }
-    let existing = ExistingData::examine(&mut parts, companion.as_deref(), &recovered).await?;
+    let applied = call_machine(parts.state_machine.applied()).await?;
+    let existing =
+        ExistingData::examine(&mut parts, companion.as_deref(), &recovered, applied).await?;
     let (snapshot, restored) =
-        restore(&mut parts, usable, &recovered, membership.positions(), existing).await?;
+        restore(&mut parts, usable, &recovered, membership.positions(), existing, applied).await?;
     let seed = parts.config.seed.unwrap_or_else(|| parts.runtime.random());
     let start = Start {
         id: identity.node,

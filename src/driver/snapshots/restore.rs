@@ -94,9 +94,9 @@ pub(crate) async fn restore(
     recovered: &Recovered,
     positions: Positions,
     existing_data: ExistingData,
+    applied: LogId,
 ) -> Result<(Option<SnapshotMeta>, Restored), StartError> {
     let id = recovered.identity.expect("a node has an identity when it starts").node;
-    let applied = call_machine(parts.state_machine.applied()).await?;
     let is_database = applied != LogId::default() && is_database(parts).await?;
     let applied = match existing_data {
         ExistingData::Protected if !usable.is_empty() => {
@@ -301,7 +301,9 @@ async fn is_database(parts: &mut Parts) -> Result<bool, StartError> {
 }
 
 /// Awaits a call of the state machine, and turns its error or panic into a [`StartError`].
-async fn call_machine<T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T, StartError> {
+pub(crate) async fn call_machine<T>(
+    call: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, StartError> {
     call_application(call).await.map_err(StartError::state_machine)
 }
 
