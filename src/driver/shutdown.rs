@@ -78,6 +78,9 @@ impl Driver {
         self.snapshots.cancel_transfers();
         self.machine.queue.stop();
         finish_jobs(&self.node.shared, &mut deadline).await;
+        if self.node.env.runtime.now() < start + timeout {
+            select(pin!(self.node.shared.stragglers.wait()), deadline).await;
+        }
     }
 
     /// Writes everything that is pending. After a failure, only waits for the current write, which

@@ -22,6 +22,7 @@ use crate::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
 use crate::state::offload;
 pub use crate::state::offload::block_on;
 pub use crate::state::pairs::{WriteSnapshot, read_pairs, write_pairs};
+use crate::state::stragglers::Tracked;
 use crate::state::threads::Threads;
 use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
@@ -289,11 +290,17 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
             captured.unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
         };
         let (write, size, second) = self.call(capture).await?;
-        let captured = |write| {
+        let (_tracked, in_use) = Tracked::new();
+        let captured = |write: WriteSnapshot| {
+            let in_use = Arc::clone(&in_use);
+            let write: WriteSnapshot = Box::new(move |to| {
+                let _until_the_state_is_released = in_use;
+                write(to)
+            });
             let (runtime, threads) = (self.runtime.clone(), Threads::default());
             Box::new(Captured { write, size, runtime, threads })
         };
-        Ok(Box::new(Counted { state: captured(write), second: second.map(captured) }))
+        Ok(Box::new(Counted { state: captured(write), second: second.map(captured), _tracked }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
@@ -347,6 +354,7 @@ impl Snapshot for Captured {
 struct Counted {
     state: Box<Captured>,
     second: Option<Box<Captured>>,
+    _tracked: Tracked,
 }
 
 #[async_trait]

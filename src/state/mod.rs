@@ -8,6 +8,7 @@ pub(crate) mod machine;
 pub(crate) mod offload;
 mod pairs;
 pub(crate) mod sessions;
+pub(crate) mod stragglers;
 pub(crate) mod threads;
 pub(crate) mod time;
 pub mod wrapper;

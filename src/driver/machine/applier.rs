@@ -631,7 +631,8 @@ impl Applier {
     /// Captures the state of the state machine. Returns the reason if this fails.
     pub(super) async fn capture_machine(&mut self) -> Result<Box<dyn Snapshot>, String> {
         let mut machine = self.machine.lock().await;
-        let (captured, time) = timed(&*self.runtime, pin!(caught(machine.snapshot()))).await;
+        let capture = self.shared.stragglers.track(caught(machine.snapshot()));
+        let (captured, time) = timed(&*self.runtime, pin!(capture)).await;
         drop(machine);
         self.call_times.captured(time.total, &self.shared);
         let captured = captured.map_err(|panic| format!("capturing it panicked: {panic}"))?;

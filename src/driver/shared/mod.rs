@@ -39,6 +39,7 @@ use crate::runtime::Runtime;
 use crate::state::applying::Applying;
 use crate::state::companion::Companion;
 use crate::state::machine::Decoder;
+use crate::state::stragglers::Stragglers;
 use crate::storage::{SnapshotStore, StorageError};
 use crate::transport::Local;
 
@@ -58,6 +59,7 @@ pub(crate) struct SharedNode {
     pub(super) jobs: Mailbox<JobDone>,
     /// Number of tasks that may use the stores: the event loop, the state machine's task, and jobs.
     pub(super) store_users: AtomicUsize,
+    pub(super) stragglers: Stragglers,
     pub(super) applying_callers: Arc<ApplyingCallers>,
     pub(crate) applying: Arc<Applying>,
     pub(crate) log_time: TimeEstimate,
@@ -126,6 +128,7 @@ impl SharedNode {
             inbound: Mailbox::new(config.max_inbound_messages),
             jobs: Mailbox::new(MAX_JOBS),
             store_users: AtomicUsize::new(0),
+            stragglers: Stragglers::default(),
             applying_callers: Arc::default(),
             applying: Arc::default(),
             log_time: TimeEstimate::default(),
