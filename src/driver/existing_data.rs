@@ -41,13 +41,8 @@ impl ExistingData {
             return Ok(found);
         }
         let is_accepted = recovered.identity.is_some_and(|identity| !identity.cluster.is_nil());
-        let may_found = !is_accepted && config.cluster.len() > 1;
         let may_join = is_accepted || config.cluster.iter().any(|other| *other != config.address);
-        let is_refused = match found {
-            Self::Absent | Self::Unknown => false,
-            Self::Protected => may_join,
-            Self::Replaceable => may_found && !config.discard_existing_data,
-        };
+        let is_refused = found == Self::Protected && may_join;
         if is_refused { Err(DatabaseMismatch::NotEmpty.into()) } else { Ok(found) }
     }
 

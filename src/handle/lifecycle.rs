@@ -10,16 +10,16 @@ use super::commands::{AtomicBatchLimits, Envelopes, OwnSession};
 use super::reads::LastRead;
 use super::{Handle, Peers, Raft};
 use crate::common::id::ClusterId;
-#[cfg(doc)]
-use crate::config::Config;
-use crate::config::ConfigError;
 use crate::config::settings::Settings;
+use crate::config::{Config, ConfigError};
 use crate::driver::{self, Call, HostShare, ServerEnv};
 use crate::error::StopReason;
 use crate::format_0;
 use crate::membership::{Member, Membership};
 use crate::parts::Parts;
+use crate::results::database::DatabaseMismatch;
 use crate::results::operations::{BootstrapError, JoinError, SnapshotError, StartError};
+use crate::results::status::Status;
 use crate::runtime::{BoxFuture, LONGEST};
 use crate::storage::SnapshotMeta;
 
@@ -84,8 +84,35 @@ impl Raft {
         let raft = Self { handle: Arc::new(handle) };
         if let Some(companion) = &raft.shared().companion {
             companion.start(Peers { raft: raft.for_task() });
+            if companion.has_imported_state() && !config.discard_existing_data {
+                raft.require_cluster(&config).await?;
+            }
         }
         Ok(raft)
+    }
+
+    /// Stops a server with imported content if the listed servers have no cluster that it can join.
+    /// It must not form one with them, so they would all wait forever.
+    async fn require_cluster(&self, config: &Config) -> Result<(), StartError> {
+        let has_found = |status: &Status| {
+            !status.cluster.is_nil()
+                || !status.lost_disks.is_empty()
+                || matches!(
+                    status.join_error,
+                    Some(
+                        JoinError::NotApproved
+                            | JoinError::Rejected { .. }
+                            | JoinError::WrongSecret
+                    )
+                )
+        };
+        let timeout = SEARCH_TIMEOUTS * config.election_timeout;
+        if config.cluster.len() <= 1 || self.wait_until(timeout, has_found).await.is_ok() {
+            return Ok(());
+        }
+        // The node has logged any other reason for its end.
+        let _ = self.clone().shutdown().await;
+        Err(DatabaseMismatch::NotEmpty.into())
     }
 
     /// Changes the settings of the running node. They take effect at the next tick. `change` may
@@ -293,3 +320,6 @@ impl Raft {
         self.runtime().now() + self.handle.request_timeout
     }
 }
+
+/// The election timeouts for which a server with imported content looks for its cluster.
+const SEARCH_TIMEOUTS: u32 = 5;

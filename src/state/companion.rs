@@ -48,6 +48,7 @@ pub trait Companion: Debug + Send + Sync {
     /// server may form a cluster with such content, because other founders would lack it.
     ///
     /// Unlike with [`has_existing_data`](crate::StateMachine::has_existing_data), the server may
-    /// join a cluster, so `restore` must set this content aside.
+    /// join a cluster, so `restore` must set this content aside. With a list of several servers,
+    /// the start fails unless it finds their cluster within five election timeouts.
     fn has_imported_state(&self) -> bool;
 }
