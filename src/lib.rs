@@ -116,7 +116,7 @@ pub use self::results::status::{
 #[cfg(feature = "typed")]
 pub use self::results::subscription::SubscriptionError;
 pub use self::state::blocking;
-pub use self::state::companion::Companion;
+pub use self::state::companion::{Companion, Starting};
 pub use self::state::machine::{
     BoxError, BoxResult, Command, Decoder, LocalFailure, Snapshot, StateMachine,
 };

@@ -482,10 +482,10 @@ impl Config {
         if self.witness.is_some() { Err(ConfigError { field: "witness", rule }) } else { Ok(()) }
     }
 
-    /// Lets this server support envelopes, unless it simulates an older release.
-    pub(crate) fn support_envelopes(&mut self) {
+    /// Lets this server support the `version` of its companion, unless it simulates an older release.
+    pub(crate) fn support_envelopes(&mut self, version: u32) {
         if self.kontiki_version == Version::WITNESS {
-            self.kontiki_version = Version::ENVELOPES;
+            self.kontiki_version = version.clamp(Version::ENVELOPES, Version::KONTIKI);
         }
     }
 

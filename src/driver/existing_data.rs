@@ -28,22 +28,24 @@ pub(crate) enum ExistingData {
 }
 
 impl ExistingData {
-    /// Asks the state machine. Returns an error if the node would endanger the data by itself.
+    /// Asks the state machine, and also returns its position. Returns an error if the node would
+    /// endanger the data by itself.
     pub(super) async fn examine(
         parts: &mut Parts,
         companion: Option<&dyn Companion>,
         recovered: &Recovered,
-        applied: LogId,
-    ) -> Result<Self, StartError> {
+    ) -> Result<(Self, LogId), StartError> {
+        let applied = call_application(parts.state_machine.applied()).await;
+        let applied = applied.map_err(StartError::state_machine)?;
         let (found, config) = (Self::ask(parts, companion, applied).await?, &parts.config);
         if recovered.base.log_id.index > 0 {
             // The server has a state of its cluster. The restore compares protected data to it.
-            return Ok(found);
+            return Ok((found, applied));
         }
         let is_accepted = recovered.identity.is_some_and(|identity| !identity.cluster.is_nil());
         let may_join = is_accepted || config.cluster.iter().any(|other| *other != config.address);
         let is_refused = found == Self::Protected && may_join;
-        if is_refused { Err(DatabaseMismatch::NotEmpty.into()) } else { Ok(found) }
+        if is_refused { Err(DatabaseMismatch::NotEmpty.into()) } else { Ok((found, applied)) }
     }
 
     /// Returns whether this server may be one of so many founders of a cluster.

@@ -25,7 +25,7 @@ use super::sessions::table::SessionTable;
 use super::shared::mailbox::Mailbox;
 use super::shared::node_state::NodeState;
 use super::shared::status_cell::StatusCell;
-use super::snapshots::restore::{Restored, call_machine, restore, usable_snapshots};
+use super::snapshots::restore::{Restored, restore, usable_snapshots};
 use super::snapshots::save::prune;
 use super::witness::numbers::RecordNumbers;
 use super::{
@@ -46,7 +46,10 @@ use crate::results::database::RESET;
 use crate::results::operations::StartError;
 use crate::results::status::Status;
 use crate::runtime::Files;
+use crate::state::batch::Batch;
+use crate::state::companion::{Companion, Starting};
 use crate::state::machine::StateMachine;
+use crate::state::sessions::COMMAND_HEAD_BYTES;
 use crate::storage::{
     Identity, LogReader, Recovered, SnapshotMeta, StorageError, WriteBatch, log_dropped_write,
 };
@@ -60,7 +63,7 @@ pub(crate) async fn start(
     server: ServerEnv,
 ) -> Result<Arc<SharedNode>, StartError> {
     let (ticks, companion) = (parts.config.ticks()?, parts.state_machine.companion());
-    companion.iter().for_each(|_| parts.config.support_envelopes());
+    companion.iter().for_each(|it| parts.config.support_envelopes(it.version()));
     host.iter().try_for_each(|_| parts.config.check_for_host())?;
     let (max_inflight_appends, is_in_memory) =
         (parts.config.max_inflight_appends, parts.log.is_in_memory());
@@ -81,9 +84,9 @@ pub(crate) async fn start(
     if let Some(removed) = find_removal(&mut parts, &recovered, &membership).await? {
         return start_removed(parts, recovered, usable.into_iter().next(), removed);
     }
-    let applied = call_machine(parts.state_machine.applied()).await?;
-    let existing =
-        ExistingData::examine(&mut parts, companion.as_deref(), &recovered, applied).await?;
+    check_release(companion.as_deref(), &parts.config, &membership)?;
+    let (existing, applied) =
+        ExistingData::examine(&mut parts, companion.as_deref(), &recovered).await?;
     let (snapshot, restored) =
         restore(&mut parts, usable, &recovered, membership.positions(), existing, applied).await?;
     let seed = parts.config.seed.unwrap_or_else(|| parts.runtime.random());
@@ -264,6 +267,22 @@ fn supported_membership(
     let membership = committed_membership(recovered, newest).map_err(StartError::Inconsistent)?;
     UnsupportedVersion::check(config.version(), membership.version())?;
     Ok(membership)
+}
+
+fn check_release(
+    companion: Option<&dyn Companion>,
+    config: &Config,
+    membership: &Membership,
+) -> Result<(), StartError> {
+    let Some(companion) = companion else { return Ok(()) };
+    let overhead = Batch::BYTES_AROUND_ONE + COMMAND_HEAD_BYTES;
+    let is_alone = config.cluster.iter().all(|other| *other == config.address);
+    let start = Starting {
+        version: membership.version(),
+        max_envelope_bytes: config.max_command_bytes.saturating_sub(overhead),
+        may_found: is_alone && membership.members().next().is_none(),
+    };
+    companion.check(&start).map_err(StartError::state_machine)
 }
 
 /// Returns the identity in the store. On the first start, creates one and writes it.

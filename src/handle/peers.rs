@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,7 +40,7 @@ impl Peers {
         let (raft, kind) = (&self.raft, self.raft.command_kind().as_envelope());
         raft.check_envelope(kind, &envelope)?;
         let _pass = raft.admit()?;
-        raft.ensure_versions(Version { kontiki: Version::ENVELOPES, application: 0 }).await?;
+        self.ensure_version(0).await?;
         match &raft.handle.own_session {
             Some(own) => raft.propose_exactly_once(own, kind, envelope).await,
             None => {
@@ -47,6 +48,29 @@ impl Peers {
                 raft.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
             }
         }
+    }
+
+    /// Sets whether the first commands of this node wait for the companion, as they do for the
+    /// versions of a new cluster. Set it in [`start`](crate::Companion::start).
+    pub fn delay_first_commands(&self, are_delayed: bool) {
+        self.raft.handle.envelopes.are_delayed.store(are_delayed, Ordering::Relaxed);
+        // Wakes the commands.
+        self.raft.shared().show(|_| {});
+    }
+
+    /// Like [`Raft::ensure_version`], and also waits until the cluster uses envelopes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NotYet`] while a member lacks one of them.
+    pub async fn ensure_version(&self, application: u32) -> Result<(), ProposeError> {
+        self.raft.ensure_versions(Version { kontiki: Version::ENVELOPES, application }).await
+    }
+
+    /// Returns the active version, without the cost of a whole status.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        self.raft.with_state(|node| node.membership.version())
     }
 
     /// Returns whether envelopes and this version of the application are active, or will be soon,

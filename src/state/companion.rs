@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 
 use crate::Peers;
+use crate::common::version::Version;
 use crate::state::machine::BoxError;
 
 /// The part of a [`StateMachine`](crate::StateMachine) that prepares commands and talks to the
@@ -51,4 +52,32 @@ pub trait Companion: Debug + Send + Sync {
     /// join a cluster, so `restore` must set this content aside. With a list of several servers,
     /// the start fails unless it finds their cluster within five election timeouts.
     fn has_imported_state(&self) -> bool;
+
+    /// Returns the newest version of kontiki's data whose envelopes the state machine can apply.
+    /// The default is 7. Version 8 differs only in the envelopes of `kontiki-sqlite`.
+    fn version(&self) -> u32 {
+        Version::ENVELOPES
+    }
+
+    /// Checks this release before the node announces it, while a rollback is still possible.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the node does not start.
+    fn check(&self, start: &Starting) -> Result<(), BoxError> {
+        let _ = start;
+        Ok(())
+    }
+}
+
+/// What [`Companion::check`] knows about the node.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Starting {
+    /// The last active version that this server knows. A new server knows none.
+    pub version: Version,
+    /// The size of the largest envelope that this server can propose.
+    pub max_envelope_bytes: usize,
+    /// Whether this server is new and lists no others, so its state may begin a cluster.
+    pub may_found: bool,
 }

@@ -301,9 +301,7 @@ async fn is_database(parts: &mut Parts) -> Result<bool, StartError> {
 }
 
 /// Awaits a call of the state machine, and turns its error or panic into a [`StartError`].
-pub(crate) async fn call_machine<T>(
-    call: impl Future<Output = Result<T, BoxError>>,
-) -> Result<T, StartError> {
+async fn call_machine<T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T, StartError> {
     call_application(call).await.map_err(StartError::state_machine)
 }
 

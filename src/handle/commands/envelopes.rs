@@ -23,6 +23,8 @@ use crate::storage::EntryKind;
 #[derive(Debug, Default)]
 pub(in crate::handle) struct Envelopes {
     are_active: AtomicBool,
+    /// Whether the companion has work to do before the first command.
+    pub(in crate::handle) are_delayed: AtomicBool,
     has_waited: AtomicBool,
     /// The end of the wait. A member that never starts must delay only the first commands.
     wait_until: OnceLock<Instant>,
@@ -70,12 +72,16 @@ impl Raft {
         let may_follow = |NodeState { membership, .. }: &NodeState| {
             may_support(membership, NEEDS) || may_be_new && !membership.is_version_held()
         };
-        if !self.uses_envelopes() {
+        let must_wait = || !self.uses_envelopes() || envelopes.are_delayed.load(Ordering::Relaxed);
+        if must_wait() {
             // A server that has just restarted or joined may have an outdated membership.
             self.ensure_linearizable().await?;
         }
         let end = *envelopes.wait_until.get_or_init(|| runtime.now() + max_wait);
-        while !self.uses_envelopes() && runtime.now() < end && self.with_state(may_follow) {
+        while must_wait()
+            && runtime.now() < end
+            && (self.uses_envelopes() || self.with_state(may_follow))
+        {
             if !self.wait_for_change(&mut watch, end.min(deadline)).await && runtime.now() < end {
                 let reason = self.shared().stop_reason();
                 return Err(reason.map_or_else(|| NoLeader::default().into(), Into::into));

@@ -91,8 +91,8 @@ impl Observer {
 #[async_trait]
 impl StateMachine for Observer {
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        let has_companion = (self.0.try_lock()?.release.open)().companion().is_some();
-        has_companion.then(|| Arc::new(IdleCompanion) as _)
+        let companion = (self.0.try_lock()?.release.open)().companion()?;
+        Some(Arc::new(IdleCompanion { version: companion.version() }))
     }
 
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
@@ -133,10 +133,16 @@ impl StateMachine for Observer {
 
 /// Lets the node read a log with envelopes. The real companion would propose its own commands.
 #[derive(Debug)]
-struct IdleCompanion;
+struct IdleCompanion {
+    version: u32,
+}
 
 impl Companion for IdleCompanion {
     fn start(&self, _: Peers) {}
+
+    fn version(&self) -> u32 {
+        self.version
+    }
 
     fn wrap(&self, _: &[u8]) -> Result<Bytes, BoxError> {
         Err("a rehearsal proposes no commands".into())
