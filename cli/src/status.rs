@@ -47,6 +47,9 @@ struct Status {
     /// Missing in the responses of older releases.
     #[serde(default)]
     snapshot_error: Option<String>,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
+    migration_error: Option<String>,
     term: u64,
     tolerated_failures: Option<usize>,
     /// Missing in the responses of older releases.
@@ -135,6 +138,9 @@ fn print_text(status: &Status) {
     }
     if let Some(reason) = &status.snapshot_error {
         println!("The server cannot take snapshots, so its log grows: {reason}");
+    }
+    if let Some(reason) = &status.migration_error {
+        println!("The database keeps its old schema: {reason}");
     }
     for lost in &status.lost_disks {
         println!("Lost disk: {}", lost.text);

@@ -115,6 +115,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The state machine of {{ $labels.node }} does not return from a command."
+      - alert: RaftMigrationFailed
+        expr: raft_migration_hasFailed == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "A migration has failed on {{ $labels.node }}. Run `kontiki status`."
       - alert: RaftStatesDiffer
         expr: increase(raft_states_different[1h]) > 0
         labels: { severity: critical }

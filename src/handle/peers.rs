@@ -147,6 +147,16 @@ impl Peers {
         });
     }
 
+    /// Sets whether the health is [`Diverged`](crate::Health::Diverged).
+    pub fn set_diverged(&self, has_diverged: bool) {
+        self.raft.shared().show(|status| status.has_diverged = has_diverged);
+    }
+
+    /// Sets [`Status::migration_error`](crate::Status::migration_error).
+    pub fn set_migration_error(&self, error: Option<String>) {
+        self.raft.shared().show(|status| status.migration_error = error);
+    }
+
     /// Logs an error, and records it as the event
     /// [`StateMachineProblem`](crate::EventKind::StateMachineProblem).
     pub fn report(&self, reason: String) {

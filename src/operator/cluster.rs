@@ -144,6 +144,7 @@ impl OperatorApi {
             "Witness": witness(&status),
         });
         reply["Outage"] = contacts.outage(self, &status).into();
+        reply["MigrationError"] = status.migration_error.into();
         if self.groups.is_some() {
             reply["HasGroups"] = true.into();
         }

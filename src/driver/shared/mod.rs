@@ -243,7 +243,7 @@ impl SharedNode {
     }
 
     /// Changes fields that only the status has, and notifies its watchers.
-    pub(super) fn show(&self, change: impl FnOnce(&mut Status)) {
+    pub(crate) fn show(&self, change: impl FnOnce(&mut Status)) {
         self.status.publish(|_, status| {
             change(status);
             true

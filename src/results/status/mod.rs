@@ -67,6 +67,9 @@ pub struct Status {
     /// continues to serve, but its log grows. A leader accepts commands up to
     /// [`Config::max_log_bytes`](crate::Config::max_log_bytes).
     pub snapshot_error: Option<String>,
+    /// The reason why the next [migration](crate::guide::databases#migrations) of the database has
+    /// failed or is refused. The old schema stays in service.
+    pub migration_error: Option<String>,
     /// The command from which the state machine has not returned for
     /// [`Config::apply_stall_timeout`](crate::Config::apply_stall_timeout), if any.
     pub stalled_at: Option<LogId>,
@@ -106,6 +109,7 @@ pub struct Status {
     /// had committed at their first contact.
     pub(crate) is_catching_up: bool,
     pub(crate) impairment: Option<Impairment>,
+    pub(crate) has_diverged: bool,
     /// Converts between the positions in this status and the entries of the log.
     pub(crate) positions: Positions,
 }
@@ -133,6 +137,7 @@ impl Status {
             applied: 0,
             snapshot: LogId::default(),
             snapshot_error: None,
+            migration_error: None,
             stalled_at: None,
             progress: Vec::new(),
             silent: Vec::new(),
@@ -147,6 +152,7 @@ impl Status {
             has_joined: false,
             is_catching_up: false,
             impairment: None,
+            has_diverged: false,
             positions: Positions::default(),
         }
     }
@@ -175,6 +181,9 @@ impl Status {
         }
         if self.impairment == Some(Impairment::Executor) {
             return Health::ExecutorStalled;
+        }
+        if self.has_diverged {
+            return Health::Diverged;
         }
         if self.member().is_none() || !self.has_joined {
             let is_accepted = !self.cluster.is_nil();
@@ -275,6 +284,9 @@ pub enum Health {
     /// The task of the node has not run for an election timeout, and for at least a second. No
     /// thread runs its executor, or other tasks block all threads.
     ExecutorStalled,
+    /// A quorum agrees on a database that
+    /// [differs](crate::guide::databases#divergence-and-corruption) from that of this server.
+    Diverged,
 }
 
 impl fmt::Display for Health {
@@ -282,6 +294,7 @@ impl fmt::Display for Health {
         match self {
             Self::CatchingUp => f.write_str("catching up with the leader"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
+            Self::Diverged => f.write_str("the database differs from that of a quorum"),
             Self::ExecutorStalled => f.write_str(EXECUTOR_STALLED),
             Self::Joining(None) => f.write_str(
                 "not part of a cluster yet; unless the server has just started, \

@@ -7,7 +7,7 @@ use crate::membership::WitnessStatus::Ready;
 
 impl Status {
     /// Returns the gauges. Indexes are those of entries, so that their differences count entries.
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 18] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 19] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
         let entry = |position| self.positions.entry(position).0 as f64;
         let steps = || self.lost_disks.iter().map(|lost| lost.step);
@@ -21,6 +21,7 @@ impl Status {
             ("raft.lostDisks.isVacant", flag(steps().any(|step| step == Vacant))),
             ("raft.lostDisks.keepsOldData", flag(steps().any(|step| step == KeepsOldData))),
             ("raft.lostDisks.waiting", waiting.count() as f64),
+            ("raft.migration.hasFailed", flag(self.migration_error.is_some())),
             ("raft.scrub.isCorrupt", flag(self.has_corrupt_files)),
             ("raft.snapshots.areFailing", flag(self.snapshot_error.is_some())),
             ("raft.witness.isAlone", flag(self.alone_since.is_some())),

@@ -167,6 +167,18 @@ tests:
           - exp_labels: { severity: critical, job: db, group: "0", node: a }
             exp_annotations:
               summary: "a cannot replace a corrupt file, and may be unable to restart."
+  - name: a migration fails
+    interval: 30s
+    input_series:
+      - series: 'raft_migration_hasFailed{job="db", group="0", node="a"}'
+        values: '0x9 1x50'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftMigrationFailed
+        exp_alerts:
+          - exp_labels: { severity: warning, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "A migration has failed on a. Run `kontiki status`."
   - name: counters that must not increase
     interval: 30s
     input_series:
