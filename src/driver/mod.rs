@@ -94,7 +94,7 @@ use self::sleep::state::Sleep;
 use self::snapshots::Snapshots;
 #[cfg(feature = "operator")]
 pub(crate) use self::snapshots::checked_write::Inspect;
-#[cfg(all(feature = "storage-file", feature = "typed"))]
+#[cfg(any(feature = "backup", all(feature = "storage-file", feature = "typed")))]
 pub(crate) use self::snapshots::save::read_sessions;
 use self::space::Space;
 use self::witness::Witnessing;

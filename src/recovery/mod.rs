@@ -12,6 +12,8 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use futures::io::AsyncReadExt as _;
 
+#[cfg(feature = "backup")]
+mod backup_state;
 mod bump;
 #[cfg(feature = "storage-file")]
 mod directory;
@@ -32,6 +34,8 @@ mod stores;
 mod tests;
 mod witness;
 
+#[cfg(feature = "backup")]
+pub use self::backup_state::backup_state;
 pub use self::bump::Bump;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::directory::has_groups;
