@@ -7,7 +7,7 @@ use futures::channel::oneshot;
 use kontiki::runtime::Runtime;
 
 use crate::Error;
-use crate::files::readers::CancelToken;
+use crate::cancel::CancelToken;
 
 /// Runs `work` on a thread that may block. Dropping the future cancels the [`CancelToken`] that
 /// `work` receives, which interrupts its query.

@@ -213,3 +213,8 @@ pub(crate) fn lacks_extension(error: &rusqlite::Error) -> bool {
     };
     has_code(error, ffi::SQLITE_ERROR) && MESSAGES.iter().any(|text| msg.contains(text))
 }
+
+/// The advice for a server whose database is corrupt or differs.
+pub(crate) const RESET_ADVICE: &str = "\
+    if the other servers are healthy, stop this one, run `kontiki data reset`, and start it again; \
+    otherwise, restore a backup";

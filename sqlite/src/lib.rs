@@ -57,7 +57,10 @@
 pub use rusqlite::{self, Connection, Transaction};
 
 mod background;
+mod cancel;
 mod cluster;
+mod comparison;
+mod connect;
 mod content;
 mod database;
 mod envelope;
@@ -71,10 +74,12 @@ mod position;
 mod progress;
 mod response;
 mod schema;
+mod server;
+mod temporary;
 mod typed;
 mod writer;
 
-pub use self::cluster::comparison::Comparison;
+pub use self::comparison::Comparison;
 pub use self::database::Database;
 pub use self::error::{Constraint, Error};
 pub use self::options::Options;

@@ -13,7 +13,8 @@ use serde::de::DeserializeOwned;
 
 use crate::background::run_blocking;
 use crate::cluster::migrations;
-use crate::files::readers::{Reader, ReaderKind};
+use crate::files::reader::Reader;
+use crate::files::readers::ReaderKind;
 use crate::{Database, Error, Options};
 
 /// A change of the database. It is stored in the log as JSON.

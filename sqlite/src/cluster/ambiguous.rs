@@ -11,10 +11,10 @@ use std::time::Duration;
 use kontiki::NodeId;
 
 use super::queries::{self, Outcome, Query};
-use super::{RESET_ADVICE, Server};
-use crate::lock::lock;
+use crate::error::RESET_ADVICE;
 use crate::progress::BlockedCommand;
 use crate::response::Rejection;
+use crate::server::Server;
 use crate::writer::{Resolution, STEP_LIMIT_EXCEEDED};
 
 /// Waits until the outcome of a command is certain. Returns the reason if this server must stop.
@@ -67,7 +67,7 @@ pub(crate) async fn resolve(
                 }
                 PeerEvidence::Inconclusive => {}
             }
-        } else if !lock(&server.node).has_companion {
+        } else if !server.expects_peers() {
             // Without a companion, the peers never become available, so the wait would not end.
             return Err(unconfirmed_error(crate::Error::NotStarted));
         }

@@ -5,30 +5,15 @@
 //! first one in the log has an effect.
 
 use std::convert::Infallible;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use kontiki::{Peers, ProposeError};
 
-use super::Server;
 use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
 use crate::options::VERSION_ADVICE;
-
-#[derive(Debug, Default)]
-pub(super) struct Migrations {
-    running: async_lock::Mutex<()>,
-    /// The migration that the cluster has rejected. It is not retried automatically, because each
-    /// attempt may copy large tables.
-    failure: Mutex<Option<FailedMigration>>,
-}
-
-#[derive(Clone, Debug)]
-struct FailedMigration {
-    number: u32,
-    reason: String,
-}
+use crate::server::{FailedMigration, Server};
 
 struct SchemaState {
     version: u32,

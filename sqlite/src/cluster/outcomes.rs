@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use kontiki::{NodeId, Peers};
 
-use super::Server;
-use super::comparison::{Comparison, ComparisonKind, record_comparison};
 use super::queries::{self, Query, RunningHash};
 use crate::Error;
+use crate::comparison::{Comparison, ComparisonKind};
+use crate::server::Server;
 
 /// Compares the hashes periodically, but only after new commands, so that an idle Raft group sends
 /// no queries and can quiesce.
@@ -65,7 +65,7 @@ async fn compare(
     let Some(own) = own else { return Ok(false) };
     let hashes = others.iter().filter_map(|(id, other)| Some((*id, other.hash?))).collect();
     let comparison = Comparison::new(peers, at, own, &hashes);
-    record_comparison(server, peers, ComparisonKind::Outcomes, &comparison);
+    server.comparisons.record(&server.options, peers, ComparisonKind::Outcomes, &comparison);
     Ok(at == applied && comparison.missing.is_empty())
 }
 

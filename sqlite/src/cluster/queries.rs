@@ -7,11 +7,11 @@ use kontiki::{Bytes, NodeId, Peers, ProposeError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Server;
 use crate::Error;
 use crate::content::{HashState, TableHashes};
 use crate::hash::chain;
 use crate::progress::{BlockedCommand, QuorumRejection};
+use crate::server::Server;
 
 /// A request to a peer. Each variant contains the log index that it refers to.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]

@@ -1,5 +1,5 @@
 //! Compares the whole content. A command fixes the position, each server hashes its tables there
-//! (`src/content.rs`), and then asks the others for their hashes.
+//! (`files/hashing.rs`), and then asks the others for their hashes.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use kontiki::NodeId;
 
-use super::Server;
-use super::comparison::{Comparison, ComparisonKind, record_comparison};
 use super::queries::{self, ContentStatus, Query, listed_tables};
 use crate::Error;
+use crate::comparison::{Comparison, ComparisonKind};
 use crate::content::HashState;
 use crate::envelope::Operation;
+use crate::server::Server;
 
 /// Starts a content comparison on all servers, and waits for the result.
 pub(crate) async fn compare(server: &Server) -> Result<Comparison, Error> {
@@ -84,7 +84,7 @@ async fn collect_hashes(server: &Server, index: u64) -> Result<Option<Comparison
     let differs = |(_, hash): &(_, u32)| lists.iter().any(|list| !list.contains(hash));
     let tables = listed_tables(&own_hashes).filter(differs).map(|(name, _)| name.clone()).collect();
     let comparison = Comparison { tables, ..Comparison::new(&peers, index, hash, &hashes) };
-    record_comparison(server, &peers, ComparisonKind::Content, &comparison);
+    server.comparisons.record(&server.options, &peers, ComparisonKind::Content, &comparison);
     Ok(Some(comparison))
 }
 

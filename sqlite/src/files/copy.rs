@@ -17,12 +17,14 @@ use std::time::Duration;
 use kontiki::{BoxError, LogId};
 use rusqlite::Connection;
 
+use super::DatabaseFiles;
 use super::integrity::{self, Corrupt};
 use super::paths::WAL_SUFFIX;
-use super::readers::{CancelToken, Reader, ReaderKind};
-use super::{DatabaseFiles, connect};
+use super::reader::Reader;
+use super::readers::ReaderKind;
+use crate::cancel::CancelToken;
 use crate::lock::lock;
-use crate::{Options, position};
+use crate::{Options, connect, position};
 
 /// A snapshot of the database at one log position. It is readable until it is dropped or cancelled.
 pub(crate) struct PinnedSnapshot {

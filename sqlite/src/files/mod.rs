@@ -8,26 +8,26 @@ use std::sync::{Arc, Mutex};
 use fs4::fs_std::FileExt;
 use kontiki::BoxError;
 
-mod connect;
 pub(crate) mod copy;
+pub(crate) mod hashing;
 pub(crate) mod integrity;
 mod paths;
 pub(crate) mod plain;
+pub(crate) mod reader;
 pub(crate) mod readers;
 mod replace;
 mod retired;
-pub(crate) mod temporary;
 mod vacuum;
 mod wal;
 
 use self::paths::{SCRATCH_SUFFIXES, open_lock_file, path_with_suffix, remove_database};
 use self::readers::ReaderPool;
 use self::retired::RetiredFileLock;
-use crate::cluster::Server;
 use crate::lock::lock;
 use crate::progress::ApplyProgress;
+use crate::server::Server;
 use crate::writer::Writer;
-use crate::{Error, Options, position};
+use crate::{Error, Options, connect, position, temporary};
 
 /// A database that this process has locked. Fields are dropped in declaration order, so the
 /// connections close before the file handle, and the lock is released last.

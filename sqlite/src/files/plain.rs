@@ -11,13 +11,15 @@ use rusqlite::Connection;
 use super::paths::{
     IMPORT_SUFFIX, ScratchDatabase, path_with_suffix, remove_database, sync_parent,
 };
-use super::readers::{CancelToken, Reader, ReaderKind};
-use super::{DatabaseFiles, connect, copy, integrity};
-use crate::cluster::Server;
+use super::reader::Reader;
+use super::readers::ReaderKind;
+use super::{DatabaseFiles, copy, integrity};
+use crate::cancel::CancelToken;
 use crate::envelope::Operation;
 use crate::options::VERSION_ADVICE;
+use crate::server::Server;
 use crate::writer::{ApplyContext, BatchEnd, Writer};
-use crate::{Error, position, schema};
+use crate::{Error, connect, position, schema};
 
 /// Writes the current content to a new file, without the table `_kontiki`.
 pub(crate) fn export(

@@ -3,17 +3,15 @@
 //! ones.
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rusqlite::{Connection, ffi};
+use rusqlite::Connection;
 
-use super::{DatabaseFiles, connect, integrity};
-use crate::error::has_code;
+use crate::Error;
+use crate::cancel::CancelToken;
 use crate::lock::lock;
-use crate::{Error, position};
 
 #[derive(Default)]
 pub(crate) struct ReaderPool {
@@ -51,52 +49,17 @@ pub(crate) enum ReaderKind {
     Scan,
 }
 
-/// Lets other threads cancel a reader, and see whether it makes progress.
-#[derive(Debug, Default)]
-pub(crate) struct CancelToken {
-    is_cancelled: AtomicBool,
-    has_progressed: AtomicBool,
-}
-
-/// A connection with a read transaction.
-pub(crate) struct Reader {
-    files: Arc<DatabaseFiles>,
-    id: u64,
-    kind: ReaderKind,
-    connection: Option<Connection>,
-    pub(crate) cancel_token: Arc<CancelToken>,
-}
-
 /// New reads wait until this value is dropped.
 pub(super) struct ReadPause<'a>(&'a ReaderPool);
 
-impl CancelToken {
-    pub(crate) fn cancel(&self) {
-        self.is_cancelled.store(true, Ordering::SeqCst);
-    }
-
-    /// Records progress. Returns an error if the reader must stop.
-    pub(crate) fn check_cancelled(&self) -> rusqlite::Result<()> {
-        self.has_progressed.store(true, Ordering::Relaxed);
-        let interrupted =
-            || rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None);
-        if self.is_cancelled() { Err(interrupted()) } else { Ok(()) }
-    }
-
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.is_cancelled.load(Ordering::SeqCst)
-    }
-}
-
-impl Reader {
-    /// Begins a transaction on the current state.
-    pub(crate) fn new(
-        files: &Arc<DatabaseFiles>,
+impl ReaderPool {
+    /// Adds a reader, after the end of a pause. Returns its id, and an idle connection.
+    pub(super) fn register(
+        &self,
         kind: ReaderKind,
-        cancel_token: Arc<CancelToken>,
-    ) -> Result<Self, Error> {
-        let (readers, server) = (&files.readers, &files.server);
-        let state = readers.changed.wait_while(lock(&readers.state), |state| state.is_paused);
+        cancel_token: &Arc<CancelToken>,
+    ) -> Result<(u64, Option<Connection>), Error> {
+        let state = self.changed.wait_while(lock(&self.state), |state| state.is_paused);
         let mut state = state.unwrap_or_else(PoisonError::into_inner);
         if state.is_closed {
             return Err(Error::Closed);
@@ -106,80 +69,34 @@ impl Reader {
         cancel_token.has_progressed.store(true, Ordering::Relaxed);
         let active = ActiveReader {
             kind,
-            cancel_token: Arc::clone(&cancel_token),
+            cancel_token: Arc::clone(cancel_token),
             parked: None,
             wal_bytes: 0,
         };
         state.active.insert(id, active);
         let idle = if kind == ReaderKind::Read { state.idle.pop() } else { None };
-        drop(state);
-        let mut reader =
-            Self { files: Arc::clone(files), id, kind, connection: None, cancel_token };
-        let open = || connect::open_read_only(files.path(), &server.options);
-        let connection = reader.connection.insert(idle.map_or_else(open, Ok)?);
-        let cancel_token = AssertUnwindSafe(Arc::clone(&reader.cancel_token));
-        connection.progress_handler(
-            STEPS_PER_CANCEL_CHECK,
-            Some(move || cancel_token.check_cancelled().is_err()),
-        );
-        connection.execute_batch("BEGIN")?;
-        // `BEGIN` is deferred: the transaction gets its view of the database with its first read.
-        // Without this query, a snapshot or hash could include later commands.
-        position::get(connection)?;
-        Ok(reader)
+        Ok((id, idle))
     }
 
-    /// Calls `read`. Reports corruption to the operator, and maps a cancellation to
-    /// [`Error::Interrupted`].
-    pub(crate) fn run<T>(
-        &self,
-        read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
-    ) -> Result<T, Error> {
-        read(self.connection()).map_err(|error| {
-            if integrity::is_corruption(&error) {
-                self.files.server.report_corruption(&error.to_string());
-            }
-            let is_cancelled =
-                has_code(&error, ffi::SQLITE_INTERRUPT) && self.cancel_token.is_cancelled();
-            if is_cancelled { Error::Interrupted } else { error.into() }
-        })
-    }
-
-    pub(crate) fn connection(&self) -> &Connection {
-        self.connection.as_ref().expect("a parked reader makes no queries")
-    }
-
-    /// Hands the connection to the pool, which keeps its transaction open until this reader is
-    /// cancelled or dropped. The reader must not run queries afterwards.
-    pub(super) fn park(&mut self) {
-        let mut state = lock(&self.files.readers.state);
-        if let Some(active) = state.active.get_mut(&self.id) {
-            active.parked = self.connection.take();
+    pub(super) fn park(&self, id: u64, connection: Option<Connection>) {
+        let mut state = lock(&self.state);
+        if let Some(active) = state.active.get_mut(&id) {
+            active.parked = connection;
         }
     }
-}
 
-impl Drop for Reader {
-    fn drop(&mut self) {
-        let is_reusable = |connection: &Connection| {
-            connection.progress_handler(0, None::<fn() -> bool>);
-            self.kind == ReaderKind::Read
-                && (connection.is_autocommit() || connection.execute_batch("COMMIT").is_ok())
-        };
-        let connection = self.connection.take().filter(is_reusable);
-        let mut state = lock(&self.files.readers.state);
+    pub(super) fn release(&self, id: u64, connection: Option<Connection>) {
+        let mut state = lock(&self.state);
         // Pool or close the connection before the reader leaves `active`. Otherwise, a writer that
         // waits in `pause` could replace the file while this connection is still open.
         let has_room = state.idle.len() < MAX_IDLE_READERS;
         state.idle.extend(connection.filter(|_| has_room));
-        state.active.remove(&self.id);
+        state.active.remove(&id);
         if state.is_paused {
-            self.files.readers.changed.notify_all();
+            self.changed.notify_all();
         }
     }
-}
 
-impl ReaderPool {
     pub(crate) fn has_scans(&self) -> bool {
         lock(&self.state).active.values().any(|active| active.kind == ReaderKind::Scan)
     }
@@ -255,5 +172,3 @@ fn cancel_if(
 }
 
 const MAX_IDLE_READERS: usize = 16;
-/// The steps of SQLite's virtual machine after which a query notices that it was cancelled.
-const STEPS_PER_CANCEL_CHECK: i32 = 1_000;

@@ -19,10 +19,10 @@ use super::paths::{
 };
 use super::readers::{ReadPause, ReaderKind};
 use super::retired::RetiredFileLock;
-use super::{DatabaseFiles, connect, integrity, wal};
-use crate::Error;
+use super::{DatabaseFiles, integrity, wal};
 use crate::lock::lock;
 use crate::writer::Writer;
+use crate::{Error, connect};
 
 impl DatabaseFiles {
     /// Replaces the database by the one that `write` creates in the given empty file.

@@ -12,6 +12,7 @@ use rusqlite::{Connection, Result};
 use super::DatabaseFiles;
 use super::paths::WAL_SUFFIX;
 use super::readers::ReaderKind;
+use crate::connect::WAL_TRUNCATE_BYTES;
 
 impl DatabaseFiles {
     /// Empties the WAL if it has become large. Call this with the writer's connection.
@@ -68,8 +69,6 @@ pub(super) fn checkpoint_and_truncate(connection: &Connection) -> Result<bool> {
     is_busy.map(|is_busy: bool| !is_busy)
 }
 
-/// The WAL size above which the writer truncates the WAL. It is also the `journal_size_limit`.
-pub(super) const WAL_TRUNCATE_BYTES: u64 = 64 << 20;
 /// The time for which commands and new reads wait for running reads.
 pub(super) const READER_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const WAL_CHECKPOINT_BUSY_TIMEOUT: Duration = Duration::from_millis(100);

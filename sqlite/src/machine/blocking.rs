@@ -220,7 +220,7 @@ fn with_operator_advice(error: BoxError) -> BoxError {
         _ => error.downcast_ref::<rusqlite::Error>(),
     };
     let advice = match sqlite.and_then(extended_code).map(primary_code) {
-        _ if sqlite.is_some_and(is_corruption) => crate::cluster::RESET_ADVICE,
+        _ if sqlite.is_some_and(is_corruption) => crate::error::RESET_ADVICE,
         Some(ffi::SQLITE_BUSY | ffi::SQLITE_PROTOCOL) => {
             "another program keeps it locked; end that one, and start again"
         }

@@ -13,7 +13,7 @@ use super::failure::{
 use super::foreign_keys::ForeignKeyViolations;
 use super::sandbox::{Effects, Rules, Sandbox};
 use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
-use crate::cluster::Server;
+use crate::server::Server;
 use crate::envelope::{Envelope, Operation};
 use crate::hash::chain;
 use crate::progress::IndexedHash;

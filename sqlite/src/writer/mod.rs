@@ -24,12 +24,11 @@ pub(crate) use self::failure::STEP_LIMIT_EXCEEDED;
 use self::failure::{Failure, Retry};
 use self::sandbox::Sandbox;
 use self::state::{ConnectionSettings, SchemaCache};
-use crate::cluster::Server;
-use crate::files::temporary;
+use crate::server::Server;
 use crate::hash::chain;
 use crate::progress::IndexedHash;
 use crate::response::Rejection;
-use crate::{Error, position};
+use crate::{Error, position, temporary};
 
 pub(crate) type ApplyFn =
     dyn Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync;

@@ -9,7 +9,7 @@ use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
 use crate::Options;
 
 /// Opens a connection that writes, and creates the file if it is missing.
-pub(super) fn open(path: &Path, options: &Options) -> Result<Connection> {
+pub(crate) fn open(path: &Path, options: &Options) -> Result<Connection> {
     let connection = Connection::open(path)?;
     connection.set_prepared_statement_cache_capacity(MAX_CACHED_STATEMENTS);
     (options.on_connect)(&connection)?;
@@ -19,7 +19,7 @@ pub(super) fn open(path: &Path, options: &Options) -> Result<Connection> {
     Ok(connection)
 }
 
-pub(super) fn open_read_only(path: &Path, options: &Options) -> Result<Connection> {
+pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(path, flags)?;
     (options.on_connect)(&connection)?;
@@ -28,19 +28,19 @@ pub(super) fn open_read_only(path: &Path, options: &Options) -> Result<Connectio
 
 /// Enables WAL mode, with commits that do not fsync. If a power failure loses the last commits, the
 /// node applies their commands again from the Raft log.
-pub(super) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
+pub(crate) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
     let mode: String = connection.query_row("PRAGMA journal_mode = wal", [], |row| row.get(0))?;
     if mode != "wal" {
         return Err("the file system does not support the write-ahead log of SQLite".into());
     }
     connection.pragma_update(None, "synchronous", "normal")?;
-    connection.pragma_update(None, "journal_size_limit", super::wal::WAL_TRUNCATE_BYTES)?;
+    connection.pragma_update(None, "journal_size_limit", WAL_TRUNCATE_BYTES)?;
     Ok(())
 }
 
 /// Replaces all pages of `to` in one transaction. `after_step` runs after each batch of pages, and
 /// can abort the copy with an error.
-pub(super) fn copy_pages(
+pub(crate) fn copy_pages(
     from: &Connection,
     to: &mut Connection,
     mut after_step: impl FnMut() -> Result<()>,
@@ -55,7 +55,7 @@ pub(super) fn copy_pages(
     }
 }
 
-pub(super) fn page_size(connection: &Connection) -> Result<u64> {
+pub(crate) fn page_size(connection: &Connection) -> Result<u64> {
     connection.pragma_query_value(None, "page_size", |row| row.get(0))
 }
 
@@ -63,3 +63,5 @@ pub(super) fn page_size(connection: &Connection) -> Result<u64> {
 /// metadata statements, and one `SELECT` for each table that commands change.
 const MAX_CACHED_STATEMENTS: usize = 128;
 const PAGES_PER_STEP: i32 = 1_024;
+/// The WAL size above which the writer truncates the WAL. It is also the `journal_size_limit`.
+pub(crate) const WAL_TRUNCATE_BYTES: u64 = 64 << 20;

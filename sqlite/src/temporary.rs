@@ -7,7 +7,7 @@ use rusqlite::{Connection, Result};
 /// Falls back to the directory of the database if none of SQLite's temporary directories is
 /// writable. Otherwise, a server with a read-only root file system would fail as soon as a
 /// statement spills to disk.
-pub(super) fn ensure_directory(database: &Path) -> Result<()> {
+pub(crate) fn ensure_directory(database: &Path) -> Result<()> {
     // An empty name is a temporary database. Its file is created when the cache is full.
     let probe = "PRAGMA cache_size = 1; CREATE TABLE t AS SELECT zeroblob(100000)";
     Connection::open("")?.execute_batch(probe).or_else(|_| use_directory_of(database))

@@ -6,7 +6,8 @@ use std::sync::Mutex;
 
 use kontiki::{Membership, NodeId, Peers, StopReason};
 
-use super::{RESET_ADVICE, Server};
+use crate::Options;
+use crate::error::RESET_ADVICE;
 use crate::lock::lock;
 
 /// How the database of this server compares with those of the other members at one position.
@@ -29,7 +30,7 @@ pub struct Comparison {
 
 impl Comparison {
     /// Compares the hash of this server with those of the others.
-    pub(super) fn new(peers: &Peers, at: u64, own: u64, others: &BTreeMap<NodeId, u64>) -> Self {
+    pub(crate) fn new(peers: &Peers, at: u64, own: u64, others: &BTreeMap<NodeId, u64>) -> Self {
         let status = peers.raft().status();
         let members =
             status.membership.members().map(|member| member.id).filter(|id| *id != status.id);
@@ -70,7 +71,7 @@ impl fmt::Display for Comparison {
 
 /// What a comparison covers: all rows, or the running hash of the commands' outcomes.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum ComparisonKind {
+pub(crate) enum ComparisonKind {
     Content,
     Outcomes,
 }
@@ -92,42 +93,44 @@ impl ComparisonHistory {
             |it: &Comparison| it.different.iter().any(|id| members.member(*id).is_some());
         lock(&self.0).values().filter_map(|last| last.divergence.clone()).find(is_current)
     }
-}
 
-/// Records a comparison, updates the metrics, and reports a new divergence. With
-/// `stop_on_divergence`, stops this server if a quorum agrees on a different state.
-pub(super) fn record_comparison(
-    server: &Server,
-    peers: &Peers,
-    kind: ComparisonKind,
-    new: &Comparison,
-) {
-    let mut comparisons = lock(&server.comparisons.0);
-    let (last, known) = comparisons.remove(&kind).map(|it| (it.comparison, it.divergence)).unzip();
-    let (mut known, is_different) = (known.flatten(), !new.different.is_empty());
-    let is_known = known.as_ref().is_some_and(|it| {
-        new.different.iter().all(|id| it.different.contains(id))
-            && it.is_outvoted >= new.is_outvoted
-    });
-    // Keep an earlier divergence while a diverged peer is missing from the new comparison: silence
-    // does not prove that the peer was repaired.
-    known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
-    let divergence = if is_different { Some(new.clone()) } else { known };
-    comparisons.insert(kind, LastResults { comparison: new.clone(), divergence });
-    drop(comparisons);
-    if last.as_ref() != Some(new) && (is_different || !new.equal.is_empty()) {
-        peers.count_comparison(is_different);
-    }
-    if is_different && !is_known {
-        let advice = match new.is_outvoted {
-            true => format!("a quorum agrees against this server; {RESET_ADVICE}"),
-            false => "run `kontiki data reset` for each server that is outvoted".to_owned(),
-        };
-        peers.report(format!("replicas have diverged: {new}; {advice}"));
-    }
-    // Both sides see a difference, so stopping without a quorum against this server would also stop
-    // the healthy servers.
-    if new.is_outvoted && server.options.stops_on_divergence {
-        peers.stop(StopReason::DifferentState { at: new.at });
+    /// Records a comparison, updates the metrics, and reports a new divergence. With
+    /// `stop_on_divergence`, stops this server if a quorum agrees on a different state.
+    pub(crate) fn record(
+        &self,
+        options: &Options,
+        peers: &Peers,
+        kind: ComparisonKind,
+        new: &Comparison,
+    ) {
+        let mut comparisons = lock(&self.0);
+        let (last, known) =
+            comparisons.remove(&kind).map(|it| (it.comparison, it.divergence)).unzip();
+        let (mut known, is_different) = (known.flatten(), !new.different.is_empty());
+        let is_known = known.as_ref().is_some_and(|it| {
+            new.different.iter().all(|id| it.different.contains(id))
+                && it.is_outvoted >= new.is_outvoted
+        });
+        // Keep an earlier divergence while a diverged peer is missing from the new comparison:
+        // silence does not prove that the peer was repaired.
+        known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
+        let divergence = if is_different { Some(new.clone()) } else { known };
+        comparisons.insert(kind, LastResults { comparison: new.clone(), divergence });
+        drop(comparisons);
+        if last.as_ref() != Some(new) && (is_different || !new.equal.is_empty()) {
+            peers.count_comparison(is_different);
+        }
+        if is_different && !is_known {
+            let advice = match new.is_outvoted {
+                true => format!("a quorum agrees against this server; {RESET_ADVICE}"),
+                false => "run `kontiki data reset` for each server that is outvoted".to_owned(),
+            };
+            peers.report(format!("replicas have diverged: {new}; {advice}"));
+        }
+        // Both sides see a difference, so stopping without a quorum against this server would also
+        // stop the healthy servers.
+        if new.is_outvoted && options.stops_on_divergence {
+            peers.stop(StopReason::DifferentState { at: new.at });
+        }
     }
 }

@@ -1,0 +1,191 @@
+//! The state that the writer, the readers and the tasks of the node share.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, UNIX_EPOCH};
+
+use kontiki::runtime::Runtime;
+use kontiki::{Applied, BoxError, Bytes, Peers, ProposeError, Role};
+use rusqlite::ffi;
+
+use crate::comparison::ComparisonHistory;
+use crate::content::ContentHasher;
+use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
+use crate::error::{RESET_ADVICE, has_code};
+use crate::lock::lock;
+use crate::progress::ApplyProgress;
+use crate::{Error, Options};
+
+/// The in-memory state of this replica. It is separate from the open files, so that the node's
+/// background tasks can hold it without keeping the database locked.
+pub(crate) struct Server {
+    pub(crate) options: Options,
+    pub(crate) content: ContentHasher,
+    pub(crate) comparisons: ComparisonHistory,
+    pub(crate) migrations: Migrations,
+    progress: Mutex<ApplyProgress>,
+    node: Mutex<NodeHandles>,
+    is_corrupt: AtomicBool,
+}
+
+/// Handles of the Raft node that uses the database. They are set one by one while the node starts.
+#[derive(Default)]
+struct NodeHandles {
+    /// Whether the node has requested the companion. If the application wraps the state machine
+    /// and does not forward that call, `peers` is never set.
+    has_companion: bool,
+    runtime: Option<Arc<dyn Runtime>>,
+    peers: Option<Peers>,
+    seeds: SeedPool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Migrations {
+    pub(crate) running: async_lock::Mutex<()>,
+    /// The migration that the cluster has rejected. It is not retried automatically, because each
+    /// attempt may copy large tables.
+    pub(crate) failure: Mutex<Option<FailedMigration>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct FailedMigration {
+    pub(crate) number: u32,
+    pub(crate) reason: String,
+}
+
+impl Server {
+    pub(crate) fn new(options: Options) -> Self {
+        let (content, comparisons, migrations, progress, node, is_corrupt) = Default::default();
+        Self { options, content, comparisons, migrations, progress, node, is_corrupt }
+    }
+
+    /// Drops the handles of the previous node, before a new node starts with this database.
+    pub(crate) fn disconnect(&self) {
+        *lock(&self.node) = NodeHandles::default();
+    }
+
+    pub(crate) fn expect_peers(&self) {
+        lock(&self.node).has_companion = true;
+    }
+
+    pub(crate) fn expects_peers(&self) -> bool {
+        lock(&self.node).has_companion
+    }
+
+    pub(crate) fn connect(&self, peers: Peers) {
+        lock(&self.node).peers = Some(peers);
+    }
+
+    pub(crate) fn attach(&self, runtime: Arc<dyn Runtime>) {
+        lock(&self.node).runtime = Some(runtime);
+    }
+
+    pub(crate) fn progress(&self) -> MutexGuard<'_, ApplyProgress> {
+        lock(&self.progress)
+    }
+
+    pub(crate) fn peers(&self) -> Result<Peers, Error> {
+        lock(&self.node).peers.clone().ok_or(Error::NotStarted)
+    }
+
+    pub(crate) fn runtime(&self) -> Result<Arc<dyn Runtime>, Error> {
+        lock(&self.node).runtime.clone().ok_or(Error::NotStarted)
+    }
+
+    /// Proposes a migration, a vacuum or a comparison. Returns its log index.
+    pub(crate) async fn propose(&self, operation: Operation<'_>) -> Result<u64, Error> {
+        let reason = |error: BoxError| ProposeError::Encoding { reason: error.to_string() };
+        let envelope = self.envelope(operation, 0).map_err(reason)?;
+        let Applied { log_id, response, .. } = self.peers()?.propose_envelope(envelope).await?;
+        crate::response(response).map(|_| log_id.index)
+    }
+
+    /// Retries `write` while another process holds the write lock, as long as the node runs. Each
+    /// attempt waits for the busy timeout of the connection.
+    pub(crate) fn retry_while_locked<T>(
+        &self,
+        mut write: impl FnMut() -> rusqlite::Result<T>,
+    ) -> rusqlite::Result<T> {
+        let is_busy =
+            |error: &_| has_code(error, ffi::SQLITE_BUSY) || has_code(error, ffi::SQLITE_PROTOCOL);
+        let mut has_warned = false;
+        loop {
+            match write() {
+                Err(error) if is_busy(&error) && self.peers().is_ok_and(|it| !it.is_stopping()) => {
+                }
+                result => return result,
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                let database = self.options.path.display();
+                tracing::warn!(%database, "another program has locked the database; waiting");
+            }
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "SQLite waits for locks in the same way"
+            )]
+            std::thread::sleep(LOCK_RETRY_DELAY);
+        }
+    }
+
+    /// Logs a problem that needs an operator, as an event of the node if there is one.
+    pub(crate) fn report(&self, problem: String) {
+        match self.peers() {
+            Ok(peers) => peers.report(problem),
+            Err(_) => tracing::error!("{problem}"),
+        }
+    }
+
+    pub(crate) fn report_corruption(&self, fault: &str) {
+        if !self.is_corrupt.swap(true, Ordering::Relaxed) {
+            self.report(format!(
+                "the database of this server is corrupt ({fault}); {RESET_ADVICE}"
+            ));
+        }
+    }
+
+    /// Transfers leadership to the most up-to-date voter. A leader with a corrupt database cannot
+    /// send snapshots, so a lagging follower would never catch up.
+    pub(crate) fn transfer_leadership(&self) {
+        let Ok(peers) = self.peers() else { return };
+        peers.raft().spawn(|raft| async move {
+            let status = raft.status();
+            let is_voter =
+                |id| status.membership.member(id).is_some_and(|it| it.role == Role::Voter);
+            let others = status.progress.iter().filter(|it| it.id != status.id && is_voter(it.id));
+            let ready = others.filter(|it| it.recently_active && !it.snapshot);
+            if let Some(successor) = ready.max_by_key(|it| it.matched) {
+                // If this fails, the next failed snapshot transfer triggers another attempt.
+                let _ = raft.transfer_leadership(successor.id).await;
+            }
+        });
+    }
+
+    pub(crate) async fn sleep(&self, time: Duration) -> Result<(), Error> {
+        let runtime = self.runtime()?;
+        runtime.timer(runtime.now() + time).await;
+        Ok(())
+    }
+
+    pub(crate) fn envelope(
+        &self,
+        operation: Operation<'_>,
+        max_steps: u64,
+    ) -> Result<Bytes, BoxError> {
+        let (now, seed) = {
+            let node = &mut *lock(&self.node);
+            (node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock(), node.seeds.take()?)
+        };
+        let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
+        let inputs = ProposerInputs {
+            has_foreign_keys: self.options.has_foreign_keys,
+            time,
+            seed,
+            max_steps,
+        };
+        Ok(Envelope { operation, inputs }.encode())
+    }
+}
+
+/// The delay between attempts to get the write lock. It prevents a busy loop if `on_connect` has
+/// set the busy timeout to zero.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
