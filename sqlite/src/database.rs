@@ -93,7 +93,11 @@ impl Database {
     /// because two nodes that share a database would apply each command twice.
     #[must_use]
     pub fn machine(&self) -> Box<dyn StateMachine> {
-        Box::new(SqliteMachine::new(self.clone()))
+        Box::new(SqliteMachine::new(
+            Arc::clone(&self.files),
+            Arc::clone(&self.apply),
+            self.is_typed,
+        ))
     }
 
     /// Calls `read` with a connection that sees one state, and cannot write. Commands are applied

@@ -6,21 +6,23 @@ use std::sync::{Arc, Mutex};
 
 use kontiki::blocking::{BlockingStateMachine, WriteSnapshot};
 use kontiki::storage::{SnapshotMeta, StorageError};
-use kontiki::{BoxError, Bytes, Command, LogId, Membership, NodeId};
+use kontiki::{BoxError, Bytes, Command, LocalFailure, LogId, Membership, NodeId};
 use rusqlite::ffi;
 
-use super::ApplySideChannel;
 use crate::envelope::{Envelope, Operation};
 use crate::error::{extended_code, primary_code};
 use crate::files::copy::{self, PinnedSnapshot};
 use crate::files::integrity::is_corruption;
+use crate::files::{DatabaseFiles, hashing};
 use crate::lock::lock;
 use crate::response::{self, Rejection};
-use crate::writer::{ApplyContext, BatchEnd, Writer};
-use crate::{Database, Error, content, position};
+use crate::writer::{ApplyContext, ApplyFn, BatchEnd, Resolution, Writer};
+use crate::{Error, position};
 
 pub(super) struct BlockingMachine {
-    database: Database,
+    files: Arc<DatabaseFiles>,
+    apply: Arc<ApplyFn>,
+    is_typed: bool,
     /// Identifies this state machine among all that were created for the database.
     generation: u64,
     side_channel: Arc<Mutex<ApplySideChannel>>,
@@ -28,16 +30,32 @@ pub(super) struct BlockingMachine {
     snapshot_bytes: u64,
 }
 
+/// Additional arguments and results of the blocking `apply`, whose signature has only commands and
+/// responses.
+#[derive(Default)]
+pub(super) struct ApplySideChannel {
+    pub(super) has_envelopes: bool,
+    /// Input: how to treat the first command, which had an ambiguous error in the previous call.
+    pub(super) resolution: Option<Resolution>,
+    /// Output: an ambiguous error, and the unapplied commands, beginning with the failed one.
+    pub(super) ambiguous_error: Option<(Rejection, Vec<Command>)>,
+}
+
 impl BlockingMachine {
-    pub(super) fn new(database: Database, side_channel: Arc<Mutex<ApplySideChannel>>) -> Self {
-        let generation = database.files.machine_generation.fetch_add(1, Ordering::Relaxed) + 1;
-        Self { database, generation, side_channel, snapshot_bytes: 0 }
+    pub(super) fn new(
+        files: Arc<DatabaseFiles>,
+        apply: Arc<ApplyFn>,
+        is_typed: bool,
+        side_channel: Arc<Mutex<ApplySideChannel>>,
+    ) -> Self {
+        let generation = files.machine_generation.fetch_add(1, Ordering::Relaxed) + 1;
+        Self { files, apply, is_typed, generation, side_channel, snapshot_bytes: 0 }
     }
 
     /// Fails if a later state machine uses the database. Two nodes that write to one file would
     /// apply each command twice.
     fn ensure_not_superseded(&self) -> Result<(), BoxError> {
-        match self.database.files.machine_generation.load(Ordering::Relaxed) == self.generation {
+        match self.files.machine_generation.load(Ordering::Relaxed) == self.generation {
             true => Ok(()),
             false => Err("another node uses the database; give each server its own".into()),
         }
@@ -48,7 +66,7 @@ impl BlockingMachine {
         work: impl FnOnce(&mut Writer) -> Result<T, BoxError>,
     ) -> Result<T, BoxError> {
         self.ensure_not_superseded()?;
-        self.database.files.with_writer(work).map_err(with_operator_advice)
+        self.files.with_writer(work).map_err(with_operator_advice)
     }
 
     /// Applies commands, and appends their responses. Stops at the first ambiguous error.
@@ -60,8 +78,7 @@ impl BlockingMachine {
     ) -> Result<BatchEnd, BoxError> {
         let ApplySideChannel { has_envelopes, mut resolution, .. } =
             std::mem::take(&mut *lock(&self.side_channel));
-        let (files, apply, is_typed) =
-            (&self.database.files, &*self.database.apply, self.database.is_typed);
+        let (files, apply, is_typed) = (&self.files, &*self.apply, self.is_typed);
         // A scan, such as a snapshot transfer, keeps WAL checkpoints from completing. SQLite would
         // still sort the growing WAL at each commit, so disable automatic WAL checkpoints.
         writer.set_wal_autocheckpoint(if files.readers.has_scans() {
@@ -98,7 +115,7 @@ impl BlockingMachine {
             // Neither operation changes the content, so a local failure causes no divergence.
             let result = match operation {
                 Operation::Vacuum => files.vacuum(&writer.connection),
-                _ => content::start_hashing(files, command.log_id.index),
+                _ => hashing::start_hashing(files, command.log_id.index),
             };
             responses.push(result.map_or_else(
                 |error| self.report_maintenance_failure(&*error),
@@ -114,7 +131,7 @@ impl BlockingMachine {
             "a vacuum or a comparison has failed on this server: {}",
             kontiki::Chain(error)
         );
-        self.database.files.server.report(reason.clone());
+        self.files.server.report(reason.clone());
         Rejection::new(reason).encode(false)
     }
 }
@@ -125,7 +142,7 @@ impl BlockingStateMachine for BlockingMachine {
     }
 
     fn sync(&mut self) -> Result<LogId, BoxError> {
-        let server = &self.database.files.server;
+        let server = &self.files.server;
         self.with_writer(|writer| {
             Ok(server.retry_while_locked(|| position::sync(&writer.connection))?)
         })?;
@@ -133,7 +150,7 @@ impl BlockingStateMachine for BlockingMachine {
     }
 
     fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
-        let server = &self.database.files.server;
+        let server = &self.files.server;
         let bind_owner = |writer: &Writer| {
             server.retry_while_locked(|| position::bind_owner(&writer.connection, owner))
         };
@@ -162,7 +179,7 @@ impl BlockingStateMachine for BlockingMachine {
 
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError> {
         self.ensure_not_superseded()?;
-        let files = &self.database.files;
+        let files = &self.files;
         let captured =
             files.with_writer(|writer| PinnedSnapshot::new(files, &writer.connection))?;
         self.snapshot_bytes = captured.size();
@@ -174,7 +191,7 @@ impl BlockingStateMachine for BlockingMachine {
     }
 
     fn check_backup(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
-        let files = &self.database.files;
+        let files = &self.files;
         files.with_scratch_file(|file, path| {
             copy::load(from, file, path, &files.server.options).map(drop)
         })
@@ -183,7 +200,7 @@ impl BlockingStateMachine for BlockingMachine {
     fn restore(&mut self, meta: &SnapshotMeta, from: &mut dyn Read) -> Result<(), BoxError> {
         self.ensure_not_superseded()?;
         // The node passes a size of 0 for a backup, and the real size for a snapshot.
-        let (files, is_backup) = (&self.database.files, meta.size_bytes == 0);
+        let (files, is_backup) = (&self.files, meta.size_bytes == 0);
         let replaced = files.replace(|file, path| {
             let connection = copy::load(from, file, path, &files.server.options)?;
             let transaction = connection.unchecked_transaction()?;
@@ -206,7 +223,7 @@ impl Drop for BlockingMachine {
     fn drop(&mut self) {
         // A running hashing thread would keep the database open and locked after the shutdown.
         if self.ensure_not_superseded().is_ok() {
-            self.database.files.server.content.cancel();
+            self.files.server.content.cancel();
         }
     }
 }
@@ -232,9 +249,14 @@ fn with_operator_advice(error: BoxError) -> BoxError {
         None if error.is::<std::io::Error>() || error.is::<Error>() => {
             return StorageError::Other(error.into()).into();
         }
-        None => return super::local_failure(error.to_string()),
+        None => return local_failure(error.to_string()),
     };
-    super::local_failure(format!("the database of this server has failed: {error}; {advice}"))
+    local_failure(format!("the database of this server has failed: {error}; {advice}"))
+}
+
+/// Returns an error that is local to this server. `reason` must include advice for the operator.
+pub(super) fn local_failure(reason: String) -> BoxError {
+    LocalFailure::new(reason).into()
 }
 
 /// The WAL size in pages that triggers an automatic WAL checkpoint. This is SQLite's default.

@@ -7,18 +7,18 @@ use async_trait::async_trait;
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxError, Bytes, Command, Companion, LocalFailure, LogId, Membership, NodeId, Snapshot,
-    StateMachine,
+    BoxError, Bytes, Command, Companion, LogId, Membership, NodeId, Snapshot, StateMachine,
 };
 
 mod blocking;
 
-use self::blocking::BlockingMachine;
-use crate::Database;
-use crate::cluster::{self, Server};
+use self::blocking::{ApplySideChannel, BlockingMachine, local_failure};
+use crate::cluster;
+use crate::cluster::companion::ServerCompanion;
+use crate::files::DatabaseFiles;
 use crate::lock::lock;
-use crate::response::Rejection;
-use crate::writer::Resolution;
+use crate::server::Server;
+use crate::writer::ApplyFn;
 
 pub(crate) struct SqliteMachine {
     blocking: Box<dyn StateMachine>,
@@ -26,23 +26,16 @@ pub(crate) struct SqliteMachine {
     server: Arc<Server>,
 }
 
-/// Additional arguments and results of the blocking `apply`, whose signature has only commands and
-/// responses.
-#[derive(Default)]
-struct ApplySideChannel {
-    has_envelopes: bool,
-    /// Input: how to treat the first command, which had an ambiguous error in the previous call.
-    resolution: Option<Resolution>,
-    /// Output: an ambiguous error, and the unapplied commands, beginning with the failed one.
-    ambiguous_error: Option<(Rejection, Vec<Command>)>,
-}
-
 impl SqliteMachine {
-    pub(crate) fn new(database: Database) -> Self {
-        let (server, side_channel) = (Arc::clone(&database.files.server), Arc::default());
+    pub(crate) fn new(files: Arc<DatabaseFiles>, apply: Arc<ApplyFn>, is_typed: bool) -> Self {
+        let (server, side_channel) = (Arc::clone(&files.server), Arc::default());
         server.disconnect();
-        let blocking =
-            kontiki::blocking::machine(BlockingMachine::new(database, Arc::clone(&side_channel)));
+        let blocking = kontiki::blocking::machine(BlockingMachine::new(
+            files,
+            apply,
+            is_typed,
+            Arc::clone(&side_channel),
+        ));
         Self { blocking, side_channel, server }
     }
 
@@ -93,7 +86,8 @@ impl StateMachine for SqliteMachine {
     }
 
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        Some(self.server.companion())
+        self.server.expect_peers();
+        Some(Arc::new(ServerCompanion(Arc::downgrade(&self.server))))
     }
 
     fn keeps_commands(&self) -> bool {
@@ -123,9 +117,4 @@ impl StateMachine for SqliteMachine {
     async fn restore(&mut self, meta: &SnapshotMeta, snapshot: ByteReader) -> Result<(), BoxError> {
         self.blocking.restore(meta, snapshot).await
     }
-}
-
-/// Returns an error that is local to this server. `reason` must include advice for the operator.
-fn local_failure(reason: String) -> BoxError {
-    LocalFailure::new(reason).into()
 }

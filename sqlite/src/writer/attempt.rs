@@ -2,24 +2,35 @@
 
 use std::sync::Arc;
 
-use kontiki::{BoxError, Bytes, Command};
+use kontiki::{BoxError, Bytes, Command, LogId};
 use rusqlite::{Connection, StatementStatus, Transaction, ffi};
 
-use super::ApplyContext;
 use super::changes::RowQueries;
 use super::failure::{
     ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT_EXCEEDED, ambiguous_error, classify,
 };
 use super::foreign_keys::ForeignKeyViolations;
-use super::sandbox::{Effects, Rules, Sandbox};
+use super::rules::{Effects, Rules};
+use super::sandbox::Sandbox;
 use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
-use crate::server::Server;
 use crate::envelope::{Envelope, Operation};
 use crate::hash::chain;
 use crate::progress::IndexedHash;
 use crate::response::{self, Rejection};
 use crate::schema::{self, Schema};
+use crate::server::Server;
 use crate::{Error, position};
+
+pub(crate) type ApplyFn =
+    dyn Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync;
+
+/// The application's `apply` function, and the formats of a batch's commands and responses.
+#[derive(Clone, Copy)]
+pub(crate) struct ApplyContext<'a> {
+    pub(crate) apply: &'a ApplyFn,
+    pub(crate) is_typed: bool,
+    pub(crate) has_envelopes: bool,
+}
 
 /// How a command is retried. The default is for the first attempt.
 #[derive(Clone, Copy, Debug, Default)]

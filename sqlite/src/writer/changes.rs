@@ -1,16 +1,11 @@
 //! The rows that a command has changed: their hash, and the checks that need them.
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 
-use rusqlite::functions::FunctionFlags;
 use rusqlite::types::Value;
-use rusqlite::{CachedStatement, Connection, Error, Result, params_from_iter};
+use rusqlite::{CachedStatement, Connection, Result, params_from_iter};
 
-use super::functions::NONDETERMINISTIC_MESSAGE;
-use super::pure::time_calls;
-use super::sandbox::Sandbox;
+use super::pure::{NONDETERMINISTIC_MESSAGE, time_calls};
 use crate::error::is_deterministic;
 use crate::hash::{chain, chain_value, hash_rows};
 use crate::schema::{self, Schema, Table, quote};
@@ -51,6 +46,10 @@ impl ChangedRows {
             Some(RowidRange { last, .. }) if last.checked_add(1) == Some(rowid) => *last = rowid,
             _ => keys.rowids.push(RowidRange { first: rowid, last: rowid }),
         }
+    }
+
+    pub(super) fn add_key(&mut self, table: &str, key: Vec<Value>) {
+        self.keys(table).primary_keys.push(key);
     }
 
     pub(super) fn has_inserts(&self, table: &str) -> bool {
@@ -195,33 +194,6 @@ fn key_filter(table: &Table) -> String {
     }
 }
 
-/// Adds the function with which the triggers of [`install_change_triggers`] report a row.
-pub(super) fn install_function(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
-    let sandbox = AssertUnwindSafe(Arc::clone(sandbox));
-    connection.create_scalar_function(
-        ROW_CHANGED_FUNCTION,
-        -1,
-        FunctionFlags::SQLITE_UTF8,
-        move |context| {
-            let mut execution = sandbox.execution();
-            if execution.inputs().is_none() || context.is_empty() {
-                return Err(Error::UserFunctionError(
-                    format!("{ROW_CHANGED_FUNCTION} is internal").into(),
-                ));
-            }
-            let key = (1..context.len()).map(|at| match context.get_raw(at) {
-                // rusqlite's conversion to `Value` would panic on invalid UTF-8.
-                rusqlite::types::ValueRef::Text(text) => {
-                    String::from_utf8_lossy(text).into_owned().into()
-                }
-                other => other.into(),
-            });
-            execution.rows.keys(&context.get::<String>(0)?).primary_keys.push(key.collect());
-            Ok(0)
-        },
-    )
-}
-
 /// Recreates the temporary triggers that record changes of `WITHOUT ROWID` tables, for which SQLite
 /// calls no update hook. They name only the primary key, so they do not prevent `DROP COLUMN`.
 pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) -> Result<()> {
@@ -252,6 +224,6 @@ pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) 
     Ok(())
 }
 
-const ROW_CHANGED_FUNCTION: &str = "_kontiki_changed";
+pub(super) const ROW_CHANGED_FUNCTION: &str = "_kontiki_changed";
 /// The largest list of rowid ranges whose allocation is reused for the next command.
 const MAX_REUSED_RANGES: usize = 1_024;

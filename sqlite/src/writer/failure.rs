@@ -6,7 +6,7 @@
 
 use rusqlite::ffi;
 
-use super::sandbox::{Effects, Rules};
+use super::rules::{Effects, Rules};
 use crate::Error;
 use crate::error::{extended_code, is_deterministic, lacks_extension, primary_code};
 use crate::response::Rejection;

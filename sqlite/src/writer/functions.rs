@@ -12,6 +12,8 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{ToSqlOutput, Value, ValueRef};
 use rusqlite::{Connection, Error, Result, ffi, params_from_iter};
 
+use super::changes::ROW_CHANGED_FUNCTION;
+use super::pure::{NONDETERMINISTIC_MESSAGE, TIME_FUNCTIONS};
 use super::sandbox::Sandbox;
 use crate::error::{extended_code, is_deterministic};
 use crate::lock::lock;
@@ -42,6 +44,31 @@ pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result
     TIME_FUNCTIONS
         .into_iter()
         .try_for_each(|name| add(name, deterministic, DeterministicFunctions::time))
+}
+
+/// Adds the function with which the triggers of `changes.rs` report a row.
+pub(super) fn install_row_changed(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
+    let sandbox = AssertUnwindSafe(Arc::clone(sandbox));
+    connection.create_scalar_function(
+        ROW_CHANGED_FUNCTION,
+        -1,
+        FunctionFlags::SQLITE_UTF8,
+        move |context| {
+            let mut execution = sandbox.execution();
+            if execution.inputs().is_none() || context.is_empty() {
+                return Err(Error::UserFunctionError(
+                    format!("{ROW_CHANGED_FUNCTION} is internal").into(),
+                ));
+            }
+            let key = (1..context.len()).map(|at| match context.get_raw(at) {
+                // rusqlite's conversion to `Value` would panic on invalid UTF-8.
+                ValueRef::Text(text) => String::from_utf8_lossy(text).into_owned().into(),
+                other => other.into(),
+            });
+            execution.rows.add_key(&context.get::<String>(0)?, key.collect());
+            Ok(0)
+        },
+    )
 }
 
 struct DeterministicFunctions {
@@ -177,10 +204,6 @@ fn nondeterministic_error(what: &str) -> Error {
     )
 }
 
-/// The text by which the error of a refused non-deterministic function is recognized.
-pub(super) const NONDETERMINISTIC_MESSAGE: &str = "differs between servers";
 const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
-pub(super) const TIME_FUNCTIONS: [&str; 7] =
-    ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];
 /// SQLite's default limit for the size of a blob (`SQLITE_MAX_LENGTH`).
 const MAX_BLOB_BYTES: usize = 1_000_000_000;

@@ -19,19 +19,17 @@ mod rules;
 mod sandbox;
 mod state;
 
+pub(crate) use self::attempt::{ApplyContext, ApplyFn};
 use self::attempt::{Attempt, AttemptOutcome, RetryMode};
 pub(crate) use self::failure::STEP_LIMIT_EXCEEDED;
 use self::failure::{Failure, Retry};
 use self::sandbox::Sandbox;
 use self::state::{ConnectionSettings, SchemaCache};
-use crate::server::Server;
 use crate::hash::chain;
 use crate::progress::IndexedHash;
 use crate::response::Rejection;
-use crate::{Error, position, temporary};
-
-pub(crate) type ApplyFn =
-    dyn Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync;
+use crate::server::Server;
+use crate::{position, temporary};
 
 /// The only connection that writes.
 pub(crate) struct Writer {
@@ -45,14 +43,6 @@ pub(crate) struct Writer {
     /// that statement from the cache, and so change the schema without a call of the authorizer.
     has_prepared_ddl: bool,
     wal_autocheckpoint_pages: Option<u32>,
-}
-
-/// The application's `apply` function, and the formats of a batch's commands and responses.
-#[derive(Clone, Copy)]
-pub(crate) struct ApplyContext<'a> {
-    pub(crate) apply: &'a ApplyFn,
-    pub(crate) is_typed: bool,
-    pub(crate) has_envelopes: bool,
 }
 
 /// How to continue with a command that had an ambiguous error, given the outcomes of the peers.
@@ -84,7 +74,7 @@ impl Writer {
     pub(crate) fn new(connection: Connection, server: Arc<Server>) -> rusqlite::Result<Self> {
         let (sandbox, settings) = (Arc::default(), ConnectionSettings::read(&connection)?);
         functions::install(&connection, &sandbox)?;
-        changes::install_function(&connection, &sandbox)?;
+        functions::install_row_changed(&connection, &sandbox)?;
         let (schema_cache, wal_autocheckpoint_pages, has_prepared_ddl) = Default::default();
         Ok(Self {
             connection,

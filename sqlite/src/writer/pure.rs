@@ -9,8 +9,6 @@
 
 use std::ops::Range;
 
-use super::functions::TIME_FUNCTIONS;
-
 /// Returns the time function calls in the index expressions, `CHECK` constraints and generated
 /// columns of a `CREATE TABLE` or `CREATE INDEX` statement.
 pub(super) fn time_calls(sql: &str) -> Vec<&str> {
@@ -69,6 +67,11 @@ fn tokens(sql: &str) -> Vec<Range<usize>> {
     }
     tokens
 }
+
+/// The text by which the error of a refused non-deterministic function is recognized.
+pub(super) const NONDETERMINISTIC_MESSAGE: &str = "differs between servers";
+pub(super) const TIME_FUNCTIONS: [&str; 7] =
+    ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];
 
 #[cfg(test)]
 mod tests {

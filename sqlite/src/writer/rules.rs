@@ -11,8 +11,47 @@ use rusqlite::hooks::AuthAction::{
 use rusqlite::hooks::TransactionOperation::{Begin, Unknown};
 use rusqlite::hooks::{AuthContext, Authorization};
 
-use super::sandbox::{Effects, Rules};
+use crate::envelope::ProposerInputs;
 use crate::position;
+
+/// The rules by which a command is executed. The log entry determines the variant, so all servers
+/// use the same one.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Rules {
+    /// The command has no envelope, so an earlier release may apply it, too.
+    Legacy,
+    Envelope {
+        inputs: ProposerInputs,
+        is_migration: bool,
+        has_foreign_keys: bool,
+        /// Earlier commands may have left statements in the cache.
+        has_warm_cache: bool,
+    },
+}
+
+/// The effects of a command that SQLite's callbacks have observed.
+#[derive(Debug, Default)]
+pub(super) struct Effects {
+    /// The command has prepared a statement that may change the schema.
+    pub(super) has_ddl: bool,
+    /// The command may have left state in the connection, such as statistics or a pragma.
+    pub(super) changes_connection: bool,
+    /// The command has switched foreign keys off, which cannot be done inside a transaction.
+    pub(super) disables_foreign_keys: bool,
+    /// `ALTER` or `DROP` was denied, because cached statements would keep the old columns. The
+    /// command must be retried with an empty statement cache.
+    pub(super) needs_empty_cache: bool,
+    /// Each `name` for which the command may have written to `<name>_config`, the table in which
+    /// FTS5 stores its configuration.
+    pub(super) reconfigured_tables: Vec<String>,
+    pub(super) writes_max_rowid: bool,
+    /// The command has changed the counter of an `AUTOINCREMENT` column.
+    pub(super) changes_autoincrement: bool,
+    pub(super) reads_current_time: bool,
+    pub(super) exceeds_step_limit: bool,
+    /// The last statement that was refused, and why.
+    pub(super) refusal: Option<String>,
+}
 
 pub(super) fn authorize(
     rules: &Rules,
