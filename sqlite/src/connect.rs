@@ -7,6 +7,7 @@ use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
 
 use crate::Options;
+use crate::compat::unsigned_pragma;
 
 /// Opens a connection that writes, and creates the file if it is missing.
 pub(crate) fn open(path: &Path, options: &Options) -> Result<Connection> {
@@ -34,7 +35,20 @@ pub(crate) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
         return Err("the file system does not support the write-ahead log of SQLite".into());
     }
     connection.pragma_update(None, "synchronous", "normal")?;
-    connection.pragma_update(None, "journal_size_limit", WAL_TRUNCATE_BYTES)?;
+    connection.pragma_update(None, "journal_size_limit", WAL_TRUNCATE_BYTES.cast_signed())?;
+    Ok(())
+}
+
+/// The bug needs a second process that writes or makes checkpoints. Only Litestream leaves a trace.
+pub(crate) fn warn_of_wal_reset_bug(connection: &Connection) -> Result<()> {
+    let litestream = "SELECT 1 FROM sqlite_schema WHERE name = '_litestream_seq'";
+    if rusqlite::version_number() < 3_051_003 && connection.prepare(litestream)?.exists([])? {
+        tracing::warn!(
+            "with Litestream, the WAL-reset bug of SQLite {} can corrupt the database; update to \
+             rusqlite 0.39, or link SQLite 3.51.3",
+            rusqlite::version()
+        );
+    }
     Ok(())
 }
 
@@ -56,7 +70,7 @@ pub(crate) fn copy_pages(
 }
 
 pub(crate) fn page_size(connection: &Connection) -> Result<u64> {
-    connection.pragma_query_value(None, "page_size", |row| row.get(0))
+    unsigned_pragma(connection, "page_size")
 }
 
 /// The capacity of the statement cache. Besides the application's statements, it holds the writer's

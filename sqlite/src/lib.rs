@@ -60,6 +60,7 @@ mod background;
 mod cancel;
 mod cluster;
 mod comparison;
+mod compat;
 mod connect;
 mod content;
 mod database;

@@ -8,6 +8,8 @@
 use kontiki::{LogId, NodeId};
 use rusqlite::{CachedStatement, Connection, Result};
 
+use crate::compat::unsigned;
+
 pub(crate) const TABLE: &str = "_kontiki";
 
 /// Creates the table, or rebuilds it if rows 1 and 2 are not as expected. In files of earlier
@@ -44,23 +46,23 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
 pub(crate) fn get(connection: &Connection) -> Result<LogId> {
     let mut select =
         connection.prepare_cached("SELECT term, position FROM _kontiki WHERE rowid = 1")?;
-    select.query_row([], |row| Ok(LogId { term: row.get(0)?, index: row.get(1)? }))
+    select.query_row([], |row| Ok(LogId { term: unsigned(row, 0)?, index: unsigned(row, 1)? }))
 }
 
 pub(crate) fn set(connection: &Connection, at: LogId) -> Result<()> {
     let mut update = connection
         .prepare_cached("UPDATE _kontiki SET term = ?1, position = ?2 WHERE rowid = 1")?;
-    update.execute([at.term, at.index]).map(drop)
+    update.execute([at.term, at.index].map(u64::cast_signed)).map(drop)
 }
 
 /// Sets the position, and removes the owner, for a file that moves to another server or cluster.
 pub(crate) fn reset(connection: &Connection, at: LogId) -> Result<()> {
     let update = "UPDATE _kontiki SET term = ?1, position = ?2, owner = NULL WHERE rowid = 1";
-    connection.execute(update, [at.term, at.index])?;
+    connection.execute(update, [at.term, at.index].map(u64::cast_signed))?;
     // Rejections after `at` refer to the log of another cluster. If they stayed, this server would
     // report unrelated commands with the same indexes as rejected.
     let delete = "DELETE FROM _kontiki WHERE owner = 'rejected' AND position > ?1";
-    connection.execute(delete, [at.index]).map(drop)
+    connection.execute(delete, [at.index.cast_signed()]).map(drop)
 }
 
 /// Stores `owner` if the database has no owner, and returns the stored owner. The node refuses the
@@ -90,7 +92,7 @@ pub(crate) fn set_hash(connection: &Connection, hash: u64) -> Result<()> {
 /// Returns the positions of the last commands that the servers have agreed to reject, in order.
 pub(crate) fn rejections(connection: &Connection) -> Result<Vec<u64>> {
     let select = "SELECT position FROM _kontiki WHERE owner = 'rejected' ORDER BY position";
-    connection.prepare(select)?.query_map([], |row| row.get(0))?.collect()
+    connection.prepare(select)?.query_map([], |row| unsigned(row, 0))?.collect()
 }
 
 pub(crate) fn set_rejections(connection: &Connection, positions: &[u64]) -> Result<()> {
@@ -98,12 +100,15 @@ pub(crate) fn set_rejections(connection: &Connection, positions: &[u64]) -> Resu
     positions.iter().try_for_each(|index| add_rejection(connection, *index))
 }
 
-/// Adds a rejection, and removes the oldest one if there are too many.
 pub(crate) fn add_rejection(connection: &Connection, index: u64) -> Result<()> {
     let insert = "INSERT INTO _kontiki VALUES (NULL, ?1, 'rejected', NULL)";
-    connection.prepare_cached(insert)?.execute([index])?;
-    let delete = "DELETE FROM _kontiki WHERE rowid > 2 AND rowid <= last_insert_rowid() - ?1";
-    connection.prepare_cached(delete)?.execute([MAX_REJECTIONS]).map(drop)
+    connection.prepare_cached(insert)?.execute([index.cast_signed()]).map(drop)
+}
+
+pub(crate) fn remove_oldest_rejection(connection: &Connection) -> Result<()> {
+    let delete = "DELETE FROM _kontiki
+                  WHERE rowid = (SELECT min(rowid) FROM _kontiki WHERE owner = 'rejected')";
+    connection.prepare_cached(delete)?.execute([]).map(drop)
 }
 
 /// Returns a statement that resets `last_insert_rowid()` and `changes()` by writing a scratch row.

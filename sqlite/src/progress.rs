@@ -75,7 +75,7 @@ impl ApplyProgress {
     }
 
     pub(crate) fn add_rejection(&mut self, index: u64) {
-        if self.rejections.len() >= MAX_REJECTIONS {
+        if self.has_max_rejections() {
             self.rejections.pop_front();
         }
         self.rejections.push_back(index);
@@ -97,13 +97,17 @@ impl ApplyProgress {
     pub(crate) fn quorum_rejection(&self, index: u64) -> QuorumRejection {
         // An index before the oldest record may have been evicted. Reporting that command as not
         // rejected would make a lagging peer conclude that its own error is local.
-        if self.rejections.len() >= MAX_REJECTIONS && index < self.rejections[0] {
+        if self.has_max_rejections() && index < self.rejections[0] {
             return QuorumRejection::Forgotten;
         }
         match self.rejections.binary_search(&index) {
             Ok(_) => QuorumRejection::Recorded,
             Err(_) => QuorumRejection::Absent,
         }
+    }
+
+    pub(crate) fn has_max_rejections(&self) -> bool {
+        self.rejections.len() >= MAX_REJECTIONS
     }
 
     pub(crate) fn rejections(&self) -> Vec<u64> {

@@ -23,6 +23,7 @@ use super::paths::WAL_SUFFIX;
 use super::reader::Reader;
 use super::readers::ReaderKind;
 use crate::cancel::CancelToken;
+use crate::compat::unsigned_pragma;
 use crate::lock::lock;
 use crate::{Options, connect, position};
 
@@ -61,21 +62,19 @@ impl PinnedSnapshot {
 
     /// Returns `None` if another process has committed or run a WAL checkpoint at the same time.
     fn try_pin(files: &Arc<DatabaseFiles>, writer: &Connection) -> Result<Option<Self>, BoxError> {
-        let read_pragma =
-            |db: &Connection, name| db.pragma_query_value(None, name, |row| row.get::<_, u64>(0));
         let wal_checkpoint = || {
             let frames = |row: &rusqlite::Row<'_>| {
                 Ok(FrameCounts { checkpointed: row.get(2)?, total: row.get(1)? })
             };
             writer.query_row("PRAGMA main.wal_checkpoint(PASSIVE)", [], frames)
         };
-        let data_version = read_pragma(writer, "data_version")?;
+        let data_version = unsigned_pragma(writer, "data_version")?;
         // Checkpoint first: a reader that begins on a fully checkpointed WAL does not keep SQLite
         // from resetting the WAL.
         wal_checkpoint()?;
         let mut reader = Reader::new(files, ReaderKind::Scan, Arc::default())?;
         let page_bytes = connect::page_size(reader.connection())?;
-        let pages = read_pragma(reader.connection(), "page_count")?;
+        let pages = unsigned_pragma(reader.connection(), "page_count")?;
         // A second WAL checkpoint tells which frames the file still lacks. SQLite returns -1 for
         // both counts while another process runs a WAL checkpoint.
         let FrameCounts { checkpointed, total } = wal_checkpoint()?;
@@ -84,7 +83,7 @@ impl PinnedSnapshot {
         };
         // If another process has committed meanwhile, the frames could include a transaction that
         // the page count does not, and the snapshot would be corrupt.
-        if read_pragma(writer, "data_version")? != data_version {
+        if unsigned_pragma(writer, "data_version")? != data_version {
             return Ok(None);
         }
         reader.park();

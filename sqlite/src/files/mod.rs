@@ -107,6 +107,7 @@ impl DatabaseFiles {
             self.server.retry_while_locked(|| connect::open(self.path(), &self.server.options))?;
         connect::use_wal(&connection)?;
         self.server.retry_while_locked(|| position::create(&connection))?;
+        connect::warn_of_wal_reset_bug(&connection)?;
         let progress = ApplyProgress::load(&connection)?;
         let mut file = lock(&self.file);
         // Replacing an open handle would close it, and release the locks of all connections.

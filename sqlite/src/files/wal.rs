@@ -12,6 +12,7 @@ use rusqlite::{Connection, Result};
 use super::DatabaseFiles;
 use super::paths::WAL_SUFFIX;
 use super::readers::ReaderKind;
+use crate::compat::unsigned_pragma;
 use crate::connect::WAL_TRUNCATE_BYTES;
 
 impl DatabaseFiles {
@@ -52,8 +53,7 @@ impl DatabaseFiles {
         let Some(_pause) = self.readers.pause(READER_DRAIN_TIMEOUT) else { return Ok(false) };
         // Wait only briefly for other processes. Litestream, for example, always keeps a read
         // transaction open, and runs its own WAL checkpoints.
-        let previous_timeout: u64 =
-            connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
+        let previous_timeout = unsigned_pragma(connection, "busy_timeout")?;
         connection.busy_timeout(WAL_CHECKPOINT_BUSY_TIMEOUT)?;
         let is_empty = checkpoint_and_truncate(connection);
         connection.busy_timeout(Duration::from_millis(previous_timeout))?;

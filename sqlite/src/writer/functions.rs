@@ -63,7 +63,10 @@ pub(super) fn install_row_changed(connection: &Connection, sandbox: &Arc<Sandbox
             let key = (1..context.len()).map(|at| match context.get_raw(at) {
                 // rusqlite's conversion to `Value` would panic on invalid UTF-8.
                 ValueRef::Text(text) => String::from_utf8_lossy(text).into_owned().into(),
-                other => other.into(),
+                ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+                ValueRef::Integer(number) => Value::Integer(number),
+                ValueRef::Null => Value::Null,
+                ValueRef::Real(number) => Value::Real(number),
             });
             execution.rows.add_key(&context.get::<String>(0)?, key.collect());
             Ok(0)
@@ -166,7 +169,7 @@ impl DeterministicFunctions {
         drop(execution);
         let select = "SELECT datetime(?1 / 1000, 'unixepoch') || printf('.%03d', ?1 % 1000)";
         let builtins = lock(&self.builtins);
-        builtins.prepare_cached(select)?.query_row([inputs.time], |row| row.get(0))
+        builtins.prepare_cached(select)?.query_row([inputs.time.cast_signed()], |row| row.get(0))
     }
 
     fn call_builtin(&self, name: &str, arguments: Vec<ValueRef<'_>>) -> Result<Value> {

@@ -245,6 +245,9 @@ impl Writer {
             // A lagging peer will get the same error, and query the outcome. Without this record,
             // it would learn that this server had no error, and stop or diverge.
             position::add_rejection(&transaction, at.index)?;
+            if self.server.progress().has_max_rejections() {
+                position::remove_oldest_rejection(&transaction)?;
+            }
         }
         transaction.commit()?;
         let mut progress = self.server.progress();

@@ -12,6 +12,7 @@ use rusqlite::hooks::{Action, AuthContext, Authorization};
 
 use super::changes::ChangedRows;
 use super::rules::{self, Effects, Rules};
+use crate::compat::Infallible as _;
 use crate::envelope::ProposerInputs;
 use crate::lock::lock;
 
@@ -43,13 +44,15 @@ impl Sandbox {
     /// Installs the authorizer. As a side effect, SQLite expires all prepared statements.
     pub(super) fn install_authorizer(self: &Arc<Self>, connection: &Connection) {
         let sandbox = Arc::clone(self);
-        connection.authorizer(Some(move |context: AuthContext<'_>| {
-            let execution = &mut *sandbox.execution();
-            match &execution.rules {
-                Some(rules) => rules::authorize(rules, &context, &mut execution.effects),
-                None => Authorization::Allow,
-            }
-        }));
+        connection
+            .authorizer(Some(move |context: AuthContext<'_>| {
+                let execution = &mut *sandbox.execution();
+                match &execution.rules {
+                    Some(rules) => rules::authorize(rules, &context, &mut execution.effects),
+                    None => Authorization::Allow,
+                }
+            }))
+            .infallible();
     }
 
     /// Installs the commit hook and the update hook, unless both are still installed. A command may
@@ -62,22 +65,26 @@ impl Sandbox {
         // transaction, its next statements would otherwise autocommit, without the applied
         // position.
         let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
-        connection.commit_hook(Some(move || {
-            let _until_the_hook_is_replaced = &token;
-            sandbox.execution().rules.is_some()
-        }));
+        connection
+            .commit_hook(Some(move || {
+                let _until_the_hook_is_replaced = &token;
+                sandbox.execution().rules.is_some()
+            }))
+            .infallible();
         let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
-        connection.update_hook(Some(move |action, database: &str, table: &str, rowid| {
-            let _until_the_hook_is_replaced = &token;
-            sandbox.execution().row_changed(action, database, table, rowid);
-        }));
+        connection
+            .update_hook(Some(move |action, database: &str, table: &str, rowid| {
+                let _until_the_hook_is_replaced = &token;
+                sandbox.execution().row_changed(action, database, table, rowid);
+            }))
+            .infallible();
     }
 
     /// Interrupts the next command after about `steps` virtual machine steps. `None` removes the
     /// limit.
     pub(super) fn limit_steps(self: &Arc<Self>, connection: &Connection, steps: Option<u64>) {
         let Some(steps) = steps else {
-            return connection.progress_handler(0, None::<fn() -> bool>);
+            return connection.progress_handler(0, None::<fn() -> bool>).infallible();
         };
         self.execution().steps_left = steps;
         let sandbox = Arc::clone(self);
@@ -91,7 +98,7 @@ impl Sandbox {
             }
             execution.rules.is_some() && execution.effects.exceeds_step_limit
         };
-        connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded));
+        connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded)).infallible();
     }
 
     /// Runs a command. Returns its result, and what it has done.
