@@ -55,27 +55,18 @@ impl DatabaseFiles {
     }
 
     /// Makes the file `new` the database, with the first method that works: a rename under an
-    /// exclusive lock, a copy into the old file, or a rename after all reads were cancelled.
+    /// exclusive lock, a copy into the old file, or that rename after all reads were cancelled.
     fn install_file(&self, new: &Path, writer: &mut Option<Writer>) -> Result<(), BoxError> {
-        let is_imported = self.server.progress().is_imported();
         if let Some(pause) = self.readers.pause(wal::READER_DRAIN_TIMEOUT) {
             pause.close_connections();
             *writer = None;
-            if let Some(mut old) = RetiredFileLock::lock(self.path()) {
-                old.handles.extend(lock(&self.file).take());
-                // Only Unix needs the lock during the rename. Windows refuses to replace an open
-                // file.
-                let old = Some(old).filter(|_| cfg!(unix));
-                self.rename(new, &pause, writer)?;
-                // An imported file was preserved under another name, so unlock it for the user.
-                *lock(&self.retired) =
-                    old.filter(|_| !is_imported).inspect(RetiredFileLock::shrink);
-                return Ok(());
+            if let Some(old) = RetiredFileLock::lock(self.path()) {
+                return self.rename(new, old, &pause, writer);
             }
             self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
         }
         // Copying in place would overwrite what may be the only copy of the user's data.
-        if is_imported {
+        if self.server.progress().is_imported() {
             return Err("the database has content that is not from this cluster, and is open \
                         elsewhere; close it there, or give this server an empty database"
                 .into());
@@ -108,23 +99,37 @@ impl DatabaseFiles {
             return Err("another program reads the database; end its transaction".into());
         }
         *writer = None;
-        self.rename(new, &pause, writer)
+        // Without the lock, the other process would use the WAL of the new file, and corrupt it.
+        let Some(old) =
+            RetiredFileLock::lock_even_if_corrupt(self.path(), wal::READER_DRAIN_TIMEOUT)
+        else {
+            self.open_writer(writer).unwrap_or_else(|_| pause.fail_future_reads());
+            return Err("another program has the database open, and the file must be replaced, \
+                        because it is corrupt or gets another page size; stop that program, and \
+                        start this server again"
+                .into());
+        };
+        self.rename(new, old, &pause, writer)
     }
 
     /// Renames `new` over the database, and reopens the writer. All connections must be closed.
     fn rename(
         &self,
         new: &Path,
+        mut old: RetiredFileLock,
         pause: &ReadPause<'_>,
         writer: &mut Option<Writer>,
     ) -> Result<(), BoxError> {
+        let is_imported = self.server.progress().is_imported();
+        old.handles.extend(lock(&self.file).take());
+        // Only Unix needs the lock during the rename. Windows refuses to replace an open file.
+        let old = Some(old).filter(|_| cfg!(unix));
         let mut rename = || {
-            *lock(&self.file) = None;
             // The removal of the WAL must be durable before the rename. Otherwise, SQLite could
             // apply the old WAL to the new file after a power failure, and corrupt it.
             remove_journals(self.path())?;
             sync_parent(self.path())?;
-            if self.server.progress().is_imported() {
+            if is_imported {
                 self.preserve_imported_file()?;
             }
             // The rename must be durable on return, because the node later deletes the snapshot
@@ -135,7 +140,10 @@ impl DatabaseFiles {
         };
         // After a failure, the path may name the old file, the new file or none, so reads must
         // fail.
-        rename().inspect_err(|_| pause.fail_future_reads())
+        rename().inspect_err(|_| pause.fail_future_reads())?;
+        // An imported file was preserved under another name, so unlock it for the user.
+        *lock(&self.retired) = old.filter(|_| !is_imported).inspect(RetiredFileLock::shrink);
+        Ok(())
     }
 
     /// Preserves an imported database as `<name>.kept-N`. It may be the only copy of the user's

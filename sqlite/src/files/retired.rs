@@ -10,9 +10,12 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
+use super::integrity::is_corruption;
+
 /// An exclusive SQLite lock on a database file that is being replaced, or has been.
 pub(super) struct RetiredFileLock {
-    _connection: Connection,
+    /// `None` if the file is too corrupt for SQLite.
+    _connection: Option<Connection>,
     /// Handles that must stay open, because closing any handle of the file releases its POSIX
     /// locks.
     pub(super) handles: Vec<File>,
@@ -21,16 +24,33 @@ pub(super) struct RetiredFileLock {
 impl RetiredFileLock {
     /// Locks the file, and checkpoints its WAL. Returns `None` if another connection uses the file.
     pub(super) fn lock(path: &Path) -> Option<Self> {
-        let connection = Connection::open(path).ok()?;
-        connection.busy_timeout(Duration::ZERO).ok()?;
+        Self::lock_with_sqlite(path, Duration::ZERO).ok()
+    }
+
+    /// Like [`lock`](Self::lock), but waits, and also locks a corrupt file. The WAL must be empty.
+    pub(super) fn lock_even_if_corrupt(path: &Path, timeout: Duration) -> Option<Self> {
+        match Self::lock_with_sqlite(path, timeout) {
+            Err(error) if is_corruption(&error) => {}
+            locked => return locked.ok(),
+        }
+        let file = File::options().write(true).open(path).ok()?;
+        // In WAL mode, each connection keeps a shared lock on a part of the file.
+        #[cfg(unix)]
+        rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).ok()?;
+        Some(Self { _connection: None, handles: vec![file] })
+    }
+
+    fn lock_with_sqlite(path: &Path, timeout: Duration) -> rusqlite::Result<Self> {
+        let connection = Connection::open(path)?;
+        connection.busy_timeout(timeout)?;
         // Turn the journal off. Otherwise, closing this connection later could delete the WAL or
         // journal of the new database, which has the same name.
         let lock = "PRAGMA fullfsync = on; PRAGMA checkpoint_fullfsync = on;
             PRAGMA locking_mode = exclusive; BEGIN EXCLUSIVE; COMMIT;
             PRAGMA journal_mode = delete; PRAGMA journal_mode = off";
-        connection.execute_batch(lock).ok()?;
+        connection.execute_batch(lock)?;
         let handles = File::options().write(true).open(path).into_iter().collect();
-        Some(Self { _connection: connection, handles })
+        Ok(Self { _connection: Some(connection), handles })
     }
 
     /// Truncates the old file if it is unlinked, to free its space. A few bytes must stay: a
