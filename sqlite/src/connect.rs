@@ -1,19 +1,22 @@
 //! Opens connections, and copies a database between two of them.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use kontiki::BoxError;
 use rusqlite::backup::{Backup, StepResult};
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
 
 use crate::Options;
-use crate::compat::unsigned_pragma;
+use crate::compat::{Infallible as _, unsigned_pragma};
+use crate::error::has_code;
 
 /// Opens a connection that writes, and creates the file if it is missing.
 pub(crate) fn open(path: &Path, options: &Options) -> Result<Connection> {
     let connection = Connection::open(path)?;
     connection.set_prepared_statement_cache_capacity(MAX_CACHED_STATEMENTS);
-    (options.on_connect)(&connection)?;
+    prepare(&connection, options, &[])?;
     connection.execute_batch(
         "PRAGMA fullfsync = on; PRAGMA checkpoint_fullfsync = on; PRAGMA foreign_keys = on",
     )?;
@@ -23,8 +26,46 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Connection> {
 pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(path, flags)?;
-    (options.on_connect)(&connection)?;
+    prepare(&connection, options, &WRITING_PRAGMAS)?;
     Ok(connection)
+}
+
+/// Calls `on_connect`. Applications set the same pragmas on all their connections, so those that
+/// would disturb this one are ignored.
+fn prepare(
+    connection: &Connection,
+    options: &Options,
+    ignored: &'static [&'static str],
+) -> Result<()> {
+    let token = Arc::new(());
+    let installed = Arc::downgrade(&token);
+    let authorize = move |context: AuthContext<'_>| {
+        let _until_the_authorizer_is_replaced = &token;
+        let AuthAction::Pragma { pragma_name, pragma_value } = context.action else {
+            return Authorization::Allow;
+        };
+        let is_ignored = match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
+            // It would change the statistics, and so the query plans, on this server only.
+            ("optimize", _) => true,
+            ("journal_mode", Some(mode)) => !mode.eq_ignore_ascii_case("wal"),
+            ("locking_mode", Some(mode)) => mode.eq_ignore_ascii_case("exclusive"),
+            (name, value) => value.is_some() && ignored.contains(&name),
+        };
+        if is_ignored { Authorization::Ignore } else { Authorization::Allow }
+    };
+    connection.authorizer(Some(authorize)).infallible();
+    (options.on_connect)(connection).map_err(|error| {
+        if !has_code(&error, ffi::SQLITE_READONLY) {
+            return error;
+        }
+        let message = format!("{error} in `on_connect`, which must not change the database");
+        Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_READONLY), Some(message))
+    })?;
+    // An authorizer of the application stays.
+    if installed.strong_count() > 0 {
+        connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>).infallible();
+    }
+    Ok(())
 }
 
 /// Enables WAL mode, with commits that do not fsync. If a power failure loses the last commits, the
@@ -73,6 +114,8 @@ pub(crate) fn page_size(connection: &Connection) -> Result<u64> {
     unsigned_pragma(connection, "page_size")
 }
 
+/// The settings that are stored in the file, and that read-only connections therefore ignore.
+const WRITING_PRAGMAS: [&str; 2] = ["application_id", "auto_vacuum"];
 /// The capacity of the statement cache. Besides the application's statements, it holds the writer's
 /// metadata statements, and one `SELECT` for each table that commands change.
 const MAX_CACHED_STATEMENTS: usize = 128;

@@ -57,7 +57,8 @@ impl Options {
     }
 
     /// Sets a function that prepares each new connection, for example with functions, collations
-    /// or `PRAGMA cache_size`. Some connections are read-only.
+    /// or `PRAGMA cache_size`. Some connections are read-only. `PRAGMA optimize`, an exclusive
+    /// `locking_mode`, and any `journal_mode` but WAL are ignored.
     ///
     /// It must do the same on all servers, and must not change the database. Its functions must be
     /// deterministic.

@@ -47,10 +47,12 @@ fn write_export(
     remove_database(&partial.0)?;
     drop(files.create_private(&partial.0)?);
     let reader = Reader::new(files, ReaderKind::Scan, cancel_token)?;
-    let mut copy = connect::open(&partial.0, &files.server.options)?;
+    // `on_connect` may enable WAL mode, in which the copy could not take over the page size.
+    let mut copy = Connection::open(&partial.0)?;
     reader
         .run(|db| connect::copy_pages(db, &mut copy, || reader.cancel_token.check_cancelled()))?;
-    drop(reader);
+    drop((reader, copy));
+    let copy = connect::open(&partial.0, &files.server.options)?;
     integrity::check(&copy)?;
     copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE _kontiki")?;
     copy.close().map_err(|(_, error)| error)?;
