@@ -85,9 +85,18 @@ struct LastResults {
     comparison: Comparison,
     /// The last comparison that has found a divergence, until that divergence is resolved.
     divergence: Option<Comparison>,
+    /// Whether a quorum has agreed against this server, and none has agreed with it since.
+    is_outvoted: bool,
 }
 
 impl ComparisonHistory {
+    /// Forgets all results, because the database or its node is replaced.
+    pub(crate) fn clear(&self, peers: Option<Peers>) {
+        let mut comparisons = lock(&self.0);
+        comparisons.clear();
+        peers.iter().for_each(|peers| peers.set_diverged(false));
+    }
+
     pub(crate) fn divergence(&self, members: &Membership) -> Option<Comparison> {
         let is_current =
             |it: &Comparison| it.different.iter().any(|id| members.member(*id).is_some());
@@ -104,6 +113,9 @@ impl ComparisonHistory {
         new: &Comparison,
     ) {
         let mut comparisons = lock(&self.0);
+        let was_outvoted = comparisons.get(&kind).is_some_and(|last| last.is_outvoted);
+        let agrees = |id| id == peers.raft().id() || new.equal.contains(&id);
+        let is_outvoted = new.is_outvoted || was_outvoted && !peers.is_quorum(agrees);
         let (last, known) =
             comparisons.remove(&kind).map(|it| (it.comparison, it.divergence)).unzip();
         let (mut known, is_different) = (known.flatten(), !new.different.is_empty());
@@ -115,7 +127,10 @@ impl ComparisonHistory {
         // silence does not prove that the peer was repaired.
         known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
         let divergence = if is_different { Some(new.clone()) } else { known };
-        comparisons.insert(kind, LastResults { comparison: new.clone(), divergence });
+        comparisons.insert(kind, LastResults { comparison: new.clone(), divergence, is_outvoted });
+        if is_outvoted != was_outvoted {
+            peers.set_diverged(comparisons.values().any(|last| last.is_outvoted));
+        }
         drop(comparisons);
         if last.as_ref() != Some(new) && (is_different || !new.equal.is_empty()) {
             peers.count_comparison(is_different);

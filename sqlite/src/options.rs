@@ -100,7 +100,7 @@ impl Options {
     }
 
     /// Stops this server if a quorum agrees on a state that differs from its own. By default, it
-    /// only [reports](crate::Database::divergence) the difference.
+    /// [reports](crate::Database::divergence) the difference, and is not ready.
     #[must_use]
     pub fn stop_on_divergence(mut self) -> Self {
         self.stops_on_divergence = true;

@@ -8,7 +8,7 @@ use kontiki::runtime::Runtime;
 use kontiki::{Applied, BoxError, Bytes, Peers, ProposeError, Role};
 use rusqlite::ffi;
 
-use crate::comparison::ComparisonHistory;
+use crate::comparison::{Comparison, ComparisonHistory, ComparisonKind};
 use crate::content::ContentHasher;
 use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
 use crate::error::{RESET_ADVICE, has_code};
@@ -62,6 +62,7 @@ impl Server {
     /// Drops the handles of the previous node, before a new node starts with this database.
     pub(crate) fn disconnect(&self) {
         *lock(&self.node) = NodeHandles::default();
+        self.comparisons.clear(None);
     }
 
     pub(crate) fn expect_peers(&self) {
@@ -140,6 +141,14 @@ impl Server {
             self.report(format!(
                 "the database of this server is corrupt ({fault}); {RESET_ADVICE}"
             ));
+        }
+    }
+
+    pub(crate) fn record_comparison(&self, peers: &Peers, kind: ComparisonKind, new: &Comparison) {
+        self.comparisons.record(&self.options, peers, kind, new);
+        if new.is_outvoted {
+            // A leader would send its wrong database to the next server that joins.
+            self.transfer_leadership();
         }
     }
 

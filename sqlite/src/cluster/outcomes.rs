@@ -65,7 +65,7 @@ async fn compare(
     let Some(own) = own else { return Ok(false) };
     let hashes = others.iter().filter_map(|(id, other)| Some((*id, other.hash?))).collect();
     let comparison = Comparison::new(peers, at, own, &hashes);
-    server.comparisons.record(&server.options, peers, ComparisonKind::Outcomes, &comparison);
+    server.record_comparison(peers, ComparisonKind::Outcomes, &comparison);
     Ok(at == applied && comparison.missing.is_empty())
 }
 

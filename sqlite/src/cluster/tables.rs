@@ -84,7 +84,7 @@ async fn collect_hashes(server: &Server, index: u64) -> Result<Option<Comparison
     let differs = |(_, hash): &(_, u32)| lists.iter().any(|list| !list.contains(hash));
     let tables = listed_tables(&own_hashes).filter(differs).map(|(name, _)| name.clone()).collect();
     let comparison = Comparison { tables, ..Comparison::new(&peers, index, hash, &hashes) };
-    server.comparisons.record(&server.options, &peers, ComparisonKind::Content, &comparison);
+    server.record_comparison(&peers, ComparisonKind::Content, &comparison);
     Ok(Some(comparison))
 }
 

@@ -215,7 +215,9 @@ impl BlockingStateMachine for BlockingMachine {
             transaction.commit()?;
             copy::close(connection)
         });
-        replaced.map_err(with_operator_advice)
+        replaced.map_err(with_operator_advice)?;
+        files.server.comparisons.clear(files.server.peers().ok());
+        Ok(())
     }
 }
 
