@@ -17,9 +17,9 @@ use crate::files::DatabaseFiles;
 use crate::files::plain::{self, Import};
 use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
+use crate::history::History;
 use crate::machine::SqliteMachine;
-use crate::progress::ApplyProgress;
-use crate::writer::ApplyFn;
+use crate::writer::{ApplyFn, Writer};
 use crate::{Comparison, Error, Options, position, schema};
 
 /// A replicated SQLite database. Clones refer to the same database.
@@ -66,6 +66,7 @@ impl Database {
     ///
     /// Also returns [`Error::Open`] if the schema needs a function, a collation or a module that
     /// the connection lacks, or if a file that no cluster has used has an unknown `user_version`.
+    /// Its source is [`Error::ChangedMigration`] if the migrations contradict the history.
     pub fn open_with<F>(options: Options, apply: F) -> Result<Self, Error>
     where
         F: Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync + 'static,
@@ -129,6 +130,7 @@ impl Database {
 
     /// Runs the pending migrations now, and retries a migration that has failed. Returns the schema
     /// version. The node runs migrations automatically, so call this only to wait for the result.
+    /// A retry needs a response from each member, with the same scripts and functions.
     ///
     /// Never call it before the server reports that it is ready: a rollout would then wait for a
     /// migration that waits for the rollout.
@@ -228,7 +230,6 @@ impl Database {
         };
         let chunks = Box::pin(futures::stream::try_unfold(import, next_chunk));
         peers.replace_state(Box::pin(chunks.into_async_read())).await?;
-        migrations::clear_failure(&self.files.server);
         Ok(())
     }
 
@@ -250,8 +251,12 @@ impl Database {
     pub fn release(&self) -> Result<(), Error> {
         self.files.with_writer(|writer| {
             position::reset(&writer.connection, LogId::default())?;
+            // The new cluster records the functions of its own releases.
+            let history = History::load(&writer.connection)?;
+            History { functions: None, ..history }.store(&writer.connection)?;
             position::sync(&writer.connection)?;
-            *self.files.server.progress() = ApplyProgress::load(&writer.connection)?;
+            let failed = |source| Error::Open { path: self.files.path().to_owned(), source };
+            *writer = Writer::open(Arc::clone(&self.files.server)).map_err(failed)?;
             Ok(())
         })
     }
@@ -269,10 +274,29 @@ impl Database {
             ),
             Ok(()) => {}
         }
-        let missing = self
-            .files
-            .with_writer(|it| Ok::<_, Error>(schema::missing_extension(&it.connection)?))?;
-        missing.map_or(Ok(()), |reason| Err(reason.into()))
+        let reader = Reader::new(&self.files, ReaderKind::Scan, Arc::default())?;
+        let unusable = schema::unusable(reader.connection())?;
+        let views = schema::names(reader.connection(), "main", "type = 'view'")?;
+        let progress = server.progress();
+        progress.history.check(&server.options.checksums, progress.schema_version)?;
+        for fault in unusable {
+            // If the other servers have the same fault, only a running cluster can repair it.
+            let may_be_everywhere = match progress.history.functions {
+                Some(_) => {
+                    ["function", "collation"].iter().any(|kind| fault.error.contains(kind))
+                        && !progress.missing_functions().is_named_in(&fault.error)
+                }
+                None => {
+                    views.contains(&fault.name)
+                        || progress.schema_version < server.options.schema_version()
+                }
+            };
+            if !may_be_everywhere {
+                return Err(fault.into());
+            }
+            tracing::warn!("{fault}, or remove its use in a migration");
+        }
+        Ok(())
     }
 }
 

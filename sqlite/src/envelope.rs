@@ -13,16 +13,21 @@ pub(crate) enum Operation<'a> {
     Command(&'a [u8]),
     /// Begins to compute the hash of the whole content.
     CompareContent,
-    /// Runs a migration, unless the schema has this version already.
-    Migrate { number: u32, sql: &'a str },
+    /// Runs a migration if it is the next one. Since version 8, it must also have failed exactly
+    /// `failed_attempts` times, so that the proposals of several servers cause one attempt.
+    Migrate { number: u32, failed_attempts: u32, sql: &'a str },
+    /// Adds an agreement, in JSON, to the history.
+    Record(&'a [u8]),
     /// Shrinks the file.
     Vacuum,
 }
 
 /// The values that the proposer adds to an operation.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct ProposerInputs {
     pub(crate) has_foreign_keys: bool,
+    /// Whether the rules of [`VERSION`] apply, and not those of version 7.
+    pub(crate) is_version_8: bool,
     /// The milliseconds since 1970.
     pub(crate) time: u64,
     pub(crate) seed: [u8; 32],
@@ -60,37 +65,54 @@ impl<'a> Envelope<'a> {
         let (time, rest) = rest.split_first_chunk()?;
         let (seed, rest) = rest.split_first_chunk()?;
         let (max_steps, rest) = rest.split_first_chunk()?;
+        let (has_foreign_keys, is_version_8) = (flags & 1 != 0, flags & 2 != 0);
         let operation = match (kind, rest) {
             (0, command) => Operation::Command(command),
             (1, rest) => {
-                let (number, sql) = rest.split_first_chunk()?;
-                let (number, sql) = (u32::from_le_bytes(*number), str::from_utf8(sql).ok()?);
-                Operation::Migrate { number, sql }
+                let (number, rest) = rest.split_first_chunk()?;
+                let (failed_attempts, sql) =
+                    if is_version_8 { rest.split_first_chunk()? } else { (&[0; 4], rest) };
+                let [number, failed_attempts] = [*number, *failed_attempts].map(u32::from_le_bytes);
+                Operation::Migrate { number, failed_attempts, sql: str::from_utf8(sql).ok()? }
             }
             (2, []) => Operation::Vacuum,
             (3, []) => Operation::CompareContent,
+            (4, agreement) if is_version_8 => Operation::Record(agreement),
             _ => return None,
         };
         let [time, max_steps] = [*time, *max_steps].map(u64::from_le_bytes);
-        let inputs = ProposerInputs { has_foreign_keys: flags == 1, time, seed: *seed, max_steps };
-        (flags <= 1).then_some(Self { operation, inputs })
+        let inputs =
+            ProposerInputs { has_foreign_keys, is_version_8, time, seed: *seed, max_steps };
+        (flags <= 3).then_some(Self { operation, inputs })
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let (kind, number, content) = match self.operation {
-            Operation::Command(command) => (0, None, command),
-            Operation::Migrate { number, sql } => (1, Some(number.to_le_bytes()), sql.as_bytes()),
-            Operation::Vacuum => (2, None, &[][..]),
-            Operation::CompareContent => (3, None, &[][..]),
+        let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps } = &self.inputs;
+        let mut numbers = Vec::new();
+        let (kind, content) = match self.operation {
+            Operation::Command(command) => (0, command),
+            Operation::Migrate { number, failed_attempts, sql } => {
+                numbers.extend(number.to_le_bytes());
+                if *is_version_8 {
+                    numbers.extend(failed_attempts.to_le_bytes());
+                }
+                (1, sql.as_bytes())
+            }
+            Operation::Vacuum => (2, &[][..]),
+            Operation::CompareContent => (3, &[][..]),
+            Operation::Record(agreement) => (4, agreement),
         };
-        let ProposerInputs { has_foreign_keys, time, seed, max_steps } = &self.inputs;
-        let head = [kind, u8::from(*has_foreign_keys)];
-        let number = number.as_ref().map_or(&[][..], |number| number);
-        [&head, &time.to_le_bytes()[..], seed, &max_steps.to_le_bytes(), number, content]
+        let head = [kind, u8::from(*has_foreign_keys) | u8::from(*is_version_8) << 1];
+        [&head, &time.to_le_bytes()[..], seed, &max_steps.to_le_bytes(), &numbers, content]
             .concat()
             .into()
     }
 }
+
+/// The newest version of kontiki's data whose envelopes this release can apply.
+pub(crate) const VERSION: u32 = 8;
+/// The bytes of an envelope before the script of a migration.
+pub(crate) const MIGRATION_HEAD_BYTES: usize = 58;
 
 #[cfg(test)]
 mod tests {
@@ -106,13 +128,18 @@ mod tests {
 
     #[test]
     fn encoding_does_not_change() {
-        let inputs =
-            ProposerInputs { has_foreign_keys: true, time: 2, seed: [3; 32], max_steps: 4 };
+        let inputs = ProposerInputs {
+            has_foreign_keys: true,
+            is_version_8: false,
+            time: 2,
+            seed: [3; 32],
+            max_steps: 4,
+        };
         let fields =
             [&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &[3; 32], &[4, 0, 0, 0, 0, 0, 0, 0]].concat();
         let cases: [(_, u8, &[u8]); 4] = [
             (Operation::Command(b"ab"), 0, b"ab"),
-            (Operation::Migrate { number: 5, sql: "ab" }, 1, b"\x05\0\0\0ab"),
+            (Operation::Migrate { number: 5, failed_attempts: 0, sql: "ab" }, 1, b"\x05\0\0\0ab"),
             (Operation::Vacuum, 2, b""),
             (Operation::CompareContent, 3, b""),
         ];
@@ -122,6 +149,21 @@ mod tests {
             assert_eq!(envelope.encode(), bytes);
             assert_eq!(Envelope::decode(&bytes), Some(envelope));
             assert_eq!(Envelope::decode(&bytes[..49]), None);
+        }
+        let cases: [(_, u8, &[u8]); 2] = [
+            (
+                Operation::Migrate { number: 5, failed_attempts: 6, sql: "" },
+                1,
+                b"\x05\0\0\0\x06\0\0\0",
+            ),
+            (Operation::Record(b"12345678"), 4, b"12345678"),
+        ];
+        for (operation, kind, content) in cases {
+            let inputs = ProposerInputs { is_version_8: true, ..inputs };
+            let bytes = [&[kind, 3], &fields[1..], content].concat();
+            assert_eq!(bytes.len(), MIGRATION_HEAD_BYTES);
+            assert_eq!(Envelope { operation, inputs }.encode(), bytes);
+            assert_eq!(Envelope::decode(&bytes), Some(Envelope { operation, inputs }));
         }
     }
 }

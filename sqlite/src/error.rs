@@ -46,7 +46,7 @@ pub enum Error {
     /// [its limit](crate::Options::max_wal_bytes), or because the file was replaced. Retry it.
     #[error("the read was cancelled, because it has blocked a checkpoint or a restore too long")]
     Interrupted,
-    /// A migration has failed on all servers, and has changed nothing. Correct it in a new release.
+    /// A migration has failed on all servers, or cannot run yet. It has changed nothing.
     #[error("migration {number} has failed: {reason}")]
     Migration {
         /// The number of the migration, counted from 1.
@@ -80,6 +80,16 @@ pub enum Error {
     /// An error of SQLite.
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
+    /// The list of migrations contradicts the history of the database. Nothing has run.
+    #[error(
+        "migration {number} of this release differs from the one that has run; restore its script \
+         and its place in the list, and only append new migrations"
+    )]
+    #[non_exhaustive]
+    ChangedMigration {
+        /// The number of the first such migration, counted from 1.
+        number: u32,
+    },
 }
 
 impl Error {
@@ -206,12 +216,16 @@ pub(crate) fn lacks_extension(error: &rusqlite::Error) -> bool {
         "unknown function",
         "unknown tokenizer",
     ];
-    let msg = match error {
+    has_code(error, ffi::SQLITE_ERROR) && MESSAGES.iter().any(|text| message(error).contains(text))
+}
+
+/// Returns the message of SQLite, without the statement.
+pub(crate) fn message(error: &rusqlite::Error) -> &str {
+    match error {
         rusqlite::Error::SqlInputError { msg, .. }
         | rusqlite::Error::SqliteFailure(_, Some(msg)) => msg.as_str(),
         _ => "",
-    };
-    has_code(error, ffi::SQLITE_ERROR) && MESSAGES.iter().any(|text| msg.contains(text))
+    }
 }
 
 /// The advice for a server whose database is corrupt or differs.

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
+use crate::{history, sql};
+
 /// The path and the settings of a replicated database.
 ///
 /// ```
@@ -18,6 +20,9 @@ use rusqlite::Connection;
 pub struct Options {
     pub(crate) path: PathBuf,
     pub(crate) migrations: Vec<String>,
+    /// The checksum of each migration.
+    pub(crate) checksums: Vec<u64>,
+    pub(crate) migrates_unversioned_files: bool,
     pub(crate) on_connect: Arc<OnConnect>,
     pub(crate) has_foreign_keys: bool,
     /// The limit for the steps of SQLite's virtual machine per command, or 0 for none.
@@ -34,6 +39,8 @@ impl Options {
         Self {
             path: path.into(),
             migrations: Vec::new(),
+            checksums: Vec::new(),
+            migrates_unversioned_files: false,
             on_connect: Arc::new(|_| Ok(())),
             has_foreign_keys: true,
             max_steps: 0,
@@ -44,7 +51,7 @@ impl Options {
 
     /// Sets the SQL scripts that create and change the schema. They are numbered from 1, and a new
     /// release only appends to them. `PRAGMA user_version` has the number of the last one that has
-    /// run.
+    /// run. A server does not start if its script for a successful migration has changed.
     ///
     /// The number of migrations is the [version of the application](kontiki::Version). Each
     /// migration runs once for the cluster, in the background, when all servers have a release that
@@ -53,6 +60,17 @@ impl Options {
     #[must_use]
     pub fn migrations(mut self, scripts: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.migrations = scripts.into_iter().map(Into::into).collect();
+        self.checksums = self.migrations.iter().map(|sql| history::checksum(sql)).collect();
+        self
+    }
+
+    /// Confirms that an existing or imported file whose `user_version` is 0 has had no migration.
+    ///
+    /// A SQL dump loses that number. So by default, such a file is refused if a migration changes
+    /// rows, or drops or renames tables or columns, which it might then do a second time.
+    #[must_use]
+    pub fn migrate_unversioned_files(mut self) -> Self {
+        self.migrates_unversioned_files = true;
         self
     }
 
@@ -107,9 +125,28 @@ impl Options {
         self
     }
 
+    pub(crate) fn checksum(&self, number: u32) -> Option<u64> {
+        self.checksums.get(number.checked_sub(1)? as usize).copied()
+    }
+
     /// Returns the version of the schema after all migrations.
     pub(crate) fn schema_version(&self) -> u32 {
         u32::try_from(self.migrations.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns an error if a file with tables and this `user_version` may have lost its real one.
+    pub(crate) fn check_doubtful_version(&self, version: u32) -> Result<(), String> {
+        if version > 0 || self.migrates_unversioned_files {
+            return Ok(());
+        }
+        match (1_u32..).zip(&self.migrations).find(|(_, it)| sql::may_change_data(it)) {
+            None => Ok(()),
+            Some((number, _)) => Err(format!(
+                "the file has tables, but its user_version is 0, as after a SQL dump, so migration \
+                 {number} might change its data a second time; {VERSION_ADVICE}, or confirm that \
+                 it has none with `Options::migrate_unversioned_files`"
+            )),
+        }
     }
 
     /// Returns an error if the `user_version` of an imported file is above the last migration. Such

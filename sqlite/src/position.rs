@@ -1,14 +1,15 @@
 //! The metadata table `_kontiki`: the applied log position, the id of the server that owns the
-//! file, the running hash, and the rejections that a quorum has confirmed. The table is part of the
-//! database, and therefore of each snapshot. `docs/formats.md` describes its rows.
+//! file, the running hash, the history, and the rejections that a quorum has confirmed. The table
+//! is part of the database, and therefore of each snapshot. `docs/formats.md` describes its rows.
 //!
 //! Its columns never change, because commands can read the schema, and earlier releases still open
-//! the file. Its rowids count from 1 without gaps, so `VACUUM` and SQL dumps keep them.
+//! the file. Its first rowids are 1 and 2, so `VACUUM` and SQL dumps keep them.
 
 use kontiki::{LogId, NodeId};
 use rusqlite::{CachedStatement, Connection, Result};
 
 use crate::compat::unsigned;
+use crate::history::History;
 
 pub(crate) const TABLE: &str = "_kontiki";
 
@@ -25,6 +26,7 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
                          OR rowid = 2 AND term IS NULL AND owner = 'hash'";
     if !connection.query_row(is_intact, [], |row| row.get(0))? {
         let (rejections, hash) = (rejections(connection)?, hash(connection)?);
+        let history = History::load(connection)?;
         // A server that was running during such a `VACUUM` has written later positions to the new
         // row 1, while the owner has moved to row 2. So take each value from its own row.
         let select = "WITH own AS (SELECT * FROM _kontiki WHERE term NOT NULL ORDER BY rowid)
@@ -37,6 +39,7 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
         let insert = "INSERT INTO _kontiki VALUES (NULL, ?1, 'hash', NULL)";
         connection.execute(insert, [hash.cast_signed()])?;
         set_rejections(connection, &rejections)?;
+        history.store(connection)?;
     }
     remove_scratch_row(connection)?;
     connection.execute_batch("COMMIT")

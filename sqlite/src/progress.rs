@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 
 use rusqlite::{Connection, Result};
 
+use crate::function_set::FunctionSet;
+use crate::history::History;
 use crate::position::{self, MAX_REJECTIONS};
 use crate::schema;
 
@@ -22,6 +24,12 @@ pub(crate) struct ApplyProgress {
     pub(crate) blocked_command: Option<BlockedCommand>,
     pub(crate) schema_version: u32,
     pub(crate) has_tables: bool,
+    pub(crate) history: History,
+    /// The number and the error of a migration of this release that has failed without an entry in
+    /// the history: before data version 8, or because it cannot be proposed.
+    pub(crate) unrecorded_failure: Option<(u32, String)>,
+    /// The functions of this release.
+    pub(crate) own_functions: FunctionSet,
 }
 
 /// The running hash after the command at a log index.
@@ -50,6 +58,7 @@ pub(crate) enum QuorumRejection {
 }
 
 impl ApplyProgress {
+    /// The connection must have all functions of the release.
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
         let applied = position::get(connection)?.index;
         Ok(Self {
@@ -59,6 +68,9 @@ impl ApplyProgress {
             blocked_command: None,
             schema_version: schema::user_version(connection)?,
             has_tables: schema::has_tables(connection)?,
+            history: History::load(connection)?,
+            unrecorded_failure: None,
+            own_functions: FunctionSet::of(connection)?,
         })
     }
 
@@ -112,6 +124,18 @@ impl ApplyProgress {
 
     pub(crate) fn rejections(&self) -> Vec<u64> {
         self.rejections.iter().copied().collect()
+    }
+
+    /// Returns the functions of this release that commands may not use yet.
+    pub(crate) fn hidden_functions(&self) -> FunctionSet {
+        let usable = self.history.functions.as_ref();
+        usable.map(|usable| self.own_functions.without(usable)).unwrap_or_default()
+    }
+
+    /// Returns the functions that commands may use, but that this release lacks.
+    pub(crate) fn missing_functions(&self) -> FunctionSet {
+        let usable = self.history.functions.as_ref();
+        usable.map(|usable| usable.without(&self.own_functions)).unwrap_or_default()
     }
 
     /// Returns whether the file has tables although it has never applied a command. Such content

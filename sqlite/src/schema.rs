@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, Result, Row};
 
-use crate::error::{is_deterministic, lacks_extension};
+use crate::error::{is_deterministic, lacks_extension, message};
 use crate::hash::hash_rows;
 
 /// The schema without the tables of kontiki and Litestream.
@@ -136,9 +136,20 @@ pub(crate) fn user_version(connection: &Connection) -> Result<u32> {
     select.query_row([], |row| row.get(0)).map(i32::cast_unsigned)
 }
 
-/// Returns the first function, collation or module that the schema needs and the connection lacks.
-/// SQLite looks for them only when it prepares a statement that uses them.
-pub(crate) fn missing_extension(connection: &Connection) -> Result<Option<String>> {
+/// A table or view that needs a function, collation or module which the connection lacks.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[error(
+    "the schema of {} cannot be used: {error}; register it with `Options::on_connect`",
+    quote(name)
+)]
+pub(crate) struct Unusable {
+    pub(crate) name: String,
+    pub(crate) error: String,
+}
+
+/// Finds them all. SQLite looks for extensions only when it prepares a statement that uses them.
+pub(crate) fn unusable(connection: &Connection) -> Result<Vec<Unusable>> {
+    let mut all = Vec::new();
     for name in names(connection, "main", &format!("type IN ('table', 'view') AND {IS_APP}"))? {
         let table = quote(&name);
         // A trigger may watch any column. These statements are never executed.
@@ -153,13 +164,14 @@ pub(crate) fn missing_extension(connection: &Connection) -> Result<Option<String
             format!("UPDATE {table} SET {}", assignments.join(", ")),
             format!("DELETE FROM {table}"),
         ];
-        let mut errors = statements.iter().filter_map(|sql| connection.prepare(sql).err());
-        if let Some(error) = errors.find(lacks_extension) {
-            let advice = "register it with `Options::on_connect`";
-            return Ok(Some(format!("the schema of {table} cannot be used: {error}; {advice}")));
+        for error in statements.iter().filter_map(|sql| connection.prepare(sql).err()) {
+            if lacks_extension(&error) {
+                all.push(Unusable { name, error: message(&error).to_owned() });
+                break;
+            }
         }
     }
-    Ok(None)
+    Ok(all)
 }
 
 /// Returns the names in the schema of a database for which `condition` is true.

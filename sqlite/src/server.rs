@@ -1,6 +1,6 @@
 //! The state that the writer, the readers and the tasks of the node share.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,7 +10,7 @@ use rusqlite::ffi;
 
 use crate::comparison::{Comparison, ComparisonHistory, ComparisonKind};
 use crate::content::ContentHasher;
-use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
+use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool, VERSION};
 use crate::error::{RESET_ADVICE, has_code};
 use crate::lock::lock;
 use crate::progress::ApplyProgress;
@@ -37,20 +37,20 @@ struct NodeHandles {
     runtime: Option<Arc<dyn Runtime>>,
     peers: Option<Peers>,
     seeds: SeedPool,
+    /// The active version never decreases.
+    is_version_8: bool,
 }
 
+/// What the tasks that run migrations on this server share.
 #[derive(Debug, Default)]
 pub(crate) struct Migrations {
-    pub(crate) running: async_lock::Mutex<()>,
-    /// The migration that the cluster has rejected. It is not retried automatically, because each
-    /// attempt may copy large tables.
-    pub(crate) failure: Mutex<Option<FailedMigration>>,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct FailedMigration {
-    pub(crate) number: u32,
-    pub(crate) reason: String,
+    /// Lets one task at a time query the members and propose.
+    pub(crate) round: async_lock::Mutex<()>,
+    pub(crate) finished_rounds: AtomicU64,
+    /// The migration that the last round has not proposed because of other members, and the reason.
+    pub(crate) obstacle: Mutex<Option<(u32, String)>>,
+    /// The error that the status shows, and the number of failed attempts.
+    pub(crate) published: Mutex<Option<(String, u32)>>,
 }
 
 impl Server {
@@ -63,6 +63,7 @@ impl Server {
     pub(crate) fn disconnect(&self) {
         *lock(&self.node) = NodeHandles::default();
         self.comparisons.clear(None);
+        *lock(&self.migrations.published) = None;
     }
 
     pub(crate) fn expect_peers(&self) {
@@ -93,7 +94,7 @@ impl Server {
         lock(&self.node).runtime.clone().ok_or(Error::NotStarted)
     }
 
-    /// Proposes a migration, a vacuum or a comparison. Returns its log index.
+    /// Proposes anything but a command of the application. Returns its log index.
     pub(crate) async fn propose(&self, operation: Operation<'_>) -> Result<u64, Error> {
         let reason = |error: BoxError| ProposeError::Encoding { reason: error.to_string() };
         let envelope = self.envelope(operation, 0).map_err(reason)?;
@@ -180,19 +181,27 @@ impl Server {
         operation: Operation<'_>,
         max_steps: u64,
     ) -> Result<Bytes, BoxError> {
-        let (now, seed) = {
+        let (now, seed, is_version_8) = {
             let node = &mut *lock(&self.node);
-            (node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock(), node.seeds.take()?)
+            node.is_version_8 =
+                node.is_version_8 || node.peers.as_ref().is_some_and(uses_version_8);
+            let now = node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock();
+            (now, node.seeds.take()?, node.is_version_8)
         };
         let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
         let inputs = ProposerInputs {
             has_foreign_keys: self.options.has_foreign_keys,
+            is_version_8,
             time,
             seed,
             max_steps,
         };
         Ok(Envelope { operation, inputs }.encode())
     }
+}
+
+pub(crate) fn uses_version_8(peers: &Peers) -> bool {
+    peers.version().kontiki >= VERSION
 }
 
 /// The delay between attempts to get the write lock. It prevents a busy loop if `on_connect` has

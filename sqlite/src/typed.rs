@@ -92,7 +92,19 @@ impl<C: Command> Sqlite<C> {
     /// [`Error::Migration`].
     pub async fn propose(&self, command: &C) -> Result<C::Response, Error> {
         let command = self.prepare(command).await?;
-        response_of::<C>(self.raft.propose(command).await?)
+        match response_of::<C>(self.raft.propose(command.clone()).await?) {
+            Err(Error::Rejected(reason))
+                if reason.contains("no such")
+                    && Box::pin(migrations::has_got_function(
+                        &self.database.files.server,
+                        &reason,
+                    ))
+                    .await =>
+            {
+                response_of::<C>(self.raft.propose(command).await?)
+            }
+            result => result,
+        }
     }
 
     /// Like [`propose`](Self::propose), but a client may repeat the call with the same id, also on

@@ -38,7 +38,12 @@ pub(crate) async fn resolve(
                 (peers.raft().id(), runtime.now() >= began + LAGGING_PEER_TIMEOUT);
             let has_error =
                 |id| id == own_id || outcomes.get(&id) == Some(&Outcome::Ambiguous(error.code));
-            match evaluate_outcomes(&outcomes, peers.is_quorum(has_error), has_timed_out) {
+            // A member that is off may have this function, and would later apply the command.
+            let needs_all = server.progress().missing_functions().is_named_in(&reason);
+            let has_quorum = peers.is_quorum(has_error)
+                && (!needs_all
+                    || peers.raft().status().membership.members().all(|it| has_error(it.id)));
+            match evaluate_outcomes(&outcomes, has_quorum, has_timed_out) {
                 PeerEvidence::Confirmed => return Ok(Resolution::Reject(error)),
                 // A peer has finished within the step limit, so this server must finish, too.
                 PeerEvidence::Contradicted(_) if error.code == STEP_LIMIT_EXCEEDED => {

@@ -3,11 +3,11 @@
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use kontiki::{BoxError, Bytes, Companion, Peers};
+use kontiki::{BoxError, Bytes, Companion, Peers, Starting};
 
-use super::{migrations, outcomes, queries, tables};
+use super::{migrations, outcomes, queries, releases, tables};
 use crate::Error;
-use crate::envelope::Operation;
+use crate::envelope::{MIGRATION_HEAD_BYTES, Operation, VERSION};
 use crate::server::Server;
 
 /// The [`Companion`] of the state machine. The reference is weak to avoid a cycle: [`Server`] holds
@@ -26,11 +26,11 @@ impl Companion for ServerCompanion {
         peers
             .raft()
             .spawn(|_| async move { drop(tables::compare_periodically(&for_tables).await) });
-        if !server.options.migrations.is_empty() {
-            peers.raft().spawn(|_| async move {
-                drop(migrations::run_when_possible(&for_migrations).await)
-            });
-        }
+        // Commands that need a new function would be rejected until the history has it.
+        peers.delay_first_commands(releases::has_news(&server));
+        peers
+            .raft()
+            .spawn(|_| async move { drop(migrations::run_when_possible(&for_migrations).await) });
     }
 
     fn wrap(&self, command: &[u8]) -> Result<Bytes, BoxError> {
@@ -40,6 +40,31 @@ impl Companion for ServerCompanion {
 
     fn respond(&self, query: &[u8]) -> Option<Bytes> {
         queries::respond(&*self.0.upgrade()?, query)
+    }
+
+    fn version(&self) -> u32 {
+        VERSION
+    }
+
+    fn check(&self, start: &Starting) -> Result<(), BoxError> {
+        let server = self.0.upgrade().ok_or(Error::Closed)?;
+        let (options, progress) = (&server.options, server.progress());
+        if progress.is_imported() && start.may_found {
+            options.check_doubtful_version(progress.schema_version)?;
+        }
+        // A server that joins may receive a schema that has all migrations. And once the version of
+        // a migration is active, the previous release could not start either.
+        if start.version.is_unknown() && !start.may_found {
+            return Ok(());
+        }
+        let known = progress.schema_version.max(start.version.application);
+        let mut new = (1_u32..).zip(&options.migrations).skip(known as usize);
+        match new.find(|(_, sql)| MIGRATION_HEAD_BYTES + sql.len() > start.max_envelope_bytes) {
+            Some((number, sql)) => {
+                Err(format!("migration {number} is refused: {}", migrations::too_large(sql)).into())
+            }
+            None => Ok(()),
+        }
     }
 
     fn has_imported_state(&self) -> bool {

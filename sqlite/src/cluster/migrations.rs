@@ -3,128 +3,262 @@
 //! Migration *n* needs version *n* of the application, which becomes active when all servers have a
 //! release that contains it. Its SQL is in the command, and each server may propose it: only the
 //! first one in the log has an effect.
+//!
+//! The outcome comes from the history, because a slow migration outlasts the request that has
+//! proposed it. A failed migration may have copied large tables, so it runs again only on request,
+//! or with another script or other functions.
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki::{Peers, ProposeError};
+use kontiki::{Outcome, Peers, ProposeError, ReadError};
 
+use super::releases::{self, Releases};
 use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
 use crate::options::VERSION_ADVICE;
-use crate::server::{FailedMigration, Server};
+use crate::server::{Server, uses_version_8};
 
-struct SchemaState {
-    version: u32,
-    has_tables: bool,
+/// One run of a migration.
+#[derive(Clone, Copy, Eq, PartialEq)]
+struct Attempt {
+    number: u32,
+    failed_attempts: u32,
 }
 
 /// Runs all pending migrations, and retries a failed one. Returns the schema version.
 pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
-    clear_failure(server);
-    run_pending(server).await
-}
-
-/// Allows a failed migration to run again. It may succeed after the content has changed.
-pub(crate) fn clear_failure(server: &Server) {
-    *lock(&server.migrations.failure) = None;
+    server.progress().unrecorded_failure = None;
+    let (peers, requested) = (server.peers()?, next_attempt(server));
+    loop {
+        let applied = server.progress().applied;
+        let result = run_pending(server, &peers, Some(requested)).await;
+        let status = peers.raft().status();
+        let is_applying = status.applied < status.commit || applied < server.progress().applied;
+        if !is_applying || !matches!(result, Err(Error::Read(ReadError::TimedOut))) {
+            return result.map(|()| server.progress().schema_version);
+        }
+    }
 }
 
 /// Waits for the migrations that can run now. Returns an error if the schema is older than
 /// `min_version` afterwards, or if there is no schema at all.
 pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(), Error> {
-    let SchemaState { version, has_tables } = schema_state(server);
-    if version >= server.options.schema_version().max(min_version) {
+    if server.progress().schema_version >= server.options.schema_version().max(min_version) {
         return Ok(());
     }
-    let (peers, must_wait) = (server.peers()?, version < min_version || !has_tables);
-    let result = if must_wait || can_run_next(server, &peers) {
-        run_pending(server).await
-    } else {
-        Ok(version)
+    let peers = server.peers()?;
+    let can_serve = || {
+        let progress = server.progress();
+        progress.schema_version >= min_version && progress.has_tables
     };
-    let SchemaState { version, has_tables } = schema_state(server);
-    match result {
-        // During a rollout, the old schema serves the commands that do not need the new one.
-        Err(Error::Migration { .. } | Error::Propose(ProposeError::NotYet { .. }))
-            if version >= min_version && has_tables =>
-        {
-            Ok(())
-        }
-        Ok(_) if version < min_version => Err(Error::Migration {
+    if can_serve() && (runnable(server, &peers).is_none() || obstacle(server).is_some()) {
+        return Ok(());
+    }
+    match run_pending(server, &peers, None).await {
+        // The command itself would wait in vain, too.
+        Err(Error::Read(error)) => Err(error.into()),
+        // The old schema serves the commands that do not need the new one.
+        Err(_) if can_serve() => Ok(()),
+        Ok(()) if server.progress().schema_version < min_version => Err(Error::Migration {
             number: min_version,
             reason: "this release does not contain it".to_owned(),
         }),
-        result => result.map(drop),
+        result => result,
     }
 }
 
-/// Runs the migrations as soon as all servers have them, also after a restore of an older schema.
+/// Returns whether a command was rejected for a function that is usable now. At the end of a
+/// rollout, commands can be faster than the entry that records the function.
+pub(crate) async fn has_got_function(server: &Server, reason: &str) -> bool {
+    let is_hidden = || server.progress().hidden_functions().is_named_in(reason);
+    if let Some(peers) = server.peers().ok().filter(|_| is_hidden()) {
+        // After an error, the function stays hidden.
+        let _ = round(server, &peers, 0, None).await;
+    }
+    !is_hidden() && server.progress().own_functions.is_named_in(reason)
+}
+
+/// Keeps the history up to date, and runs the migrations as soon as all servers have them, also
+/// after a restore of an older schema.
 pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Error> {
     let peers = server.peers()?;
+    // A new server does not know the version of its cluster yet.
+    while releases::has_news(server)
+        && matches!(round(server, &peers, 0, None).await, Err(Error::Read(_)))
+    {
+        publish_error(server, &peers);
+        server.sleep(POLL_INTERVAL).await?;
+    }
+    peers.delay_first_commands(false);
     loop {
-        if can_run_next(server, &peers) {
-            // `run_pending` reports a rejection. After any other error, the next round tries again.
-            let _ = run_pending(server).await;
+        publish_error(server, &peers);
+        let number = runnable(server, &peers);
+        if number.is_some() || uses_version_8(&peers) && releases::has_news(server) {
+            // After an error, the next round tries again.
+            let _ = round(server, &peers, number.unwrap_or(0), None).await;
         }
         server.sleep(POLL_INTERVAL).await?;
     }
 }
 
-/// Returns whether there is a next migration that has not failed, and that all members have.
-fn can_run_next(server: &Server, peers: &Peers) -> bool {
-    let next = schema_state(server).version.saturating_add(1);
-    next <= server.options.schema_version()
-        && failure(server, next).is_none()
-        && peers.may_use_version(next)
-}
-
-async fn run_pending(server: &Server) -> Result<u32, Error> {
-    let (peers, _guard) = (server.peers()?, server.migrations.running.lock().await);
-    let mut has_caught_up = false;
+async fn run_pending(
+    server: &Server,
+    peers: &Peers,
+    requested: Option<Attempt>,
+) -> Result<(), Error> {
+    // An error may be outdated until this server has caught up and queried the others.
+    let mut is_current = false;
     loop {
-        let version = schema_state(server).version;
-        let Some(sql) = server.options.migrations.get(version as usize) else { return Ok(version) };
-        if !std::mem::replace(&mut has_caught_up, true) {
-            // Catch up with the leader first, because another server may have run the migration.
-            peers.raft().ensure_linearizable().await?;
-            continue;
-        }
-        let number = version + 1;
-        failure(server, number).map_or(Ok(()), Err)?;
-        // A server with an older release must not get a schema that its commands do not expect.
-        peers.raft().ensure_version(number).await?;
-        match server.propose(Operation::Migrate { number, sql }).await {
-            Err(Error::Constraint { message: reason, .. } | Error::Rejected(reason)) => {
-                *lock(&server.migrations.failure) =
-                    Some(FailedMigration { number, reason: reason.clone() });
-                let advice = match reason.contains("already exists") {
-                    true => {
-                        format!(", or, if the database began as a plain file, {VERSION_ADVICE}")
-                    }
-                    false => String::new(),
-                };
-                let error = Error::Migration { number, reason };
-                peers.report(format!(
-                    "{error}; it has changed nothing, so correct it in a new release{advice}"
-                ));
-                return Err(error);
+        match (due_attempt(server, requested), obstacle(server)) {
+            (Ok(None), _) => return Ok(()),
+            (Err(error), _) | (_, Some(error)) if is_current => return Err(error),
+            (due, _) => {
+                let version = due.ok().flatten().map_or(0, |attempt| attempt.number);
+                is_current = round(server, peers, version, requested).await? || requested.is_none();
             }
-            result => result?,
-        };
-        tracing::info!(number, "a migration has run");
+        }
     }
 }
 
-fn failure(server: &Server, next: u32) -> Option<Error> {
-    let FailedMigration { number, reason } = lock(&server.migrations.failure).clone()?;
-    (number == next).then_some(Error::Migration { number, reason })
+/// Waits for a `version` of the application, and proposes what is due. Returns `false` if another
+/// task has just done so. An error never has an unknown outcome, so a command can pass it on.
+async fn round(
+    server: &Server,
+    peers: &Peers,
+    version: u32,
+    requested: Option<Attempt>,
+) -> Result<bool, Error> {
+    let finished_rounds = &server.migrations.finished_rounds;
+    let before = finished_rounds.load(Ordering::Relaxed);
+    // The log may have the outcome. Inside the lock, the timeouts of all callers would add up.
+    peers.raft().ensure_linearizable().await?;
+    peers.ensure_version(version).await?;
+    let _guard = server.migrations.round.lock().await;
+    if finished_rounds.load(Ordering::Relaxed) != before {
+        return Ok(false);
+    }
+    let result = propose_due(server, peers, requested).await;
+    finished_rounds.fetch_add(1, Ordering::Relaxed);
+    publish_error(server, peers);
+    match result {
+        Err(Error::Propose(error)) if error.outcome() != Outcome::NotApplied => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
-fn schema_state(server: &Server) -> SchemaState {
+async fn propose_due(
+    server: &Server,
+    peers: &Peers,
+    requested: Option<Attempt>,
+) -> Result<(), Error> {
+    // A server with an older release must not get a schema that its commands do not expect.
+    let last = peers.version().application;
+    let due = || due_attempt(server, requested).ok().flatten().filter(|it| it.number <= last);
+    let mut releases = None;
+    if uses_version_8(peers) && (due().is_some() || releases::has_news(server)) {
+        let compared = last.max(server.progress().schema_version);
+        releases = Some(Releases::compare(server, peers, compared).await?);
+    }
+    while let Some(Attempt { number, failed_attempts }) = due() {
+        if releases.is_none() && uses_version_8(peers) {
+            break;
+        }
+        let obstacle = releases.as_ref().and_then(|it| it.obstacle(failed_attempts > 0));
+        *lock(&server.migrations.obstacle) = obstacle.clone().map(|reason| (number, reason));
+        if obstacle.is_some() {
+            break;
+        }
+        let sql = &server.options.migrations[number as usize - 1];
+        match server.propose(Operation::Migrate { number, failed_attempts, sql }).await {
+            Ok(_) if server.progress().schema_version >= number => {
+                tracing::info!(number, "a migration has run")
+            }
+            Ok(_) | Err(Error::Constraint { .. } | Error::Rejected(_)) => {}
+            Err(Error::Propose(ProposeError::TooLarge { .. })) => {
+                server.progress().unrecorded_failure = Some((number, too_large(sql)));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the reason why a script is refused.
+pub(crate) fn too_large(sql: &str) -> String {
+    format!(
+        "its script of {} bytes does not fit into a command; split it, or first raise \
+         `max_command_bytes` on all servers",
+        sql.len()
+    )
+}
+
+/// Returns the number of the next migration, if it is due, and if all members have announced it.
+fn runnable(server: &Server, peers: &Peers) -> Option<u32> {
+    Some(due_attempt(server, None).ok()??.number).filter(|number| peers.may_use_version(*number))
+}
+
+fn next_attempt(server: &Server) -> Attempt {
     let progress = server.progress();
-    SchemaState { version: progress.schema_version, has_tables: progress.has_tables }
+    let number = progress.schema_version.saturating_add(1);
+    Attempt { number, failed_attempts: progress.history.failed_attempts(number) }
+}
+
+/// Returns `None` if the schema is up to date, and an error if the next migration must not run.
+fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Attempt>, Error> {
+    let progress = server.progress();
+    let (history, number) = (&progress.history, progress.schema_version.saturating_add(1));
+    history.check(&server.options.checksums, progress.schema_version)?;
+    let Some(checksum) = server.options.checksum(number) else { return Ok(None) };
+    let attempt = Attempt { number, failed_attempts: history.failed_attempts(number) };
+    let recorded = history.failure_of(number).filter(|failure| {
+        requested != Some(attempt)
+            && (failure.checksum, failure.functions) == (checksum, history.functions_hash())
+    });
+    let unrecorded = progress.unrecorded_failure.as_ref().filter(|(it, _)| *it == number);
+    match unrecorded.map(|(_, reason)| reason).or(recorded.map(|failure| &failure.reason)) {
+        Some(reason) => Err(Error::Migration { number, reason: reason.clone() }),
+        None => Ok(Some(attempt)),
+    }
+}
+
+/// Returns the error for a migration that waits for other members.
+fn obstacle(server: &Server) -> Option<Error> {
+    let next = next_attempt(server).number;
+    let (number, obstacle) = lock(&server.migrations.obstacle).clone().filter(|it| it.0 == next)?;
+    let failure = server.progress().history.failure_of(number).map(|it| it.reason.clone() + "; ");
+    let reason = format!(
+        "{}it waits until all members have the same release, but {obstacle}",
+        failure.unwrap_or_default()
+    );
+    Some(Error::Migration { number, reason })
+}
+
+/// Shows the reason why the schema is old in the status, and logs each failure once.
+fn publish_error(server: &Server, peers: &Peers) {
+    let mut published = lock(&server.migrations.published);
+    let attempt @ Attempt { number, failed_attempts } = next_attempt(server);
+    let failure = server.progress().history.failure_of(number).map(|it| it.reason.clone());
+    let failure = failure.map(|reason| Error::Migration { number, reason });
+    let error = due_attempt(server, None).err().or(failure).or_else(|| obstacle(server));
+    let new = error.as_ref().map(|error| (error.to_string(), failed_attempts));
+    // If an attempt has ended in between, the next call would log its error a second time.
+    if *published == new || attempt != next_attempt(server) {
+        return;
+    }
+    peers.set_migration_error(error.as_ref().map(Error::to_string));
+    *published = new;
+    let Some(error) = error else { return };
+    let mut report = error.to_string();
+    if let Error::Migration { reason, .. } = error {
+        report += "; it has changed nothing, so correct it in a new release";
+        if reason.contains("already exists") {
+            report += &format!(", or, if the database began as a plain file, {VERSION_ADVICE}");
+        }
+    }
+    peers.report(report);
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

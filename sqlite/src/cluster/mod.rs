@@ -6,4 +6,5 @@ pub(crate) mod companion;
 pub(crate) mod migrations;
 mod outcomes;
 mod queries;
+mod releases;
 pub(crate) mod tables;

@@ -9,19 +9,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::content::{HashState, TableHashes};
+use crate::function_set::FunctionSet;
 use crate::hash::chain;
 use crate::progress::{BlockedCommand, QuorumRejection};
 use crate::server::Server;
 
-/// A request to a peer. Each variant contains the log index that it refers to.
+/// A request to a peer. Most variants contain the log index that they refer to.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(super) enum Query {
     /// Requests the hashes of all tables. The response is a [`ContentStatus`].
     Content(u64),
     /// Requests the [`Outcome`] of a command.
     Outcome(u64),
+    /// Requests the [`Release`], with so many migrations.
+    Release(u32),
     /// Requests the [`RunningHash`].
     RunningHash(u64),
+}
+
+/// What a server's release brings to migrations and commands.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Release {
+    /// The hash of the checksums of the requested migrations.
+    pub(super) scripts: u64,
+    pub(super) functions: FunctionSet,
+}
+
+impl Release {
+    pub(super) fn of(server: &Server, migrations: u32) -> Self {
+        let checksums = server.options.checksums.iter().take(migrations as usize);
+        let scripts = checksums.fold(0, |hash, checksum| chain(hash, &checksum.to_le_bytes()));
+        Self { scripts, functions: server.progress().own_functions.clone() }
+    }
 }
 
 /// A peer's outcome for a command that has failed with an ambiguous error on the querying server.
@@ -104,6 +123,7 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
     let json = match serde_json::from_slice(query).ok()? {
         Query::Content(index) => serde_json::to_vec(&ContentStatus::at_index(server, index)),
         Query::Outcome(index) => serde_json::to_vec(&outcome(server, index)),
+        Query::Release(migrations) => serde_json::to_vec(&Release::of(server, migrations)),
         Query::RunningHash(index) => {
             let (sqlite, progress) = (rusqlite::version().to_owned(), server.progress());
             serde_json::to_vec(&RunningHash {

@@ -17,6 +17,7 @@ pub(crate) mod reader;
 pub(crate) mod readers;
 mod replace;
 mod retired;
+pub(crate) mod scratch;
 mod vacuum;
 mod wal;
 
@@ -24,10 +25,9 @@ use self::paths::{SCRATCH_SUFFIXES, open_lock_file, path_with_suffix, remove_dat
 use self::readers::ReaderPool;
 use self::retired::RetiredFileLock;
 use crate::lock::lock;
-use crate::progress::ApplyProgress;
 use crate::server::Server;
 use crate::writer::Writer;
-use crate::{Error, Options, connect, position, temporary};
+use crate::{Error, Options, temporary};
 
 /// A database that this process has locked. Fields are dropped in declaration order, so the
 /// connections close before the file handle, and the lock is released last.
@@ -103,19 +103,13 @@ impl DatabaseFiles {
     }
 
     fn open_writer(&self, writer: &mut Option<Writer>) -> Result<(), BoxError> {
-        let connection =
-            self.server.retry_while_locked(|| connect::open(self.path(), &self.server.options))?;
-        connect::use_wal(&connection)?;
-        self.server.retry_while_locked(|| position::create(&connection))?;
-        connect::warn_of_wal_reset_bug(&connection)?;
-        let progress = ApplyProgress::load(&connection)?;
+        let opened = Writer::open(Arc::clone(&self.server))?;
         let mut file = lock(&self.file);
         // Replacing an open handle would close it, and release the locks of all connections.
         if file.is_none() {
             *file = Some(File::open(self.path())?);
         }
-        *writer = Some(Writer::new(connection, Arc::clone(&self.server))?);
-        *self.server.progress() = progress;
+        *writer = Some(opened);
         Ok(())
     }
 

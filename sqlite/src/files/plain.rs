@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use kontiki::{BoxError, Command, LogId};
+use kontiki::{BoxError, LogId};
 use rusqlite::Connection;
 
 use super::paths::{
@@ -13,13 +13,12 @@ use super::paths::{
 };
 use super::reader::Reader;
 use super::readers::ReaderKind;
+use super::scratch::{ScratchCopy, copy_database};
 use super::{DatabaseFiles, copy, integrity};
 use crate::cancel::CancelToken;
-use crate::envelope::Operation;
+use crate::history::History;
 use crate::options::VERSION_ADVICE;
-use crate::server::Server;
-use crate::writer::{ApplyContext, BatchEnd, Writer};
-use crate::{Error, connect, position, schema};
+use crate::{connect, schema};
 
 /// Writes the current content to a new file, without the table `_kontiki`.
 pub(crate) fn export(
@@ -78,50 +77,30 @@ impl Import {
         });
         drop(created?);
         let file = ScratchDatabase(name);
-        let (original, mut copy) =
-            (connect::open_read_only(path, options)?, connect::open(&file.0, options)?);
-        // Without a read transaction, each write by another process would restart the copy.
-        original.execute_batch("BEGIN")?;
-        options.check_imported_version(schema::user_version(&original)?)?;
-        connect::copy_pages(&original, &mut copy, || Ok(()))?;
-        integrity::check(&copy)?;
+        copy_database(path, &file.0)?;
+        let mut copy = ScratchCopy::open(&file.0, options)?;
         // SQLite treats an empty file, such as a failed download, as a valid database. Importing it
         // would erase the content on all servers.
-        if !schema::has_tables(&copy)? {
+        if !schema::has_tables(&copy.writer.connection)? {
             return Err("it has no tables".into());
         }
-        schema::missing_extension(&copy)?.map_or(Ok(()), Err)?;
-        copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE IF EXISTS _kontiki")?;
-        position::create(&copy)?;
-        let copy = migrate(files, copy)?;
-        position::reset(&copy, LogId::default())?;
-        copy.close().map_err(|(_, error)| error)?;
+        // If the migrations ran after the import, a failure would leave the cluster without its old
+        // content, and with a schema that the application cannot use.
+        let last = files.server.progress().schema_version.min(options.schema_version());
+        while copy.schema_version() < last {
+            let now = files.server.runtime()?.wall_clock();
+            copy.migrate(now).map_err(|error| format!("{error}; {VERSION_ADVICE}"))?;
+        }
+        let copy = copy.writer.connection;
+        files.server.progress().hidden_functions().remove_from(&copy)?;
+        schema::unusable(&copy)?.into_iter().try_for_each(Err)?;
+        // The cluster may not have version 8 yet. If it has, its members record the checksums.
+        History::default().store(&copy)?;
+        copy::close(copy)?;
         let content = File::open(&file.0)?;
         let header = copy::header(LogId::default(), content.metadata()?.len());
         Ok(Self { content: io::Cursor::new(header).chain(content), _file: file })
     }
-}
-
-/// Runs migrations on a copy. If they ran after the import, a failure would leave the cluster
-/// without its old content, and with a schema that the application cannot use.
-fn migrate(files: &DatabaseFiles, copy: Connection) -> Result<Connection, BoxError> {
-    let (server, first) = (&files.server, schema::user_version(&copy)?);
-    let (last, scripts) = (server.progress().schema_version, (1..).zip(&server.options.migrations));
-    let mut writer = Writer::new(copy, Arc::new(Server::new(server.options.clone())))?;
-    let context =
-        ApplyContext { apply: &|_, _, _| Ok(Vec::new()), is_typed: false, has_envelopes: true };
-    for (number, sql) in scripts.filter(|(number, _)| first < *number && *number <= last) {
-        let data = server.envelope(Operation::Migrate { number, sql }, 0)?;
-        let (command, mut responses) = (Command { log_id: LogId::default(), data }, Vec::new());
-        let response = match writer.apply(context, &[command], None, &mut responses)? {
-            BatchEnd::Ambiguous(error) => error.encode(false),
-            BatchEnd::Complete => responses.remove(0),
-        };
-        if let Err(Error::Rejected(reason)) = crate::response(response) {
-            return Err(format!("{}; {VERSION_ADVICE}", Error::Migration { number, reason }).into());
-        }
-    }
-    Ok(writer.connection)
 }
 
 impl Read for Import {

@@ -14,10 +14,11 @@ use crate::error::{extended_code, primary_code};
 use crate::files::copy::{self, PinnedSnapshot};
 use crate::files::integrity::is_corruption;
 use crate::files::{DatabaseFiles, hashing};
+use crate::history::History;
 use crate::lock::lock;
 use crate::response::{self, Rejection};
 use crate::writer::{ApplyContext, ApplyFn, BatchEnd, Resolution, Writer};
-use crate::{Error, position};
+use crate::{Error, position, schema};
 
 pub(super) struct BlockingMachine {
     files: Arc<DatabaseFiles>,
@@ -28,6 +29,8 @@ pub(super) struct BlockingMachine {
     side_channel: Arc<Mutex<ApplySideChannel>>,
     /// The size of the last snapshot in bytes.
     snapshot_bytes: u64,
+    /// The schema version whose default values were last checked, and the warnings for them.
+    checked_defaults: (Option<u32>, Vec<String>),
 }
 
 /// Additional arguments and results of the blocking `apply`, whose signature has only commands and
@@ -49,7 +52,15 @@ impl BlockingMachine {
         side_channel: Arc<Mutex<ApplySideChannel>>,
     ) -> Self {
         let generation = files.machine_generation.fetch_add(1, Ordering::Relaxed) + 1;
-        Self { files, apply, is_typed, generation, side_channel, snapshot_bytes: 0 }
+        Self {
+            files,
+            apply,
+            is_typed,
+            generation,
+            side_channel,
+            snapshot_bytes: 0,
+            checked_defaults: Default::default(),
+        }
     }
 
     /// Fails if a later state machine uses the database. Two nodes that write to one file would
@@ -91,7 +102,7 @@ impl BlockingMachine {
             match envelope.operation {
                 Operation::CompareContent => Some(Operation::CompareContent),
                 Operation::Vacuum => Some(Operation::Vacuum),
-                Operation::Command(_) | Operation::Migrate { .. } => None,
+                Operation::Command(_) | Operation::Migrate { .. } | Operation::Record(_) => None,
             }
         };
         // A vacuum or a comparison runs outside a transaction, so it splits the batch.
@@ -124,6 +135,20 @@ impl BlockingMachine {
         }
         files.limit_wal(&writer.connection)?;
         Ok(BatchEnd::Complete)
+    }
+
+    /// Warns once of each default value that commands cannot evaluate.
+    fn warn_of_defaults(&mut self) {
+        let version = self.files.server.progress().schema_version;
+        if self.checked_defaults.0.replace(version) == Some(version) {
+            return;
+        }
+        // If the schema is unreadable, the next command reports that.
+        let found = self.with_writer(|writer| Ok(writer.refused_defaults()?)).unwrap_or_default();
+        for new in found.iter().filter(|it| !self.checked_defaults.1.contains(it)) {
+            tracing::warn!("{new}");
+        }
+        self.checked_defaults.1 = found;
     }
 
     fn report_maintenance_failure(&self, error: &(dyn std::error::Error + 'static)) -> Bytes {
@@ -167,6 +192,7 @@ impl BlockingStateMachine for BlockingMachine {
             lock(&self.side_channel).ambiguous_error =
                 Some((ambiguous_error, commands.split_off(responses.len())));
         }
+        self.warn_of_defaults();
         Ok(responses)
     }
 
@@ -193,7 +219,10 @@ impl BlockingStateMachine for BlockingMachine {
     fn check_backup(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
         let files = &self.files;
         files.with_scratch_file(|file, path| {
-            copy::load(from, file, path, &files.server.options).map(drop)
+            let backup = copy::load(from, file, path, &files.server.options)?;
+            // With such a database, no server of this release could start again.
+            let (history, version) = (History::load(&backup)?, schema::user_version(&backup)?);
+            Ok(history.check(&files.server.options.checksums, version)?)
         })
     }
 
@@ -208,6 +237,9 @@ impl BlockingStateMachine for BlockingMachine {
                 // Keep this cluster's rejections instead of the backup's. A lagging peer must still
                 // apply the commands before the restore, and may query their outcomes.
                 position::set_rejections(&transaction, &files.server.progress().rejections())?;
+                // The functions belong to the releases of this cluster, not to the content.
+                let functions = files.server.progress().history.functions.clone();
+                History { functions, ..History::load(&transaction)? }.store(&transaction)?;
             }
             // Change the new file before it replaces the database, so that content, position and
             // owner change atomically. With the sender as its owner, this server could not restart.

@@ -10,11 +10,13 @@ use super::failure::{
     ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT_EXCEEDED, ambiguous_error, classify,
 };
 use super::foreign_keys::ForeignKeyViolations;
+use super::migration::Migration;
 use super::rules::{Effects, Rules};
 use super::sandbox::Sandbox;
 use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
-use crate::envelope::{Envelope, Operation};
+use crate::envelope::{Envelope, Operation, ProposerInputs};
 use crate::hash::chain;
+use crate::history::History;
 use crate::progress::IndexedHash;
 use crate::response::{self, Rejection};
 use crate::schema::{self, Schema};
@@ -39,6 +41,7 @@ pub(super) struct RetryMode {
     pub(super) has_own_transaction: bool,
     pub(super) ignores_step_limit: bool,
     pub(super) is_without_foreign_keys: bool,
+    pub(super) cascades: bool,
     pub(super) has_moved_temporary_files: bool,
 }
 
@@ -66,13 +69,17 @@ pub(super) struct Attempt<'a> {
     pub(super) has_prepared_ddl: bool,
     /// Whether a command has left state in the connection that a newly opened connection lacks.
     pub(super) has_changed_connection: bool,
+    /// Whether a migration has run, successfully or not, and whether under version 8.
+    pub(super) migration_is_version_8: Option<bool>,
+    /// The history, if the transaction has written it.
+    pub(super) history: Option<History>,
 }
 
 /// The state before a command, which the checks after the command need.
-struct StateBeforeCommand {
+struct StateBeforeCommand<'a> {
+    is_version_8: bool,
     max_rowid_tables: Vec<String>,
-    /// The names of the temporary objects. Set only for migrations, which may create more.
-    temp_objects: Option<Vec<String>>,
+    migration: Option<Migration<'a>>,
     /// The violated foreign keys, if SQLite does not check them during the command.
     violations: Option<ForeignKeyViolations>,
 }
@@ -109,6 +116,8 @@ impl<'a> Attempt<'a> {
             must_commit: false,
             has_prepared_ddl: false,
             has_changed_connection: false,
+            migration_is_version_8: None,
+            history: None,
         }
     }
 
@@ -174,6 +183,7 @@ impl<'a> Attempt<'a> {
         let mut progress = self.server.progress();
         progress.record_commit(commands[last].log_id.index, &self.hashes);
         progress.schema_version = schema_version;
+        self.history.iter().for_each(|new| progress.history = new.clone());
         progress.has_tables = has_tables.unwrap_or(progress.has_tables);
         Ok(AttemptOutcome::Committed(responses))
     }
@@ -215,9 +225,8 @@ impl<'a> Attempt<'a> {
     ) -> CommandResult {
         let unknown = || Error::Encoding("the envelope of the command is unknown".to_owned());
         let Envelope { operation, inputs } = Envelope::decode(&command.data).ok_or_else(unknown)?;
-        // Several servers may propose a migration. It runs only if it is the next one.
-        let is_migration = matches!(operation, Operation::Migrate { number, .. }
-            if schema::user_version(db)?.checked_add(1) == Some(number));
+        let before = self.state_before(db, operation, &inputs)?;
+        let is_migration = before.migration.is_some();
         let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
         let has_foreign_keys = inputs.has_foreign_keys && !checks_keys_afterwards;
         // A migration bypasses the statement cache, so stale statements cannot affect it.
@@ -228,22 +237,14 @@ impl<'a> Attempt<'a> {
         // limit. Otherwise, one server could accept a command that another one interrupts.
         let max_steps = inputs.max_steps / if self.mode.has_own_transaction { 1 } else { 2 };
         let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
-        if self.foreign_keys_flag.replace(has_foreign_keys) != Some(has_foreign_keys) {
-            let is_defensive = !self.schema_cache.schema.has_false_shadow_table;
-            self.settings.set_flags(db, is_defensive, has_foreign_keys)?;
-        }
+        self.set_flags(db, has_foreign_keys)?;
         self.sandbox.install_hooks(db);
         self.sandbox.limit_steps(db, is_limited.then_some(max_steps));
-        let before = StateBeforeCommand {
-            max_rowid_tables: self.schema_cache.max_rowid_tables(db)?,
-            temp_objects: is_migration.then(|| schema::names(db, "temp", "1")).transpose()?,
-            violations: (inputs.has_foreign_keys && checks_keys_afterwards)
-                .then(|| ForeignKeyViolations::count(db))
-                .transpose()?,
-        };
-        let (result, effects) = self.sandbox.run(rules, || match operation {
-            Operation::Command(data) => (self.context.apply)(db, command.log_id, data),
-            Operation::Migrate { number, sql } if is_migration => migrate(db, number, sql),
+        let (result, effects) = self.sandbox.run(rules, || match (operation, &before.migration) {
+            (Operation::Command(data), _) => (self.context.apply)(db, command.log_id, data),
+            (_, Some(migration)) => {
+                Ok(migration.run(db, self.mode.cascades).map(|()| Vec::new())?)
+            }
             _ => Ok(Vec::new()),
         });
         // Remove the progress handler even without a step limit. The command may have installed its
@@ -266,9 +267,76 @@ impl<'a> Attempt<'a> {
             failed => return Ok(failed),
         };
         match self.check_and_hash_changes(db, command, &effects, &before, row_queries) {
-            Ok(()) => Ok(Ok(response)),
+            Ok(()) => self.extend_history(db, operation, &before).map(|()| Ok(response)),
+            // Only now, so that a script that succeeds has the same effect as in version 7.
+            Err(error)
+                if error.is_constraint()
+                    && !self.mode.cascades
+                    && before.migration.is_some_and(|it| it.asks_for_cascades()) =>
+            {
+                Ok(Err(Failure::Retry(Retry::WithCascades)))
+            }
             Err(error) => classify(error, &rules, &effects).map(Err),
         }
+    }
+
+    fn state_before<'b>(
+        &mut self,
+        db: &Connection,
+        operation: Operation<'b>,
+        inputs: &ProposerInputs,
+    ) -> rusqlite::Result<StateBeforeCommand<'b>> {
+        let (is_version_8, mut migration) = (inputs.is_version_8, None);
+        // Several servers may propose a migration, and one server may repeat its proposal.
+        if let Operation::Migrate { number, failed_attempts, sql } = operation
+            && schema::user_version(db)?.checked_add(1) == Some(number)
+            && (!is_version_8
+                || self.server.progress().history.failed_attempts(number) == failed_attempts)
+        {
+            self.migration_is_version_8 = Some(is_version_8);
+            // The faults of the schema must not depend on the flags of the previous command.
+            self.set_flags(db, false)?;
+            migration = Some(Migration::new(db, number, sql, is_version_8)?);
+        }
+        let checks_keys =
+            inputs.has_foreign_keys && (migration.is_some() || self.mode.is_without_foreign_keys);
+        Ok(StateBeforeCommand {
+            is_version_8,
+            max_rowid_tables: self.schema_cache.max_rowid_tables(db)?,
+            migration,
+            violations: checks_keys.then(|| ForeignKeyViolations::count(db)).transpose()?,
+        })
+    }
+
+    fn set_flags(&mut self, db: &Connection, has_foreign_keys: bool) -> rusqlite::Result<()> {
+        if self.foreign_keys_flag.replace(has_foreign_keys) != Some(has_foreign_keys) {
+            let is_defensive = !self.schema_cache.schema.has_false_shadow_table;
+            self.settings.set_flags(db, is_defensive, has_foreign_keys)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the history in the transaction of its operation, so that no crash separates them.
+    fn extend_history(
+        &mut self,
+        db: &Connection,
+        operation: Operation<'_>,
+        before: &StateBeforeCommand<'_>,
+    ) -> Result<(), Error> {
+        let migration = before.migration.as_ref().filter(|it| it.is_version_8);
+        if migration.is_none() && !matches!(operation, Operation::Record(_)) {
+            return Ok(());
+        }
+        let history = self.history.insert(self.server.progress().history.clone());
+        migration.iter().for_each(|it| history.add_success(it.number, it.sql));
+        if let Operation::Record(json) = operation {
+            let agreement =
+                serde_json::from_slice(json).map_err(|error| Error::Encoding(error.to_string()))?;
+            history.add_agreement(agreement, schema::user_version(db)?);
+        }
+        // The next command needs a connection with the new functions.
+        self.must_commit = true;
+        Ok(history.store(db)?)
     }
 
     /// Returns the failure if the authorizer or the step limit has interrupted the command. It
@@ -306,11 +374,11 @@ impl<'a> Attempt<'a> {
         db: &Connection,
         command: &Command,
         effects: &Effects,
-        before: &StateBeforeCommand,
+        before: &StateBeforeCommand<'_>,
         row_queries: &mut RowQueries<'_>,
     ) -> Result<(), Error> {
         let changes = db.changes();
-        before.temp_objects.iter().try_for_each(|except| drop_temp_objects(db, except))?;
+        before.migration.iter().try_for_each(|migration| migration.finish(db))?;
         let has_new_schema =
             self.has_prepared_ddl && schema_cookie(db)? != self.schema_cache.schema_cookie;
         self.has_changed_connection |= has_new_schema;
@@ -323,7 +391,7 @@ impl<'a> Attempt<'a> {
                 db.prepare_cached(sql)?.execute([])?;
             }
         }
-        before.violations.iter().try_for_each(|violations| violations.check(db))?;
+        before.violations.iter().try_for_each(|old| old.check(db, before.is_version_8))?;
         // Take the rows out of the mutex. The queries below may call SQL functions that lock it.
         let mut rows = std::mem::take(&mut self.sandbox.execution().rows);
         if effects.reads_current_time
@@ -381,33 +449,6 @@ fn check_result(
             failure => failure,
         })),
     }
-}
-
-fn migrate(db: &Connection, number: u32, sql: &str) -> Result<Vec<u8>, Error> {
-    db.execute_batch(sql).map_err(|error| match error {
-        // Report a line number, because this error's message would quote the whole rest of the
-        // script.
-        rusqlite::Error::SqlInputError { error, msg, sql: rest, offset } => {
-            let at = sql.len().saturating_sub(rest.len()) + usize::try_from(offset).unwrap_or(0);
-            let line = sql.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
-            rusqlite::Error::SqliteFailure(error, Some(format!("{msg} in line {line}")))
-        }
-        other => other,
-    })?;
-    db.pragma_update(None, "user_version", number)?;
-    Ok(Vec::new())
-}
-
-/// Drops the temporary objects that a migration has left. A restarted server would lack them.
-fn drop_temp_objects(db: &Connection, except: &[String]) -> rusqlite::Result<()> {
-    for kind in ["trigger", "view", "table"] {
-        let condition = format!("type = '{kind}' AND name NOT GLOB 'sqlite_*'");
-        for name in schema::names(db, "temp", &condition)?.iter().filter(|it| !except.contains(it))
-        {
-            db.execute_batch(&format!("DROP {kind} IF EXISTS temp.{}", schema::quote(name)))?;
-        }
-    }
-    Ok(())
 }
 
 fn is_constraint_violation(code: i32) -> bool {

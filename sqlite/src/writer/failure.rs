@@ -8,7 +8,7 @@ use rusqlite::ffi;
 
 use super::rules::{Effects, Rules};
 use crate::Error;
-use crate::error::{extended_code, is_deterministic, lacks_extension, primary_code};
+use crate::error::{extended_code, is_deterministic, lacks_extension, message, primary_code};
 use crate::response::Rejection;
 
 /// Why a command was rolled back.
@@ -34,6 +34,8 @@ pub(super) enum Retry {
     /// Retry as the first command of a transaction. The command has caused a rollback, and may then
     /// have read a state without the earlier commands of its batch.
     FirstInTransaction,
+    /// Retry a migration that has left a violation, and follow its `PRAGMA foreign_keys = ON`.
+    WithCascades,
     WithoutForeignKeys,
 }
 
@@ -60,6 +62,13 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
         // A peer may have the missing function, and apply the command. Without an envelope, the
         // command is still rejected at once, because a peer with the first release does that.
         _ if lacks_extension(&error) && matches!(rules, Rules::Envelope { .. }) => {
+            Ok(ambiguous_error(code, reason))
+        }
+        // A peer may have a variant with these arguments. A hidden built-in function gives this
+        // error, too, where a peer without it reports a missing function.
+        ffi::SQLITE_ERROR
+            if rules.is_version_8() && message(&error).contains("wrong number of arguments") =>
+        {
             Ok(ambiguous_error(code, reason))
         }
         ffi::SQLITE_MISUSE => {

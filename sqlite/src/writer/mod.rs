@@ -11,9 +11,11 @@ use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
 mod attempt;
 mod changes;
+mod defaults;
 mod failure;
 mod foreign_keys;
 mod functions;
+mod migration;
 mod pure;
 mod rules;
 mod sandbox;
@@ -25,11 +27,14 @@ pub(crate) use self::failure::STEP_LIMIT_EXCEEDED;
 use self::failure::{Failure, Retry};
 use self::sandbox::Sandbox;
 use self::state::{ConnectionSettings, SchemaCache};
+use crate::envelope::{Envelope, Operation};
+use crate::function_set::FunctionSet;
 use crate::hash::chain;
-use crate::progress::IndexedHash;
+use crate::history::History;
+use crate::progress::{ApplyProgress, IndexedHash};
 use crate::response::Rejection;
 use crate::server::Server;
-use crate::{position, temporary};
+use crate::{connect, history, position, temporary};
 
 /// The only connection that writes.
 pub(crate) struct Writer {
@@ -43,6 +48,12 @@ pub(crate) struct Writer {
     /// that statement from the cache, and so change the schema without a call of the authorizer.
     has_prepared_ddl: bool,
     wal_autocheckpoint_pages: Option<u32>,
+    /// The functions that were removed from the connection.
+    hidden_functions: FunctionSet,
+    /// Whether a migration has used the connection. No reset removes all that it may have left,
+    /// such as a `temp.sqlite_sequence`, which hides the real one until this server restarts.
+    has_migrated: bool,
+    must_reopen: bool,
 }
 
 /// How to continue with a command that had an ambiguous error, given the outcomes of the peers.
@@ -71,7 +82,24 @@ enum RejectionKind {
 }
 
 impl Writer {
-    pub(crate) fn new(connection: Connection, server: Arc<Server>) -> rusqlite::Result<Self> {
+    /// Opens the database of a server, and loads its progress.
+    pub(crate) fn open(server: Arc<Server>) -> Result<Self, BoxError> {
+        let connection = Self::connect(&server)?;
+        server.retry_while_locked(|| position::create(&connection))?;
+        connect::warn_of_wal_reset_bug(&connection)?;
+        *server.progress() = ApplyProgress::load(&connection)?;
+        Ok(Self::new(connection, server)?)
+    }
+
+    fn connect(server: &Server) -> Result<Connection, BoxError> {
+        let options = &server.options;
+        let connection = server.retry_while_locked(|| connect::open(&options.path, options))?;
+        connect::use_wal(&connection).map(|()| connection)
+    }
+
+    fn new(connection: Connection, server: Arc<Server>) -> rusqlite::Result<Self> {
+        let hidden_functions = server.progress().hidden_functions();
+        hidden_functions.remove_from(&connection)?;
         let (sandbox, settings) = (Arc::default(), ConnectionSettings::read(&connection)?);
         functions::install(&connection, &sandbox)?;
         functions::install_row_changed(&connection, &sandbox)?;
@@ -84,6 +112,9 @@ impl Writer {
             schema_cache,
             has_prepared_ddl,
             wal_autocheckpoint_pages,
+            hidden_functions,
+            has_migrated: false,
+            must_reopen: false,
         })
     }
 
@@ -117,7 +148,7 @@ impl Writer {
                 (mode.has_own_transaction, mode.ignores_step_limit) = (true, true)
             }
             Some(Resolution::Reject(rejection)) => {
-                self.reject(context, commands[0].log_id, RejectionKind::ConfirmedByQuorum)?;
+                self.reject(context, &commands[0], &rejection, RejectionKind::ConfirmedByQuorum)?;
                 responses.push(rejection.encode(context.is_typed));
                 done = 1;
             }
@@ -148,10 +179,8 @@ impl Writer {
                     // Treating it as local would stop all servers, so the peers must decide.
                     if has_changed_sequence || self.has_exhausted_sequence()? {
                         let reason = "an AUTOINCREMENT column has no numbers left".to_owned();
-                        return Ok(BatchEnd::Ambiguous(Rejection {
-                            reason,
-                            code: ffi::SQLITE_FULL,
-                        }));
+                        let rejection = Rejection { reason, code: ffi::SQLITE_FULL };
+                        return Ok(BatchEnd::Ambiguous(rejection));
                     } else if std::mem::replace(&mut mode.has_moved_temporary_files, true) {
                         return Err(error.into());
                     }
@@ -161,7 +190,8 @@ impl Writer {
                     mode.has_own_transaction = true;
                 }
                 Failure::Rejected(rejection) => {
-                    self.reject(context, commands[done].log_id, RejectionKind::Deterministic)?;
+                    let kind = RejectionKind::Deterministic;
+                    self.reject(context, &commands[done], &rejection, kind)?;
                     responses.push(rejection.encode(context.is_typed));
                     (done, mode) = (done + 1, RetryMode::default());
                 }
@@ -178,6 +208,11 @@ impl Writer {
         Ok(())
     }
 
+    /// Returns a warning for each default value that commands cannot evaluate.
+    pub(crate) fn refused_defaults(&self) -> rusqlite::Result<Vec<String>> {
+        defaults::refused_defaults(&self.connection, &self.sandbox)
+    }
+
     /// Executes a non-empty prefix of `commands` in one transaction.
     fn attempt(
         &mut self,
@@ -185,6 +220,11 @@ impl Writer {
         commands: &[Command],
         mode: RetryMode,
     ) -> Result<AttemptOutcome, BoxError> {
+        if self.must_reopen {
+            let pages = self.wal_autocheckpoint_pages;
+            *self = Self::new(Self::connect(&self.server)?, Arc::clone(&self.server))?;
+            pages.map_or(Ok(()), |pages| self.set_wal_autocheckpoint(pages))?;
+        }
         // Take the cached schema out, so that an error or a panic forces a reset of the connection.
         let mut schema_cache =
             self.schema_cache.take().filter(|it| it.has_envelopes == context.has_envelopes);
@@ -215,6 +255,12 @@ impl Writer {
             attempt.has_prepared_ddl = self.has_prepared_ddl;
             let outcome = attempt.run(&self.connection, transaction, commands)?;
             self.has_prepared_ddl = attempt.has_prepared_ddl;
+            self.has_migrated |= attempt.migration_is_version_8.is_some();
+            // Before version 8, the connection stays, as on a peer with an earlier release.
+            if attempt.migration_is_version_8 == Some(true) || attempt.history.is_some() {
+                self.must_reopen = self.has_migrated
+                    || server.progress().hidden_functions() != self.hidden_functions;
+            }
             let is_rolled_back = matches!(outcome, AttemptOutcome::Failed { .. });
             if attempt.has_changed_connection && is_rolled_back && !context.has_envelopes {
                 // Reload the schema, because the connection keeps the statistics of an `ANALYZE`
@@ -232,9 +278,14 @@ impl Writer {
     fn reject(
         &self,
         context: ApplyContext<'_>,
-        at: LogId,
+        command: &Command,
+        rejection: &Rejection,
         kind: RejectionKind,
     ) -> rusqlite::Result<()> {
+        let (at, envelope) = (command.log_id, Envelope::decode(&command.data));
+        let history = envelope
+            .filter(|_| context.has_envelopes)
+            .and_then(|it| self.note_failure(&it, rejection));
         let transaction = begin_immediate(&self.connection, &self.server)?;
         position::set(&transaction, at)?;
         let hash = chain(self.server.progress().hash(), &at.index.to_le_bytes());
@@ -249,13 +300,33 @@ impl Writer {
                 position::remove_oldest_rejection(&transaction)?;
             }
         }
+        history.iter().try_for_each(|history| history.store(&transaction))?;
         transaction.commit()?;
         let mut progress = self.server.progress();
+        if let Some(history) = history {
+            (progress.history, progress.unrecorded_failure) = (history, None);
+        }
         if kind == RejectionKind::ConfirmedByQuorum {
             progress.add_rejection(at.index);
         }
         progress.record_commit(at.index, hashes);
         Ok(())
+    }
+
+    /// Returns the new history if a migration has failed. Before version 8, only this process
+    /// remembers the failure, and only that of its own script.
+    fn note_failure(&self, envelope: &Envelope<'_>, rejection: &Rejection) -> Option<History> {
+        let Operation::Migrate { number, sql, .. } = envelope.operation else { return None };
+        let mut progress = self.server.progress();
+        if envelope.inputs.is_version_8 {
+            let mut history = progress.history.clone();
+            history.add_failure(number, sql, &rejection.reason);
+            return Some(history);
+        }
+        if self.server.options.checksum(number) == Some(history::checksum(sql)) {
+            progress.unrecorded_failure = Some((number, rejection.reason.clone()));
+        }
+        None
     }
 
     fn has_exhausted_sequence(&self) -> rusqlite::Result<bool> {
@@ -271,6 +342,7 @@ impl RetryMode {
         match retry {
             Retry::AloneInTransaction => alone,
             Retry::FirstInTransaction => self,
+            Retry::WithCascades => Self { cascades: true, ..alone },
             Retry::WithoutForeignKeys => Self { is_without_foreign_keys: true, ..alone },
         }
     }

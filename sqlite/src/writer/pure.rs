@@ -7,7 +7,7 @@
 //! `CURRENT_TIMESTAMP` needs no such check: SQLite itself permits it in a `CHECK` constraint, and
 //! refuses it elsewhere.
 
-use std::ops::Range;
+use crate::sql::tokens;
 
 /// Returns the time function calls in the index expressions, `CHECK` constraints and generated
 /// columns of a `CREATE TABLE` or `CREATE INDEX` statement.
@@ -42,30 +42,6 @@ pub(super) fn time_calls(sql: &str) -> Vec<&str> {
         }
     }
     calls
-}
-
-/// Splits SQL into words, quoted texts and single characters. Drops comments and white space.
-fn tokens(sql: &str) -> Vec<Range<usize>> {
-    let is_in_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$') || !c.is_ascii();
-    let (mut tokens, mut start) = (Vec::new(), 0);
-    while let Some(first) = sql[start..].chars().next() {
-        let rest = &sql[start..];
-        let until = |skip: usize, end: &str| {
-            rest[skip..].find(end).map_or(rest.len(), |at| skip + at + end.len())
-        };
-        let (len, is_token) = match first {
-            _ if rest.starts_with("--") => (until(2, "\n"), false),
-            _ if rest.starts_with("/*") => (until(2, "*/"), false),
-            // A doubled quote ends one token and begins the next, which has the same effect here.
-            '\'' | '"' | '`' => (until(1, &rest[..1]), true),
-            '[' => (until(1, "]"), true),
-            _ if is_in_word(first) => (rest.find(|c| !is_in_word(c)).unwrap_or(rest.len()), true),
-            _ => (1, !first.is_ascii_whitespace()),
-        };
-        tokens.extend(is_token.then_some(start..start + len));
-        start += len;
-    }
-    tokens
 }
 
 /// The text by which the error of a refused non-deterministic function is recognized.

@@ -29,6 +29,12 @@ pub(super) enum Rules {
     },
 }
 
+impl Rules {
+    pub(super) fn is_version_8(&self) -> bool {
+        matches!(self, Self::Envelope { inputs, .. } if inputs.is_version_8)
+    }
+}
+
 /// The effects of a command that SQLite's callbacks have observed.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
@@ -209,7 +215,7 @@ fn uses_metadata_table(context: &AuthContext<'_>) -> bool {
 }
 
 /// Reads the value of a pragma as SQLite does, for which an unknown word means off.
-fn is_off(value: &str) -> bool {
+pub(super) fn is_off(value: &str) -> bool {
     let is_on = ["on", "true", "yes"].iter().any(|on| on.eq_ignore_ascii_case(value));
     !is_on && !value.parse::<u64>().is_ok_and(|number| number > 0)
 }

@@ -1,0 +1,108 @@
+//! Compares the releases of the members, and records in the history what they have in common.
+
+use std::collections::BTreeMap;
+
+use kontiki::{NodeId, Peers, ProposeError};
+
+use super::queries::{self, Query, Release};
+use crate::Error;
+use crate::envelope::Operation;
+use crate::function_set::{Function, FunctionSet};
+use crate::history::Agreement;
+use crate::server::Server;
+
+/// The responses to one query.
+pub(super) struct Releases {
+    own_id: NodeId,
+    /// Includes this server.
+    by_member: BTreeMap<NodeId, Release>,
+    silent: Option<NodeId>,
+    /// Whether the responding members can commit without the others.
+    is_quorum: bool,
+}
+
+/// Returns whether the history differs from what this server would record.
+pub(super) fn has_news(server: &Server) -> bool {
+    lacks_checksums(server) || {
+        let progress = server.progress();
+        progress.history.functions.as_ref().is_none_or(|it| !it.is_like(&progress.own_functions))
+    }
+}
+
+/// Returns whether migrations have run before version 8, or before the file was imported.
+fn lacks_checksums(server: &Server) -> bool {
+    let progress = server.progress();
+    let last = progress.schema_version.min(server.options.schema_version());
+    (1..=last).any(|number| !progress.history.checksums.contains_key(&number))
+}
+
+impl Releases {
+    /// Compares the functions and the first `migrations`, and extends the history.
+    pub(super) async fn compare(
+        server: &Server,
+        peers: &Peers,
+        migrations: u32,
+    ) -> Result<Self, Error> {
+        let mut by_member = queries::send(peers, Query::Release(migrations)).await?;
+        let status = peers.raft().status();
+        by_member.insert(status.id, Release::of(server, migrations));
+        let responds = |id| by_member.contains_key(&id);
+        let silent = status.membership.members().map(|it| it.id).find(|id| !responds(*id));
+        let is_quorum = peers.is_quorum(responds) || status.alone_since.is_some();
+        let releases = Self { own_id: status.id, by_member, silent, is_quorum };
+        let agreement = releases.agreement(server, peers, migrations);
+        if agreement != Agreement::default() {
+            let json = serde_json::to_vec(&agreement).expect("it has no maps");
+            match server.propose(Operation::Record(&json)).await {
+                // A tiny `max_command_bytes` must not prevent migrations that fit.
+                Ok(_) | Err(Error::Propose(ProposeError::TooLarge { .. })) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(releases)
+    }
+
+    /// Returns the reason why a migration must not be proposed now. For its first attempt, the
+    /// version of the application already shows that the rollout is complete. A corrected release
+    /// has the same version, so a retry needs the response of each member.
+    pub(super) fn obstacle(&self, is_retry: bool) -> Option<String> {
+        if let Some(id) = self.other_scripts() {
+            return Some(format!("server {id} has other scripts"));
+        } else if !is_retry {
+            return None;
+        }
+        let other_functions = self.find(|own, other| !own.functions.is_like(&other.functions));
+        let other_functions = other_functions.map(|id| format!("server {id} has other functions"));
+        other_functions.or(self.silent.map(|id| format!("server {id} does not respond")))
+    }
+
+    fn agreement(&self, server: &Server, peers: &Peers, migrations: u32) -> Agreement {
+        let mut agreement = Agreement::default();
+        if lacks_checksums(server) && self.silent.or(self.other_scripts()).is_none() {
+            agreement.checksums.extend(server.options.checksums.iter().take(migrations as usize));
+        }
+        let usable = server.progress().history.functions.clone();
+        // A function becomes usable when no running member would stop for it. It stays usable until
+        // a quorum lacks it, so that one faulty release cannot make the cluster reject commands.
+        let is_usable = |function: &&Function| {
+            let lacks = |id| self.by_member.get(&id).is_some_and(|it| !it.functions.has(function));
+            !self.by_member.keys().copied().any(lacks)
+                || usable.as_ref().is_none_or(|it| it.has(function)) && !peers.is_quorum(lacks)
+        };
+        let known = self.by_member.values().map(|it| &it.functions).chain(&usable);
+        let new = FunctionSet(known.flat_map(|set| &set.0).filter(is_usable).cloned().collect());
+        if self.is_quorum && usable.is_none_or(|old| !old.is_like(&new)) {
+            agreement.functions = Some(new);
+        }
+        agreement
+    }
+
+    fn other_scripts(&self) -> Option<NodeId> {
+        self.find(|own, other| own.scripts != other.scripts)
+    }
+
+    fn find(&self, differ: fn(&Release, &Release) -> bool) -> Option<NodeId> {
+        let own = &self.by_member[&self.own_id];
+        self.by_member.iter().find(|(_, other)| differ(own, other)).map(|(id, _)| *id)
+    }
+}

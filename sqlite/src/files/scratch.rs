@@ -1,0 +1,75 @@
+//! Runs migrations on a copy of a database, by the rules of the cluster.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use kontiki::{BoxError, Command, LogId};
+use rusqlite::{Connection, OpenFlags};
+
+use super::integrity;
+use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
+use crate::history::History;
+use crate::server::Server;
+use crate::writer::{ApplyContext, BatchEnd, Writer};
+use crate::{Error, Options, connect, position, schema};
+
+pub(crate) struct ScratchCopy {
+    pub(crate) writer: Writer,
+    server: Arc<Server>,
+}
+
+/// Copies a database that may be in use. `on_connect` must not touch the original.
+pub(crate) fn copy_database(from: &Path, to: &Path) -> rusqlite::Result<()> {
+    let original = Connection::open_with_flags(from, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    // Without a read transaction, each write by another process would restart the copy.
+    original.execute_batch("BEGIN")?;
+    schema::user_version(&original)?;
+    connect::copy_pages(&original, &mut Connection::open(to)?, || Ok(()))
+}
+
+impl ScratchCopy {
+    /// Checks that the copy at `path` fits the migrations, and removes its metadata.
+    pub(crate) fn open(path: &Path, options: &Options) -> Result<Self, BoxError> {
+        let copy = connect::open(path, options)?;
+        integrity::check(&copy)?;
+        let version = schema::user_version(&copy)?;
+        options.check_imported_version(version)?;
+        if schema::has_tables(&copy)? {
+            options.check_doubtful_version(version)?;
+        }
+        position::create(&copy)?;
+        History::load(&copy)?.check(&options.checksums, version)?;
+        copy.execute_batch("DROP TABLE _kontiki")?;
+        drop(copy);
+        let server = Arc::new(Server::new(Options { path: path.to_owned(), ..options.clone() }));
+        Ok(Self { writer: Writer::open(Arc::clone(&server))?, server })
+    }
+
+    pub(crate) fn schema_version(&self) -> u32 {
+        self.server.progress().schema_version
+    }
+
+    /// Runs the next migration, which the options must have. Its failure is [`Error::Migration`].
+    pub(crate) fn migrate(&mut self, now: SystemTime) -> Result<(), BoxError> {
+        let (options, version) = (&self.server.options, self.schema_version());
+        let (number, sql) = (version + 1, &options.migrations[version as usize]);
+        let inputs = ProposerInputs {
+            has_foreign_keys: options.has_foreign_keys,
+            is_version_8: true,
+            time: u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?,
+            seed: SeedPool::default().take()?,
+            max_steps: 0,
+        };
+        let operation = Operation::Migrate { number, failed_attempts: 0, sql };
+        let command =
+            Command { log_id: LogId::default(), data: Envelope { operation, inputs }.encode() };
+        let context =
+            ApplyContext { apply: &|_, _, _| Ok(Vec::new()), is_typed: false, has_envelopes: true };
+        let reason = match self.writer.apply(context, &[command], None, &mut Vec::new())? {
+            BatchEnd::Ambiguous(error) => Some(error.reason),
+            BatchEnd::Complete => self.server.progress().history.failure.take().map(|it| it.reason),
+        };
+        reason.map_or(Ok(()), |reason| Err(Error::Migration { number, reason }.into()))
+    }
+}

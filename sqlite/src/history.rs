@@ -1,0 +1,112 @@
+//! What the cluster has decided about its releases: the outcomes of migrations, and the usable
+//! functions. Only envelopes of data version 8 change it. `docs/formats.md` describes the JSON.
+
+use std::collections::BTreeMap;
+
+use rusqlite::types::Type;
+use rusqlite::{Connection, OptionalExtension as _, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::Error;
+use crate::function_set::FunctionSet;
+use crate::hash::chain;
+
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct History {
+    /// The checksums of the successful migrations, by their numbers.
+    pub(crate) checksums: BTreeMap<u32, u64>,
+    /// The last attempt, if it has failed.
+    pub(crate) failure: Option<FailedMigration>,
+    /// `None` until the first set is recorded. Each server then uses all functions that it has.
+    pub(crate) functions: Option<FunctionSet>,
+}
+
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct FailedMigration {
+    pub(crate) number: u32,
+    pub(crate) checksum: u64,
+    /// The hash of the functions that it could use.
+    pub(crate) functions: u64,
+    pub(crate) attempts: u32,
+    pub(crate) reason: String,
+}
+
+/// What the members have in common, as one of them has found out.
+#[derive(Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Agreement {
+    /// The checksums of the first migrations, for a database that has got them without a history.
+    pub(crate) checksums: Vec<u64>,
+    pub(crate) functions: Option<FunctionSet>,
+}
+
+impl History {
+    pub(crate) fn load(connection: &Connection) -> Result<Self> {
+        let select = "SELECT owner FROM main._kontiki WHERE owner GLOB '{*'";
+        let json = connection.query_row(select, [], |row| row.get::<_, String>(0)).optional()?;
+        let history = json.map_or_else(|| Ok(Self::default()), |it| serde_json::from_str(&it));
+        history
+            .map_err(|error| rusqlite::Error::FromSqlConversionFailure(0, Type::Text, error.into()))
+    }
+
+    pub(crate) fn add_success(&mut self, number: u32, sql: &str) {
+        self.checksums.insert(number, checksum(sql));
+        self.failure = None;
+    }
+
+    pub(crate) fn add_failure(&mut self, number: u32, sql: &str, reason: &str) {
+        self.failure = Some(FailedMigration {
+            number,
+            checksum: checksum(sql),
+            functions: self.functions_hash(),
+            attempts: self.failed_attempts(number).saturating_add(1),
+            reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+        });
+    }
+
+    pub(crate) fn add_agreement(&mut self, agreement: Agreement, schema_version: u32) {
+        for (number, checksum) in (1..=schema_version).zip(agreement.checksums) {
+            self.checksums.entry(number).or_insert(checksum);
+        }
+        self.functions = agreement.functions.or(self.functions.take());
+    }
+
+    pub(crate) fn store(&self, connection: &Connection) -> Result<()> {
+        connection.execute("DELETE FROM main._kontiki WHERE owner GLOB '{*'", [])?;
+        if *self != Self::default() {
+            let json = serde_json::to_string(self).expect("its keys are numbers");
+            let insert = "INSERT INTO main._kontiki VALUES (NULL, NULL, ?1, NULL)";
+            connection.execute(insert, [json])?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn failure_of(&self, number: u32) -> Option<&FailedMigration> {
+        self.failure.as_ref().filter(|failure| failure.number == number)
+    }
+
+    pub(crate) fn failed_attempts(&self, number: u32) -> u32 {
+        self.failure_of(number).map_or(0, |failure| failure.attempts)
+    }
+
+    pub(crate) fn functions_hash(&self) -> u64 {
+        self.functions.as_ref().map_or(0, FunctionSet::hash)
+    }
+
+    /// Returns an error if a release with these checksums has another script for a migration that
+    /// is part of the schema. Its later scripts may then be ones that have run already.
+    pub(crate) fn check(&self, checksums: &[u64], schema_version: u32) -> Result<(), Error> {
+        let differs = |(number, own): &_| self.checksums.get(number).is_some_and(|it| it != *own);
+        match (1..=schema_version).zip(checksums).find(differs) {
+            Some((number, _)) => Err(Error::ChangedMigration { number }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Ignores what editors and checkouts change: a byte order mark, the kind of line ending, and white
+/// space around the script.
+pub(crate) fn checksum(sql: &str) -> u64 {
+    chain(0, sql.trim_start_matches('\u{feff}').trim_ascii().replace("\r\n", "\n").as_bytes())
+}
+
+const MAX_REASON_CHARS: usize = 1_000;

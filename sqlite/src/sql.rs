@@ -1,0 +1,61 @@
+//! Recognizes a few statements without SQLite.
+
+use std::ops::Range;
+
+/// A part of a script between two semicolons. The body of a trigger has several.
+pub(crate) struct Statement {
+    pub(crate) range: Range<usize>,
+    /// The first words, in lower case and without quotes, and without the name `main`.
+    words: Vec<String>,
+}
+
+pub(crate) fn statements(sql: &str) -> Vec<Statement> {
+    let word = |token: &Range<usize>| {
+        let word = sql[token.clone()].trim_matches(|c: char| !c.is_alphanumeric()).to_lowercase();
+        (!word.is_empty() && word != "main").then_some(word)
+    };
+    let statement = |tokens: &[Range<usize>]| {
+        let words = tokens.iter().filter_map(word).take(4).collect();
+        Some(Statement { range: tokens.first()?.start..tokens.last()?.end, words })
+    };
+    tokens(sql).split(|token| &sql[token.clone()] == ";").filter_map(statement).collect()
+}
+
+/// Returns whether a second run of a script could change data without an error.
+pub(crate) fn may_change_data(sql: &str) -> bool {
+    statements(sql).iter().any(|statement| match &statement.words()[..] {
+        ["delete" | "insert" | "replace" | "update" | "with", ..] | ["drop", "table", ..] => true,
+        ["alter", rest @ ..] => rest.last() != Some(&"add"),
+        _ => false,
+    })
+}
+
+impl Statement {
+    pub(crate) fn words(&self) -> Vec<&str> {
+        self.words.iter().map(String::as_str).collect()
+    }
+}
+
+/// Splits SQL into words, quoted texts and single characters. Drops comments and white space.
+pub(crate) fn tokens(sql: &str) -> Vec<Range<usize>> {
+    let is_in_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$') || !c.is_ascii();
+    let (mut tokens, mut start) = (Vec::new(), 0);
+    while let Some(first) = sql[start..].chars().next() {
+        let rest = &sql[start..];
+        let until = |skip: usize, end: &str| {
+            rest[skip..].find(end).map_or(rest.len(), |at| skip + at + end.len())
+        };
+        let (len, is_token) = match first {
+            _ if rest.starts_with("--") => (until(2, "\n"), false),
+            _ if rest.starts_with("/*") => (until(2, "*/"), false),
+            // A doubled quote ends one token and begins the next, which has the same effect here.
+            '\'' | '"' | '`' => (until(1, &rest[..1]), true),
+            '[' => (until(1, "]"), true),
+            _ if is_in_word(first) => (rest.find(|c| !is_in_word(c)).unwrap_or(rest.len()), true),
+            _ => (1, !first.is_ascii_whitespace()),
+        };
+        tokens.extend(is_token.then_some(start..start + len));
+        start += len;
+    }
+    tokens
+}

@@ -1,0 +1,104 @@
+//! Runs the script of a migration, and checks what it leaves behind.
+
+use std::ops::Range;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, Error, Result, ffi};
+
+use super::rules::is_off;
+use crate::schema::{self, Unusable};
+use crate::sql::statements;
+
+/// A migration that is about to run, with the state before it.
+pub(super) struct Migration<'a> {
+    pub(super) number: u32,
+    pub(super) sql: &'a str,
+    pub(super) is_version_8: bool,
+    temp_objects: Vec<String>,
+    unusable: Vec<Unusable>,
+}
+
+impl<'a> Migration<'a> {
+    pub(super) fn new(
+        db: &Connection,
+        number: u32,
+        sql: &'a str,
+        is_version_8: bool,
+    ) -> Result<Self> {
+        let temp_objects = schema::names(db, "temp", "1")?;
+        let unusable = if is_version_8 { schema::unusable(db)? } else { Vec::new() };
+        Ok(Self { number, sql, is_version_8, temp_objects, unusable })
+    }
+
+    /// Runs the script. With `cascades`, its `PRAGMA foreign_keys` takes effect, although SQLite
+    /// ignores that inside a transaction.
+    pub(super) fn run(&self, db: &Connection, cascades: bool) -> Result<()> {
+        let enforce = |is_on| db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on);
+        let (mut done, mut has_foreign_keys) = (0, false);
+        for statement in if self.is_version_8 { statements(self.sql) } else { Vec::new() } {
+            let before = done..statement.range.start;
+            match statement.words()[..] {
+                // It cannot run in a transaction, and would change no content.
+                ["vacuum"] => self.execute(db, before)?,
+                ["pragma", "foreign_keys", value] if cascades => {
+                    self.execute(db, before)?;
+                    has_foreign_keys = enforce(!is_off(value))?;
+                }
+                // The rebuild of a table would otherwise delete all rows that refer to it.
+                ["drop", "table", ..] if has_foreign_keys => {
+                    self.execute(db, before)?;
+                    enforce(false)?;
+                    self.execute(db, statement.range.clone())?;
+                    enforce(true)?;
+                }
+                _ => continue,
+            }
+            done = statement.range.end;
+        }
+        self.execute(db, done..self.sql.len())?;
+        enforce(false)?;
+        db.pragma_update(None, "user_version", self.number)
+    }
+
+    /// Drops the temporary objects of the script, and fails if it has left something unusable.
+    pub(super) fn finish(&self, db: &Connection) -> Result<()> {
+        drop_temp_objects(db, &self.temp_objects)?;
+        if self.is_version_8
+            && let Some(new) = schema::unusable(db)?.iter().find(|it| !self.unusable.contains(it))
+        {
+            let code = ffi::Error::new(ffi::SQLITE_ERROR);
+            return Err(Error::SqliteFailure(code, Some(new.to_string())));
+        }
+        Ok(())
+    }
+
+    pub(super) fn asks_for_cascades(&self) -> bool {
+        self.is_version_8 && statements(self.sql).iter().any(|statement| {
+            matches!(statement.words()[..], ["pragma", "foreign_keys", it] if !is_off(it))
+        })
+    }
+
+    fn execute(&self, db: &Connection, part: Range<usize>) -> Result<()> {
+        db.execute_batch(&self.sql[part.clone()]).map_err(|error| match error {
+            // Report a line number, because the message would quote the whole rest of the script.
+            Error::SqlInputError { error, msg, sql: rest, offset } => {
+                let at = part.end.saturating_sub(rest.len()) + usize::try_from(offset).unwrap_or(0);
+                let line = self.sql.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
+                Error::SqliteFailure(error, Some(format!("{msg} in line {line}")))
+            }
+            other => other,
+        })
+    }
+}
+
+/// Drops the temporary objects that a migration has left. A restarted server would lack them.
+fn drop_temp_objects(db: &Connection, except: &[String]) -> Result<()> {
+    for kind in ["trigger", "view", "table"] {
+        let condition = format!("type = '{kind}' AND name NOT GLOB 'sqlite_*'");
+        for name in schema::names(db, "temp", &condition)?.iter().filter(|it| !except.contains(it))
+        {
+            db.execute_batch(&format!("DROP {kind} IF EXISTS temp.{}", schema::quote(name)))?;
+        }
+    }
+    Ok(())
+}
