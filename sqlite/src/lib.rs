@@ -64,6 +64,7 @@ mod compat;
 mod connect;
 mod content;
 mod database;
+mod dry_run;
 mod envelope;
 mod error;
 mod files;
@@ -85,6 +86,7 @@ mod writer;
 
 pub use self::comparison::Comparison;
 pub use self::database::Database;
+pub use self::dry_run::CheckedMigration;
 pub use self::error::{Constraint, Error};
 pub use self::options::Options;
 pub use self::response::response;

@@ -1,0 +1,102 @@
+//! Tries the migrations of a release before it is deployed.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use futures::io::{AllowStdIo, AsyncReadExt as _};
+use kontiki::BoxError;
+use kontiki::blocking::block_on;
+use kontiki::runtime::ByteReader;
+use rusqlite::ffi;
+
+use crate::cluster::migrations::too_large;
+use crate::compat::unsigned_pragma;
+use crate::error::has_code;
+use crate::files::copy;
+use crate::files::scratch::{ScratchCopy, copy_database};
+use crate::{Error, Options, connect};
+
+/// A migration that has succeeded in [`Options::check_migrations`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CheckedMigration {
+    /// The number of the migration, counted from 1.
+    pub number: u32,
+    /// The size of its script.
+    pub script_bytes: usize,
+    /// The size of the database after it.
+    pub database_bytes: u64,
+    /// The time that it has taken here. In a cluster, commands and linearizable reads wait so long.
+    pub duration: Duration,
+    /// New default values that commands cannot evaluate, and a script that is too large for the
+    /// default of [`max_command_bytes`](kontiki::Config::max_command_bytes).
+    pub warnings: Vec<String>,
+}
+
+impl Options {
+    /// Runs the pending migrations on a copy of a SQLite file or of a
+    /// [backup](kontiki::Raft::backup), as a cluster would. The file may be in use, and stays
+    /// unchanged. The copy is in the system's temporary directory. This call blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Migration`] for the first migration that fails,
+    /// [`Error::ChangedMigration`] if the list contradicts the history in the file, and
+    /// [`Error::Open`] if the file cannot be copied, or does not fit the migrations.
+    #[doc(alias("dry run"))]
+    pub fn check_migrations(&self, file: impl AsRef<Path>) -> Result<Vec<CheckedMigration>, Error> {
+        let path = file.as_ref().to_owned();
+        run(self, &path).map_err(|error| {
+            error.downcast().map_or_else(|source| Error::Open { path, source }, |error| *error)
+        })
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "there is no node, and the real time is the result")]
+fn run(options: &Options, file: &Path) -> Result<Vec<CheckedMigration>, BoxError> {
+    let mut directory = tempfile::Builder::new();
+    // Other users must not read the copy.
+    #[cfg(unix)]
+    directory.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    let directory = directory.tempdir()?;
+    let path = directory.path().join("copy.db");
+    // SQLite comes first: closing another handle of a database releases the locks of this process.
+    match copy_database(file, &path) {
+        Err(error) if has_code(&error, ffi::SQLITE_NOTADB) => {
+            let backup = Box::pin(AllowStdIo::new(File::open(file)?));
+            let mut state = BlockingReader(block_on(kontiki::recovery::backup_state(backup))?);
+            copy::close(copy::load(&mut state, File::create(&path)?, &path, options)?)?;
+        }
+        copied => copied?,
+    }
+    let (mut copy, mut checked) = (ScratchCopy::open(&path, options)?, Vec::new());
+    while let Some(sql) = options.migrations.get(copy.schema_version() as usize) {
+        let (old_warnings, began) = (copy.writer.refused_defaults()?, Instant::now());
+        copy.migrate(SystemTime::now())?;
+        let (duration, mut warnings) = (began.elapsed(), copy.writer.refused_defaults()?);
+        warnings.retain(|warning| !old_warnings.contains(warning));
+        warnings.extend((sql.len() > DEFAULT_MAX_SCRIPT_BYTES).then(|| too_large(sql)));
+        let db = &copy.writer.connection;
+        checked.push(CheckedMigration {
+            number: copy.schema_version(),
+            script_bytes: sql.len(),
+            database_bytes: connect::page_size(db)? * unsigned_pragma(db, "page_count")?,
+            duration,
+            warnings,
+        });
+    }
+    Ok(checked)
+}
+
+struct BlockingReader(ByteReader);
+
+impl Read for BlockingReader {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        block_on(self.0.read(into))
+    }
+}
+
+/// The default of `max_command_bytes`, without room for the envelope and the id of the command.
+const DEFAULT_MAX_SCRIPT_BYTES: usize = (1 << 20) - 128;
