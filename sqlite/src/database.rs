@@ -52,7 +52,8 @@ impl Database {
     where
         F: Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync + 'static,
     {
-        let database = Self::new(Options::new(path.as_ref()), Arc::new(apply))?;
+        let options = Options::new(path.as_ref());
+        let database = Self::new(options, Arc::new(move |db, at, data, _| apply(db, at, data)))?;
         if let Err(error) = database.check_schema() {
             tracing::warn!("{error}");
         }
@@ -71,8 +72,12 @@ impl Database {
     where
         F: Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync + 'static,
     {
+        Self::checked(options, Arc::new(move |db, at, data, _| apply(db, at, data)))
+    }
+
+    pub(crate) fn checked(options: Options, apply: Arc<ApplyFn>) -> Result<Self, Error> {
         let path = options.path.clone();
-        let database = Self::new(options, Arc::new(apply))?;
+        let database = Self::new(options, apply)?;
         database.check_schema().map_err(|source| Error::Open { path, source })?;
         Ok(database)
     }

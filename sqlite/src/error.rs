@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use kontiki::backup::RestoreError;
-use kontiki::{BoxError, ProposeError, ReadError};
+use kontiki::{BoxError, Outcome, ProposeError, ReadError};
 use rusqlite::ffi;
 
 /// An error of the database, or of a command.
@@ -25,7 +25,7 @@ pub enum Error {
         /// The message of SQLite, for example `UNIQUE constraint failed: users.email`.
         message: String,
     },
-    /// A typed command or its response cannot be encoded or decoded as JSON.
+    /// A typed command cannot be encoded as JSON and decoded again. It was not proposed.
     #[error("cannot convert a command or its response: {0}")]
     Encoding(String),
     /// A file cannot be imported or exported.
@@ -98,6 +98,17 @@ impl Error {
     /// replicas diverge.
     pub fn rejected(reason: impl Display) -> Self {
         Self::Rejected(reason.to_string())
+    }
+
+    /// Returns whether the command has changed the database, if this is an error of
+    /// [`propose`](crate::Sqlite::propose) or [`propose_once`](crate::Sqlite::propose_once).
+    #[must_use]
+    pub fn outcome(&self) -> Outcome {
+        match self {
+            Self::Propose(error) => error.outcome(),
+            Self::Restore(_) => Outcome::Unknown,
+            _ => Outcome::NotApplied,
+        }
     }
 
     /// Returns the kind of the violated constraint, if that is the error.

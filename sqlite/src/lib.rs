@@ -71,6 +71,7 @@ mod files;
 mod function_set;
 mod hash;
 mod history;
+mod json;
 mod lock;
 mod machine;
 mod options;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use async_lock::Semaphore;
 use kontiki::runtime::{Net, Runtime};
-use kontiki::{Applied, Builder, Bytes, CommandId, Raft};
+use kontiki::{Applied, Builder, Bytes, CommandId, ProposeError, Raft};
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,9 +15,10 @@ use crate::background::run_blocking;
 use crate::cluster::migrations;
 use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
-use crate::{Database, Error, Options};
+use crate::{Database, Error, Options, json};
 
-/// A change of the database. It is stored in the log as JSON.
+/// A change of the database. It is stored in the log as JSON. A command or response with a value
+/// that JSON would change, such as an infinite float, is refused.
 ///
 /// # Implementing
 ///
@@ -67,11 +68,16 @@ impl<C: Command> Sqlite<C> {
     ///
     /// See [`Database::open_with`].
     pub fn builder(runtime: impl Runtime + Net, options: Options) -> Result<Builder<Self>, Error> {
-        let apply = |db: &Transaction<'_>, _, command: &[u8]| {
+        let apply = |db: &Transaction<'_>, _, command: &[u8], is_version_8| {
             let response = decode::<C>(command)?.apply(db)?;
-            serde_json::to_vec(&response).map_err(|error| Error::Encoding(error.to_string()))
+            let json = serde_json::to_vec(&response).map_err(encoding_error)?;
+            if is_version_8 {
+                // Like any encoding error, this undoes the command if the other servers agree.
+                json::check(&response, &json).map_err(encoding_error)?;
+            }
+            Ok(json)
         };
-        let database = Database { is_typed: true, ..Database::open_with(options, apply)? };
+        let database = Database { is_typed: true, ..Database::checked(options, Arc::new(apply))? };
         let read_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_READS));
         Ok(database.builder(runtime).map(|raft| Self {
             raft,
@@ -87,8 +93,8 @@ impl<C: Command> Sqlite<C> {
     /// # Errors
     ///
     /// After [`Error::Constraint`] and [`Error::Rejected`], the command has changed nothing.
-    /// [`Error::Propose`] says whether it may have been applied. If it [needs](Command::needs) a
-    /// migration that has not run, the error is [`NotYet`](kontiki::ProposeError::NotYet) or
+    /// [`Error::outcome`] says for each error whether it was applied. If it [needs](Command::needs)
+    /// a migration that has not run, the error is [`NotYet`](kontiki::ProposeError::NotYet) or
     /// [`Error::Migration`].
     pub async fn propose(&self, command: &C) -> Result<C::Response, Error> {
         let command = self.prepare(command).await?;
@@ -168,10 +174,9 @@ impl<C: Command> Sqlite<C> {
     }
 
     async fn prepare(&self, command: &C) -> Result<Bytes, Error> {
-        let json =
-            serde_json::to_vec(command).map_err(|error| Error::Encoding(error.to_string()))?;
-        // Keep a command that no server can decode out of the log. For example, NaN is encoded as
-        // `null`, which does not decode as a float.
+        let json = serde_json::to_vec(command).map_err(encoding_error)?;
+        json::check(command, &json).map_err(encoding_error)?;
+        // Keep a command that no server can decode out of the log.
         decode::<C>(&json)?;
         migrations::ensure_schema(&self.database.files.server, command.needs()).await?;
         // The schema version does not prove that all servers can decode the command: an imported
@@ -196,11 +201,17 @@ impl<C> fmt::Debug for Sqlite<C> {
 }
 
 fn response_of<C: Command>(applied: Applied) -> Result<C::Response, Error> {
-    decode(&crate::response(applied.response)?)
+    let Applied { log_id, response, .. } = applied;
+    serde_json::from_slice(&crate::response(response)?)
+        .map_err(|error| ProposeError::Response { log_id, reason: error.to_string() }.into())
+}
+
+fn encoding_error(error: impl fmt::Display) -> Error {
+    Error::Encoding(error.to_string())
 }
 
 fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(json).map_err(|error| Error::Encoding(error.to_string()))
+    serde_json::from_slice(json).map_err(encoding_error)
 }
 
 /// The limit for concurrent reads. The runtime's blocking threads also write the Raft log, so reads

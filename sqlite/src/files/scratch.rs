@@ -64,8 +64,11 @@ impl ScratchCopy {
         let operation = Operation::Migrate { number, failed_attempts: 0, sql };
         let command =
             Command { log_id: LogId::default(), data: Envelope { operation, inputs }.encode() };
-        let context =
-            ApplyContext { apply: &|_, _, _| Ok(Vec::new()), is_typed: false, has_envelopes: true };
+        let context = ApplyContext {
+            apply: &|_, _, _, _| Ok(Vec::new()),
+            is_typed: false,
+            has_envelopes: true,
+        };
         let reason = match self.writer.apply(context, &[command], None, &mut Vec::new())? {
             BatchEnd::Ambiguous(error) => Some(error.reason),
             BatchEnd::Complete => self.server.progress().history.failure.take().map(|it| it.reason),

@@ -23,8 +23,9 @@ use crate::schema::{self, Schema};
 use crate::server::Server;
 use crate::{Error, position};
 
+/// Executes a command. The last argument says whether the rules of data version 8 apply.
 pub(crate) type ApplyFn =
-    dyn Fn(&Transaction<'_>, LogId, &[u8]) -> Result<Vec<u8>, Error> + Send + Sync;
+    dyn Fn(&Transaction<'_>, LogId, &[u8], bool) -> Result<Vec<u8>, Error> + Send + Sync;
 
 /// The application's `apply` function, and the formats of a batch's commands and responses.
 #[derive(Clone, Copy)]
@@ -208,7 +209,7 @@ impl<'a> Attempt<'a> {
 
     /// Executes a command without an envelope, exactly as the first release does.
     fn execute_legacy(&mut self, db: &Transaction<'_>, command: &Command) -> CommandResult {
-        let apply = || (self.context.apply)(db, command.log_id, &command.data);
+        let apply = || (self.context.apply)(db, command.log_id, &command.data, false);
         let (result, effects) = self.sandbox.run(Rules::Legacy, apply);
         self.has_prepared_ddl |= effects.has_ddl;
         let result = check_result(db, result, &Rules::Legacy, &effects)?;
@@ -241,7 +242,9 @@ impl<'a> Attempt<'a> {
         self.sandbox.install_hooks(db);
         self.sandbox.limit_steps(db, is_limited.then_some(max_steps));
         let (result, effects) = self.sandbox.run(rules, || match (operation, &before.migration) {
-            (Operation::Command(data), _) => (self.context.apply)(db, command.log_id, data),
+            (Operation::Command(data), _) => {
+                (self.context.apply)(db, command.log_id, data, inputs.is_version_8)
+            }
             (_, Some(migration)) => {
                 Ok(migration.run(db, self.mode.cascades).map(|()| Vec::new())?)
             }
