@@ -86,7 +86,7 @@ pub(crate) fn warn_of_wal_reset_bug(connection: &Connection) -> Result<()> {
     if rusqlite::version_number() < 3_051_003 && connection.prepare(litestream)?.exists([])? {
         tracing::warn!(
             "with Litestream, the WAL-reset bug of SQLite {} can corrupt the database; update to \
-             rusqlite 0.39, or link SQLite 3.51.3",
+             rusqlite 0.39, without the feature `rusqlite-before-0-38` of kontiki-sqlite",
             rusqlite::version()
         );
     }

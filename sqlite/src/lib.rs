@@ -38,6 +38,8 @@
 //!
 //! The feature `bundled`, which is on by default, compiles SQLite from source. Without it, all
 //! servers must have the same version of SQLite.
+//! The default feature `rusqlite-before-0-38` keeps the API of the re-exported rusqlite. Turn it
+//! off to get rusqlite 0.39, whose SQLite no longer has the WAL-reset bug.
 
 // Terms in the private modules:
 //

@@ -12,11 +12,11 @@ pub(crate) fn check() -> Result<(), String> {
     // tonic needs a newer tokio, which must not raise the minimum of the other packages.
     let with_newer_tokio = |manifest: String| manifest.replace(TOKIO, TOKIO_OF_TONIC);
     compile(|_| true, with_newer_tokio)?;
-    test_oldest_rusqlite()
+    test_range_of_rusqlite()
 }
 
-/// Each version of rusqlite has another SQLite, so compiling is not enough. CI uses the newest.
-fn test_oldest_rusqlite() -> Result<(), String> {
+/// Each version of rusqlite has another SQLite, so compiling is not enough. CI uses the default.
+fn test_range_of_rusqlite() -> Result<(), String> {
     let Copy(copy) = Copy::of_sources()?;
     let manifest = read(&copy.join("sqlite/Cargo.toml"))?;
     let range = manifest.split_once("rusqlite = { version = \">=");
@@ -25,9 +25,15 @@ fn test_oldest_rusqlite() -> Result<(), String> {
     let released = copy.join("tests/tools/released/Cargo.toml");
     let sections = ["dependencies]", "dev-dependencies]", "features]"];
     write(&released, &without_sections(&read(&released)?, &sections))?;
-    run(&mut project::cargo(&copy, &format!("update rusqlite --precise {oldest}"))?)?;
-    let mut test = project::cargo(&copy, "test --package kontiki-sqlite --target-dir")?;
-    run(test.arg(project::target()?.join("minimal-versions")))
+    let test = |version: &str| {
+        run(&mut project::cargo(&copy, &format!("update rusqlite --precise {version}"))?)?;
+        let test = "test --package kontiki-sqlite --target-dir";
+        run(project::cargo(&copy, test)?.arg(project::target()?.join("minimal-versions")))
+    };
+    test(oldest)?;
+    // In a workspace, an optional dependency limits the versions even without its feature.
+    write(&copy.join("sqlite/Cargo.toml"), &manifest.replace(", <0.36", ""))?;
+    test(NEWEST_RUSQLITE)
 }
 
 /// Checks the published packages that `is_selected` accepts, after `change` has edited each
@@ -64,5 +70,6 @@ fn without_sections(manifest: &str, starts: &[&str]) -> String {
 }
 
 const GRPC: &str = "kontiki-transport-grpc";
+const NEWEST_RUSQLITE: &str = "0.39.0";
 const TOKIO: &str = "tokio = { version = \"1.32\"";
 const TOKIO_OF_TONIC: &str = "tokio = { version = \"1.38\"";

@@ -48,8 +48,8 @@ fn execute(db: &Transaction<'_>, _: LogId, sql: &[u8]) -> Result<Vec<u8>, Error>
         match statement.split_once(' ').unwrap_or((statement, "")) {
             ("columns", sql) => response = db.prepare_cached(sql)?.column_count().to_string(),
             ("ignore", sql) => drop(db.execute(sql, [])),
-            ("interrupt", _) => db.progress_handler(1_000, Some(|| true)),
-            ("unhook", _) => db.update_hook(None::<fn(_, &str, &str, _)>),
+            ("interrupt", _) => _ = &db.progress_handler(1_000, Some(|| true)),
+            ("unhook", _) => _ = &db.update_hook(None::<fn(_, &str, &str, _)>),
             ("keys", "off") => {
                 _ = db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?
             }
@@ -94,7 +94,7 @@ fn try_apply(machine: &mut dyn StateMachine, sql: &[&str]) -> kontiki::BoxResult
 }
 
 fn number(database: &Database, sql: &str) -> u64 {
-    database.read(|db| db.query_row(sql, [], |row| row.get(0))).unwrap()
+    database.read(|db| db.query_row(sql, [], |row| row.get(0).map(i64::cast_unsigned))).unwrap()
 }
 
 /// Returns a command whose response depends on all earlier ones. Some are rejected.

@@ -105,7 +105,7 @@ fn long_read_keeps_its_state_and_does_not_block_a_restore() {
     let seen = database.read(|old| {
         receiver.receive_from(&mut sender);
         assert_eq!(number(&database, "SELECT n FROM t"), 1);
-        old.query_row("SELECT n FROM t", [], |row| row.get::<_, u64>(0))
+        old.query_row("SELECT n FROM t", [], |row| row.get::<_, i64>(0))
     });
     assert_eq!(seen.unwrap(), 0);
     assert_eq!(receiver.state(), sender.state());

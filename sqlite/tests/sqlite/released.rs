@@ -34,7 +34,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn orders(database: &Database) -> Vec<(u64, String, String)> {
+fn orders(database: &Database) -> Vec<(i64, String, String)> {
     let rows = database.read(|db| {
         let mut query = db.prepare("SELECT id, item, created FROM orders ORDER BY id")?;
         query.query_map([], |row| row.try_into())?.collect()
