@@ -100,7 +100,7 @@ impl<C: Command> Sqlite<C> {
         let command = self.prepare(command).await?;
         match response_of::<C>(self.raft.propose(command.clone()).await?) {
             Err(Error::Rejected(reason))
-                if reason.contains("no such")
+                if ["no such", "wrong number"].iter().any(|it| reason.contains(it))
                     && Box::pin(migrations::has_got_function(
                         &self.database.files.server,
                         &reason,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki::{Change, StopReason};
+use kontiki::{Change, Health, StopReason};
 use kontiki_sqlite::Options;
 
 use crate::plain;
@@ -30,6 +30,8 @@ fn different_outcome_is_reported_by_default_and_no_server_stops() {
         let found = servers[0].database().divergence().unwrap();
         assert_eq!((found.different, found.is_outvoted), (vec![servers[2].raft().id()], false));
         assert!(servers[2].raft().status().counters.state_differences > 0);
+        let health = |n: usize| servers[n].raft().status().health();
+        assert_eq!([health(0), health(2)], [Health::Ready, Health::Diverged]);
 
         // The hash is stored, and stays different after the rows have become equal.
         servers.execute("UPDATE accounts SET balance = 0").await;
@@ -88,6 +90,7 @@ fn regular_comparison_finds_a_row_that_no_command_changes() {
 
         plain::execute(&servers.path(2), "UPDATE accounts SET balance = 10");
         servers.until(async || servers[2].database().divergence().is_none()).await;
+        assert_ne!(servers[2].raft().status().health(), Health::Diverged);
         servers.stop_all().await;
     });
 }

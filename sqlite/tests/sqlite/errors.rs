@@ -14,7 +14,7 @@ const STALE_INDEX: &str = "CREATE TABLE notes (body) | INSERT INTO notes VALUES 
     CREATE VIRTUAL TABLE search USING fts5 (body, content = notes)";
 const DELETE: &str = "INSERT INTO search (search, rowid, body) VALUES ('delete', 1, 'green tea')";
 
-fn with_slug(options: Options) -> Options {
+pub(crate) fn with_slug(options: Options) -> Options {
     options.on_connect(|db: &Connection| {
         let flags = FunctionFlags::SQLITE_DETERMINISTIC;
         db.create_scalar_function("slug", 1, flags, |it| Ok(it.get::<String>(0)?.to_lowercase()))
@@ -109,7 +109,12 @@ fn server_that_lacks_a_function_stops_instead_of_rejecting() {
 #[test]
 fn server_without_a_quorum_waits_and_can_shut_down() {
     run(async |runtime| {
-        let mut servers = Servers::start_all(runtime, 3, |options| options).await;
+        let mut servers = Servers::start_all(runtime, 3, |options| {
+            options.on_connect(|db| {
+                db.create_scalar_function("cut", 0, FunctionFlags::empty(), |_| Ok(0))
+            })
+        })
+        .await;
         servers.execute(STALE_INDEX).await;
         servers.stop(2).await;
         // The last server is cut off when it has received the command.

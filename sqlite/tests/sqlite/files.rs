@@ -1,7 +1,10 @@
 //! Files of the user, corrupt files, and files that shrink.
 
 use std::fs;
+use std::time::Duration;
 
+use kontiki::blocking::block_on;
+use kontiki::runtime::Runtime as _;
 use kontiki::{DatabaseMismatch, StartError};
 use kontiki_sqlite::Error;
 
@@ -24,6 +27,59 @@ fn single_server_begins_with_its_file_and_a_joining_server_keeps_its_own() {
         servers[1].raft().join([address(0)]).await.unwrap();
         assert_eq!(servers.content().await["t"].len(), 1);
         assert_eq!(plain::number(&servers.file("1.db.kept-1"), COUNT), 1);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn server_with_a_file_joins_through_a_list() {
+    run(async |runtime| {
+        let mut servers = Servers::new(runtime, 3);
+        plain::execute(&servers.path(1), OWN);
+        servers.launch(0, servers.unlisted(0, |it| it).unwrap().single_server()).await;
+        servers.execute("CREATE TABLE t (n)").await;
+        servers.start(1).await;
+        assert!(servers.content().await.contains_key("t"));
+        assert_eq!(plain::number(&servers.file("1.db.kept-1"), COUNT), 1);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn file_that_is_open_elsewhere_gets_no_other_page_size() {
+    run(async |runtime| {
+        let mut servers = Servers::start_all(runtime, 1, |options| options).await;
+        plain::execute(&servers.file("new.db"), &format!("PRAGMA page_size = 8192; {OWN}"));
+        let other = kontiki_sqlite::Connection::open(servers.path(0)).unwrap();
+        let before = plain::dump(&other);
+        servers[0].database().import(servers.file("new.db")).await.unwrap_err();
+        assert!(servers.stop_reason(0).await.contains("another program has the database open"));
+        assert_eq!(plain::dump(&other), before);
+        drop(other);
+        servers.roll(&[0], |options| options).await;
+        assert_eq!(servers.number(0, COUNT).await, 1);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn shutdown_waits_for_the_thread_of_a_cancelled_backup() {
+    run(async |runtime| {
+        let ((arrive, arrived), clock) = (smol::channel::bounded(1), runtime.clone());
+        let slow_check = move |_: &kontiki_sqlite::Connection| {
+            if std::thread::current().name() == Some("kontiki-sqlite-check")
+                && arrive.try_send(()).is_ok()
+            {
+                block_on(clock.timer(clock.now() + Duration::from_secs(1)));
+            }
+            Ok(())
+        };
+        let mut servers = Servers::start_all(runtime, 1, |options| options).await;
+        servers.execute("CREATE TABLE t (n)").await;
+        servers.roll(&[0], |options| options.on_connect(slow_check.clone())).await;
+        let backup = async { panic!("{:?}", servers[0].raft().backup(&mut Vec::new()).await) };
+        smol::future::or(arrived.recv(), backup).await.unwrap();
+        servers.roll(&[0], |options| options).await;
         servers.stop_all().await;
     });
 }

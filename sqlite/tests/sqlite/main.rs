@@ -19,6 +19,8 @@ mod divergence;
 mod envelopes;
 mod errors;
 mod files;
+mod functions;
+mod migrations;
 mod neighbours;
 mod plain;
 #[cfg(target_os = "linux")]
@@ -26,8 +28,11 @@ mod power;
 mod property;
 mod released;
 mod replica;
+mod rollouts;
+mod scripts;
 mod servers;
 mod typed;
+mod values;
 
 /// Runs a test with nodes.
 fn run(test: impl AsyncFnOnce(&TestRuntime)) {

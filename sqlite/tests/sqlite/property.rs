@@ -6,14 +6,12 @@ use kontiki::{Bytes, LogId};
 use kontiki_sqlite::Connection;
 
 use crate::plain;
-use crate::replica::{Replica, command, vacuum};
+use crate::replica::{Replica, command, in_version_8, vacuum};
 
 #[test]
 fn replicas_stay_equal_to_each_other_and_to_plain_sqlite() {
-    let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
-    let (first, seeds, mut accepted) =
-        (number("SQLITE_FIRST_SEED", 0), number("SQLITE_SEEDS", 30), 0);
-    for seed in first..first + seeds {
+    let mut accepted = 0;
+    for seed in seeds(30) {
         let mut rng = Rng::with_seed(seed);
         // Plain SQLite has another clock and other random numbers.
         let is_repeatable = seed % 3 != 0;
@@ -22,6 +20,7 @@ fn replicas_stay_equal_to_each_other_and_to_plain_sqlite() {
         let log: Vec<Bytes> = (0..)
             .zip(&sql)
             .map(|(number, sql)| if sql.is_empty() { vacuum() } else { command(number, sql) })
+            .map(|envelope| if seed % 2 == 0 { in_version_8(envelope) } else { envelope })
             .collect();
         let (responses, replicas) = replicate(&mut rng, &log, &format!("seed {seed}: {sql:#?}"));
         for replica in &replicas[1..] {
@@ -32,8 +31,14 @@ fn replicas_stay_equal_to_each_other_and_to_plain_sqlite() {
         }
         accepted += responses.iter().filter(|it| !it.starts_with("error")).count() as u64;
     }
-    let percent = 100 * accepted / (seeds * COMMANDS);
+    let percent = 100 * accepted / (seeds(30).count() as u64 * COMMANDS);
     assert!((40..90).contains(&percent), "{percent} % of the commands were accepted");
+}
+
+pub(crate) fn seeds(default_count: u64) -> std::ops::Range<u64> {
+    let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
+    let first = number("SQLITE_FIRST_SEED", 0);
+    first..first + number("SQLITE_SEEDS", default_count)
 }
 
 /// Returns the responses, which must be the same on each replica that computes them.
@@ -83,14 +88,14 @@ fn on_plain_sqlite(seed: u64, commands: &[String], responses: &[String]) -> plai
 }
 
 /// All tables have the columns `k`, `a` and `b`, so that most statements fit most tables.
-struct Generator {
-    rng: Rng,
-    is_repeatable: bool,
+pub(crate) struct Generator {
+    pub(crate) rng: Rng,
+    pub(crate) is_repeatable: bool,
 }
 
 impl Generator {
     /// An empty command is a vacuum.
-    fn command(&mut self, number: u64) -> String {
+    pub(crate) fn command(&mut self, number: u64) -> String {
         match number {
             0..TABLES => self.create(&format!("t{number}")),
             TABLES => "CREATE VIRTUAL TABLE search USING fts5 (body)".to_owned(),
@@ -194,4 +199,4 @@ impl Generator {
 }
 
 const COMMANDS: u64 = 150;
-const TABLES: u64 = 3;
+pub(crate) const TABLES: u64 = 3;

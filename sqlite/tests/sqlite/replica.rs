@@ -78,6 +78,22 @@ pub(crate) fn migration(number: u32, sql: &str) -> Bytes {
     envelope(1, 0, &[&number.to_le_bytes(), sql.as_bytes()].concat())
 }
 
+/// Returns an attempt of a migration with the rules of data version 8.
+pub(crate) fn attempt(number: u32, failed_attempts: u32, sql: &str) -> Bytes {
+    let numbers = [number, failed_attempts].map(u32::to_le_bytes);
+    in_version_8(envelope(1, 0, &[numbers.as_flattened(), sql.as_bytes()].concat()))
+}
+
+pub(crate) fn agreement(json: &str) -> Bytes {
+    in_version_8(envelope(4, 0, json.as_bytes()))
+}
+
+pub(crate) fn in_version_8(envelope: Bytes) -> Bytes {
+    let mut bytes = Vec::from(envelope);
+    bytes[1] |= 2;
+    bytes.into()
+}
+
 pub(crate) fn vacuum() -> Bytes {
     envelope(2, 0, &[])
 }

@@ -40,7 +40,10 @@ pub(crate) struct Servers {
 impl Servers {
     /// Prepares servers without starting them.
     pub(crate) fn new(runtime: &TestRuntime, count: usize) -> Self {
-        let (network, directory) = (Network::new(runtime.clone()), tempfile::tempdir().unwrap());
+        let (network, directory) = (
+            Network::new(runtime.clone()),
+            tempfile::tempdir_in(crate::memory_if_available()).unwrap(),
+        );
         Self { runtime: runtime.clone(), network, running: vec![None; count], directory }
     }
 
@@ -73,6 +76,15 @@ impl Servers {
     /// Shuts a server down, which may have stopped already, and closes its database.
     pub(crate) async fn stop(&mut self, n: usize) {
         let _ = self.running[n].take().unwrap().raft().clone().shutdown().await;
+    }
+
+    /// Restarts these servers one after another with a release.
+    pub(crate) async fn roll(&mut self, servers: &[usize], options: impl Fn(Options) -> Options) {
+        for &n in servers {
+            self.stop(n).await;
+            self.start_with(n, &options).await;
+            self[n].raft().ready(LIMIT).await.unwrap();
+        }
     }
 
     pub(crate) async fn stop_all(mut self) {
@@ -174,6 +186,12 @@ impl Servers {
             panic!("server {n} has not reported {text:?}")
         };
         smol::future::or(found, late).await
+    }
+
+    /// Waits until the status of a server shows a failed migration. Returns the error.
+    pub(crate) async fn migration_error(&self, n: usize) -> String {
+        self.until(async || self[n].raft().status().migration_error.is_some()).await;
+        self[n].raft().status().migration_error.unwrap()
     }
 
     /// Waits until a server has stopped. Returns the reason.

@@ -1,0 +1,206 @@
+//! The property test for clusters: generated migrations and commands, with restarts and rolling
+//! releases. The seed determines the steps, but not the timing.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use fastrand::Rng;
+use kontiki::Outcome;
+use kontiki::blocking::block_on;
+use kontiki::runtime::Runtime as _;
+use kontiki_conformance::TestRuntime;
+use kontiki_sqlite::{Error, Options};
+use rusqlite::functions::FunctionFlags;
+
+use crate::property::{Generator, TABLES, seeds};
+use crate::run;
+use crate::servers::{LIMIT, Servers};
+
+#[test]
+fn property_no_migration_stops_a_server_or_runs_twice() {
+    for seed in seeds(3) {
+        println!("seed {seed}");
+        run(async |runtime| {
+            let mut world = World::new(runtime, seed).await;
+            for _ in 0..2 {
+                world.add_migration().await;
+            }
+            world.check().await;
+        });
+    }
+}
+
+/// A build of the application.
+#[derive(Clone, Default)]
+struct Release {
+    migrations: Vec<String>,
+    /// It has the functions `f1` to this one.
+    functions: usize,
+}
+
+struct World {
+    servers: Servers,
+    generator: Generator,
+    rng: Rng,
+    newest: Release,
+    installed: [Release; 3],
+    /// How often each server has begun each migration.
+    runs: Arc<Mutex<BTreeMap<(usize, u32), u32>>>,
+    acknowledged: i64,
+    unknown: i64,
+}
+
+impl World {
+    async fn new(runtime: &TestRuntime, seed: u64) -> Self {
+        let mut rng = Rng::with_seed(seed);
+        let mut generator = Generator { rng: rng.fork(), is_repeatable: false };
+        let mut tables: Vec<_> = (0..=TABLES).map(|number| generator.command(number)).collect();
+        tables.push(
+            "CREATE TABLE ids (id INTEGER PRIMARY KEY AUTOINCREMENT, n); CREATE TABLE done (n)"
+                .into(),
+        );
+        let newest = Release { migrations: vec![tables.join(";")], functions: 0 };
+        let (servers, installed) = (Servers::new(runtime, 3), [(); 3].map(|()| newest.clone()));
+        let (runs, acknowledged, unknown) = Default::default();
+        let mut world =
+            Self { servers, generator, rng, newest, installed, runs, acknowledged, unknown };
+        for n in 0..3 {
+            world.start(n).await;
+        }
+        assert_eq!(world.outcome().await, None);
+        world
+    }
+
+    /// Rolls out a migration, and then corrected releases until it has succeeded.
+    async fn add_migration(&mut self) {
+        let number = self.newest.migrations.len() + 1;
+        let (is_slow, function) = (self.rng.u8(..5) == 0, self.newest.functions + 1);
+        let begin =
+            format!("SELECT began({number}, {is_slow}); INSERT INTO done VALUES ({number})");
+        let parts = [
+            "CREATE TEMP TABLE copy (id INTEGER PRIMARY KEY AUTOINCREMENT)".to_owned(),
+            self.generator.command(u64::MAX).replace(" | ", ";"),
+            format!("UPDATE ids SET n = f{function}(id)"),
+            format!("CREATE VIEW v{number} AS SELECT f{function}(id) FROM ids"),
+            "INSERT INTO ids (id) VALUES (0), (0)".to_owned(),
+        ];
+        let parts: Vec<_> = parts.into_iter().filter(|_| self.rng.u8(..3) == 0).collect();
+        self.newest.migrations.push(format!("{begin}; {}", parts.join(";")));
+        self.newest.functions += usize::from(self.rng.bool());
+        for releases in 1.. {
+            self.roll_out().await;
+            // The status has the old error until the next attempt has ended.
+            let runs = |n| self.runs.lock().unwrap().get(&(n, number as u32)).copied();
+            self.servers.until(async || (0..3).all(|n| runs(n) >= Some(releases))).await;
+            let error = self.outcome().await;
+            let n = self.rng.usize(..3);
+            self.restart(n).await;
+            let runs = self.runs.lock().unwrap().clone();
+            assert!(
+                (0..3).all(|n| runs[&(n, number as u32)] == releases),
+                "{runs:?} after {releases}: {error:?}"
+            );
+            match error {
+                None => return,
+                Some(error) if error.contains("no such function") => self.newest.functions += 1,
+                Some(_) => self.newest.migrations[number - 1] = begin.clone(),
+            }
+        }
+    }
+
+    async fn roll_out(&mut self) {
+        let mut order = [0, 1, 2];
+        self.rng.shuffle(&mut order);
+        for n in order {
+            self.installed[n] = self.newest.clone();
+            self.restart(n).await;
+        }
+    }
+
+    /// The others decide commands while this server is off.
+    async fn restart(&mut self, n: usize) {
+        self.servers.stop(n).await;
+        let other = (n + self.rng.usize(1..3)) % 3;
+        self.write(other).await;
+        self.start(n).await;
+        self.servers[n].raft().ready(LIMIT).await.unwrap();
+        self.write(n).await;
+    }
+
+    async fn write(&mut self, n: usize) {
+        let commands = [
+            self.generator.command(u64::MAX),
+            format!("UPDATE ids SET n = f{}(coalesce(n, id))", self.newest.functions),
+            "UPDATE sqlite_sequence SET seq = seq + 10".to_owned(),
+        ];
+        for sql in commands.iter().filter(|sql| !sql.is_empty()) {
+            // Any outcome is right if all servers have it.
+            let _ = self.servers.propose(n, sql).await;
+        }
+        match self.servers.propose(n, "INSERT INTO ids (n) VALUES (1)").await {
+            Ok(_) => self.acknowledged += 1,
+            Err(error @ (Error::Propose(_) | Error::Read(_))) => {
+                self.unknown += i64::from(error.outcome() != Outcome::NotApplied)
+            }
+            Err(error) => panic!("the old schema does not serve: {error}"),
+        }
+    }
+
+    /// Waits until all servers report the same outcome of the last migration. Returns the error.
+    async fn outcome(&self) -> Option<String> {
+        let (servers, last) = (&self.servers, self.newest.migrations.len() as u32);
+        for n in 0..3 {
+            servers[n].raft().ready(LIMIT).await.unwrap();
+        }
+        let stored = "SELECT max(owner ->> '$.failure.reason') FROM _kontiki WHERE owner GLOB '{*'";
+        let error: Option<String> =
+            servers[0].database().read(|db| db.query_row(stored, [], |row| row.get(0))).unwrap();
+        let expected = error.as_ref().map(|it| format!("migration {last} has failed: {it}"));
+        let agrees = |n: usize| {
+            servers[n].raft().status().migration_error == expected
+                && servers[n].database().schema_version() == last - u32::from(error.is_some())
+        };
+        servers.until(async || (0..3).all(agrees)).await;
+        error
+    }
+
+    async fn start(&mut self, n: usize) {
+        let Release { migrations, functions } = self.installed[n].clone();
+        let shared = (Arc::clone(&self.runs), self.servers.runtime.clone());
+        let release = |options: Options| {
+            let shared = shared.clone();
+            options.migrations(&migrations).on_connect(move |db| {
+                let (shared, flags) =
+                    (std::panic::AssertUnwindSafe(shared.clone()), FunctionFlags::SQLITE_UTF8);
+                db.create_scalar_function("began", 2, flags, move |call| {
+                    let (runs, runtime) = &*shared;
+                    *runs.lock().unwrap().entry((n, call.get(0)?)).or_default() += 1;
+                    if call.get(1)? {
+                        block_on(runtime.timer(runtime.now() + TIMEOUT * 5 / 4));
+                    }
+                    Ok(0)
+                })?;
+                (1..=functions).try_for_each(|f| {
+                    db.create_scalar_function(&*format!("f{f}"), 1, flags, |call| {
+                        Ok(call.get::<i64>(0)? + 1)
+                    })
+                })
+            })
+        };
+        let builder = self.servers.builder(n, release).unwrap();
+        self.servers.launch(n, builder.configure(|it| it.request_timeout = TIMEOUT)).await;
+    }
+
+    async fn check(self) {
+        let content = self.servers.content().await;
+        assert_eq!(content["done"].len(), self.newest.migrations.len() - 1);
+        let surplus = content["ids"].len() as i64 - self.acknowledged;
+        assert!(self.acknowledged > 0 && (0..=self.unknown).contains(&surplus), "{surplus}");
+        assert!(self.servers[0].database().compare().await.unwrap().is_equal());
+        self.servers.stop_all().await;
+    }
+}
+
+/// The request timeout. A slow migration takes longer.
+const TIMEOUT: Duration = Duration::from_secs(3);
