@@ -83,6 +83,7 @@ struct Generation {
 
 impl Store {
     pub fn open(path: impl AsRef<Path>) -> BoxResult<Self> {
+        create_if_missing(path.as_ref())?;
         let db = Database::builder(path).open()?;
         let meta = db.keyspace("kontiki", KeyspaceCreateOptions::default)?;
         let number = load(&db.snapshot(), &meta, "generation")?.unwrap_or(0_u64);
@@ -290,6 +291,22 @@ impl Generation {
             _ => Err("the snapshot belongs to another application".into()),
         }
     }
+}
+
+/// fjall cannot open a database whose creation was interrupted, so that happens under another name.
+fn create_if_missing(path: &Path) -> BoxResult<()> {
+    if !path.try_exists()? {
+        let (path, new) = (std::path::absolute(path)?, path.with_extension("kontiki-new"));
+        if new.try_exists()? {
+            std::fs::remove_dir_all(&new)?;
+        }
+        drop(Database::builder(&new).open()?);
+        std::fs::rename(new, &path)?;
+        if let Some(parent) = path.parent().filter(|_| cfg!(unix)) {
+            std::fs::File::open(parent)?.sync_all()?;
+        }
+    }
+    Ok(())
 }
 
 fn load<T: FromStr<Err: Into<BoxError>>>(

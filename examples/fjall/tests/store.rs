@@ -13,7 +13,7 @@ use kontiki_transport_tcp::Tcp;
 use store::{Put, Reply, Store};
 
 fn open(directory: &Path) -> Box<dyn StateMachine> {
-    Store::open(directory).unwrap().machine()
+    Store::open(directory.join("db")).unwrap().machine()
 }
 
 fn command(number: u64) -> Bytes {
