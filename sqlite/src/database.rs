@@ -13,6 +13,7 @@ use rusqlite::{Connection, Transaction};
 use crate::background::run_blocking;
 use crate::cluster::{migrations, tables};
 use crate::envelope::Operation;
+use crate::error::WRONG_ARGUMENTS;
 use crate::files::DatabaseFiles;
 use crate::files::plain::{self, Import};
 use crate::files::reader::Reader;
@@ -287,16 +288,18 @@ impl Database {
         for fault in unusable {
             // If the other servers have the same fault, only a running cluster can repair it.
             let may_be_everywhere = match progress.history.functions {
-                Some(_) => {
-                    ["function", "collation"].iter().any(|kind| fault.error.contains(kind))
-                        && !progress.missing_functions().is_named_in(&fault.error)
+                Some(_) => !progress.missing_functions().is_named_in(&fault.error),
+                None if views.contains(&fault.name) || fault.error.contains(WRONG_ARGUMENTS) => {
+                    true
                 }
                 None => {
-                    views.contains(&fault.name)
-                        || progress.schema_version < server.options.schema_version()
+                    !progress.is_imported()
+                        && progress.schema_version < server.options.schema_version()
                 }
             };
-            if !may_be_everywhere {
+            // A table cannot have been created without its module or tokenizer.
+            let is_module = ["module:", "tokenizer"].iter().any(|kind| fault.error.contains(kind));
+            if is_module || !may_be_everywhere {
                 return Err(fault.into());
             }
             tracing::warn!("{fault}, or remove its use in a migration");

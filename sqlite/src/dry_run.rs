@@ -71,7 +71,7 @@ fn run(options: &Options, file: &Path) -> Result<Vec<CheckedMigration>, BoxError
         }
         copied => copied?,
     }
-    let (mut copy, mut checked) = (ScratchCopy::open(&path, options)?, Vec::new());
+    let (mut copy, mut checked) = (ScratchCopy::open(&path, options, false)?, Vec::new());
     while let Some(sql) = options.migrations.get(copy.schema_version() as usize) {
         let (old_warnings, began) = (copy.writer.refused_defaults()?, Instant::now());
         copy.migrate(SystemTime::now())?;

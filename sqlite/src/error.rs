@@ -239,6 +239,8 @@ pub(crate) fn message(error: &rusqlite::Error) -> &str {
     }
 }
 
+/// The error for a function that exists only with other arguments, or is built in and hidden.
+pub(crate) const WRONG_ARGUMENTS: &str = "wrong number of arguments";
 /// The advice for a server whose database is corrupt or differs.
 pub(crate) const RESET_ADVICE: &str = "\
     if the other servers are healthy, stop this one, run `kontiki data reset`, and start it again; \

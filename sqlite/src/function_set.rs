@@ -1,22 +1,25 @@
-//! The SQL functions and collations that a release has, or that commands may use.
+//! The SQL functions, collations and modules that a release has, or that commands may use.
 //!
 //! A server that applies a command late may have a newer release than the servers that decided it.
 //! So the usable set is replicated state, and the writer removes all others from its connection.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 
 use rusqlite::functions::FunctionFlags;
-use rusqlite::{Connection, Result};
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, Result, ToSql, params_from_iter};
 use serde::{Deserialize, Serialize};
 
 use crate::hash::chain;
+use crate::lock::lock;
 use crate::schema::{quote, text};
 
 /// Each name is in lower case.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct FunctionSet(pub(crate) BTreeSet<Function>);
 
-/// A name, and the number of arguments, [`ANY`] or [`COLLATION`].
+/// A name, and the number of arguments or one of the kinds at the end of this file.
 pub(crate) type Function = (String, i32);
 
 impl FunctionSet {
@@ -24,8 +27,16 @@ impl FunctionSet {
         let mut all = BTreeSet::new();
         connection.pragma_query(None, "function_list", |row| {
             // Versions of SQLite describe the arguments of their own functions differently.
-            let arguments = if row.get("builtin")? { ANY } else { row.get("narg")? };
-            all.insert((text(row, 0)?.to_ascii_lowercase(), arguments.max(ANY)));
+            let arguments = if row.get("builtin")? { BUILT_IN } else { ANY.max(row.get("narg")?) };
+            all.insert((text(row, 0)?.to_ascii_lowercase(), arguments));
+            Ok(())
+        })?;
+        connection.pragma_query(None, "module_list", |row| {
+            let name = text(row, 0)?.to_ascii_lowercase();
+            // SQLite registers these at their first use.
+            if !["json_", "jsonb_", "pragma_"].iter().any(|it| name.starts_with(it)) {
+                all.insert((name, MODULE));
+            }
             Ok(())
         })?;
         let mut collations = connection.prepare("PRAGMA collation_list")?;
@@ -38,27 +49,32 @@ impl FunctionSet {
         Ok(Self(all))
     }
 
-    pub(crate) fn has(&self, (name, arguments): &Function) -> bool {
-        let mut variants = self.0.range((name.clone(), COLLATION)..=(name.clone(), i32::MAX));
-        variants.any(|(_, other)| other == arguments || *other.min(arguments) == ANY)
+    pub(crate) fn has(&self, function: &Function) -> bool {
+        self.0.contains(function)
     }
 
     pub(crate) fn without(&self, other: &Self) -> Self {
-        Self(self.0.difference(&other.0).filter(|one| !other.has(one)).cloned().collect())
+        Self(&self.0 - &other.0)
     }
 
-    pub(crate) fn is_like(&self, other: &Self) -> bool {
-        self.without(other).0.is_empty() && other.without(self).0.is_empty()
+    pub(crate) fn modules(&self) -> Vec<String> {
+        self.0.iter().filter(|(_, kind)| *kind == MODULE).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns whether an error of SQLite complains about one of these functions.
     pub(crate) fn is_named_in(&self, message: &str) -> bool {
         let message = message.to_ascii_lowercase();
-        let is_in_name = |c: char| c.is_alphanumeric() || c == '_';
-        let rests = ["function: ", "function ", "sequence: "].map(|it| message.split_once(it));
-        rests.into_iter().flatten().any(|(_, rest)| {
-            let mut ends = self.0.iter().filter_map(|(name, _)| rest.strip_prefix(name));
-            ends.any(|end| !end.starts_with(is_in_name))
+        self.0.iter().any(|(name, kind)| {
+            let labels = match *kind {
+                COLLATION => &["collation sequence: "][..],
+                MODULE => &["such module: ", "such table: ", "such table: main."],
+                _ => &["function: ", "arguments to function "],
+            };
+            let end = |label| message.split_once(label)?.1.strip_prefix(name);
+            labels
+                .iter()
+                .filter_map(end)
+                .any(|end| !end.starts_with(|c: char| c.is_alphanumeric() || c == '_'))
         })
     }
 
@@ -68,18 +84,62 @@ impl FunctionSet {
         })
     }
 
-    pub(crate) fn remove_from(&self, connection: &Connection) -> Result<()> {
-        self.0.iter().try_for_each(|(name, arguments)| {
-            if *arguments == COLLATION {
-                return connection.remove_collation(name.as_str());
+    /// Makes a connection with these functions give the results of one with the `usable` ones, or
+    /// fail. Modules cannot be removed, so the sandbox refuses them.
+    pub(crate) fn restrict(&self, connection: &Connection, usable: &Self) -> Result<()> {
+        // Also remove what this release lacks, or SQLite would pick another function of that name.
+        for function @ (name, kind) in self.0.symmetric_difference(&usable.0) {
+            match (name.as_str(), *kind) {
+                (_, MODULE) => {}
+                (name, COLLATION) => connection.remove_collation(name)?,
+                (_, BUILT_IN) if usable.has(function) || usable.has(&(name.clone(), ANY)) => {}
+                ("like", 2 | 3) | ("lower" | "upper", 1) if self.has(function) => {
+                    restore_built_in(connection, name, *kind)?
+                }
+                // A built-in function cannot be removed, but a removed replacement hides it.
+                (name, kind) => {
+                    let (arguments, flags) = (kind.max(ANY), FunctionFlags::SQLITE_UTF8);
+                    connection.create_scalar_function(name, arguments, flags, |_| Ok(0))?;
+                    connection.remove_function(name, arguments)?;
+                }
             }
-            // A built-in function cannot be removed, but a removed replacement hides it.
-            let (name, flags) = (name.as_str(), FunctionFlags::SQLITE_UTF8);
-            connection.create_scalar_function(name, *arguments, flags, |_| Ok(0))?;
-            connection.remove_function(name, *arguments)
-        })
+        }
+        Ok(())
     }
 }
 
+/// Undoes one of the usual replacements for Unicode, with SQLite's function on another connection.
+fn restore_built_in(connection: &Connection, name: &str, arguments: i32) -> Result<()> {
+    let plain = Mutex::new(Connection::open_in_memory()?);
+    let select =
+        format!("SELECT {name}({})", (0..arguments).map(|_| "?").collect::<Vec<_>>().join(", "));
+    let flags = FunctionFlags::SQLITE_UTF8
+        | FunctionFlags::SQLITE_DETERMINISTIC
+        | FunctionFlags::SQLITE_INNOCUOUS;
+    connection.create_scalar_function(name, arguments, flags, move |call| {
+        let values = (0..call.len()).map(|at| ToSqlOutput::Borrowed(call.get_raw(at)));
+        let plain = lock(&plain);
+        plain.prepare_cached(&select)?.query_row(params_from_iter(values), |row| {
+            Ok(match row.get_ref(0)? {
+                ValueRef::Text(bytes) => Box::new(RawText(bytes.to_vec())) as Box<dyn ToSql>,
+                _ => Box::new(row.get::<_, Option<i64>>(0)?),
+            })
+        })
+    })
+}
+
+/// Text that need not be valid UTF-8.
+struct RawText(Vec<u8>);
+
+impl ToSql for RawText {
+    fn to_sql(&self) -> Result<ToSqlOutput<'_>> {
+        Ok(ToSqlOutput::Borrowed(ValueRef::Text(&self.0)))
+    }
+}
+
+/// A function of the application with any number of arguments.
 const ANY: i32 = -1;
 const COLLATION: i32 = -2;
+const BUILT_IN: i32 = -3;
+/// A virtual table module or a table-valued function.
+const MODULE: i32 = -4;

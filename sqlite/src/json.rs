@@ -7,11 +7,16 @@ use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer, ser};
 use serde_json::{Error, Result};
 
-/// Returns an error if `json`, the encoding of `value`, decodes to something else.
-pub(crate) fn check<T: Serialize + DeserializeOwned>(value: &T, json: &[u8]) -> Result<()> {
+/// Returns an error if `json`, the encoding of `value`, decodes to something else. Unless
+/// `is_exact` is set, only floats count.
+pub(crate) fn check<T: Serialize + DeserializeOwned>(
+    value: &T,
+    json: &[u8],
+    is_exact: bool,
+) -> Result<()> {
     let count = |value: &T| {
-        let mut counter = Counter(0);
-        value.serialize(&mut counter).map(|_| counter.0)
+        let mut counter = Counter { count: 0, is_exact };
+        value.serialize(&mut counter).map(|_| counter.count)
     };
     let before = count(value)?;
     if before == 0 || serde_json::from_slice(json).and_then(|it| count(&it)).ok() == Some(before) {
@@ -22,11 +27,14 @@ pub(crate) fn check<T: Serialize + DeserializeOwned>(value: &T, json: &[u8]) -> 
 
 /// Counts the values that become `null` although they are something else. Each method returns
 /// whether its value becomes `null`.
-struct Counter(usize);
+struct Counter {
+    count: usize,
+    is_exact: bool,
+}
 
 impl Counter {
     fn add(&mut self, is_lost: bool) -> bool {
-        self.0 += usize::from(is_lost);
+        self.count += usize::from(is_lost);
         is_lost
     }
 }
@@ -93,7 +101,7 @@ impl Serializer for &mut Counter {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<bool> {
         let is_null = value.serialize(&mut *self)?;
-        Ok(self.add(is_null))
+        Ok(self.add(is_null && self.is_exact))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Result<bool> {

@@ -126,16 +126,22 @@ impl ApplyProgress {
         self.rejections.iter().copied().collect()
     }
 
+    pub(crate) fn usable_functions(&self) -> &FunctionSet {
+        self.history.functions.as_ref().unwrap_or(&self.own_functions)
+    }
+
     /// Returns the functions of this release that commands may not use yet.
     pub(crate) fn hidden_functions(&self) -> FunctionSet {
-        let usable = self.history.functions.as_ref();
-        usable.map(|usable| self.own_functions.without(usable)).unwrap_or_default()
+        self.own_functions.without(self.usable_functions())
     }
 
     /// Returns the functions that commands may use, but that this release lacks.
     pub(crate) fn missing_functions(&self) -> FunctionSet {
-        let usable = self.history.functions.as_ref();
-        usable.map(|usable| usable.without(&self.own_functions)).unwrap_or_default()
+        self.usable_functions().without(&self.own_functions)
+    }
+
+    pub(crate) fn restrict_functions(&self, connection: &Connection) -> Result<()> {
+        self.own_functions.restrict(connection, self.usable_functions())
     }
 
     /// Returns whether the file has tables although it has never applied a command. Such content

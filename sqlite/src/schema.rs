@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, Result, Row};
 
-use crate::error::{is_deterministic, lacks_extension, message};
+use crate::error::{WRONG_ARGUMENTS, is_deterministic, lacks_extension, message};
 use crate::hash::hash_rows;
 
 /// The schema without the tables of kontiki and Litestream.
@@ -165,7 +165,7 @@ pub(crate) fn unusable(connection: &Connection) -> Result<Vec<Unusable>> {
             format!("DELETE FROM {table}"),
         ];
         for error in statements.iter().filter_map(|sql| connection.prepare(sql).err()) {
-            if lacks_extension(&error) {
+            if lacks_extension(&error) || message(&error).contains(WRONG_ARGUMENTS) {
                 all.push(Unusable { name, error: message(&error).to_owned() });
                 break;
             }

@@ -17,8 +17,8 @@ use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
 use crate::{Database, Error, Options, json};
 
-/// A change of the database. It is stored in the log as JSON. A command or response with a value
-/// that JSON would change, such as an infinite float, is refused.
+/// A change of the database. It is stored in the log as JSON. A command with a value that JSON
+/// would change is refused, and so is one whose response has a float that is not finite.
 ///
 /// # Implementing
 ///
@@ -72,8 +72,10 @@ impl<C: Command> Sqlite<C> {
             let response = decode::<C>(command)?.apply(db)?;
             let json = serde_json::to_vec(&response).map_err(encoding_error)?;
             if is_version_8 {
-                // Like any encoding error, this undoes the command if the other servers agree.
-                json::check(&response, &json).map_err(encoding_error)?;
+                // Queries often return `Some(None)`, which must not undo their commands.
+                json::check(&response, &json, false).map_err(|error| {
+                    Error::rejected(format!("its response is invalid: {error}"))
+                })?;
             }
             Ok(json)
         };
@@ -175,7 +177,7 @@ impl<C: Command> Sqlite<C> {
 
     async fn prepare(&self, command: &C) -> Result<Bytes, Error> {
         let json = serde_json::to_vec(command).map_err(encoding_error)?;
-        json::check(command, &json).map_err(encoding_error)?;
+        json::check(command, &json, true).map_err(encoding_error)?;
         // Keep a command that no server can decode out of the log.
         decode::<C>(&json)?;
         migrations::ensure_schema(&self.database.files.server, command.needs()).await?;

@@ -65,10 +65,7 @@ pub(crate) async fn resolve(
                 PeerEvidence::Inconclusive
                     if has_timed_out && !std::mem::replace(&mut has_warned, true) =>
                 {
-                    peers.report(format!(
-                        "the command {index} has failed ({reason}); this server waits until a \
-                         quorum has the same error, or another server has applied the command"
-                    ));
+                    peers.report(waiting_message(index, &reason, needs_all));
                 }
                 PeerEvidence::Inconclusive => {}
             }
@@ -79,6 +76,14 @@ pub(crate) async fn resolve(
         runtime.timer(runtime.now() + backoff).await;
         backoff = MAX_BACKOFF.min(2 * backoff);
     }
+}
+
+fn waiting_message(index: u64, reason: &str, needs_all: bool) -> String {
+    let until = match needs_all {
+        true => "all members respond, or it restarts with a release that still has the function",
+        false => "a quorum has the same error, or another server has applied the command",
+    };
+    format!("the command {index} has failed ({reason}); this server waits until {until}")
 }
 
 #[derive(Debug, Eq, PartialEq)]

@@ -25,7 +25,7 @@ pub(super) struct Releases {
 pub(super) fn has_news(server: &Server) -> bool {
     lacks_checksums(server) || {
         let progress = server.progress();
-        progress.history.functions.as_ref().is_none_or(|it| !it.is_like(&progress.own_functions))
+        progress.history.functions.as_ref() != Some(&progress.own_functions)
     }
 }
 
@@ -71,7 +71,7 @@ impl Releases {
         } else if !is_retry {
             return None;
         }
-        let other_functions = self.find(|own, other| !own.functions.is_like(&other.functions));
+        let other_functions = self.find(|own, other| own.functions != other.functions);
         let other_functions = other_functions.map(|id| format!("server {id} has other functions"));
         other_functions.or(self.silent.map(|id| format!("server {id} does not respond")))
     }
@@ -91,7 +91,7 @@ impl Releases {
         };
         let known = self.by_member.values().map(|it| &it.functions).chain(&usable);
         let new = FunctionSet(known.flat_map(|set| &set.0).filter(is_usable).cloned().collect());
-        if self.is_quorum && usable.is_none_or(|old| !old.is_like(&new)) {
+        if self.is_quorum && usable.as_ref() != Some(&new) {
             agreement.functions = Some(new);
         }
         agreement

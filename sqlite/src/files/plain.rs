@@ -78,7 +78,7 @@ impl Import {
         drop(created?);
         let file = ScratchDatabase(name);
         copy_database(path, &file.0)?;
-        let mut copy = ScratchCopy::open(&file.0, options)?;
+        let mut copy = ScratchCopy::open(&file.0, options, true)?;
         // SQLite treats an empty file, such as a failed download, as a valid database. Importing it
         // would erase the content on all servers.
         if !schema::has_tables(&copy.writer.connection)? {
@@ -92,7 +92,7 @@ impl Import {
             copy.migrate(now).map_err(|error| format!("{error}; {VERSION_ADVICE}"))?;
         }
         let copy = copy.writer.connection;
-        files.server.progress().hidden_functions().remove_from(&copy)?;
+        files.server.progress().restrict_functions(&copy)?;
         schema::unusable(&copy)?.into_iter().try_for_each(Err)?;
         // The cluster may not have version 8 yet. If it has, its members record the checksums.
         History::default().store(&copy)?;

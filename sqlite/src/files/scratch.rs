@@ -30,15 +30,16 @@ pub(crate) fn copy_database(from: &Path, to: &Path) -> rusqlite::Result<()> {
 
 impl ScratchCopy {
     /// Checks that the copy at `path` fits the migrations, and removes its metadata.
-    pub(crate) fn open(path: &Path, options: &Options) -> Result<Self, BoxError> {
+    pub(crate) fn open(path: &Path, options: &Options, is_import: bool) -> Result<Self, BoxError> {
         let copy = connect::open(path, options)?;
         integrity::check(&copy)?;
         let version = schema::user_version(&copy)?;
         options.check_imported_version(version)?;
-        if schema::has_tables(&copy)? {
+        position::create(&copy)?;
+        // A cluster trusts the version of its own file. An imported one may be a dump of that file.
+        if schema::has_tables(&copy)? && (is_import || position::get(&copy)?.index == 0) {
             options.check_doubtful_version(version)?;
         }
-        position::create(&copy)?;
         History::load(&copy)?.check(&options.checksums, version)?;
         copy.execute_batch("DROP TABLE _kontiki")?;
         drop(copy);

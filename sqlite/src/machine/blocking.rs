@@ -29,8 +29,8 @@ pub(super) struct BlockingMachine {
     side_channel: Arc<Mutex<ApplySideChannel>>,
     /// The size of the last snapshot in bytes.
     snapshot_bytes: u64,
-    /// The schema version whose default values were last checked, and the warnings for them.
-    checked_defaults: (Option<u32>, Vec<String>),
+    /// The schema version that was last checked, and the warnings for its default values.
+    checked_schema: (Option<u32>, Vec<String>),
 }
 
 /// Additional arguments and results of the blocking `apply`, whose signature has only commands and
@@ -59,7 +59,7 @@ impl BlockingMachine {
             generation,
             side_channel,
             snapshot_bytes: 0,
-            checked_defaults: Default::default(),
+            checked_schema: Default::default(),
         }
     }
 
@@ -137,18 +137,23 @@ impl BlockingMachine {
         Ok(BatchEnd::Complete)
     }
 
-    /// Warns once of each default value that commands cannot evaluate.
-    fn warn_of_defaults(&mut self) {
+    /// Fails if the history contradicts this release, and warns of unusable default values.
+    fn check_new_schema(&mut self) -> Result<(), BoxError> {
         let version = self.files.server.progress().schema_version;
-        if self.checked_defaults.0.replace(version) == Some(version) {
-            return;
+        if self.checked_schema.0.replace(version) == Some(version) {
+            return Ok(());
         }
+        // A server that joins had no history at its start. It must still halt the rollout.
+        let server = &self.files.server;
+        let checked = server.progress().history.check(&server.options.checksums, version);
+        checked.map_err(|error| local_failure(error.to_string()))?;
         // If the schema is unreadable, the next command reports that.
         let found = self.with_writer(|writer| Ok(writer.refused_defaults()?)).unwrap_or_default();
-        for new in found.iter().filter(|it| !self.checked_defaults.1.contains(it)) {
+        for new in found.iter().filter(|it| !self.checked_schema.1.contains(it)) {
             tracing::warn!("{new}");
         }
-        self.checked_defaults.1 = found;
+        self.checked_schema.1 = found;
+        Ok(())
     }
 
     fn report_maintenance_failure(&self, error: &(dyn std::error::Error + 'static)) -> Bytes {
@@ -192,7 +197,7 @@ impl BlockingStateMachine for BlockingMachine {
             lock(&self.side_channel).ambiguous_error =
                 Some((ambiguous_error, commands.split_off(responses.len())));
         }
-        self.warn_of_defaults();
+        self.check_new_schema()?;
         Ok(responses)
     }
 
@@ -249,7 +254,8 @@ impl BlockingStateMachine for BlockingMachine {
         });
         replaced.map_err(with_operator_advice)?;
         files.server.comparisons.clear(files.server.peers().ok());
-        Ok(())
+        self.checked_schema.0 = None;
+        self.check_new_schema()
     }
 }
 

@@ -193,6 +193,15 @@ impl<'a> Attempt<'a> {
         // After a rollback of DDL, the connection's in-memory schema may have another order than on
         // a server that has restarted, so the connection needs a reset.
         self.has_changed_connection |= self.has_prepared_ddl && self.context.has_envelopes;
+        let is_missing = |reason: &str| {
+            reason.contains("no such table")
+                && self.server.progress().missing_functions().is_named_in(reason)
+        };
+        let failure = match failure {
+            // It is a table-valued function that other servers may have.
+            Failure::Rejected(it) if is_missing(&it.reason) => Failure::Ambiguous(it),
+            failure => failure,
+        };
         AttemptOutcome::Failed { offset, failure }
     }
 

@@ -8,7 +8,9 @@ use rusqlite::ffi;
 
 use super::rules::{Effects, Rules};
 use crate::Error;
-use crate::error::{extended_code, is_deterministic, lacks_extension, message, primary_code};
+use crate::error::{
+    WRONG_ARGUMENTS, extended_code, is_deterministic, lacks_extension, message, primary_code,
+};
 use crate::response::Rejection;
 
 /// Why a command was rolled back.
@@ -45,6 +47,12 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
         Error::Rejected(reason) => return Ok(Failure::Rejected(Rejection::new(reason))),
         // A peer with another release may decode and apply the command.
         Error::Encoding(_) => return Ok(ambiguous_error(UNDECODABLE, error.to_string())),
+        Error::Sqlite(error) if effects.hidden_module.is_some() && is_deterministic(&error) => {
+            rusqlite::Error::SqliteFailure(
+                ffi::Error::new(ffi::SQLITE_ERROR),
+                effects.hidden_module.clone(),
+            )
+        }
         Error::Sqlite(error) => error,
         other => return Err(other),
     };
@@ -66,9 +74,7 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
         }
         // A peer may have a variant with these arguments. A hidden built-in function gives this
         // error, too, where a peer without it reports a missing function.
-        ffi::SQLITE_ERROR
-            if rules.is_version_8() && message(&error).contains("wrong number of arguments") =>
-        {
+        ffi::SQLITE_ERROR if rules.is_version_8() && message(&error).contains(WRONG_ARGUMENTS) => {
             Ok(ambiguous_error(code, reason))
         }
         ffi::SQLITE_MISUSE => {

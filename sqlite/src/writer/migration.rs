@@ -63,9 +63,15 @@ impl<'a> Migration<'a> {
     /// Drops the temporary objects of the script, and fails if it has left something unusable.
     pub(super) fn finish(&self, db: &Connection) -> Result<()> {
         drop_temp_objects(db, &self.temp_objects)?;
-        if self.is_version_8
-            && let Some(new) = schema::unusable(db)?.iter().find(|it| !self.unusable.contains(it))
-        {
+        let (old, now) =
+            (&self.unusable, if self.is_version_8 { schema::unusable(db)? } else { Vec::new() });
+        // An old fault may have been renamed, or partly repaired.
+        let is_old = |fault: &Unusable| {
+            old.iter().any(|it| {
+                it.name == fault.name || it.error == fault.error && now.len() <= old.len()
+            })
+        };
+        if let Some(new) = now.iter().find(|fault| !is_old(fault)) {
             let code = ffi::Error::new(ffi::SQLITE_ERROR);
             return Err(Error::SqliteFailure(code, Some(new.to_string())));
         }

@@ -16,6 +16,7 @@ mod failure;
 mod foreign_keys;
 mod functions;
 mod migration;
+mod modules;
 mod pure;
 mod rules;
 mod sandbox;
@@ -48,8 +49,8 @@ pub(crate) struct Writer {
     /// that statement from the cache, and so change the schema without a call of the authorizer.
     has_prepared_ddl: bool,
     wal_autocheckpoint_pages: Option<u32>,
-    /// The functions that were removed from the connection.
-    hidden_functions: FunctionSet,
+    /// The functions to which the connection is restricted.
+    usable_functions: FunctionSet,
     /// Whether a migration has used the connection. No reset removes all that it may have left,
     /// such as a `temp.sqlite_sequence`, which hides the real one until this server restarts.
     has_migrated: bool,
@@ -98,9 +99,10 @@ impl Writer {
     }
 
     fn new(connection: Connection, server: Arc<Server>) -> rusqlite::Result<Self> {
-        let hidden_functions = server.progress().hidden_functions();
-        hidden_functions.remove_from(&connection)?;
-        let (sandbox, settings) = (Arc::default(), ConnectionSettings::read(&connection)?);
+        server.progress().restrict_functions(&connection)?;
+        let usable_functions = server.progress().usable_functions().clone();
+        let sandbox = Arc::new(Sandbox::new(server.progress().hidden_functions().modules()));
+        let settings = ConnectionSettings::read(&connection)?;
         functions::install(&connection, &sandbox)?;
         functions::install_row_changed(&connection, &sandbox)?;
         let (schema_cache, wal_autocheckpoint_pages, has_prepared_ddl) = Default::default();
@@ -112,7 +114,7 @@ impl Writer {
             schema_cache,
             has_prepared_ddl,
             wal_autocheckpoint_pages,
-            hidden_functions,
+            usable_functions,
             has_migrated: false,
             must_reopen: false,
         })
@@ -259,7 +261,7 @@ impl Writer {
             // Before version 8, the connection stays, as on a peer with an earlier release.
             if attempt.migration_is_version_8 == Some(true) || attempt.history.is_some() {
                 self.must_reopen = self.has_migrated
-                    || server.progress().hidden_functions() != self.hidden_functions;
+                    || *server.progress().usable_functions() != self.usable_functions;
             }
             let is_rolled_back = matches!(outcome, AttemptOutcome::Failed { .. });
             if attempt.has_changed_connection && is_rolled_back && !context.has_envelopes {

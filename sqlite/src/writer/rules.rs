@@ -57,6 +57,8 @@ pub(super) struct Effects {
     pub(super) exceeds_step_limit: bool,
     /// The last statement that was refused, and why.
     pub(super) refusal: Option<String>,
+    /// The error that a connection without the hidden modules would have given.
+    pub(super) hidden_module: Option<String>,
 }
 
 pub(super) fn authorize(

@@ -7,10 +7,11 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand_chacha::ChaCha20Rng;
-use rusqlite::Connection;
 use rusqlite::hooks::{Action, AuthContext, Authorization};
+use rusqlite::{Connection, Result};
 
 use super::changes::ChangedRows;
+use super::modules::HiddenModules;
 use super::rules::{self, Effects, Rules};
 use crate::compat::Infallible as _;
 use crate::envelope::ProposerInputs;
@@ -23,6 +24,8 @@ pub(super) struct Sandbox {
     /// The commit hook and the update hook each hold a clone, so a reference count of 3 shows that
     /// both are still installed.
     hook_token: Arc<()>,
+    /// The modules of this release that commands may not use yet.
+    hidden_modules: Vec<String>,
 }
 
 /// One execution of a command.
@@ -41,18 +44,27 @@ pub(super) struct Execution {
 }
 
 impl Sandbox {
+    pub(super) fn new(hidden_modules: Vec<String>) -> Self {
+        Self { hidden_modules, ..Self::default() }
+    }
+
     /// Installs the authorizer. As a side effect, SQLite expires all prepared statements.
-    pub(super) fn install_authorizer(self: &Arc<Self>, connection: &Connection) {
+    pub(super) fn install_authorizer(self: &Arc<Self>, connection: &Connection) -> Result<()> {
         let sandbox = Arc::clone(self);
+        let mut modules = HiddenModules::new(connection, &self.hidden_modules)?;
         connection
             .authorizer(Some(move |context: AuthContext<'_>| {
                 let execution = &mut *sandbox.execution();
                 match &execution.rules {
+                    Some(_) if modules.refuse(&context.action, &mut execution.effects) => {
+                        Authorization::Deny
+                    }
                     Some(rules) => rules::authorize(rules, &context, &mut execution.effects),
                     None => Authorization::Allow,
                 }
             }))
             .infallible();
+        Ok(())
     }
 
     /// Installs the commit hook and the update hook, unless both are still installed. A command may

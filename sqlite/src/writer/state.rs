@@ -77,7 +77,7 @@ impl ConnectionSettings {
         sandbox: &Arc<Sandbox>,
         has_envelopes: bool,
     ) -> Result<SchemaCache> {
-        sandbox.install_authorizer(connection);
+        sandbox.install_authorizer(connection)?;
         sandbox.install_hooks(connection);
         sandbox.limit_steps(connection, None);
         self.pragmas.iter().try_for_each(|(name, on)| connection.pragma_update(None, name, on))?;

@@ -9,7 +9,9 @@ use crate::servers::Servers;
 
 fn extended(options: Options) -> Options {
     options.on_connect(|db| {
-        for (name, arguments) in [("slug", 1), ("slug", 2), ("floor", 1)] {
+        for (name, arguments) in
+            [("slug", 1), ("slug", 2), ("floor", 1), ("lower", 1), ("upper", 2)]
+        {
             db.create_scalar_function(name, arguments, FunctionFlags::SQLITE_UTF8, |_| Ok(1))?;
         }
         db.create_collation("folded", str::cmp)
@@ -18,7 +20,7 @@ fn extended(options: Options) -> Options {
 
 #[test]
 fn additions_are_usable_when_all_servers_have_them() {
-    let inserts = ["floor(1)", "slug(1, 2)", "'a' < 'b' COLLATE folded"]
+    let inserts = ["floor(1)", "slug(1, 2)", "upper(1, 2)", "'a' < 'b' COLLATE folded"]
         .map(|it| format!("INSERT INTO t VALUES ({it})"));
     run(async |runtime| {
         let mut servers = Servers::start_all(runtime, 3, with_slug).await;
@@ -32,11 +34,13 @@ fn additions_are_usable_when_all_servers_have_them() {
             assert!(matches!(servers.propose(2, sql).await, Err(Error::Rejected(_))), "{sql}");
         }
         assert!(servers.content().await["t"].is_empty());
+        assert_eq!(servers.propose(2, "SELECT lower('A')").await.unwrap(), "Text(\"a\")");
         servers.roll(&[1, 0], extended).await;
         for sql in &inserts {
             servers.propose(2, sql).await.unwrap();
         }
-        assert_eq!(servers.content().await["t"].len(), 3);
+        assert_eq!(servers.content().await["t"].len(), 4);
+        assert_eq!(servers.execute("SELECT lower('A')").await, "Integer(1)");
         servers.stop_all().await;
     });
 }

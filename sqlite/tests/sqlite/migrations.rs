@@ -72,6 +72,18 @@ fn reordered_list_is_refused_also_for_migrations_from_version_7() {
 }
 
 #[test]
+fn new_server_with_a_reordered_list_stops() {
+    run(async |runtime| {
+        let mut servers = Servers::new(runtime, 2);
+        servers.launch(0, servers.unlisted(0, release([ITEMS])).unwrap().single_server()).await;
+        servers.content().await;
+        servers.start_with(1, release([CENTS, ITEMS])).await;
+        assert!(servers.stop_reason(1).await.contains("migration 1 of this release differs"));
+        servers.stop_all().await;
+    });
+}
+
+#[test]
 fn large_script_is_refused_while_a_rollback_is_possible() {
     let large = format!("/* {} */", "x".repeat(1 << 20));
     run(async |runtime| {

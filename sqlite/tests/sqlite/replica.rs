@@ -39,11 +39,15 @@ impl Replica {
 
     /// Applies the next commands in one call. A rejection begins with `error`.
     pub(crate) fn apply(&mut self, envelopes: &[Bytes]) -> Vec<String> {
+        self.try_apply(envelopes).unwrap()
+    }
+
+    pub(crate) fn try_apply(&mut self, envelopes: &[Bytes]) -> kontiki::BoxResult<Vec<String>> {
         let positions = (self.applied().index + 1..).map(|index| LogId { term: 1, index });
         let commands = positions.zip(envelopes.iter().cloned());
         let commands = commands.map(|(log_id, data)| Command { log_id, data }).collect();
-        let responses = block_on(self.machine.apply_envelopes(commands)).unwrap();
-        responses.into_iter().map(crate::text).collect()
+        let responses = block_on(self.machine.apply_envelopes(commands))?;
+        Ok(responses.into_iter().map(crate::text).collect())
     }
 
     pub(crate) fn receive_from(&mut self, sender: &mut Self) {

@@ -79,3 +79,29 @@ fn history_has_its_format_and_survives_restarts_and_transfers() {
     );
     assert_eq!(json, expected);
 }
+
+/// A newer build of SQLite has modules and built-in functions that the cluster has not recorded.
+#[test]
+fn unrecorded_parts_of_sqlite_are_missing() {
+    let restricted = || {
+        let mut replica = Replica::new();
+        replica.apply(&[agreement(
+            r#"{"checksums":[],"functions":[["binary",-2],
+            ["glob",-3],["coalesce",-3],["instr",-3],["lower",-3]]}"#,
+        )]);
+        replica
+    };
+    for (sql, error) in [
+        ("CREATE VIRTUAL TABLE t USING rtree (id, a, b)", "no such module: rtree"),
+        ("CREATE VIEW v AS SELECT hex(1)", "hex()"),
+    ] {
+        // Without a node, an error that the peers must confirm is returned.
+        let found = restricted().try_apply(&[attempt(1, 0, sql)]).unwrap_err().to_string();
+        assert!(found.contains(error) && found.contains("not confirmed"), "{found}");
+    }
+    let select = "SELECT * FROM fts3tokenize";
+    let log =
+        [command(0, select), command(0, &format!("CREATE TABLE fts3tokenize (n) | {select}"))];
+    let responses = restricted().apply(&log);
+    assert!(responses[0].contains("no such table") && responses[1].is_empty(), "{responses:?}");
+}

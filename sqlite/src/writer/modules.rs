@@ -1,0 +1,48 @@
+//! Refuses the modules that commands may not use yet, as a connection without them would.
+
+use rusqlite::hooks::AuthAction;
+use rusqlite::{Connection, Result};
+
+use super::rules::Effects;
+use crate::schema;
+
+pub(super) struct HiddenModules {
+    modules: Vec<String>,
+    /// The tables and views, which take precedence over a table-valued function of the same name.
+    tables: Vec<String>,
+}
+
+impl HiddenModules {
+    pub(super) fn new(connection: &Connection, modules: &[String]) -> Result<Self> {
+        let tables = match modules {
+            [] => Vec::new(),
+            _ => schema::names(connection, "main", "type IN ('table', 'view')")?,
+        };
+        Ok(Self { modules: modules.to_vec(), tables })
+    }
+
+    pub(super) fn refuse(&mut self, action: &AuthAction<'_>, effects: &mut Effects) -> bool {
+        let has = |all: &[String], name| all.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let error = match *action {
+            AuthAction::CreateVtable { module_name: name, .. } if has(&self.modules, name) => {
+                format!("no such module: {name}")
+            }
+            AuthAction::Read { table_name: name, .. }
+                if has(&self.modules, name) && !has(&self.tables, name) =>
+            {
+                format!("no such table: {name}")
+            }
+            AuthAction::CreateTable { table_name: name }
+            | AuthAction::CreateTempTable { table_name: name }
+            | AuthAction::CreateView { view_name: name }
+                if has(&self.modules, name) =>
+            {
+                self.tables.push(name.to_owned());
+                return false;
+            }
+            _ => return false,
+        };
+        effects.hidden_module = Some(error);
+        true
+    }
+}
