@@ -6,28 +6,28 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fastrand::Rng;
-use kontiki::Outcome;
-use kontiki::blocking::block_on;
-use kontiki::runtime::Runtime as _;
+use kontiki::runtime::{Runtime as _, Smol};
+use kontiki::wrapper::{self, Apply, Wrapper};
+use kontiki::{BoxResult, Bytes, Outcome, Parts, StateMachine};
 use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::{Error, Options};
 use rusqlite::functions::FunctionFlags;
 
 use crate::property::{Generator, TABLES, seeds};
-use crate::run;
 use crate::servers::{LIMIT, Servers};
 
 #[test]
 fn property_no_migration_stops_a_server_or_runs_twice() {
     for seed in seeds(3) {
         println!("seed {seed}");
-        run(async |runtime| {
-            let mut world = World::new(runtime, seed).await;
+        let runtime = TestRuntime::fast_forward(Smol::new());
+        smol::block_on(runtime.run(async {
+            let mut world = World::new(&runtime, seed).await;
             for _ in 0..2 {
                 world.add_migration().await;
             }
             world.check().await;
-        });
+        }));
     }
 }
 
@@ -75,9 +75,10 @@ impl World {
     /// Rolls out a migration, and then corrected releases until it has succeeded.
     async fn add_migration(&mut self) {
         let number = self.newest.migrations.len() + 1;
-        let (is_slow, function) = (self.rng.u8(..5) == 0, self.newest.functions + 1);
-        let begin =
-            format!("SELECT began({number}, {is_slow}); INSERT INTO done VALUES ({number})");
+        let (is_slow, function) = (self.rng.u8(..3) == 0, self.newest.functions + 1);
+        let begin = format!(
+            "SELECT began({number}) /* slow: {is_slow} */; INSERT INTO done VALUES ({number})"
+        );
         let parts = [
             "CREATE TEMP TABLE copy (id INTEGER PRIMARY KEY AUTOINCREMENT)".to_owned(),
             self.generator.command(u64::MAX).replace(" | ", ";"),
@@ -167,18 +168,12 @@ impl World {
 
     async fn start(&mut self, n: usize) {
         let Release { migrations, functions } = self.installed[n].clone();
-        let shared = (Arc::clone(&self.runs), self.servers.runtime.clone());
         let release = |options: Options| {
-            let shared = shared.clone();
+            let runs = Arc::clone(&self.runs);
             options.migrations(&migrations).on_connect(move |db| {
-                let (shared, flags) =
-                    (std::panic::AssertUnwindSafe(shared.clone()), FunctionFlags::SQLITE_UTF8);
-                db.create_scalar_function("began", 2, flags, move |call| {
-                    let (runs, runtime) = &*shared;
+                let (runs, flags) = (Arc::clone(&runs), FunctionFlags::SQLITE_UTF8);
+                db.create_scalar_function("began", 1, flags, move |call| {
                     *runs.lock().unwrap().entry((n, call.get(0)?)).or_default() += 1;
-                    if call.get(1)? {
-                        block_on(runtime.timer(runtime.now() + TIMEOUT * 5 / 4));
-                    }
                     Ok(0)
                 })?;
                 (1..=functions).try_for_each(|f| {
@@ -188,7 +183,12 @@ impl World {
                 })
             })
         };
-        let builder = self.servers.builder(n, release).unwrap();
+        let slow = Slow { runtime: self.servers.runtime.clone(), last: Bytes::new() };
+        let wrap = |mut parts: Parts| {
+            parts.state_machine = wrapper::machine(slow, parts.state_machine);
+            parts
+        };
+        let builder = self.servers.builder(n, release).unwrap().wrap_parts(wrap);
         self.servers.launch(n, builder.configure(|it| it.request_timeout = TIMEOUT)).await;
     }
 
@@ -199,6 +199,30 @@ impl World {
         assert!(self.acknowledged > 0 && (0..=self.unknown).contains(&surplus), "{surplus}");
         assert!(self.servers[0].database().compare().await.unwrap().is_equal());
         self.servers.stop_all().await;
+    }
+}
+
+/// Lets each attempt of a slow migration take its time. The clock stands still while SQLite works.
+struct Slow {
+    runtime: TestRuntime,
+    last: Bytes,
+}
+
+#[async_trait::async_trait]
+impl Wrapper for Slow {
+    async fn apply(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        call: Apply,
+    ) -> BoxResult<Option<Vec<Bytes>>> {
+        // The first bytes differ between the proposals of one attempt.
+        for attempt in call.commands.iter().map(|command| command.data.slice(50..)) {
+            if String::from_utf8_lossy(&attempt).contains("slow: true") && self.last != attempt {
+                self.last = attempt;
+                self.runtime.timer(self.runtime.now() + TIMEOUT * 5 / 4).await;
+            }
+        }
+        call.forward(inner).await
     }
 }
 
