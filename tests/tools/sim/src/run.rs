@@ -435,9 +435,7 @@ impl Cluster {
                 if status.disk_space == DiskSpace::Full {
                     self.checker.disk_is_full(status.id);
                 }
-                if status.disk_space != DiskSpace::Enough && status.can_serve {
-                    self.checker.leader_lacks_space();
-                }
+                self.checker.observe_space(&status, self.options.volume_bytes());
                 if status.disk_stalled_since.is_some() {
                     self.checker.sometimes("a stalled disk was detected");
                 }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kontiki::NodeId;
 use kontiki::transport::MessageSummary;
+use kontiki::{DiskSpace, NodeId, Status};
 
 use super::{Checker, Invariant, State};
 use crate::requests::Request;
@@ -66,9 +66,14 @@ impl Checker {
         self.lock().traffic.snapshots.remove(&id);
     }
 
-    /// Records a leader that gives up the entries of lagging followers, as the same section says.
-    pub(crate) fn leader_lacks_space(&self) {
-        self.lock().traffic.snapshots.clear();
+    /// Excuses a leader without room for the entries of lagging followers, as that section says.
+    pub(crate) fn observe_space(&self, status: &Status, volume_bytes: Option<u64>) {
+        let log_bytes = status.log_bytes;
+        let is_tight = volume_bytes.is_some_and(|volume| 3 * log_bytes > volume);
+        if status.can_serve && (is_tight || status.disk_space != DiskSpace::Enough) {
+            self.note(|| format!("the leader's log has {log_bytes} of {volume_bytes:?} bytes"));
+            self.lock().traffic.snapshots.clear();
+        }
     }
 
     /// Records a request that a server sends.
