@@ -21,12 +21,15 @@ spec:
   serviceName: flags
   replicas: 3
   podManagementPolicy: Parallel
+  # A rolling update would stop a healthy pod while another one is down. Use rollout.sh.
+  updateStrategy: {type: OnDelete}
   selector: {matchLabels: {app: flags}}
   template:
     metadata: {labels: {app: flags}}
     spec:
       terminationGracePeriodSeconds: 120
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
       topologySpreadConstraints: # On different machines, if there are enough.
       - maxSkew: 1
         topologyKey: kubernetes.io/hostname
@@ -53,7 +56,10 @@ spec:
         # New requests arrive until all proxies know that the pod is stopping. Then the pod waits
         # until the others have a quorum without it.
         lifecycle: {preStop: {exec: {command: [sh, -c, "sleep 5; kontiki may-stop --wait=60s"]}}}
-        securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true}
+        securityContext:
+          {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
+        # A pod without requests is the first to be evicted. Adapt them to your state.
+        resources: {requests: {cpu: 250m, memory: 256Mi}}
         volumeMounts: [{name: data, mountPath: /data}]
   volumeClaimTemplates:
   - metadata: {name: data}

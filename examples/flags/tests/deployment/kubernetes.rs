@@ -28,6 +28,11 @@ fn pods_find_each_other_before_they_are_ready() {
 }
 
 #[test]
+fn kubernetes_replaces_no_pod_by_itself() {
+    assert_eq!(text(&object("StatefulSet", "flags")["spec"]["updateStrategy"]["type"]), "OnDelete");
+}
+
+#[test]
 fn selectors_match_the_pods() {
     let set = &object("StatefulSet", "flags")["spec"];
     for selector in [
@@ -69,7 +74,7 @@ fn volume_belongs_to_the_user_of_the_image() {
 }
 
 /// Does what Kubernetes does.
-fn run_pod(machine: &Machine) -> Server {
+pub(crate) fn run_pod(machine: &Machine) -> Server {
     let (image, container) = (Image::parse(), container());
     assert!(container["command"].is_badvalue(), "this replaces the entry point");
     let name = machine.host.split('.').next().unwrap();

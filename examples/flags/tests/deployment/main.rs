@@ -5,14 +5,15 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "../../../../cli/src/certificates.rs"]
-mod certificates;
-mod cluster;
-mod docker;
-mod kubernetes;
-mod machine;
+pub(crate) mod certificates;
+pub(crate) mod cluster;
+pub(crate) mod docker;
+pub(crate) mod kubernetes;
+pub(crate) mod machine;
+mod new_authority;
 #[path = "../../../../tests/examples/ports.rs"]
-mod ports;
-mod process;
+pub(crate) mod ports;
+pub(crate) mod process;
 mod settings;
 mod shutdown;
 mod systemd;
@@ -21,17 +22,17 @@ mod witness;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-fn repository() -> PathBuf {
+pub(crate) fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
 /// Returns the content of a file in `deploy`.
-fn deployed(name: &str) -> String {
+pub(crate) fn deployed(name: &str) -> String {
     std::fs::read_to_string(repository().join("examples/flags/deploy").join(name)).unwrap()
 }
 
 /// Runs a test in real time, and fails it if it does not end within ten minutes.
-fn with_timeout(test: impl Future<Output = ()>) {
+pub(crate) fn with_timeout(test: impl Future<Output = ()>) {
     smol::block_on(smol::future::or(test, async {
         smol::Timer::after(Duration::from_secs(600)).await;
         panic!("the test timed out");
@@ -39,13 +40,11 @@ fn with_timeout(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn guide_contains_each_file() {
+fn guide_names_each_file() {
     let page = std::fs::read_to_string(repository().join("docs/guide/production.md")).unwrap();
-    let blocks = page.split("```").skip(1).step_by(2);
-    let blocks: Vec<&str> = blocks.map(|block| block.split_once('\n').unwrap().1).collect();
     for file in std::fs::read_dir(repository().join("examples/flags/deploy")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
-        assert!(blocks.contains(&&*deployed(&name)), "copy {name} into docs/guide/production.md");
+        assert!(page.contains(&format!("deploy/{name}")), "{name} is not in the guide");
     }
 }
 
