@@ -55,6 +55,9 @@ jobs:
           - nginx
           - frameworks
           - image
+          - kubernetes
+          - s3
+          - arm64
           - clone
           - minimal-versions
           - msrv
@@ -62,10 +65,14 @@ jobs:
           - windows
           - deny
           - peers
-        # The image of the runner already has Chromium, Docker and Python.
+        # The image of the runner already has Chrome and Python.
         include:
           - { part: chaos, root: true }
           - { part: chaos-groups, root: true }
+          - { part: arm64, packages: gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user }
+          - { part: image, root: true, packages: buildah debian-archive-keyring debootstrap }
+          - { part: kubernetes, root: true, conda: true }
+          - { part: s3, root: true, conda: true }
           - { part: monitoring, packages: prometheus }
           - { part: nginx, packages: nginx-light }
           - { part: nomad-clients, go: true }
@@ -75,21 +82,28 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 350
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # Released commits are built from the history.
           fetch-depth: 0
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - if: contains(fromJSON('["macos", "msrv", "windows"]'), matrix.part)
+      - if: contains(fromJSON('["arm64", "macos", "msrv", "windows"]'), matrix.part)
         run: |
-          rustup target add aarch64-apple-darwin x86_64-pc-windows-gnu
+          rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu x86_64-pc-windows-gnu
           rustup toolchain install 1.88 --profile minimal
       - if: matrix.go
-        uses: actions/setup-go@v5
+        uses: actions/setup-go@v6
         with:
           go-version-file: tests/tools/chaos/nomad/go.mod
           cache: false
+      - if: matrix.conda
+        run: |
+          conda create --yes --override-channels --channel conda-forge --prefix ~/mamba micromamba
+          sudo ln --symbolic ~/mamba/bin/micromamba /usr/local/bin/
+      # The Chromium of the runner has no usable sandbox.
+      - if: matrix.part == 'console'
+        run: sudo ln --symbolic "$(command -v google-chrome)" /usr/local/bin/chromium
       - if: matrix.packages
         run: |
           sudo apt-get update

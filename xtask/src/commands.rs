@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use self::Action::{Options, Plain};
 use crate::{
-    first_program, fuzz, instructions, minimal_versions, nightly, package, patches, porcupine,
-    protoc, released, sim, steps, systems, weak_tests,
+    deployments, first_program, fuzz, instructions, minimal_versions, nightly, package, patches,
+    porcupine, protoc, released, sim, steps, systems, weak_tests,
 };
 
 /// Runs the command that the first word names.
@@ -148,7 +148,16 @@ const PROCESSES: &[Command] = &[
         "Tests kontiki-sqlite under faults, or measures its throughput.",
         Options("faults [MIB] | rate", steps::databases),
     ),
-    ("image", "Builds and starts the image of an example (needs Docker).", Plain(steps::image)),
+    (
+        "image",
+        "Builds the image of an example, and runs three containers (needs buildah, root).",
+        Plain(deployments::image::check),
+    ),
+    (
+        "kubernetes",
+        "Tries the manifest with a real control plane (needs micromamba, root).",
+        Plain(deployments::kubernetes::check),
+    ),
     ("monitoring", "Tests the metrics and alerts (needs Prometheus).", Plain(steps::monitoring)),
     ("nginx", "Tests the gRPC transport behind a proxy (needs nginx).", Plain(steps::nginx)),
     (
@@ -160,6 +169,11 @@ const PROCESSES: &[Command] = &[
         "replace",
         "Replaces servers and their disks while clients write to them.",
         Options("[--rounds N] [--wait SECONDS]", steps::replace),
+    ),
+    (
+        "s3",
+        "Kills two servers whose witness is in SeaweedFS (needs micromamba, root).",
+        Plain(deployments::s3::check),
     ),
     (
         "witness",
@@ -189,7 +203,7 @@ const COMPATIBILITY: &[Command] = &[
     ),
     (
         "systems",
-        "Checks the oldest Rust, macOS and Windows, and runs the tests under Wine.",
+        "Checks the oldest Rust and macOS, and runs tests under Wine and for ARM64.",
         Options("[PART …]", systems::check),
     ),
     ("upgrade", "Upgrades servers of each release under load.", Plain(released::upgrade)),

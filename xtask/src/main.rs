@@ -1,6 +1,7 @@
 //! Commands for developers and CI. `cargo xtask` lists them, and `cargo xtask check` runs CI.
 
 mod commands;
+mod deployments;
 mod first_program;
 mod fuzz;
 mod instructions;

@@ -99,17 +99,6 @@ pub(crate) fn frameworks() -> Result<(), String> {
     })
 }
 
-/// Builds the container image of the example `flags`, and starts its program. Without Docker, the
-/// tests of the example execute the same steps.
-pub(crate) fn image() -> Result<(), String> {
-    if output(Command::new("docker").arg("info")).is_err() {
-        return Err("not run: needs a running Docker engine".to_owned());
-    }
-    let docker = |line: &str| run(Command::new("docker").args(line.split(' ')));
-    docker("build --file examples/flags/deploy/Dockerfile --tag kontiki-flags .")?;
-    docker("run --rm --network none kontiki-flags --help")
-}
-
 /// Runs real servers under all kinds of faults; see docs/testing.md.
 pub(crate) fn chaos(options: &[&str]) -> Result<(), String> {
     run(chaos_command("chaos")?.args(options))

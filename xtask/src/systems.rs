@@ -1,5 +1,5 @@
 //! Checks the workspace for Windows, for Apple silicon, and with the oldest supported Rust, and
-//! runs the demo and the tests for Windows under Wine. All files are below `target/systems`.
+//! runs the demo and tests under Wine and qemu-user. All files are below `target/systems`.
 
 mod skipped;
 mod toolchain;
@@ -16,7 +16,8 @@ use self::wine::Wine;
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 3] = [("windows", windows), ("macos", macos), ("msrv", msrv)];
+const PARTS: [(&str, Part); 4] =
+    [("arm64", arm64), ("windows", windows), ("macos", macos), ("msrv", msrv)];
 
 /// Runs all parts, or the named ones, even if some fail. A part that lacks a tool fails.
 pub(crate) fn check(names: &[&str]) -> Result<(), String> {
@@ -52,6 +53,24 @@ fn windows() -> Result<(), String> {
         all(results)
     });
     all(vec![build.deny_warnings(), tested])
+}
+
+/// Runs the demo and the tests of the stores for Linux on ARM64, under qemu-user.
+fn arm64() -> Result<(), String> {
+    require("aarch64-linux-gnu-gcc", "apt-get install gcc-aarch64-linux-gnu")?;
+    require("qemu-aarch64", "apt-get install qemu-user")?;
+    let toolchain = Toolchain::for_target(ARM64)?;
+    let lines = [
+        "run --locked --example three_nodes -- --demo --port 0",
+        "test --locked --profile dev --package kontiki --lib -- storage::",
+    ];
+    lines.into_iter().try_for_each(|line| {
+        let (mut cargo, target) =
+            (toolchain.cargo(line)?, "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU");
+        cargo.env(format!("{target}_LINKER"), "aarch64-linux-gnu-gcc");
+        cargo.env(format!("{target}_RUNNER"), "qemu-aarch64 -L /usr/aarch64-linux-gnu");
+        crate::steps::run(cargo.env("CARGO_BUILD_TARGET", ARM64))
+    })
 }
 
 /// Checks the Rust code for Apple silicon. Linking would need Apple's SDK.
@@ -141,6 +160,7 @@ fn directory() -> Result<PathBuf, String> {
 }
 
 const APPLE: &str = "aarch64-apple-darwin";
+const ARM64: &str = "aarch64-unknown-linux-gnu";
 const WINDOWS: &str = "x86_64-pc-windows-gnu";
 const MINGW: &str = "x86_64-w64-mingw32-gcc";
 const EVERYTHING: &str = "--locked --workspace --all-features";

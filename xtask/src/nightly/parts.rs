@@ -199,8 +199,26 @@ pub(super) const PARTS: &[Part] = &[
     Part {
         name: "image",
         command: "image",
-        summary: "the container image of an example is built and started",
-        needs: &[DOCKER],
+        summary: "the image of an example is built, and three containers form a cluster",
+        needs: &[],
+    },
+    Part {
+        name: "kubernetes",
+        command: "kubernetes",
+        summary: "rollouts and scaling with the API server and controllers of Kubernetes",
+        needs: &[],
+    },
+    Part {
+        name: "s3",
+        command: "s3",
+        summary: "a real pair with a witness in SeaweedFS",
+        needs: &[],
+    },
+    Part {
+        name: "arm64",
+        command: "systems arm64",
+        summary: "the demo and the tests of the stores run under qemu-user",
+        needs: &[],
     },
     Part {
         name: "clone",
@@ -247,8 +265,6 @@ const CHROMIUM: Requirement = Requirement {
 };
 const CURL: Requirement =
     Requirement { check: "curl --version", advice: "needs curl (Debian: apt-get install curl)" };
-const DOCKER: Requirement =
-    Requirement { check: "docker info", advice: "needs a running Docker engine" };
 const GO: Requirement =
     Requirement { check: "go version", advice: "needs Go (conda-forge: micromamba install go)" };
 const NAMESPACES: Requirement =
