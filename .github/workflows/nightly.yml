@@ -40,6 +40,8 @@ jobs:
           - weak-tests
           - porcupine
           - fuzz
+          - fuzz-coverage
+          - instructions
           - crash
           - crash-groups
           - chaos
@@ -64,6 +66,7 @@ jobs:
           - macos
           - windows
           - deny
+          - advisories
           - peers
         # The image of the runner already has Chrome and Python.
         include:
@@ -71,6 +74,7 @@ jobs:
           - { part: chaos-groups, root: true }
           - { part: arm64, packages: gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user }
           - { part: image, root: true, packages: buildah debian-archive-keyring debootstrap }
+          - { part: instructions, packages: valgrind }
           - { part: kubernetes, root: true, conda: true }
           - { part: s3, root: true, conda: true }
           - { part: monitoring, packages: prometheus }

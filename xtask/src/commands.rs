@@ -80,11 +80,20 @@ const SUITES: &[Command] = &[
         "Runs the long test suite, which takes hours, and writes a report.",
         Options("[PART …] | --list", nightly::run),
     ),
+    (
+        "release-check",
+        "Checks one commit for a release, and continues after an interruption.",
+        Plain(nightly::release::check),
+    ),
 ];
 
 const CODE: &[Command] = &[
     ("clippy", "Lints all packages, targets and features.", Plain(steps::clippy)),
-    ("deny", "Checks the licenses and sources of the dependencies.", Plain(steps::deny)),
+    (
+        "deny",
+        "Checks the licenses and sources of the dependencies.",
+        Options("[advisories]", steps::deny),
+    ),
     ("docs", "Builds the documentation, and fails on broken links.", Plain(steps::docs)),
     ("features", "Compiles the library with each single feature.", Plain(steps::features)),
     ("fjall", "Lints and tests the example on fjall.", Plain(steps::fjall)),
@@ -100,7 +109,7 @@ const SIMULATION: &[Command] = &[
         "fuzz",
         "Runs the fuzz targets on their corpora and on mutations.",
         Options(
-            "[--seconds N] [--inputs N] [--seed N] [--target NAME] | replay TARGET FILE | seeds",
+            "[--seconds N] [--target NAME] … | coverage SECONDS | replay TARGET FILE | seeds",
             fuzz::run_command,
         ),
     ),

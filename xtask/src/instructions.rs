@@ -24,12 +24,11 @@ pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {
 
 /// Fails if a workload takes more than [`MAX_RATIO`] times the recorded instructions.
 fn compare() -> Result<(), String> {
-    let Some(now) = count()? else { return Ok(()) };
+    let now = count()?;
     let text = std::fs::read_to_string(BASELINE).map_err(|error| format!("{BASELINE}: {error}"))?;
     let baseline = Counts::parse(&text)?;
     if baseline.compiler != now.compiler {
-        println!("   not compared: the recorded counts are for {}", baseline.compiler);
-        return Ok(());
+        return Err(format!("not run: the recorded counts are for {}", baseline.compiler));
     }
     let worse = now.worse_than(&baseline);
     if worse.is_empty() { Ok(()) } else { Err(worse.join("; ")) }
@@ -37,14 +36,13 @@ fn compare() -> Result<(), String> {
 
 /// Replaces the recorded counts.
 fn write() -> Result<(), String> {
-    let now = count()?.ok_or("valgrind is not installed")?;
+    let now = count()?;
     std::fs::write(BASELINE, now.to_text()).map_err(|error| format!("{BASELINE}: {error}"))
 }
 
-fn count() -> Result<Option<Counts>, String> {
+fn count() -> Result<Counts, String> {
     if Command::new("valgrind").arg("--version").output().is_err() {
-        println!("   skipped: valgrind is not installed");
-        return Ok(None);
+        return Err("not run: valgrind is not installed".to_owned());
     }
     cargo("build --quiet --profile bench --package bench-instructions")?;
     let mut workloads = BTreeMap::new();
@@ -55,7 +53,7 @@ fn count() -> Result<Option<Counts>, String> {
         println!("   {workload}: {count}");
         workloads.insert(workload.to_owned(), count);
     }
-    Ok(Some(Counts { compiler: compiler()?, workloads }))
+    Ok(Counts { compiler: compiler()?, workloads })
 }
 
 fn count_workload(workload: &str) -> Result<u64, String> {

@@ -131,7 +131,7 @@ pub(crate) fn fmt() -> Result<(), String> {
 }
 
 pub(crate) fn clippy() -> Result<(), String> {
-    cargo("clippy --workspace --all-targets --all-features -- -D warnings")
+    cargo("clippy --workspace --all-targets --test control_plane --all-features -- -D warnings")
 }
 
 /// Checks the benchmarks, which are a separate workspace with many more dependencies.
@@ -182,11 +182,18 @@ pub(crate) fn databases(options: &[&str]) -> Result<(), String> {
     run(&mut command)
 }
 
-pub(crate) fn deny() -> Result<(), String> {
+pub(crate) fn deny(options: &[&str]) -> Result<(), String> {
     if run(Command::new("cargo").args(["deny", "--version"])).is_err() {
         cargo("install --locked --debug cargo-deny")?;
     }
-    cargo("deny check bans licenses sources")
+    match options {
+        [] => cargo("deny check bans licenses sources"),
+        ["advisories"] => {
+            cargo("deny fetch db").map_err(|_| "not run: the advisories cannot be fetched")?;
+            cargo("deny check advisories")
+        }
+        _ => Err("expected deny [advisories]".to_owned()),
+    }
 }
 
 /// Returns the metadata of the workspace members.

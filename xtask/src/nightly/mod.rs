@@ -2,6 +2,7 @@
 //! servers, and millions of fuzz inputs. Each part records its result in `target/nightly`.
 
 mod parts;
+pub(crate) mod release;
 
 use std::fmt;
 use std::path::Path;
@@ -52,7 +53,7 @@ pub(crate) fn run(names: &[&str]) -> Result<(), String> {
 #[derive(Debug, PartialEq)]
 enum Outcome {
     Failed,
-    NotRun { reason: &'static str },
+    NotRun { reason: String },
     Passed { remark: Option<String> },
 }
 
@@ -69,16 +70,18 @@ impl fmt::Display for Outcome {
 
 fn execute(part: &Part, command: &str) -> Outcome {
     if let Some(missing) = part.needs.iter().find(|need| !succeeds(need.check)) {
-        return Outcome::NotRun { reason: missing.advice };
+        return Outcome::NotRun { reason: missing.advice.to_owned() };
     }
     match run_step(command).and_then(|()| limits_of_run(command)) {
         Ok(remark) => Outcome::Passed { remark },
         Err(error) => {
-            // The result omits this text, which may contain paths of this machine.
             eprintln!("{error}");
-            match error.lines().all(|line| line.contains("not run:")) {
-                true => Outcome::NotRun { reason: "needs a tool that the command names" },
-                false => Outcome::Failed,
+            match error
+                .split_once("not run: ")
+                .filter(|_| error.lines().all(|it| it.contains("not run:")))
+            {
+                Some((_, reason)) => Outcome::NotRun { reason: reason.replace('\n', "; ") },
+                None => Outcome::Failed,
             }
         }
     }
@@ -125,7 +128,10 @@ mod tests {
     fn missing_program_is_not_run_and_an_error_fails() {
         let needs = &[Requirement { check: "no-such-program --version", advice: "install it" }];
         let part = Part { name: "a", command: "no-such-command", summary: "", needs };
-        assert_eq!(execute(&part, part.command), Outcome::NotRun { reason: "install it" });
+        assert_eq!(
+            execute(&part, part.command),
+            Outcome::NotRun { reason: "install it".to_owned() }
+        );
         assert_eq!(execute(&Part { needs: &[], ..part }, part.command), Outcome::Failed);
     }
 

@@ -113,6 +113,18 @@ pub(super) const PARTS: &[Part] = &[
         needs: &[],
     },
     Part {
+        name: "fuzz-coverage",
+        command: "fuzz coverage 600",
+        summary: "all fuzz targets with libFuzzer",
+        needs: &[],
+    },
+    Part {
+        name: "instructions",
+        command: "instructions",
+        summary: "the instruction counts are compared with the baseline",
+        needs: &[],
+    },
+    Part {
         name: "crash",
         command: "crash --cycles 150",
         summary: "real servers are killed under load",
@@ -254,6 +266,12 @@ pub(super) const PARTS: &[Part] = &[
         name: "deny",
         command: "deny",
         summary: "the licenses and sources of the dependencies",
+        needs: &[],
+    },
+    Part {
+        name: "advisories",
+        command: "deny advisories",
+        summary: "the dependencies have no new security advisory",
         needs: &[],
     },
     Part { name: "peers", command: "peers", summary: "the benchmarks pass clippy", needs: &[] },
