@@ -312,10 +312,15 @@ fn circle(files: &[(PathBuf, String)]) -> Vec<String> {
 }
 
 #[test]
-fn imports_in_the_driver_and_the_stores_have_no_circle() {
+fn imports_in_the_driver_the_stores_and_sqlite_have_no_circle() {
     let files = sources(&["src/driver", "src/storage/file", "src/storage/shared"], ".rs");
     let files = files.into_iter();
     fail_with(circle(&files.filter(|(path, _)| !is_test(path)).collect::<Vec<_>>()));
+    // The root only re-exports.
+    let files =
+        sources(&["sqlite/src"], ".rs").into_iter().filter(|(it, _)| !it.ends_with("lib.rs"));
+    let files = files.map(|(path, text)| (path.strip_prefix("sqlite").unwrap().to_owned(), text));
+    fail_with(circle(&files.collect::<Vec<_>>()));
     let file = |path: &str, text: &str| (PathBuf::from(path), text.to_owned());
     let a = file("src/a.rs", "pub(crate) use super::b::{\n    C, D,\n};");
     let b = file("src/b/mod.rs", "use crate::a::A;");
