@@ -1,6 +1,6 @@
 //! How to use kontiki, one page for each task.
 //!
-//! Start with [`service`]. The [front page](crate#guide) lists the pages by question.
+//! Start with [`service`]. The [front page](crate#guide) lists the pages by topic.
 
 /// Includes pages of `docs/guide`. A page defines its links to other pages and to the API with
 /// relative paths, which work in the repository. The definitions in `guide/links.md` come first,
@@ -28,6 +28,7 @@ pages! {
     groups => "groups.md",
     guarantees => "guarantees.md",
     installation => "installation.md",
+    known_issues => "known_issues.md",
     leader_election => "leader_election.md",
     lost_disks => "lost_disks.md",
     monitoring => "monitoring.md",
