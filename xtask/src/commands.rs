@@ -144,7 +144,7 @@ const PROCESSES: &[Command] = &[
     (
         "chaos",
         "Injects faults of processes, networks, disks and clocks (needs Linux, root).",
-        Options("[--seed N] [--only KIND,…] [--groups N] …, see docs/testing.md", steps::chaos),
+        Options("[--seed N] [--only KIND,…] [--groups N] …, see tests/tools", steps::chaos),
     ),
     ("console", "Uses the web console while servers fail (needs Chromium).", Plain(steps::console)),
     (

@@ -99,7 +99,7 @@ pub(crate) fn frameworks() -> Result<(), String> {
     })
 }
 
-/// Runs real servers under all kinds of faults; see docs/testing.md.
+/// Runs real servers under all kinds of faults; see tests/tools.
 pub(crate) fn chaos(options: &[&str]) -> Result<(), String> {
     run(chaos_command("chaos")?.args(options))
 }
@@ -159,18 +159,18 @@ pub(crate) fn docs() -> Result<(), String> {
     run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// Runs the benchmarks; see docs/performance-goals.md.
+/// Runs the benchmarks; see tests/tools/bench-peers/README.md.
 pub(crate) fn bench(options: &[&str]) -> Result<(), String> {
     let command = "run --profile bench --target-dir target --manifest-path";
     run(cargo_command(command).args([BENCH_PEERS, "--"]).args(options))
 }
 
-/// Runs the long scenarios; see docs/testing.md.
+/// Runs the long scenarios; see tests/tools.
 pub(crate) fn soak(names: &[&str]) -> Result<(), String> {
     run(cargo_command("run --release --package soak --").args(names))
 }
 
-/// Runs `kontiki-sqlite` in real processes; see docs/testing.md.
+/// Runs `kontiki-sqlite` in real processes; see tests/tools.
 pub(crate) fn databases(options: &[&str]) -> Result<(), String> {
     let mut command = cargo_command("run --quiet --release --package databases --");
     command.args(options);

@@ -33,7 +33,7 @@ struct Comparison {
     limits: [&'static [(usize, Limit)]; 2],
 }
 
-/// Prints the goals for which measurements exist, in the format of `docs/performance-goals.md`.
+/// Prints the goals for which measurements exist.
 pub(crate) fn print(rows: &Rows, others: Vec<Goal>) {
     let comparisons = COMPARISONS.into_iter().map(|comparison| comparison.goal(rows));
     let goals = comparisons.chain([connections(rows), grpc(rows), reads(rows)]).chain(others);

@@ -1,7 +1,7 @@
 //! Measures kontiki and compares it with other libraries, with the bare engine, and with its
 //! performance goals.
 //!
-//! `cargo xtask bench` runs the benchmark, and `docs/performance-goals.md` explains it. The
+//! `cargo xtask bench` runs the benchmark, and its `README.md` explains it. The
 //! compared systems take turns for several rounds, so that load from other processes affects all of
 //! them equally.
 

@@ -6,7 +6,7 @@
 //! `cargo xtask nomad-clients` uses the operator API with the clients of Nomad.
 //! `cargo xtask console` opens the web console in Chromium, and `cargo xtask monitoring` runs
 //! Prometheus.
-//! `cargo xtask chaos` requires Linux and injects all kinds of faults (`docs/testing.md`). With
+//! `cargo xtask chaos` requires Linux and injects all kinds of faults (`tests/tools`). With
 //! `--groups N`, the first and the last command test servers with many groups (`host.rs`).
 
 #[path = "../../../../cli/src/certificates.rs"]

@@ -1,4 +1,4 @@
-//! Runs `kontiki-sqlite` in real processes under faults, and measures it. `docs/testing.md`
+//! Runs `kontiki-sqlite` in real processes under faults, and measures it. `tests/tools`
 //! describes the commands.
 
 #![expect(clippy::disallowed_methods, reason = "it controls real processes in real time")]
