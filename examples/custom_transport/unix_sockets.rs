@@ -1,4 +1,4 @@
-//! Connects servers through Unix sockets. The guide about transports contains the same code.
+//! Connects servers through Unix sockets.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileTypeExt as _;

@@ -1,4 +1,4 @@
-//! Connects servers through WebSockets. The guide about transports contains the same code.
+//! Connects servers through WebSockets.
 
 use std::future::ready;
 use std::io;
