@@ -4,12 +4,7 @@ use rusqlite::{Connection, Result, Row};
 
 /// Ignores the result of installing a hook. Since 0.38, that can fail, but only for a connection
 /// that rusqlite has not opened.
-pub(crate) trait Infallible: Sized {
-    fn infallible(self) {}
-}
-
-impl Infallible for () {}
-impl Infallible for Result<()> {}
+pub(crate) fn assume_installed<T>(_result: &T) {}
 
 /// Reads a `u64`, for which rusqlite needs a feature since 0.38.
 pub(crate) fn unsigned(row: &Row<'_>, column: usize) -> Result<u64> {

@@ -9,7 +9,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
 
 use crate::Options;
-use crate::compat::{Infallible as _, unsigned_pragma};
+use crate::compat::{assume_installed, unsigned_pragma};
 use crate::error::has_code;
 
 /// Opens a connection that writes, and creates the file if it is missing.
@@ -53,7 +53,7 @@ fn prepare(
         };
         if is_ignored { Authorization::Ignore } else { Authorization::Allow }
     };
-    connection.authorizer(Some(authorize)).infallible();
+    assume_installed(&connection.authorizer(Some(authorize)));
     (options.on_connect)(connection).map_err(|error| {
         if !has_code(&error, ffi::SQLITE_READONLY) {
             return error;
@@ -63,7 +63,7 @@ fn prepare(
     })?;
     // An authorizer of the application stays.
     if installed.strong_count() > 0 {
-        connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>).infallible();
+        assume_installed(&connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>));
     }
     Ok(())
 }

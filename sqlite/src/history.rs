@@ -67,7 +67,7 @@ impl History {
         for (number, checksum) in (1..=schema_version).zip(agreement.checksums) {
             self.checksums.entry(number).or_insert(checksum);
         }
-        self.functions = agreement.functions.or(self.functions.take());
+        self.functions = agreement.functions.or_else(|| self.functions.take());
     }
 
     pub(crate) fn store(&self, connection: &Connection) -> Result<()> {

@@ -218,7 +218,7 @@ fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Att
             && (failure.checksum, failure.functions) == (checksum, history.functions_hash())
     });
     let unrecorded = progress.unrecorded_failure.as_ref().filter(|(it, _)| *it == number);
-    match unrecorded.map(|(_, reason)| reason).or(recorded.map(|failure| &failure.reason)) {
+    match unrecorded.map(|(_, reason)| reason).or_else(|| recorded.map(|failure| &failure.reason)) {
         Some(reason) => Err(Error::Migration { number, reason: reason.clone() }),
         None => Ok(Some(attempt)),
     }

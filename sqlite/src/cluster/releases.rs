@@ -73,12 +73,12 @@ impl Releases {
         }
         let other_functions = self.find(|own, other| own.functions != other.functions);
         let other_functions = other_functions.map(|id| format!("server {id} has other functions"));
-        other_functions.or(self.silent.map(|id| format!("server {id} does not respond")))
+        other_functions.or_else(|| self.silent.map(|id| format!("server {id} does not respond")))
     }
 
     fn agreement(&self, server: &Server, peers: &Peers, migrations: u32) -> Agreement {
         let mut agreement = Agreement::default();
-        if lacks_checksums(server) && self.silent.or(self.other_scripts()).is_none() {
+        if lacks_checksums(server) && self.silent.or_else(|| self.other_scripts()).is_none() {
             agreement.checksums.extend(server.options.checksums.iter().take(migrations as usize));
         }
         let usable = server.progress().history.functions.clone();

@@ -8,7 +8,7 @@ use rusqlite::{Connection, ffi};
 use super::readers::ReaderKind;
 use super::{DatabaseFiles, integrity};
 use crate::cancel::CancelToken;
-use crate::compat::Infallible as _;
+use crate::compat::assume_installed;
 use crate::error::has_code;
 use crate::{Error, connect, position};
 
@@ -35,12 +35,10 @@ impl Reader {
         let open = || connect::open_read_only(files.path(), &server.options);
         let connection = reader.connection.insert(idle.map_or_else(open, Ok)?);
         let cancel_token = AssertUnwindSafe(Arc::clone(&reader.cancel_token));
-        connection
-            .progress_handler(
-                STEPS_PER_CANCEL_CHECK,
-                Some(move || cancel_token.check_cancelled().is_err()),
-            )
-            .infallible();
+        assume_installed(&connection.progress_handler(
+            STEPS_PER_CANCEL_CHECK,
+            Some(move || cancel_token.check_cancelled().is_err()),
+        ));
         connection.execute_batch("BEGIN")?;
         // `BEGIN` is deferred: the transaction gets its view of the database with its first read.
         // Without this query, a snapshot or hash could include later commands.
@@ -78,7 +76,7 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         let is_reusable = |connection: &Connection| {
-            connection.progress_handler(0, None::<fn() -> bool>).infallible();
+            assume_installed(&connection.progress_handler(0, None::<fn() -> bool>));
             self.kind == ReaderKind::Read
                 && (connection.is_autocommit() || connection.execute_batch("COMMIT").is_ok())
         };

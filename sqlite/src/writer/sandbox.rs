@@ -13,7 +13,7 @@ use rusqlite::{Connection, Result};
 use super::changes::ChangedRows;
 use super::modules::HiddenModules;
 use super::rules::{self, Effects, Rules};
-use crate::compat::Infallible as _;
+use crate::compat::assume_installed;
 use crate::envelope::ProposerInputs;
 use crate::lock::lock;
 
@@ -52,18 +52,16 @@ impl Sandbox {
     pub(super) fn install_authorizer(self: &Arc<Self>, connection: &Connection) -> Result<()> {
         let sandbox = Arc::clone(self);
         let mut modules = HiddenModules::new(connection, &self.hidden_modules)?;
-        connection
-            .authorizer(Some(move |context: AuthContext<'_>| {
-                let execution = &mut *sandbox.execution();
-                match &execution.rules {
-                    Some(_) if modules.refuse(&context.action, &mut execution.effects) => {
-                        Authorization::Deny
-                    }
-                    Some(rules) => rules::authorize(rules, &context, &mut execution.effects),
-                    None => Authorization::Allow,
+        assume_installed(&connection.authorizer(Some(move |context: AuthContext<'_>| {
+            let execution = &mut *sandbox.execution();
+            match &execution.rules {
+                Some(_) if modules.refuse(&context.action, &mut execution.effects) => {
+                    Authorization::Deny
                 }
-            }))
-            .infallible();
+                Some(rules) => rules::authorize(rules, &context, &mut execution.effects),
+                None => Authorization::Allow,
+            }
+        })));
         Ok(())
     }
 
@@ -77,26 +75,24 @@ impl Sandbox {
         // transaction, its next statements would otherwise autocommit, without the applied
         // position.
         let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
-        connection
-            .commit_hook(Some(move || {
-                let _until_the_hook_is_replaced = &token;
-                sandbox.execution().rules.is_some()
-            }))
-            .infallible();
+        assume_installed(&connection.commit_hook(Some(move || {
+            let _until_the_hook_is_replaced = &token;
+            sandbox.execution().rules.is_some()
+        })));
         let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
-        connection
-            .update_hook(Some(move |action, database: &str, table: &str, rowid| {
+        assume_installed(&connection.update_hook(Some(
+            move |action, database: &str, table: &str, rowid| {
                 let _until_the_hook_is_replaced = &token;
                 sandbox.execution().row_changed(action, database, table, rowid);
-            }))
-            .infallible();
+            },
+        )));
     }
 
     /// Interrupts the next command after about `steps` virtual machine steps. `None` removes the
     /// limit.
     pub(super) fn limit_steps(self: &Arc<Self>, connection: &Connection, steps: Option<u64>) {
         let Some(steps) = steps else {
-            return connection.progress_handler(0, None::<fn() -> bool>).infallible();
+            return assume_installed(&connection.progress_handler(0, None::<fn() -> bool>));
         };
         self.execution().steps_left = steps;
         let sandbox = Arc::clone(self);
@@ -110,7 +106,9 @@ impl Sandbox {
             }
             execution.rules.is_some() && execution.effects.exceeds_step_limit
         };
-        connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded)).infallible();
+        assume_installed(
+            &connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded)),
+        );
     }
 
     /// Runs a command. Returns its result, and what it has done.

@@ -41,8 +41,9 @@ fn resume(
     let old = read(report).unwrap_or_default();
     let passed =
         |command| old.lines().find(|row| row.starts_with(&format!("| `{command}` | passed")));
-    let row =
-        |command| passed(command).map_or(format!("| `{command}` | pending | |"), String::from);
+    let row = |command| {
+        passed(command).map_or_else(|| format!("| `{command}` | pending | |"), String::from)
+    };
     let (mut rows, mut not_passed) = (Vec::from_iter(commands.iter().map(row)), Vec::new());
     let save = |rows: &[String]| write(report, &format!("{HEAD}{}\n", rows.join("\n")));
     save(&rows)?;
