@@ -96,7 +96,7 @@ mod service {
         );
         assert!(server.request("GET /seats/1", "").contains("seconds_left"));
         assert_eq!(server.request("POST /seats/1/book", r#""ann""#), "200 \"ok\"");
-        server.line("seat 1 is booked for ann");
+        server.line(r#"seat 1 is booked for "ann""#);
         let long_poll = server.send("GET /seats/1/free", "");
         assert_eq!(server.request("POST /seats/2/hold", r#"["bob", 1]"#), "200 \"ok\"");
         assert_eq!(server.request("GET /seats/2/free", ""), "200 true");

@@ -39,7 +39,7 @@ fn authority_changes_while_servers_keep_running() {
         // This server trusts both authorities, but the others no longer accept its certificate.
         install(&machines[2], &old, &both);
         let mut outdated = start(2).serving().await;
-        outdated.logs("UnknownCA").await;
+        outdated.logs("reaches no quorum").await;
         install(&machines[2], &new, &new.certificate());
         assert_eq!(flag(2).succeed().await, "true");
     });
