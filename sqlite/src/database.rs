@@ -236,6 +236,9 @@ impl Database {
         };
         let chunks = Box::pin(futures::stream::try_unfold(import, next_chunk));
         peers.replace_state(Box::pin(chunks.into_async_read())).await?;
+        // The node rejects commands until it has noticed the end, which comes after the response.
+        // The import has succeeded even if this read fails.
+        let _ = peers.raft().ensure_linearizable().await;
         Ok(())
     }
 
