@@ -264,8 +264,16 @@ impl Cluster {
     /// Returns whether the node of a server was shut down and has stored everything.
     pub(crate) fn has_shut_down(&self, n: u64) -> bool {
         let Some(status) = self.raft(n).map(|raft| raft.status()) else { return false };
+        // A long pause uses up the time limit of a shutdown, which then skips its last write.
+        let may_lack_commit = || {
+            self.options.durable_state
+                || self.checker.was_paused(
+                    status.id,
+                    self.sim.elapsed().saturating_sub(self.max_shutdown_time()),
+                )
+        };
         status.stop_reason == Some(StopReason::Shutdown)
-            && self.checker.exited(&status, self.options.durable_state)
+            && self.checker.exited(&status, may_lack_commit())
     }
 
     /// Kills the process of a server. Returns whether it was running.

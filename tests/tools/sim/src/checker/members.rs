@@ -49,7 +49,7 @@ impl Checker {
     /// Checks the state of a server after a clean shutdown, before its process ends. All written
     /// data must be present at the next start, including the commit index. Returns `false` if the
     /// server is still writing.
-    pub(crate) fn exited(&self, status: &Status, durable_state: bool) -> bool {
+    pub(crate) fn exited(&self, status: &Status, may_lack_commit: bool) -> bool {
         let mut state = self.lock();
         let (id, commit) = (status.id, status.commit);
         let Some(kept) = state.sync_model(id) else { return false };
@@ -57,7 +57,7 @@ impl Checker {
         // All entries in a snapshot are committed.
         let (kept, commit) = (kept.max(state.entry(status.snapshot.index)), state.entry(commit));
         // A durable state machine can have applied entries whose commit the log lost in a crash.
-        state.check(Invariant::DurableBeforeAck, durable_state || kept >= commit, || {
+        state.check(Invariant::DurableBeforeAck, may_lack_commit || kept >= commit, || {
             format!("server {id} was shut down with commit index {commit}, but has stored {kept}")
         });
         state.sometimes("a server was shut down");

@@ -88,6 +88,10 @@ impl Cluster {
 
     /// Lets replicas stop again and again. The other groups must continue to sleep.
     async fn fail_state_machine(&self, host: &Host, broken: &Raft) -> Result<(), String> {
+        // A host that is short of space wakes all its groups on purpose, so that they compact.
+        for n in self.options.servers().filter(|_| self.options.volume_bytes().is_some()) {
+            self.sim.set_volume_bytes(n, 1 << 30);
+        }
         let before = self.group_messages();
         let _ = broken.propose(COMMAND).await;
         let has_failed = |state: &ReplicaState| matches!(state, ReplicaState::Failed(_));
