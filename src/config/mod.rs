@@ -482,7 +482,7 @@ impl Config {
         if self.witness.is_some() { Err(ConfigError { field: "witness", rule }) } else { Ok(()) }
     }
 
-    /// Lets this server support the `version` of its companion, unless it simulates an older release.
+    /// Lets this server support its companion's `version`, unless it simulates an older release.
     pub(crate) fn support_envelopes(&mut self, version: u32) {
         if self.kontiki_version == Version::WITNESS {
             self.kontiki_version = version.clamp(Version::ENVELOPES, Version::KONTIKI);

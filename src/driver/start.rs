@@ -69,7 +69,6 @@ pub(crate) async fn start(
         (parts.config.max_inflight_appends, parts.log.is_in_memory());
     fit_to_transport(&mut parts)?;
     let mut recovered = parts.log.recover().await?;
-    // The catalog of a host compares the log of all groups.
     let log_directory = own_directory(parts.log.directory().filter(|_| host.is_none())).await?;
     server.check_not_moved().await?;
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
@@ -207,7 +206,7 @@ fn fit_to_transport(parts: &mut Parts) -> Result<(), StartError> {
 }
 
 /// Returns an error if a disk was mounted while the log was read. The snapshots would belong to
-/// another server then.
+/// another server then. In a host, the catalog compares the log of all groups.
 async fn own_directory(
     log: Option<Arc<dyn Files>>,
 ) -> Result<Option<Arc<dyn Files>>, StorageError> {

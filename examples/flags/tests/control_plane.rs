@@ -102,7 +102,8 @@ async fn kubelet(shell: &Shell<'_>, servers: &[Server]) {
                 fs::rename(shell.0.join("address.new"), shell.0.join("address")).unwrap();
             }
             if pod["status"]["conditions"][0]["status"] != status {
-                let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": status}]});
+                let conditions = json!([{"type": "Ready", "status": status}]);
+                let status = json!({"phase": "Running", "conditions": conditions});
                 let patch = json!({"metadata": {"uid": uid}, "status": status});
                 // It fails if the pod was just replaced.
                 let _ = shell

@@ -79,11 +79,14 @@ pub(crate) async fn resolve(
 }
 
 fn waiting_message(index: u64, reason: &str, needs_all: bool) -> String {
-    let until = match needs_all {
-        true => "all members respond, or it restarts with a release that still has the function",
-        false => "a quorum has the same error, or another server has applied the command",
+    let consequence = if needs_all {
+        "this server waits until all members respond, or it restarts with a release that still has \
+         the function"
+    } else {
+        "this server waits until a quorum has the same error, or another server has applied the \
+         command"
     };
-    format!("the command {index} has failed ({reason}); this server waits until {until}")
+    format!("the command {index} has failed ({reason}); {consequence}")
 }
 
 #[derive(Debug, Eq, PartialEq)]
