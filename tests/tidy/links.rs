@@ -165,9 +165,8 @@ fn linked_by_table(path: &str, header: &str) -> Vec<PathBuf> {
 #[test]
 fn front_page_leads_to_every_page() {
     let front_page = "docs/guide/README.md";
-    // Only the pages about failures lead to this last resort.
-    let unlisted = [front_page, "docs/guide/tasks/skip_command.md"].map(PathBuf::from);
-    let linked = linked_by_table(front_page, "| I want to");
+    let unlisted = [PathBuf::from(front_page)];
+    let linked = linked_by_table(front_page, "| section");
     each(sources(&["docs/guide"], ".md"), |path, _| {
         let is_linked = linked.iter().chain(&unlisted).any(|file| file == path);
         if is_linked { Vec::new() } else { vec![format!("{front_page} does not lead here")] }
