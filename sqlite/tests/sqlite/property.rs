@@ -77,6 +77,14 @@ fn on_plain_sqlite(seed: u64, commands: &[String], responses: &[String]) -> plai
         db.pragma_update(None, "foreign_keys", true).unwrap();
         let transaction = db.transaction().unwrap();
         let response = crate::execute(&transaction, LogId::default(), sql.as_bytes());
+        // Plain SQLite lets `REPLACE` violate a cyclic foreign key of a table without a rowid. A
+        // replica rightly rejects that, because it has triggers on such tables.
+        if response.is_ok()
+            && responses[at].contains("FOREIGN KEY")
+            && transaction.prepare("PRAGMA foreign_key_check").unwrap().exists([]).unwrap()
+        {
+            continue;
+        }
         let response = response.and_then(|bytes| Ok(transaction.commit().map(|()| bytes)?));
         let (response, expected) =
             (response.map(|it| String::from_utf8(it).unwrap()), &responses[at]);
@@ -166,12 +174,7 @@ impl Generator {
         let a = self.pick(&["", "", "TEXT COLLATE nocase", "CHECK (a != 3)", "NOT NULL"]);
         let action = self.pick(&["CASCADE", "SET NULL", "NO ACTION DEFERRABLE INITIALLY DEFERRED"]);
         let b = match self.rng.u8(..4) {
-            0 => match self.table() {
-                // Plain SQLite misses a violation of this key by `REPLACE`. A replica finds it,
-                // because it has triggers on each table without a rowid.
-                parent if parent == name && !options.is_empty() => String::new(),
-                parent => format!("REFERENCES {parent} ON DELETE {action}"),
-            },
+            0 => format!("REFERENCES {} ON DELETE {action}", self.table()),
             _ => format!("DEFAULT ({})", self.value()),
         };
         let more = self.pick(&["", "", ", g AS (a || b)", ", g AS (length(a)) STORED"]);
