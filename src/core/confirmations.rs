@@ -14,6 +14,8 @@ pub(super) struct Confirmations {
     /// The entry of the membership.
     index: u64,
     members: Vec<u64>,
+    /// The term and the membership with which this server follows a leader, and for how many ticks.
+    followed: ((u64, u64), u64),
 }
 
 impl Core {
@@ -26,7 +28,7 @@ impl Core {
             return;
         }
         if self.confirmations.index != index {
-            self.confirmations = Confirmations { index, members: Vec::new() };
+            self.confirmations = Confirmations { index, ..Confirmations::default() };
         }
         let members = &mut self.confirmations.members;
         if !members.contains(&from) && self.engine.progress(from).is_some() {
@@ -37,7 +39,7 @@ impl Core {
     /// Returns whether a majority of the voters has stored the commit of the membership. Only its
     /// leader learns this.
     pub(crate) fn is_membership_confirmed(&self) -> bool {
-        let (membership, Confirmations { index, members }) =
+        let (membership, Confirmations { index, members, .. }) =
             (self.membership(), &self.confirmations);
         // While the record is solo, the witness elects no other server.
         let witness = membership.witness();
@@ -47,10 +49,31 @@ impl Core {
         self.is_membership_durable() && membership.has_majority(has_confirmed)
     }
 
+    /// Counts a tick for [`Self::is_membership_known_to_quorum`].
+    pub(super) fn tick_confirmations(&mut self) {
+        let now = (self.term(), self.membership().index);
+        let (before, ticks) = self.confirmations.followed;
+        let continues = before == now && self.leader() != 0;
+        self.confirmations.followed = (now, if continues { ticks.saturating_add(1) } else { 0 });
+    }
+
+    /// Like [`Self::is_membership_confirmed`], on any server. A follower that is no quorum together
+    /// with its leader concludes it when the leader has kept its quorum since the commit.
+    pub(crate) fn is_membership_known_to_quorum(&self) -> bool {
+        if self.is_leader() {
+            return self.is_membership_confirmed();
+        }
+        let (membership, leader) = (self.membership(), self.leader());
+        let ((_, index), ticks) = self.confirmations.followed;
+        leader != 0 && membership.has_majority(|id| id == leader || id == self.raft_id())
+            || index == membership.index
+                && ticks > TIMEOUTS_OF_CUT_LEADER * self.health().election_ticks()
+    }
+
     /// Returns whether every voter has stored the commit of the membership, so that none returns to
     /// an earlier one.
     pub(crate) fn is_membership_confirmed_by_all(&self) -> bool {
-        let (membership, Confirmations { index, members }) =
+        let (membership, Confirmations { index, members, .. }) =
             (self.membership(), &self.confirmations);
         let has_stored =
             |id| id == self.raft_id() || *index == membership.index && members.contains(&id);
@@ -59,3 +82,7 @@ impl Core {
             && membership.voters().all(|voter| has_stored(voter.id.raft_id()))
     }
 }
+
+/// A leader without a quorum steps down within two election timeouts, and its followers notice that
+/// within two more.
+const TIMEOUTS_OF_CUT_LEADER: u64 = 4;

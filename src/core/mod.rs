@@ -157,6 +157,7 @@ impl Core {
 
     /// Advances the time by one tick.
     pub(crate) fn handle_tick(&mut self) {
+        self.tick_confirmations();
         self.step(Engine::tick);
     }
 

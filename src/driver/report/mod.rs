@@ -74,10 +74,7 @@ impl NodeContext {
 
     /// Publishes the progress of the members, the durations and the metrics. Called at every tick.
     pub(super) fn publish_progress(&mut self, progress: Vec<Progress>, timings: &Timings) {
-        let is_confirmed = match self.core.is_leader() {
-            true => self.core.is_membership_confirmed(),
-            false => self.core.leader() != 0,
-        };
+        let is_confirmed = self.core.is_membership_known_to_quorum();
         let health = self.core.health();
         self.shared.status.publish(|node, status| {
             if is_confirmed {

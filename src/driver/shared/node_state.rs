@@ -20,8 +20,8 @@ pub(crate) struct NodeState {
     /// The newest membership that this server still knows to be committed after a restart. The core
     /// may already use a newer one.
     pub(crate) membership: Membership,
-    /// The newest membership that a quorum has confirmed to this leader, or with which this server
-    /// has followed another one. It is updated at each tick, and 0 after a start.
+    /// The newest membership whose commit a quorum knows, as far as this server can tell. It is
+    /// updated at each tick, and 0 after a start.
     pub(in crate::driver) confirmed_membership: u64,
     pub(crate) commit: u64,
     pub(crate) applied: u64,
