@@ -9,10 +9,12 @@ use futures::TryStreamExt as _;
 use kontiki::BoxError;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::leader_id_adv::LeaderId;
-use openraft::impls::{EmptyNode, Entry, EntryPayload, InlineBatch, OneshotResponder, Vote};
+use openraft::impls::{
+    ChangeMembers, EmptyNode, Entry, EntryPayload, InlineBatch, Membership, OneshotResponder, Vote,
+};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse, WriteOption,
 };
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::vote::RaftLeaderId;
@@ -37,7 +39,9 @@ impl RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = LeaderId<u64, u64>;
     type Vote = Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Empty, u64, EmptyNode>;
+    type Membership = Membership<u64, EmptyNode>;
+    type MembershipEdit = ChangeMembers<u64, EmptyNode>;
+    type Payload = EntryPayload<Empty, Self::Membership>;
     type Entry = Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = TokioRuntime;
     type Responder<T: OptionalSend + 'static> = OneshotResponder<Self, T>;
@@ -85,7 +89,8 @@ pub(crate) fn run(load: Load, batch: usize, clients: Option<Runtime>) -> Option<
 
 /// Sends several requests at once, and waits for all responses.
 async fn write_many(leader: &Node, count: usize) -> Result<(), BoxError> {
-    let mut responses = leader.client_write_many(vec![Empty; count]).await?;
+    let mut responses =
+        leader.client_write_many(vec![Empty; count], WriteOption::default()).await?;
     while let Some(response) = responses.try_next().await? {
         response?;
     }
@@ -144,7 +149,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         self.0.append_entries(request).await.map_err(|error| Unreachable::new(&error).into())
     }
 
