@@ -31,6 +31,7 @@ mod memory_cluster;
 mod network;
 mod openraft_cluster;
 mod openraft_store;
+#[expect(clippy::disallowed_methods, reason = "disturbs real processes at random, real times")]
 mod outages;
 #[path = "../../../examples/ports.rs"]
 mod ports;

@@ -74,7 +74,7 @@ async fn disturb(
     let mut others = cluster.endpoints.clone();
     others.remove(victim);
     let mut busy = JoinSet::new();
-    for server in others.iter().cycle().take(situation.busy_clients).cloned() {
+    for server in others.iter().cycle().take(situation.busy_clients).map(Arc::clone) {
         busy.spawn(async move {
             loop {
                 let _ = server.call(PUT).await;
