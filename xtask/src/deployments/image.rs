@@ -46,6 +46,10 @@ fn test() -> Result<(), String> {
     let image = output(&mut buildah("inspect --type=image flags")?)?;
     let image: Value = serde_json::from_str(&image).map_err(|error| error.to_string())?;
     let program = image["OCIv1"]["config"]["Entrypoint"][0].as_str().ok_or("no entry point")?;
+    // The image requires a volume on another device than its root.
+    for n in 0..3 {
+        run(&mut command(&format!("mount --mkdir -t tmpfs -o uid=10001,mode=700 volume {n}"))?)?;
+    }
     let mut servers = (0..3).map(|n| start(n, program)).collect::<Result<Vec<_>, _>>()?;
     let curl = |options: String| {
         until(|| output(&mut command(&format!("curl -fsS --noproxy * {options}"))?))
@@ -87,7 +91,6 @@ fn start(n: usize, program: &str) -> Result<Child, String> {
     let _ = output(&mut buildah(&format!("rm flags-{n}"))?);
     let hosts = [0, 1, 2].map(|n| format!("--add-host=flags-{n}:127.0.0.1{n}")).join(" ");
     output(&mut buildah(&format!("from --pull-never {LIMITS} {hosts} --name=flags-{n} flags"))?)?;
-    run(&mut command(&format!("install -d -o 10001 -g 10001 {n}"))?)?;
     let script = format!(
         "echo $$ > /data/pid; exec {program} --http=127.0.0.1{n}:8080 --listen=127.0.0.1{n}:4647 \
          --advertise=flags-{n}:4647 --cluster=flags-0:4647,flags-1:4647,flags-2:4647"
