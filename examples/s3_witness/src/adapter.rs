@@ -1,5 +1,5 @@
 //! A witness in any store of the crate `object_store` that has conditional writes. It is tested
-//! with the store in memory only.
+//! with the store in memory, and with SeaweedFS.
 
 use std::io;
 use std::sync::Arc;
