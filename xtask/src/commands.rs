@@ -215,7 +215,11 @@ const COMPATIBILITY: &[Command] = &[
         "Checks the oldest Rust and macOS, and runs tests under Wine and for ARM64.",
         Options("[PART …]", systems::check),
     ),
-    ("upgrade", "Upgrades servers of each release under load.", Plain(released::upgrade)),
+    (
+        "upgrade",
+        "Upgrades servers of each release under load.",
+        Options("[--newest]", released::upgrade),
+    ),
 ];
 
 const PERFORMANCE: &[Command] = &[

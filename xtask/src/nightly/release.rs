@@ -64,30 +64,26 @@ fn resume(
 }
 
 const HEAD: &str = "| `cargo xtask` | result | seconds |\n|---|---|---|\n";
-const COMMANDS: [&str; 22] = [
-    "check",
-    // CI simulates the copy with the mutations. These runs use the real sources.
-    "sim seeds --first SEED --count 200",
-    "sim seeds --first SEED --count 1500 --quick",
-    "porcupine 100",
-    "fuzz coverage 20",
-    "instructions",
-    "crash --cycles 10 --groups 100",
-    "chaos",
-    "databases faults",
-    "upgrade",
-    "semver",
-    "minimal-versions",
-    "nomad-clients",
+/// What fits into three hours on two cores, with all builds. The parts that CI lacks fail more
+/// often, so the short ones come first.
+const COMMANDS: [&str; 16] = [
+    "systems msrv",
     "console",
     "monitoring",
+    "nomad-clients",
     "nginx",
+    "instructions",
+    "check",
+    // CI simulates the copy with the mutations. These runs use the real sources.
+    "sim seeds --first SEED --count 100",
+    "sim seeds --first SEED --count 1000 --quick",
+    "porcupine 50",
+    "chaos",
+    "upgrade --newest",
+    "fuzz coverage 15",
     "image",
     "kubernetes",
     "s3",
-    "systems arm64",
-    "systems macos",
-    "systems msrv",
 ];
 
 #[cfg(test)]

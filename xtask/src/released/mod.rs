@@ -15,8 +15,8 @@ use crate::steps::{cargo_command, chaos_command, output, packages, run};
 
 /// Upgrades servers of each release one after another under load. If the release has witnesses,
 /// also upgrades a pair with one.
-pub(crate) fn upgrade() -> Result<(), String> {
-    RELEASES.into_iter().try_for_each(|release| {
+pub(crate) fn upgrade(options: &[&str]) -> Result<(), String> {
+    selected(options)?.iter().copied().try_for_each(|release| {
         let servers = build(release, "--example kv")?.join("debug/examples/kv");
         let same = SAME_VERSION.contains(&release).then_some("--same-version");
         run(chaos_command("upgrade")?.arg(&servers).args(same))?;
@@ -25,6 +25,15 @@ pub(crate) fn upgrade() -> Result<(), String> {
         }
         Ok(())
     })
+}
+
+/// Returns all releases, or with `--newest` the last one.
+fn selected(options: &[&str]) -> Result<&'static [&'static str], String> {
+    match options {
+        [] => Ok(&RELEASES),
+        ["--newest"] => Ok(&RELEASES[RELEASES.len() - 1..]),
+        _ => Err("expected no argument, or --newest".to_owned()),
+    }
 }
 
 /// Builds the example `kv` of the newest release that knows no witness, and returns its path.

@@ -10,17 +10,13 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{RELEASES, libraries_of_programs, programs, sources};
+use super::{libraries_of_programs, programs, selected, sources};
 use crate::project::{self, target};
 use crate::steps::{cargo_command, metadata, run};
 
 /// Checks against all releases, or only against the newest one.
 pub(crate) fn check(options: &[&str]) -> Result<(), String> {
-    let releases = match options {
-        [] => &RELEASES[..],
-        ["--newest"] => &RELEASES[RELEASES.len() - 1..],
-        _ => return Err("expected semver [--newest]".to_owned()),
-    };
+    let releases = selected(options)?;
     install()?;
     let (workspace, dependencies) = (metadata(Path::new("."))?, libraries_of_programs()?);
     let current = document("current", &dependencies)?;
