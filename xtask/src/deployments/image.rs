@@ -91,6 +91,8 @@ fn start(n: usize, program: &str) -> Result<Child, String> {
     let _ = output(&mut buildah(&format!("rm flags-{n}"))?);
     let hosts = [0, 1, 2].map(|n| format!("--add-host=flags-{n}:127.0.0.1{n}")).join(" ");
     output(&mut buildah(&format!("from --pull-never {LIMITS} {hosts} --name=flags-{n} flags"))?)?;
+    // Otherwise, buildah prefers a new volume to the given one.
+    output(&mut buildah(&format!("config --volume=/data- flags-{n}"))?)?;
     let script = format!(
         "echo $$ > /data/pid; exec {program} --http=127.0.0.1{n}:8080 --listen=127.0.0.1{n}:4647 \
          --advertise=flags-{n}:4647 --cluster=flags-0:4647,flags-1:4647,flags-2:4647"
