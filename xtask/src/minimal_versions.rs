@@ -9,9 +9,11 @@ use crate::steps::{packages, run};
 
 pub(crate) fn check() -> Result<(), String> {
     compile(|name| name != GRPC, |manifest| manifest)?;
-    // tonic needs a newer tokio, which must not raise the minimum of the other packages.
-    let with_newer_tokio = |manifest: String| manifest.replace(TOKIO, TOKIO_OF_TONIC);
-    compile(|_| true, with_newer_tokio)?;
+    // tonic needs newer versions, which must not raise the minimums of the other packages.
+    compile(
+        |_| true,
+        |manifest| RAISED_BY_TONIC.iter().fold(manifest, |it, [old, new]| it.replace(old, new)),
+    )?;
     test_range_of_rusqlite()
 }
 
@@ -71,5 +73,7 @@ fn without_sections(manifest: &str, starts: &[&str]) -> String {
 
 const GRPC: &str = "kontiki-transport-grpc";
 const NEWEST_RUSQLITE: &str = "0.39.0";
-const TOKIO: &str = "tokio = { version = \"1.32\"";
-const TOKIO_OF_TONIC: &str = "tokio = { version = \"1.38\"";
+const RAISED_BY_TONIC: [[&str; 2]; 2] = [
+    ["hyper = { version = \"1.8\"", "hyper = { version = \"1.10\""],
+    ["tokio = { version = \"1.32\"", "tokio = { version = \"1.38\""],
+];
