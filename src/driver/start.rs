@@ -117,7 +117,7 @@ pub(crate) async fn start(
     if !identity.cluster.is_nil() && host.is_none() {
         shared.warn_if_open(&parts.config);
     }
-    shared.removal(identity.node).into_iter().for_each(|removed| shared.record_removal(removed));
+    shared.record_stored_removal();
     if let Some(newest) = core.snapshot().map(|meta| meta.log_id) {
         // The process may have stopped before it removed older snapshots.
         let keep = restored.kind.files_to_keep(parts.config.snapshots_to_keep);

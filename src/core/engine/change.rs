@@ -118,22 +118,6 @@ impl Engine {
         }
     }
 
-    /// Keeps `peer` from finding the commit of its automatic removal in its own log. It would give
-    /// up its vote at once, so it learns of the removal only when a quorum knows.
-    pub(super) fn hide_removal(&self, peer: u64, message: &mut RaftMessage) {
-        let current = self.history.current();
-        let mut changes = self.raw.store().changes_after(self.ready_to_apply);
-        let next = changes.next().filter(|it| it.index <= message.commit).and_then(|entry| {
-            let record = ChangeRecord::decode(convert::change_from_engine(&entry.data)).ok();
-            current.after(record.as_ref(), entry.index)
-        });
-        let stays = next.is_none() && self.raw.raft.prs().get(peer).is_some();
-        let removal = || next.as_ref().unwrap_or(current).removal(peer.into());
-        if !stays && removal().is_some_and(|removed| removed.by_autopilot) {
-            (message.commit, message.commit_term) = (0, 0);
-        }
-    }
-
     /// Lowers the commit index in a response, so that it confirms no change that this server could
     /// forget in a restart.
     pub(super) fn limit_confirmation(&self, message: &mut RaftMessage) {

@@ -113,7 +113,6 @@ impl Engine {
         self.limit_confirmation(&mut converted);
         self.add_term(&mut converted);
         self.promises.add_promise(&mut converted);
-        self.hide_removal(message.to, &mut converted);
         let outgoing = Outgoing { to: message.to, message: converted };
         if immediately {
             self.output.messages.push(outgoing);

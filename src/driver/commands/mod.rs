@@ -99,9 +99,9 @@ impl Commands {
                 let from = Proposer::Callers(bundle.callers);
                 return Some(Proposal { kind, commands: bundle.commands, from });
             };
-            match node.shared.removal(id.origin) {
+            match node.shared.refusal(id.origin) {
                 // The server would not receive the entries.
-                Some(removed) => node.respond_to(id, Err(Rejection::Removed(removed))),
+                Some(refusal) => node.respond_to(id, Err(refusal)),
                 None => return Some(Proposal { kind, commands, from: Proposer::Server(id) }),
             }
         }

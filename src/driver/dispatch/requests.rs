@@ -55,9 +55,9 @@ impl Driver {
         }
         // This check comes last: the checks above find duplicates, and a duplicate of an executed
         // request must not be rejected as if it had no effect.
-        let removed = self.node.shared.removal(id.origin).filter(|_| members_only);
-        if let Some(removed) = removed {
-            return self.node.respond_to(id, Err(Rejection::Removed(removed)));
+        let refusal = self.node.shared.refusal(id.origin).filter(|_| members_only);
+        if let Some(refusal) = refusal {
+            return self.node.respond_to(id, Err(refusal));
         }
         if members_only && !self.is_member(id.origin) {
             // The sender may retry, because a new leader may not know the newest member yet.

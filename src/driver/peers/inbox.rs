@@ -98,6 +98,21 @@ impl Inbox for SharedNode {
 }
 
 impl SharedNode {
+    /// Records a removal that this server finds in its own log. That of autopilot counts only when
+    /// a member reports it, because the log does not show whether a quorum knows of it.
+    pub(in crate::driver) fn record_stored_removal(&self) {
+        if let Some(removed) = self.removal(self.id()).filter(|removed| !removed.by_autopilot) {
+            self.record_removal(removed);
+        }
+    }
+
+    /// Returns the response to requests of the server `id`, if it was removed.
+    pub(in crate::driver) fn refusal(&self, id: NodeId) -> Option<Rejection> {
+        let removed = self.removal(id)?;
+        let is_withheld = self.with_state(|node| node.withholds_removal(id));
+        Some(if is_withheld { Rejection::NotLeader } else { Rejection::Removed(removed) })
+    }
+
     /// Stops serving requests, because the cluster has removed this server.
     pub(in crate::driver) fn record_removal(&self, removed: Removed) {
         let mut is_new = false;

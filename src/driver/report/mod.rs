@@ -35,10 +35,8 @@ impl NodeContext {
             if self.core.membership().member(id).is_none() {
                 self.network.transport().disconnect(self.env.group, id);
             }
-            if id == self.env.id
-                && let Some(removed) = self.shared.removal(id)
-            {
-                self.shared.record_removal(removed);
+            if id == self.env.id {
+                self.shared.record_stored_removal();
             }
         }
     }
@@ -77,7 +75,7 @@ impl NodeContext {
         let is_confirmed = self.core.is_membership_known_to_quorum();
         let health = self.core.health();
         self.shared.status.publish(|node, status| {
-            if is_confirmed {
+            if is_confirmed && !node.membership.is_joint() {
                 node.confirmed_membership = node.membership.index();
             }
             let working = progress.iter().filter(|member| health.of(member.id.raft_id()).works());

@@ -21,7 +21,7 @@ pub(crate) struct NodeState {
     /// may already use a newer one.
     pub(crate) membership: Membership,
     /// The newest membership whose commit a quorum knows, as far as this server can tell. It is
-    /// updated at each tick, and 0 after a start.
+    /// never a joint one, is updated at each tick, and is 0 after a start.
     pub(in crate::driver) confirmed_membership: u64,
     pub(crate) commit: u64,
     pub(crate) applied: u64,
@@ -108,9 +108,7 @@ impl NodeState {
     /// for that vote.
     pub(in crate::driver) fn withholds_removal(&self, id: NodeId) -> bool {
         self.membership.removal(id).is_some_and(|removed| {
-            removed.by_autopilot
-                && removed.index >= self.membership.index()
-                && removed.index > self.confirmed_membership
+            removed.by_autopilot && removed.index > self.confirmed_membership
         })
     }
 

@@ -16,6 +16,7 @@ use crate::machines::{LIMIT, Machines, SECOND, run, start};
 mod directories;
 mod hosts;
 mod messages;
+mod needed_votes;
 mod old_data;
 
 const WAIT: Duration = Duration::from_secs(120);

@@ -2,7 +2,6 @@
 
 use kontiki::membership::AutopilotConfig;
 use kontiki::recovery::{RecoveryError, join_again_on};
-use kontiki::runtime::sim::Sim;
 use kontiki::storage::{MemoryLogStore, StorageError};
 use kontiki::{
     BootstrapError, Change, EventKind, FormationProblem, LostDiskStep, Member, Role, StartError,
@@ -14,7 +13,7 @@ use crate::harness::{Journal, address};
 use crate::machines::{LIMIT, Machines, SECOND, run, start};
 
 impl Machines {
-    async fn join_again(&self, n: u64) -> Result<(), RecoveryError> {
+    pub(super) async fn join_again(&self, n: u64) -> Result<(), RecoveryError> {
         self.sim.kill(n);
         join_again_on(self.sim.process(n), "data").await
     }
@@ -197,63 +196,4 @@ fn old_disk_learns_of_its_removal_from_new_servers() {
         let is_replaced = |status: &Status| status.removed.is_some_and(|one| one.by_autopilot);
         old.raft().wait_until(LIMIT, is_replaced).await.unwrap();
     });
-}
-
-#[test]
-fn removed_fourth_voter_keeps_its_vote_while_the_others_need_it() {
-    run(|machines| remove_last_and_lose_those_that_know(machines, 4, Sim::kill));
-}
-
-#[test]
-fn removed_voter_keeps_its_vote_if_its_log_has_the_removal() {
-    run(|machines| remove_last_and_lose_those_that_know(machines, 4, Sim::pause));
-}
-
-#[test]
-fn removed_sixth_voter_keeps_its_vote_if_only_one_follower_knows() {
-    run(|machines| remove_last_and_lose_those_that_know(machines, 6, Sim::kill));
-}
-
-/// The leader's minority is cut off before the other voters learn that the removal is committed.
-async fn remove_last_and_lose_those_that_know(machines: Machines, last: u64, fail: fn(&Sim, u64)) {
-    let (minority, others) = (|| 1..last / 2, || last / 2..last);
-    let nodes = machines.led_by_first(last, |_| {}).await;
-    let node = |n| nodes[n as usize - 1].raft();
-    let (leader, id) = (node(1), node(last).id());
-    let (cleanup_dead_servers, dead_server_timeout) = (true, 10 * SECOND);
-    let config =
-        AutopilotConfig { cleanup_dead_servers, dead_server_timeout, ..Default::default() };
-    leader.change_membership(Change::SetAutopilot(config)).await.unwrap();
-    machines.pause(SECOND).await;
-    fail(&machines.sim, last);
-    let mut events = leader.events();
-    while events.try_next().is_none_or(|it| it.kind != EventKind::RemovingFailedServer { id }) {
-        machines.pause(SECOND / 10_000).await;
-    }
-    machines.sim.pause(1);
-    machines.sim.resume(last);
-    machines.pause(SECOND / 10).await;
-    for one in minority() {
-        others().for_each(|other| machines.network.partition(&address(one), &address(other)));
-    }
-    machines.sim.resume(1);
-    leader.wait_until(SECOND, |it| it.membership.member(id).is_none()).await.unwrap();
-    assert!(others().all(|n| node(n).status().membership.member(id).is_some()));
-
-    others().for_each(|n| machines.sim.pause(n));
-    machines.pause(SECOND / 10).await;
-    machines.sim.kill(last);
-    let application = async {
-        let old = machines.one_of(last, last).start().await.unwrap();
-        old.raft().wait_until(LIMIT, |it| it.removed.is_some()).await.unwrap();
-        machines.join_again(last).await.unwrap();
-        start(machines.one_of(last, last)).await
-    };
-    let failure = async {
-        machines.pause(5 * SECOND).await;
-        minority().for_each(|n| machines.sim.kill(n));
-        others().for_each(|n| machines.sim.resume(n));
-    };
-    let (new, ()) = futures::future::join(application, failure).await;
-    assert_eq!(new.propose(&"y".to_owned()).await.unwrap(), 2);
 }
