@@ -56,6 +56,7 @@ impl Options {
 
 #[expect(clippy::disallowed_methods, reason = "there is no node, and the real time is the result")]
 fn run(options: &Options, file: &Path) -> Result<Vec<CheckedMigration>, BoxError> {
+    #[cfg_attr(not(unix), expect(unused_mut, reason = "only Unix sets permissions"))]
     let mut directory = tempfile::Builder::new();
     // Other users must not read the copy.
     #[cfg(unix)]
