@@ -72,8 +72,8 @@ const COMMANDS: [&str; 16] = [
     "monitoring",
     "nomad-clients",
     "nginx",
-    "instructions",
     "check",
+    "instructions",
     // CI simulates the copy with the mutations. These runs use the real sources.
     "sim seeds --first SEED --count 100",
     "sim seeds --first SEED --count 1000 --quick",
