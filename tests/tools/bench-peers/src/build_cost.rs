@@ -19,7 +19,6 @@ pub(crate) fn measure() -> Vec<Goal> {
          features = [\"runtime-tokio\", \"storage-file\"] }}\n\
          kontiki-transport-tcp = {{ path = \"{root}/transports/tcp\" }}"
     );
-    // The prerelease of the other benchmarks compiles only with a lock file.
     let costs = [&kontiki, "openraft = \"=0.10.2\""].map(build);
     let [Some(kontiki), Some(openraft)] = costs else {
         eprintln!("the cost of a build is not measured, because a build failed");

@@ -1,4 +1,4 @@
-//! Draws the charts of `docs/performance.md` and of the README.
+//! Draws the charts of `docs/performance.md`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,7 +6,6 @@ use std::time::Duration;
 use plotters::prelude::*;
 
 use crate::durable;
-use crate::go;
 use crate::links::Link;
 use crate::load::{Load, Run};
 use crate::requests::Request;
@@ -17,7 +16,6 @@ type Line = (String, Vec<(f64, f64)>);
 
 /// Measures durable clusters and writes the charts to `docs/charts`.
 pub(crate) fn draw() {
-    draw_comparison();
     let mut by_clients = Vec::new();
     let mut by_size = Vec::new();
     for nodes in [3, 5, 7] {
@@ -31,32 +29,12 @@ pub(crate) fn draw() {
     let rate = |_, point: &Point| point.rate;
     let latency = |_, point: &Point| point.p50_us / 1e3;
     let megabytes = |bytes: usize, point: &Point| point.rate * bytes as f64 / 1e6;
-    let clients = CLIENTS_LABEL;
+    let clients = "clients (logarithmic scale)";
     let bytes = "bytes per command (logarithmic scale), 64 clients";
     chart("rate-by-clients", "commands per second", clients, &lines(&by_clients, rate));
     chart("latency-by-clients", "median latency in ms", clients, &lines(&by_clients, latency));
     chart("rate-by-size", "MB of commands per second", bytes, &lines(&by_size, megabytes));
     chart("latency-by-size", "median latency in ms", bytes, &lines(&by_size, latency));
-}
-
-/// Compares kontiki with hashicorp/raft. The runs of both alternate.
-fn draw_comparison() {
-    let Some(program) = go::build("hashicorp") else { return };
-    let mut lines: [Line; 2] = ["kontiki on smol", "hashicorp/raft with raft-wal"]
-        .map(|name| (name.to_owned(), Vec::new()));
-    for clients in CLIENTS {
-        let load = load(clients, 256);
-        let mut rates = [Vec::new(), Vec::new()];
-        for _ in 0..RUNS {
-            let kontiki = || durable::run_on_smol(load, Request::Propose, Link::Tcp, 3);
-            rates[0].push(repeat_until_complete(kontiki).rate);
-            rates[1].push(repeat_until_complete(|| go::run(&program, load)).rate);
-        }
-        for (line, rates) in lines.iter_mut().zip(rates) {
-            line.1.push((clients as f64, median(rates)));
-        }
-    }
-    chart("comparison", "durable commands per second, three nodes", CLIENTS_LABEL, &lines);
 }
 
 /// The medians of several runs.
@@ -138,7 +116,6 @@ fn draw_chart(
     Ok(())
 }
 
-const CLIENTS_LABEL: &str = "clients (logarithmic scale)";
 const RUNS: usize = 3;
 const CLIENTS: [usize; 5] = [1, 16, 64, 256, 1_024];
 const SIZES: [usize; 4] = [256, 4 << 10, 16 << 10, 64 << 10];

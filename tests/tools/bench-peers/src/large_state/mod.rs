@@ -1,5 +1,5 @@
-//! The README's program with a state of real size, beside hashicorp/raft. `docs/performance.md`
-//! explains the workloads.
+//! The README's program with a state of real size, beside hashicorp/raft. The `README.md` of this
+//! package explains the workloads.
 
 use std::fmt::Write as _;
 use std::fs;
