@@ -234,7 +234,7 @@ impl Outcome {
         }
         let len = 2 + 16 + 8 + 16 + 16;
         // Later versions may add fields.
-        if hello.len() < len || hello.len() > len && hello[0] <= 3 || hello[1] > 1 {
+        if hello.len() < len || hello.len() > len && hello[0] <= VERSION || hello[1] > 1 {
             return None;
         }
         let id = |at: usize| -> [u8; 16] { std::array::from_fn(|n| hello[at + n]) };
@@ -441,10 +441,11 @@ fn dialer(input: &mut Input<'_>) {
         outcome.unwrap_or_else(|error| panic!("an outgoing connection does not end: {error}"));
     let mut frames = Frames { rest: &response, ended: false };
     let welcome =
-        matches!(frames.next(256), Some((2, welcome)) if matches!(welcome[..], [0, 1 | 2]));
+        matches!(frames.next(256), Some((2, welcome)) if matches!(welcome[..], [0, 1..=VERSION]));
     for all in &received {
         let mut rest = Frames { rest: all.strip_prefix(b"kontiki\n").unwrap_or(b""), ended: false };
         assert!(matches!(rest.next(256), Some((1, hello)) if hello.len() == 58), "{all:?}");
+        assert_eq!(all[8 + FRAME_HEAD_LEN], VERSION, "the model has another protocol version");
         assert!(
             welcome || rest.rest.is_empty(),
             "the transport sent data to a peer that had not accepted it"
@@ -476,7 +477,9 @@ fn response(input: &mut Input<'_>) -> Vec<u8> {
     match input.below(8) {
         7 => response.extend_from_slice(input.bytes(32)),
         6 => response.extend_from_slice(&frame(input.byte() % 8, input.bytes(4))),
-        5 => response.extend_from_slice(&frame(2, &[input.byte() % 6, input.byte() % 4])),
+        5 => {
+            response.extend_from_slice(&frame(2, &[input.byte() % 6, input.byte() % (VERSION + 2)]))
+        }
         _ => response.extend_from_slice(&frame(2, &[0, 1])),
     }
     for _ in 0..input.below(3) {
@@ -513,6 +516,8 @@ fn seeds() -> Vec<Vec<u8>> {
     crate::corpus::choices(&[], 40, 150)
 }
 
+/// The newest version of the protocol.
+const VERSION: u8 = 3;
 const LOCAL_ID: u64 = 1;
 const ADDRESS: &str = "local:1";
 const MAX_MESSAGE_BYTES: usize = 4_096;
