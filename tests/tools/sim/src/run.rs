@@ -94,8 +94,8 @@ pub fn run_with_events(options: &Options, plan: &Plan) -> (Report, Vec<String>) 
 pub fn run_with_histories(options: &Options, plan: &Plan) -> (Report, Vec<History>) {
     let cluster = Cluster::new(options.clone(), None);
     let report = run_cluster(&cluster, plan);
-    if cluster.checker.has_second_cluster() {
-        // The clients have used both clusters, as the guide admits.
+    if cluster.checker.has_second_cluster() || cluster.checker.has_lost_quorum() {
+        // The clients have used both clusters, as the guide admits, or have not finished.
         return (report, Vec::new());
     }
     let groups = cluster.groups.all().into_iter().map(|group| group.cluster);
@@ -275,11 +275,11 @@ impl Run {
         // Only a run with hidden disks has something left to check in a second cluster.
         let has_split =
             |run: &Self| run.cluster.checker.has_second_cluster() && !run.may_exceed_budget();
-        while self.now_ms() < self.end_ms && !self.has_violation() && !has_split(self) {
+        while self.now_ms() < self.end_ms && !self.is_over() && !has_split(self) {
             self.step(self.end_ms);
         }
         match options.groups {
-            _ if self.has_violation() || has_split(self) => {}
+            _ if self.is_over() || has_split(self) => {}
             _ if self.may_exceed_budget() => self.finish_with_hidden_disks(),
             0 if self.is_brief => self.finish_briefly(),
             0 if options.is_short => self.finish_short_run(),
@@ -366,7 +366,7 @@ impl Run {
     /// Runs until `condition` is true. Returns `false` if this takes longer than `within`.
     pub(crate) fn until(&mut self, within: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let end = self.now_ms() + u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-        while !self.has_violation() {
+        while !self.is_over() {
             if condition(self) {
                 return true;
             }
@@ -378,8 +378,8 @@ impl Run {
         true
     }
 
-    pub(crate) fn has_violation(&self) -> bool {
-        self.cluster.checker.violation().is_some()
+    pub(crate) fn is_over(&self) -> bool {
+        self.cluster.checker.violation().is_some() || self.cluster.checker.has_lost_quorum()
     }
 
     pub(crate) fn violated(&self, invariant: Invariant, what: &str) {

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use kontiki_sim::kit;
-use kontiki_sim::{Case, DiskKind, Invariant, Kind, LossLimit, NetworkKind, Options, Plan, run};
+use kontiki_sim::{
+    Case, DiskKind, Fault, Invariant, Kind, LossLimit, NetworkKind, Options, Plan, Timed,
+    WitnessFault, run, run_traced,
+};
 
 /// Returns a shortened run, so that the tests are fast without optimization.
 fn short(seed: u64, disk: DiskKind, network: NetworkKind) -> Case {
@@ -67,6 +70,26 @@ fn runs_with_a_witness_and_lost_disks_have_checked_histories() {
         assert!(report.counts.operations > 0, "{options:?}");
         assert_eq!(run(&options, &plan).trace, report.trace, "{options:?}");
     }
+}
+
+#[test]
+fn run_ends_only_if_corruption_destroys_the_server_that_works_alone() {
+    let ends_early = |seed, corrupt| {
+        let mut options = Options::for_witness(seed);
+        (options.disk, options.faults_ms) = (DiskKind::Bytes, 6_000);
+        options.disks.scrub_timeouts = 1_000;
+        options.kinds.insert(Kind::BitFlip);
+        let crash = |server, for_ms| Fault::Witness { server, fault: WitnessFault::Crash, for_ms };
+        let rot = Fault::BitRot { server: corrupt, must_heal: false };
+        let faults = [(3_000, rot), (3_001, crash(2, 2_500)), (5_000, crash(1, 1))];
+        let mut plan = Plan::default();
+        plan.faults.extend(faults.map(|(at_ms, fault)| Timed { at_ms, fault }));
+        let (report, trace) = run_traced(&options, &plan);
+        assert_eq!(report.violation, None, "seed {seed}");
+        trace.iter().any(|line| line.contains("an admitted loss of the quorum"))
+    };
+    let seed = (1..50).find(|&seed| ends_early(seed, 1)).unwrap();
+    assert!(!ends_early(seed, 2));
 }
 
 #[test]

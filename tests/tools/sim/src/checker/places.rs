@@ -24,6 +24,8 @@ pub(super) struct Places {
     first_cluster: Option<ClusterId>,
     /// The last command of the first cluster, once the servers have formed a second one.
     first_cluster_ended_at: Option<LogId>,
+    /// The run has ended early, because the cluster needs disaster recovery.
+    has_lost_quorum: bool,
 }
 
 impl Places {
@@ -36,6 +38,9 @@ impl Places {
     /// and indexes as the first one, so nothing that compares servers holds afterwards.
     pub(super) fn applies(&self, invariant: Invariant) -> bool {
         use Invariant::{Canary, DirectoryWatched, LossNoticed, OldDataKept};
+        if self.has_lost_quorum {
+            return invariant == Canary;
+        }
         self.first_cluster_ended_at.is_none()
             || matches!(invariant, Canary | DirectoryWatched | LossNoticed | OldDataKept)
     }
@@ -70,6 +75,16 @@ impl Checker {
     /// Records that a second cluster is about to begin, as the guide admits.
     pub(crate) fn admit_second_cluster(&self) {
         self.lock().end_first_cluster();
+    }
+
+    /// Ends the run after a loss that the guide admits, and that no budget can prevent.
+    pub(crate) fn admit_quorum_loss(&self) {
+        self.note(|| "the run ends with an admitted loss of the quorum".to_owned());
+        self.lock().places.has_lost_quorum = true;
+    }
+
+    pub(crate) fn has_lost_quorum(&self) -> bool {
+        self.lock().places.has_lost_quorum
     }
 
     pub(crate) fn has_second_cluster(&self) -> bool {

@@ -62,11 +62,11 @@ impl Run {
         let (recovers, restores) = (rng.bool(), rng.u8(..3) == 0);
         let backup = restores.then(|| self.back_up()).flatten();
         self.shut_down();
-        if !self.has_violation() {
+        if !self.is_over() {
             self.cluster.check_history();
         }
         match backup {
-            _ if self.has_violation() => {}
+            _ if self.is_over() => {}
             // Only fixed ids can form a cluster again.
             _ if !recovers && !self.cluster.options.has_list && !self.cluster.options.witness => {
                 self.reform_cluster()
@@ -94,7 +94,7 @@ impl Run {
     /// Ends all faults, and checks the states and the history.
     pub(crate) fn finish_short_run(&mut self) {
         self.finish_briefly();
-        if !self.has_violation() {
+        if !self.is_over() {
             self.check_states();
             self.cluster.check_history();
         }
@@ -103,7 +103,7 @@ impl Run {
     /// Lets each feature check the healed cluster.
     pub(crate) fn check_features(&mut self) {
         for plugin in self.plugins.clone() {
-            if !self.has_violation() {
+            if !self.is_over() {
                 (plugin.check_after_healing)(self);
             }
         }
@@ -345,7 +345,7 @@ impl Run {
         let before = self.leader_state();
         self.until(20 * timeout, |_| false);
         let after = self.leader_state();
-        if (before.is_none() || before != after) && !self.has_violation() {
+        if (before.is_none() || before != after) && !self.is_over() {
             let what =
                 format!("leader, term and commit index changed from {before:?} to {after:?}");
             return self.violated(Invariant::Quiet, &what);

@@ -107,7 +107,7 @@ impl Run {
             Self::check_histories,
         ];
         for step in if self.cluster.options.is_short { short } else { full } {
-            if self.has_violation() {
+            if self.is_over() {
                 return;
             }
             step(self);

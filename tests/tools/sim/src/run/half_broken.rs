@@ -20,8 +20,7 @@ impl Run {
         let timeout = cluster.options.election_timeout();
         cluster.holds_changes.store(true, Ordering::Relaxed);
         cluster.holds_clients.store(fault.is_idle, Ordering::Relaxed);
-        if self.can_be_whole() && self.until(20 * timeout, Self::is_whole) && !self.has_violation()
-        {
+        if self.can_be_whole() && self.until(20 * timeout, Self::is_whole) && !self.is_over() {
             self.operate_during(fault);
         }
         cluster.holds_clients.store(false, Ordering::Relaxed);

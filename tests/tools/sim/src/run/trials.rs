@@ -82,7 +82,7 @@ impl Run {
     }
 
     pub(crate) fn has_trial(&self, trial: Trial) -> bool {
-        self.cluster.options.trials.contains(&trial) && !self.has_violation()
+        self.cluster.options.trials.contains(&trial) && !self.is_over()
     }
 
     fn end_trial(&mut self) {

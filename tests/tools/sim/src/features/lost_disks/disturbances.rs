@@ -68,7 +68,7 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         let end = cluster.sim.elapsed() + within;
         while let Some(waiting) = *aim {
-            if condition(self) || cluster.sim.elapsed() >= end || self.has_violation() {
+            if condition(self) || cluster.sim.elapsed() >= end || self.is_over() {
                 return;
             }
             let parts = if waiting.is_short() { 50 } else { 1 };

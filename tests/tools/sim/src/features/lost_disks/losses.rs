@@ -104,7 +104,7 @@ impl Run {
 
     fn wait_for_budget(&mut self, servers: &[u64]) -> bool {
         let within = 2 * self.cluster.options.replace_lost_after();
-        self.until(within, |run| run.can_lose(servers)) && !self.has_violation()
+        self.until(within, |run| run.can_lose(servers)) && !self.is_over()
     }
 
     fn erase(&mut self, servers: &[u64], off_ms: u64, aim: &mut Option<Aim>) {

@@ -67,7 +67,7 @@ impl Run {
         let timeout = cluster.options.election_timeout();
         self.until((MAX_DELAY + 2) * timeout, |run| run.cluster.objects().is_idle());
         let end = cluster.sim.elapsed() + 10 * CHECK * timeout + cluster.options.max_start_time();
-        while cluster.sim.elapsed() < end && cluster.may_have_witness() && !self.has_violation() {
+        while cluster.sim.elapsed() < end && cluster.may_have_witness() && !self.is_over() {
             if !cluster.checker.membership().has_witness() {
                 // A removal may take effect after its caller has given up.
                 let cluster = Arc::clone(&cluster);

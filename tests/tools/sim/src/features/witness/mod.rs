@@ -36,6 +36,9 @@ pub(super) const PLUGIN: Plugin = Plugin {
 fn check(run: &mut Run) {
     let cluster = Arc::clone(&run.cluster);
     cluster.check_record();
+    if cluster.has_lost_only_copy() {
+        return cluster.checker.admit_quorum_loss();
+    }
     for raft in
         cluster.numbers(|state| state == State::Up).into_iter().flat_map(|n| cluster.raft(n))
     {
@@ -61,6 +64,17 @@ impl Cluster {
         if let Some(record) = objects.record() {
             self.checker.check_record(record, objects.is_restored);
         }
+    }
+
+    /// Returns whether corruption has destroyed the data of the server that works alone ("A pair
+    /// with a witness is degraded" in Guarantees). The budget corrupts a disk only while the pair
+    /// is ready, but the server may notice it much later.
+    fn has_lost_only_copy(&self) -> bool {
+        let Some(record) = self.objects().record().filter(|it| it.is_open) else { return false };
+        let members = self.checker.membership();
+        let alone = members.voters().map(|it| it.id).find(|id| id.raft_id() == record.server);
+        members.has_witness()
+            && alone.is_some_and(|id| self.checker.is_damaged(id) && !self.has_data_of(id))
     }
 
     /// Returns the leader if either server may fail.
