@@ -86,6 +86,8 @@ pub(crate) struct Room {
     pub(crate) margin: u64,
     /// What the compaction of all entries would free.
     pub(crate) log_bytes: u64,
+    /// Whether the current segment must end before a compaction can free enough.
+    pub(crate) needs_new_segment: bool,
     /// The sums of the claims of all groups.
     pub(crate) unsaved_bytes: u64,
     pub(crate) uncommitted_bytes: u64,

@@ -268,8 +268,9 @@ impl Space {
                 let is_compacting = shortage == Shortage::UntilCompaction;
                 // These bytes are those of the next snapshot, so a compaction must come first.
                 // During a restore, it cannot: it waits for an entry that this server lacks.
-                let is_idle =
-                    !is_compacting || self.is_restoring || node.core.commands_since_snapshot() == 0;
+                let is_compacted = self.is_restoring || node.core.commands_since_snapshot() == 0;
+                // New entries would keep the whole segment, and leave no snapshot that frees it.
+                let is_idle = !is_compacting || is_compacted && !room.needs_new_segment;
                 let may_spare = self.level == DiskSpace::Full && is_idle;
                 let spare_bytes = if may_spare { room.total / 2 } else { 0 };
                 SpaceMessage::Full { is_compacting, spare_bytes }
@@ -304,6 +305,7 @@ const FULL_STORE: Room = Room {
     total: 128 << 10,
     margin: 0,
     log_bytes: 1 << 40,
+    needs_new_segment: false,
     unsaved_bytes: 0,
     uncommitted_bytes: 0,
     recommended: 0,

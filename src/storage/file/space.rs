@@ -75,6 +75,7 @@ impl Space {
             total: usable.saturating_sub(self.reserve() + pending),
             margin: self.margin(),
             log_bytes: self.log_bytes(),
+            needs_new_segment: self.is_current_too_long(),
             unsaved_bytes: self.unsaved_bytes,
             uncommitted_bytes: self.uncommitted_bytes,
             recommended: self.snapshot() + RECOMMENDED_SEGMENTS * self.segment_bytes,

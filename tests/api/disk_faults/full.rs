@@ -154,6 +154,27 @@ fn leader_whose_last_command_no_follower_can_store_lets_another_one_serve_reads(
     });
 }
 
+#[test]
+fn needed_follower_whose_segment_could_not_end_frees_it_later() {
+    for free_bytes in (500_000..560_000).step_by(20_000) {
+        run(|machines| async move {
+            let [a, b, _c] = machines.three_notes(|_| {}).await;
+            write(&b, "200000").await;
+            b.raft().snapshot().await.unwrap();
+            machines.sim.kill(3);
+            machines.sim.set_free_disk_bytes(2, Some(free_bytes));
+            let log = machines.sim.process(2).files("data/log");
+            log.set_files_in_use(Some(""));
+            let command = "x".repeat(80_000);
+            while a.propose(&command).await.is_ok() {}
+            assert_eq!(b.status().disk_space, DiskSpace::Full);
+            log.set_files_in_use(None);
+            machines.pause(LIMIT).await;
+            write(&a, "+after").await;
+        });
+    }
+}
+
 /// The follower can take no snapshot until it has the entry that ends the restore.
 #[test]
 fn restore_that_fills_a_needed_follower_ends() {
