@@ -339,6 +339,11 @@ impl Checker {
         self.lock().damaged.remove(&id);
     }
 
+    /// Returns the sum of the last indexes on all disks.
+    pub(crate) fn stored_entries(&self) -> u64 {
+        self.lock().disks.values().map(Disk::last).sum()
+    }
+
     pub(crate) fn has_log(&self, id: NodeId) -> bool {
         self.lock().disks.get(&id).is_some_and(|disk| disk.last() > 0)
     }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use kontiki::{Change, EventKind, Health, MembershipError, Status, StepDownReason};
 
@@ -136,9 +137,24 @@ impl Run {
         }
         let options = &self.cluster.options;
         let within = 100 * options.election_timeout() + options.max_start_time();
-        if !self.until_progress_ends(within, |_| pending.load(Ordering::Relaxed) == 0) {
+        let is_done = |_: &Self| pending.load(Ordering::Relaxed) == 0;
+        if fault.defect == Defect::SlowDisk && options.limits.contains_key("max_write_bytes") {
+            self.wait_for_backlog(within, is_done);
+        }
+        if !self.until_progress_ends(within, is_done) {
             let groups = self.cluster.describe_groups();
             self.violated(Invariant::Available, &format!("{what} during {fault:?}\n{groups}"));
+        }
+    }
+
+    /// Waits for as long as the disks store further entries. With a lowered limit for writes, each
+    /// entry can need a slow fsync of its own, and new commands and votes wait behind thousands.
+    fn wait_for_backlog(&mut self, within: Duration, is_done: impl Fn(&Self) -> bool) {
+        let applications = self.applications();
+        let stored = || applications.iter().map(|one| one.checker.stored_entries()).sum::<u64>();
+        let mut before = stored();
+        while !self.until(within, &is_done) && before < stored() {
+            before = stored();
         }
     }
 
