@@ -172,14 +172,7 @@ pub(crate) fn soak(names: &[&str]) -> Result<(), String> {
 
 /// Runs `kontiki-sqlite` in real processes; see tests/tools.
 pub(crate) fn databases(options: &[&str]) -> Result<(), String> {
-    let mut command = cargo_command("run --quiet --release --package databases --");
-    command.args(options);
-    if options == ["rate"] {
-        let manifest = "tests/tools/bench-hiqlite/Cargo.toml";
-        cargo(&format!("build --release --target-dir target --manifest-path {manifest}"))?;
-        command.arg("target/release/bench-hiqlite");
-    }
-    run(&mut command)
+    run(cargo_command("run --quiet --release --package databases --").args(options))
 }
 
 pub(crate) fn deny(options: &[&str]) -> Result<(), String> {

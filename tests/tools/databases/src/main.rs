@@ -15,14 +15,14 @@ fn main() -> BoxResult<()> {
     match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["faults"] => faults::run(300 << 20),
         ["faults", mebibytes] => faults::run(mebibytes.parse::<u64>()? << 20),
-        ["rate", peer] => rate::run(peer),
+        ["rate"] => rate::run(),
         ["serve", directory, kept_bytes, listen, own, all @ ..] => smol::block_on(server::serve(
             directory.as_ref(),
             kept_bytes.parse()?,
             [listen, own],
             all,
         )),
-        _ => Err("expected `faults [MIB]` or `rate PEER`".into()),
+        _ => Err("expected `faults [MIB]` or `rate`".into()),
     }
 }
 

@@ -1,7 +1,6 @@
-//! Compares the rate of durable inserts with that of SQLite alone, and of hiqlite.
+//! Compares the throughput of durable inserts with that of SQLite alone.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
@@ -13,18 +12,13 @@ use kontiki_transport_tcp::Tcp;
 use crate::free_address;
 use crate::server::{SCHEMA, apply, command, insert};
 
-/// `peer` is the program in `tests/tools/bench-hiqlite`.
-pub(crate) fn run(peer: &str) -> BoxResult<()> {
+pub(crate) fn run() -> BoxResult<()> {
     for servers in [1, 3] {
-        let (mut rounds, mut peers) = (Vec::new(), Vec::new());
+        let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
             let root = tempfile::tempdir_in("target")?;
             let (replicated, group) = smol::block_on(replicated(root.path(), servers))?;
             let alone = alone(&root.path().join("alone.db"), group)?;
-            if servers == 3 {
-                let rate = hiqlite(peer, &root.path().join("hiqlite"))?;
-                peers.push([replicated.rate / rate, rate]);
-            }
             let (rate, cost) = (replicated.rate / alone.rate, replicated.micros / alone.micros);
             rounds.push([replicated.rate, alone.rate, rate, group as f64, replicated.micros, cost]);
         }
@@ -34,10 +28,6 @@ pub(crate) fn run(peer: &str) -> BoxResult<()> {
             "{servers} servers: {replicated} inserts/s; SQLite alone, {group} in each commit: \
              {alone}; ratio {ratio}; CPU time {micros} µs, ratio {cost}"
         );
-        if !peers.is_empty() {
-            let [ratio, rate] = summarize(&peers, [2, 0]);
-            println!("hiqlite: {rate} inserts/s; ratio {ratio}");
-        }
     }
     Ok(())
 }
@@ -51,13 +41,6 @@ fn summarize<const N: usize>(rounds: &[[f64; N]], places: [usize; N]) -> [String
             .map(|at| format!("{:.*}", places[column], values[at]));
         format!("{median} ({lowest}–{highest})")
     })
-}
-
-fn hiqlite(program: &str, directory: &Path) -> BoxResult<f64> {
-    let addresses = (0..6).map(|_| free_address()).collect::<BoxResult<Vec<_>>>()?;
-    let mut command = Command::new(program);
-    let output = command.arg(directory).args(addresses).stderr(Stdio::inherit()).output()?;
-    Ok(String::from_utf8(output.stdout)?.trim().parse()?)
 }
 
 /// Also returns the average number of commands in a write to the log.
