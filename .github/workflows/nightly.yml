@@ -1,8 +1,6 @@
 name: Long test suite
 
 on:
-  schedule:
-    - cron: "17 2 * * *"
   workflow_dispatch:
 
 permissions:
