@@ -10,6 +10,7 @@ fn released_commands_are_accepted() {
         include_str!("../../tests/tools/released/276ef79/commands.txt"),
         include_str!("../../tests/tools/released/de1bf6b/commands.txt"),
         include_str!("../../tests/tools/released/0b3a334/commands.txt"),
+        include_str!("../../tests/tools/released/3420978/commands.txt"),
     ];
     for line in releases.into_iter().flat_map(str::lines) {
         let arguments = line.split(' ').map(Into::into);

@@ -17,7 +17,7 @@ use kontiki_transport_memory::Network;
 
 use crate::store::{Command, Hex, Store};
 
-const COMMITS: [&str; 5] = ["0b3a334", "de1bf6b", "276ef79", "96d5771", "a75416e"];
+const COMMITS: [&str; 6] = ["3420978", "0b3a334", "de1bf6b", "276ef79", "96d5771", "a75416e"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn folder(commit: &str) -> PathBuf {
@@ -141,7 +141,7 @@ fn data_of_earlier_commits_is_complete() {
 /// ones.
 #[test]
 fn data_of_earlier_commits_survives_crashes() {
-    for (seed, commit) in (0..10).zip(COMMITS.into_iter().cycle()) {
+    for (seed, commit) in (0..).zip(COMMITS.repeat(2)) {
         let (sim, mut rng) = (Sim::new(seed), fastrand::Rng::with_seed(seed));
         let processes = [1, 2, 3].map(|n| (n, sim.process(n)));
         sim.run_until(TIMEOUT, async move {
@@ -174,6 +174,7 @@ fn data_of_earlier_commits_survives_crashes() {
             for node in &nodes {
                 node.read(|store| check(store, 6, next)).await.unwrap();
                 let old = match commit {
+                    "3420978" => 1_585_162,
                     "0b3a334" => 1_769_480,
                     "de1bf6b" => 200_708,
                     "276ef79" => 139_268,
@@ -188,6 +189,7 @@ fn data_of_earlier_commits_survives_crashes() {
 
 #[test]
 fn backups_of_earlier_commits_are_complete() {
+    check_backup("3420978", 1);
     check_backup("0b3a334", 1);
     check_backup("de1bf6b", 1);
     check_backup("de1bf6b-witness", 1);

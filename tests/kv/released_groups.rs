@@ -122,7 +122,11 @@ fn released_metrics_of_groups_exist() {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || with_hosts(&servers(), |_| async {}));
     let text = recorder.handle().render();
-    for metric in include_str!("../tools/released/276ef79/metrics.txt").lines() {
+    let releases = [
+        include_str!("../tools/released/276ef79/metrics.txt"),
+        include_str!("../tools/released/3420978/metrics.txt"),
+    ];
+    for metric in releases.into_iter().flat_map(str::lines) {
         assert!(text.lines().any(|line| line == metric), "no {metric} in\n{text}");
     }
 }

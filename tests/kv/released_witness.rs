@@ -181,6 +181,7 @@ fn released_probes_exist() {
         let releases = [
             include_str!("../tools/released/de1bf6b/routes.txt"),
             include_str!("../tools/released/0b3a334/routes.txt"),
+            include_str!("../tools/released/3420978/routes.txt"),
         ];
         for route in releases.into_iter().flat_map(str::lines) {
             let (method, uri) = route.split_once(' ').unwrap();

@@ -62,6 +62,7 @@ pub(crate) fn fail(arguments: &[&str]) -> String {
 #[test]
 fn data_of_earlier_commits_is_inspected_and_recovered() {
     for (commit, snapshot) in [
+        ("3420978", "2:1585162"),
         ("0b3a334", "2:1769480"),
         ("de1bf6b", "2:143364"),
         ("276ef79", "2:139268"),
@@ -131,7 +132,7 @@ fn dropped_write_causes_a_warning() {
 
 #[test]
 fn backups_of_earlier_commits_are_restored() {
-    for commit in ["0b3a334", "de1bf6b", "276ef79", "96d5771"] {
+    for commit in ["3420978", "0b3a334", "de1bf6b", "276ef79", "96d5771"] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
         run(&["restore", &format!("{RELEASED}/{commit}/backup.tgz"), path]);

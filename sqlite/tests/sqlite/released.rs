@@ -4,13 +4,18 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::io::Cursor;
+use kontiki::runtime::Runtime as _;
 use kontiki::transport::Bound;
-use kontiki::{LogId, Raft};
+use kontiki::{BoxResult, Chain, LogId, Raft};
+use kontiki_conformance::TestRuntime;
+use kontiki_sqlite::rusqlite::functions::FunctionFlags;
 use kontiki_sqlite::rusqlite::{self, Connection, Row};
 use kontiki_sqlite::{Command, Database, Error, Options, Sqlite, Transaction};
 use kontiki_transport_memory::Network;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::{number, run};
 
@@ -79,7 +84,7 @@ fn released_server_that_was_behind_reaches_the_state_of_the_others() {
     });
 }
 
-/// The commands in the data of 0b3a334.
+/// The commands in the data of 0b3a334 and 3420978.
 #[derive(Deserialize, Serialize)]
 enum Change {
     Steps { needs: u32, steps: Vec<Step> },
@@ -114,34 +119,162 @@ fn rows(db: &Connection, sql: &str) -> rusqlite::Result<Value> {
     db.prepare(sql)?.query_map::<Value, _, _>([], cells)?.collect()
 }
 
+/// A copy of the data of three servers with typed commands, and the release that opens it.
+struct DataSet {
+    runtime: TestRuntime,
+    network: Network,
+    directory: TempDir,
+    /// The content of `expected.json`.
+    expected: Value,
+    migrations: Vec<String>,
+    on_connect: fn(&Connection) -> rusqlite::Result<()>,
+}
+
+impl DataSet {
+    fn copy(runtime: &TestRuntime, name: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        copy(&Path::new(DATA).join(name), directory.path());
+
+        let expected = fs::read(directory.path().join("expected.json")).unwrap();
+        let expected: Value = serde_json::from_slice(&expected).unwrap();
+        Self {
+            runtime: runtime.clone(),
+            network: Network::new(runtime.clone()),
+            directory,
+            migrations: Vec::deserialize(&expected["migrations"]).unwrap(),
+            expected,
+            on_connect: |_| Ok(()),
+        }
+    }
+
+    /// Returns the data of 0.1.4, whose fourth migration has failed.
+    fn with_failed_migration(runtime: &TestRuntime) -> Self {
+        Self { on_connect: register_slug, ..Self::copy(runtime, "3420978-sqlite") }
+    }
+
+    async fn start(&self, n: u32) -> BoxResult<Sqlite<Change>> {
+        let data = self.directory.path().join(n.to_string());
+        let address = format!("127.0.0.1:1710{n}");
+        let options = Options::new(data.join("state.db"))
+            .migrations(self.migrations.clone())
+            .foreign_keys(true)
+            .on_connect(self.on_connect);
+        let builder = Sqlite::builder(self.runtime.clone(), options)?
+            .data_dir(data)
+            .name(n.to_string())
+            .transport(Bound::new(self.network.endpoint(address.clone()), address))
+            .configure(|config| config.request_timeout = LIMIT);
+        Ok(builder.start().await?)
+    }
+
+    /// Starts all servers, and checks that each one reaches the expected rows.
+    async fn start_and_check_rows(&self) -> Vec<Sqlite<Change>> {
+        let starts = (1..=3).map(|n| self.start(n));
+        let servers = futures::future::try_join_all(starts).await.unwrap();
+        for server in &servers {
+            server.raft().ready(LIMIT).await.unwrap();
+            for (sql, expected) in self.expected["rows"].as_object().unwrap().clone() {
+                assert_eq!(server.read(move |db| rows(db, &sql)).await.unwrap(), expected);
+            }
+        }
+        servers
+    }
+
+    /// Waits until the status of a server shows a failed migration. Returns the error.
+    async fn migration_error(&self, server: &Sqlite<Change>) -> String {
+        let deadline = self.runtime.now() + LIMIT;
+        loop {
+            if let Some(error) = server.raft().status().migration_error {
+                return error;
+            }
+            assert!(self.runtime.now() < deadline, "the status shows no failed migration");
+            self.runtime.timer(self.runtime.now() + Duration::from_millis(10)).await;
+        }
+    }
+}
+
+fn register_slug(db: &Connection) -> rusqlite::Result<()> {
+    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
+    db.create_scalar_function("slug", 1, flags, |call| {
+        Ok(call.get::<String>(0)?.to_lowercase().replace(' ', "-"))
+    })
+}
+
+async fn history(server: &Sqlite<Change>) -> Value {
+    let select = "SELECT owner FROM _kontiki WHERE owner GLOB '{*'";
+    let text = server.read(|db| db.query_row(select, [], |row| row.get::<_, String>(0))).await;
+    serde_json::from_str(&text.unwrap()).unwrap()
+}
+
+async fn shut_down(servers: Vec<Sqlite<Change>>) {
+    for server in servers {
+        server.raft().clone().shutdown().await.unwrap();
+    }
+}
+
 /// Server 2 must compute the same times and random values as the released servers.
 #[test]
 fn released_server_replays_typed_commands_and_a_migration() {
     run(async |runtime| {
-        let directory = tempfile::tempdir().unwrap();
-        copy(&Path::new(DATA).join("0b3a334-sqlite"), directory.path());
-        let expected = fs::read(directory.path().join("expected.json")).unwrap();
-        let expected: Value = serde_json::from_slice(&expected).unwrap();
-        let migrations = Vec::<String>::deserialize(&expected["migrations"]).unwrap();
-        let network = Network::new(runtime.clone());
-        let starts = (1..=3).map(|n| {
-            let (data, address) =
-                (directory.path().join(n.to_string()), format!("127.0.0.1:1710{n}"));
-            let options = Options::new(data.join("state.db")).migrations(migrations.clone());
-            let builder = Sqlite::<Change>::builder(runtime.clone(), options.foreign_keys(true));
-            let builder = builder.unwrap().data_dir(data).name(n.to_string());
-            let builder = builder.transport(Bound::new(network.endpoint(address.clone()), address));
-            builder.configure(|config| config.request_timeout = LIMIT).start()
-        });
-        let servers = futures::future::try_join_all(starts).await.unwrap();
+        let data = DataSet::copy(runtime, "0b3a334-sqlite");
+        let servers = data.start_and_check_rows().await;
+        shut_down(servers).await;
+    });
+}
+
+#[test]
+fn released_server_replays_a_new_function_and_a_failed_migration() {
+    run(async |runtime| {
+        let data = DataSet::with_failed_migration(runtime);
+        let servers = data.start_and_check_rows().await;
         for server in &servers {
-            server.raft().ready(LIMIT).await.unwrap();
-            for (sql, expected) in expected["rows"].as_object().unwrap().clone() {
-                assert_eq!(server.read(move |db| rows(db, &sql)).await.unwrap(), expected);
+            assert_eq!(server.database().schema_version(), 3);
+            assert_eq!(data.migration_error(server).await, data.expected["migration_error"]);
+
+            // Another version of SQLite has other functions, and therefore makes another attempt.
+            let history = history(server).await;
+            assert_eq!(history["checksums"], data.expected["checksums"]);
+            for field in ["number", "checksum", "reason"] {
+                assert_eq!(history["failure"][field], data.expected["failure"][field]);
             }
         }
-        for server in servers {
-            server.raft().clone().shutdown().await.unwrap();
+
+        // Without the duplicate, the migration succeeds.
+        let steps = vec![Step::Sql("DELETE FROM tags WHERE name = 'twice'".to_owned())];
+        servers[1].propose(&Change::Steps { needs: 0, steps }).await.unwrap();
+        assert_eq!(servers[1].database().migrate().await.unwrap(), 4);
+        assert!(servers[0].database().compare().await.unwrap().is_equal());
+        shut_down(servers).await;
+    });
+}
+
+#[test]
+fn released_history_refuses_a_changed_script() {
+    run(async |runtime| {
+        let mut data = DataSet::with_failed_migration(runtime);
+        data.migrations[0] = "SELECT 1".to_owned();
+
+        let error = data.start(1).await.err().unwrap();
+        let error = Chain(&*error).to_string();
+        assert!(error.contains("migration 1 of this release differs"), "{error}");
+    });
+}
+
+#[test]
+fn released_backup_of_a_database_is_restored() {
+    const ORDERS: &str = "SELECT id, item, created, hex(token), note FROM orders ORDER BY id";
+
+    run(async |runtime| {
+        let data = DataSet::with_failed_migration(runtime);
+        let servers = data.start_and_check_rows().await;
+
+        let backup = fs::read(data.directory.path().join("backup.tgz")).unwrap();
+        servers[0].raft().restore(Box::pin(Cursor::new(backup))).await.unwrap();
+
+        let expected = Value::from(&data.expected["rows"][ORDERS].as_array().unwrap()[..29]);
+        for server in &servers {
+            assert_eq!(server.read(|db| rows(db, ORDERS)).await.unwrap(), expected);
         }
+        shut_down(servers).await;
     });
 }

@@ -83,8 +83,8 @@ fn build(release: &str, part: &str) -> Result<PathBuf, String> {
 }
 
 /// The commits whose programs and data count as released, the oldest first.
-const RELEASES: [&str; 4] = ["96d5771", "276ef79", "de1bf6b", "0b3a334"];
+const RELEASES: [&str; 5] = ["96d5771", "276ef79", "de1bf6b", "0b3a334", "3420978"];
 /// The first release with a witness, as an index of [`RELEASES`].
 const FIRST_WITH_WITNESS: usize = 2;
 /// The releases with the current version of kontiki's data, which still start after an upgrade.
-const SAME_VERSION: [&str; 2] = ["de1bf6b", "0b3a334"];
+const SAME_VERSION: [&str; 3] = ["de1bf6b", "0b3a334", "3420978"];
