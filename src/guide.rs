@@ -4,7 +4,7 @@
 
 /// Includes pages of `docs/guide`. A page defines its links to other pages and to the API with
 /// relative paths, which work in the repository. The definitions in `guide/links.md` come first,
-/// and replace them.
+/// and replace them. `cargo xtask links` generates that file from the pages.
 macro_rules! pages {
     ($($name:ident => $file:literal,)+) => {$(
         #[doc = include_str!("guide/links.md")]

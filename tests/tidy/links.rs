@@ -111,10 +111,12 @@ fn defines(file: &Path, item: &str) -> bool {
 #[test]
 fn links_between_pages_work_in_the_repository_and_in_rustdoc() {
     let for_rustdoc = include_str!("../../src/guide/links.md");
+    let (_header, for_rustdoc) = for_rustdoc.split_once("\n\n").unwrap();
+    let advice = "run `cargo xtask links`";
     let guide: Vec<_> = pages().into_iter().filter(|(path, _)| is_in_the_guide(path)).collect();
     let is_unused = |label: &&str| guide.iter().all(|(_, page)| !page.contains(*label));
     let unused = definitions(for_rustdoc).map(|(label, _)| label).filter(is_unused);
-    fail_with(unused.map(|label| format!("no page uses the link {label}")).collect());
+    fail_with(unused.map(|label| format!("no page uses the link {label}; {advice}")).collect());
     each(guide, |path, page| {
         let inline = between(page, "](", ')');
         let inline = inline.filter(|link| link.starts_with("crate::guide") || link.contains(".md"));
@@ -126,7 +128,7 @@ fn links_between_pages_work_in_the_repository_and_in_rustdoc() {
             let line =
                 format!("[{label}]: {}{label}\n", if is_api { "" } else { "crate::guide::" });
             if !for_rustdoc.contains(&line) {
-                problems.push(format!("src/guide/links.md lacks {line}"));
+                problems.push(format!("src/guide/links.md lacks {label}; {advice}"));
             }
             if is_api {
                 problems.extend(

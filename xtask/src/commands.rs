@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use self::Action::{Options, Plain};
 use crate::{
-    deployments, first_program, fuzz, instructions, minimal_versions, nightly, package, patches,
+    deployments, first_program, fuzz, instructions, links, minimal_versions, nightly, package, patches,
     porcupine, protoc, released, sim, steps, systems, weak_tests,
 };
 
@@ -99,6 +99,7 @@ const CODE: &[Command] = &[
     ("fjall", "Lints and tests the example on fjall.", Plain(steps::fjall)),
     ("fmt", "Checks the formatting.", Plain(steps::fmt)),
     ("frameworks", "Tests the examples for actix-web, tide and S3.", Plain(steps::frameworks)),
+    ("links", "Generates the links with which rustdoc shows the guide.", Plain(links::generate)),
     ("peers", "Lints the benchmarks, which are a separate workspace.", Plain(steps::peers)),
     ("tree", "Checks that the library needs no runtime by default.", Plain(steps::tree)),
 ];

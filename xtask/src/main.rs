@@ -5,6 +5,7 @@ mod deployments;
 mod first_program;
 mod fuzz;
 mod instructions;
+mod links;
 mod minimal_versions;
 mod nightly;
 mod package;
