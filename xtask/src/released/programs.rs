@@ -35,7 +35,31 @@ pub(crate) fn check() -> Result<(), String> {
     }
     project::create(&project, &(manifest + &patch()? + SETTINGS), "fn main() {}\n")?;
     guides.iter().try_for_each(|(path, text)| write(path, text))?;
-    run(&mut project::cargo(&project, "check --quiet --keep-going --bins --all-features")?)
+    run(&mut project::cargo(&project, "check --quiet --keep-going --bins --all-features")?)?;
+
+    RELEASES.into_iter().try_for_each(check_fjall)
+}
+
+/// Checks the example on fjall, if the release has one. It needs a project of its own, because the
+/// lock file of the workspace does not contain fjall.
+fn check_fjall(release: &str) -> Result<(), String> {
+    let example = sources(release)?.join("examples/fjall");
+    if !example.is_dir() {
+        return Ok(());
+    }
+
+    // Let the manifest of the release point to the current libraries.
+    let root = std::env::current_dir().map_err(|error| error.to_string())?;
+    let root = root.to_string_lossy().replace('\\', "/");
+    let mut manifest = read(&example.join("Cargo.toml"))?.replace("../..", &root);
+    let main = example.join("src/main.rs");
+    let _ = write!(manifest, "\n[[bin]]\nname = 'fjall-{release}'\npath = '{}'\n", main.display());
+
+    let project = project::target()?.join("released").join(release).join("fjall");
+    write(&project.join("Cargo.toml"), &manifest)?;
+    write(&project.join("Cargo.lock"), &read(Path::new("examples/fjall/Cargo.lock"))?)?;
+    // With all targets, the dependencies have the same features as in `cargo xtask fjall`.
+    run(&mut project::cargo(&project, "check --quiet --all-targets")?)
 }
 
 /// Formats dependencies in the output of `cargo metadata` as lines of a manifest.
@@ -59,8 +83,8 @@ fn dependency(library: &Value) -> String {
     format!("{name} = {{ {source}, features = {features}, default-features = {default} }}\n")
 }
 
-/// Returns the root files of the examples. Those for other web frameworks and for S3 are omitted,
-/// because they are workspaces of their own with hundreds of other dependencies.
+/// Returns the root files of the examples that are no workspaces of their own. Those for other web
+/// frameworks and for S3 are not checked at all, because they have hundreds of other dependencies.
 fn examples(sources: &Path) -> Result<Vec<PathBuf>, String> {
     let entries = list(&sources.join("examples"))?.into_iter();
     let entries = entries.filter(|entry| !entry.join("Cargo.lock").exists());
