@@ -14,10 +14,8 @@ macro_rules! pages {
 }
 
 pages! {
-    changes => "changes.md",
     choosing => "choosing.md",
     clusters => "clusters.md",
-    databases => "databases.md",
     errors => "errors.md",
     existing_program => "existing_program.md",
     failover => "failover.md",
@@ -40,16 +38,24 @@ pages! {
     runtimes => "runtimes.md",
     security => "security.md",
     service => "service.md",
-    simulator => "simulator.md",
     sizing => "sizing.md",
     smol => "smol.md",
     state_machines => "state_machines.md",
-    testing => "testing.md",
     time => "time.md",
     transports => "transports.md",
     troubleshooting => "troubleshooting.md",
     writes => "writes.md",
     witness => "witness.md",
+}
+
+// `tests/guide` tests the code of these pages, because it runs for seconds, or needs SQLite or the
+// simulator.
+#[cfg(not(doctest))]
+pages! {
+    changes => "changes.md",
+    databases => "databases.md",
+    simulator => "simulator.md",
+    testing => "testing.md",
 }
 
 /// The tasks of operators, one page for each.

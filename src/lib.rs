@@ -30,10 +30,13 @@
 //! - `operator`: Nomad's Raft operator HTTP API, a web console, and routes for probes and metrics.
 //! - `fuzzing`: internal items for the fuzz targets of this repository, which may change at any
 //!   time.
+//! - `slow-tests`: more unit tests in this repository, without effect on the library.
 
 #![forbid(unsafe_code)]
 #![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// Some helpers of the unit tests have users only in the second tier.
+#![cfg_attr(all(test, not(feature = "slow-tests")), allow(dead_code, unused_imports))]
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -35,7 +35,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install ${{ env.RUSTUP_TOOLCHAIN }} --profile minimal
-      - run: cargo test --workspace --all-features
+      - run: cargo test --profile optimized --workspace --all-features
 
   msrv:
     name: Rust 1.88

@@ -59,6 +59,8 @@ jobs:
           - s3
           - arm64
           - clone
+          - package
+          - protoc
           - minimal-versions
           - msrv
           - macos

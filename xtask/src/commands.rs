@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use self::Action::{Options, Plain};
 use crate::{
-    deployments, first_program, fuzz, instructions, links, minimal_versions, nightly, package, patches,
-    porcupine, protoc, released, sim, steps, systems, weak_tests,
+    ci, deployments, first_program, fuzz, instructions, links, minimal_versions, nightly, package,
+    patches, porcupine, protoc, released, sim, steps, systems, weak_tests,
 };
 
 /// Runs the command that the first word names.
@@ -72,9 +72,13 @@ const SUITES: &[Command] = &[
     (
         "check",
         "Runs everything that must pass before a change is merged, or a quick part.",
-        Options("[--quick]", steps::check),
+        Options("[--quick]", ci::check),
     ),
-    ("test", "Runs the test command of the README, with all features.", Plain(steps::test)),
+    (
+        "test",
+        "Runs both tiers of tests in all packages, with an optimized library.",
+        Options("[ARGUMENTS of `cargo test`, such as --test api witness::]", steps::test),
+    ),
     (
         "nightly",
         "Runs the long test suite, which takes hours, and writes a report.",

@@ -29,7 +29,7 @@ fn test_range_of_rusqlite() -> Result<(), String> {
     write(&released, &without_sections(&read(&released)?, &sections))?;
     let test = |version: &str| {
         run(&mut project::cargo(&copy, &format!("update rusqlite --precise {version}"))?)?;
-        let test = "test --package kontiki-sqlite --target-dir";
+        let test = "test --package kontiki-sqlite --features slow-tests --target-dir";
         run(project::cargo(&copy, test)?.arg(project::target()?.join("minimal-versions")))
     };
     test(oldest)?;

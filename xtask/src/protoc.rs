@@ -31,9 +31,8 @@ pub(crate) fn check() -> Result<(), String> {
     compare("a clone", &code(&path(&in_clone["out_dir"])?)?, &with_tool)?;
     match generate("bundled", None) {
         Ok(bundled) => compare("protoc", &bundled, &with_tool),
-        Err(_) if std::env::var_os("CI").is_none() => {
-            println!("   skipped: `raft-proto` has no protoc for this system");
-            Ok(())
+        Err(_) if !cfg!(all(target_os = "linux", target_arch = "x86_64")) => {
+            Err("not run: `raft-proto` has no protoc for this system".to_owned())
         }
         Err(error) => Err(error),
     }

@@ -124,7 +124,8 @@ fn simulator() -> Command {
 }
 
 /// The presets of CI, each with its number of seeds. The first one lets the seed select everything.
-const FULL_RUNS: [(&str, usize); 3] = [("", 300), ("--bytes", 100), ("--groups", 100)];
+/// The release check runs more seeds.
+const FULL_RUNS: [(&str, usize); 3] = [("", 100), ("--bytes", 30), ("--groups", 30)];
 /// The options of the short runs of CI, each with its number of seeds.
 const SHORT_RUNS: [(&str, usize); 8] = [
     ("--quick --pairs 1", 1500),

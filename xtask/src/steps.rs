@@ -1,57 +1,17 @@
-//! The steps of CI.
+//! The commands that only call Cargo or a test program, and the helpers for such calls.
 
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-use crate::commands::run_step;
-
 /// The comparisons with other libraries, which are a workspace of their own.
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
 
-/// The rules of tidy, and the tests of the public API. They need only one build of the library.
-const QUICK_TESTS: &[&str] = &["--test", "tidy", "--test", "api"];
+/// The features of the library that need no check of their own.
+const NO_OWN_CODE: [&str; 3] = ["default", "mutants", "slow-tests"];
 
-/// Runs the steps of CI. Those that take long and rarely fail are in the long test suite.
-pub(crate) fn check(options: &[&str]) -> Result<(), String> {
-    if !matches!(options, [] | ["--quick"]) {
-        return Err("expected check [--quick]".to_owned());
-    }
-    ["fmt", "patches", "tree"].into_iter().try_for_each(run_step)?;
-    if !options.is_empty() {
-        return run_step("clippy").and_then(|()| test_only(QUICK_TESTS));
-    }
-    std::thread::scope(|scope| {
-        let simulation = scope.spawn(simulate_in_background);
-        let tested = test_everything();
-        let simulated = simulation.join().map_err(|_| "the simulation has panicked")?;
-        simulated.inspect(|log| print!("{log}")).and(tested)
-    })
-}
-
-fn test_everything() -> Result<(), String> {
-    ["clippy", "test"].into_iter().try_for_each(run_step)?;
-    crash(&["--cycles", "10"])?;
-    replace(&["--rounds", "1", "--wait", "5"])?;
-    if cfg!(target_os = "linux") {
-        run(&mut chaos_command("witness --kills 3")?)?;
-    }
-    nomad_clients(&["curl"])?;
-    ["fjall", "features", "docs", "released", "semver --newest", "protoc", "package"]
-        .into_iter()
-        .try_for_each(run_step)
-}
-
-/// Runs the simulator in the time that the other steps leave idle. Returns its output.
-fn simulate_in_background() -> Result<String, String> {
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let step = |name| match cfg!(unix) {
-        // With equal priority, it would delay the tests that use real sockets.
-        true => output(Command::new("nice").args(["-n", "19"]).arg(&program).arg(name)),
-        false => output(Command::new(&program).arg(name)),
-    };
-    Ok(step("mutants")? + &step("sim")?)
-}
+/// Selects the build of the second tier of tests. Commands that share it compile nothing twice.
+pub(crate) const OPTIMIZED: &str = "--profile optimized --workspace --all-features";
 
 /// Opens the web console in Chromium while servers fail.
 pub(crate) fn console() -> Result<(), String> {
@@ -71,8 +31,8 @@ pub(crate) fn nomad_clients(names: &[&str]) -> Result<(), String> {
 
 /// Runs a cluster with the gRPC transport behind nginx.
 pub(crate) fn nginx() -> Result<(), String> {
-    cargo("build --quiet --profile test --workspace --all-features --example nginx")?;
-    run(&mut Command::new(crate::project::target()?.join("debug/examples/nginx")))
+    cargo(&format!("build --quiet {OPTIMIZED} --example nginx"))?;
+    run(&mut Command::new(crate::project::target()?.join("optimized/examples/nginx")))
 }
 
 /// Forms many clusters from lists of addresses, while servers crash and lose their disks.
@@ -118,8 +78,8 @@ pub(crate) fn replace(options: &[&str]) -> Result<(), String> {
 pub(crate) fn chaos_command(line: &str) -> Result<Command, String> {
     // With an example and all features, Cargo selects the features of the tests, and reuses their
     // crates. `cargo run` would compile the library and many dependencies again.
-    cargo("build --quiet --profile test --workspace --all-features --example kv --bin chaos")?;
-    let program = format!("debug/chaos{}", std::env::consts::EXE_SUFFIX);
+    cargo(&format!("build --quiet {OPTIMIZED} --example kv --bin chaos"))?;
+    let program = format!("optimized/chaos{}", std::env::consts::EXE_SUFFIX);
     let mut command = outside_of_cargo(crate::project::target()?.join(program));
     command.args(line.split(' '));
     Ok(command)
@@ -139,18 +99,15 @@ pub(crate) fn peers() -> Result<(), String> {
     cargo(&format!("clippy --manifest-path {BENCH_PEERS} --target-dir target -- -D warnings"))
 }
 
-pub(crate) fn test() -> Result<(), String> {
-    test_only(&[])
-}
-
-/// Runs the README's test command with all features, which add the repetitions of the suites and
-/// the second TLS provider. A selection of targets, unlike one of packages, keeps the features, so
+/// Runs both tiers of tests, or those that the arguments of `cargo test` select.
+///
+/// A selection of targets, unlike one of packages, keeps the features of the dependencies, so
 /// nothing is compiled a second time.
-fn test_only(selection: &[&str]) -> Result<(), String> {
+pub(crate) fn test(selection: &[&str]) -> Result<(), String> {
+    let mut tests = cargo_command(&format!("test {OPTIMIZED}"));
     // Some tests wait, so the default for two cores would not use both.
-    run(cargo_command("test --workspace --all-features")
-        .args(selection)
-        .env("RUST_TEST_THREADS", "3"))
+    tests.env("RUST_TEST_THREADS", "3");
+    run(tests.args(selection))
 }
 
 pub(crate) fn docs() -> Result<(), String> {
@@ -234,7 +191,7 @@ pub(crate) fn features() -> Result<(), String> {
     let library = packages.iter().find(|package| package["name"] == "kontiki");
     let features =
         library.and_then(|package| package["features"].as_object()).ok_or("no library")?;
-    let single = features.keys().map(String::as_str).filter(|name| *name != "default");
+    let single = features.keys().map(String::as_str).filter(|name| !NO_OWN_CODE.contains(name));
     for feature in single.chain([""]) {
         println!("   features: {}", if feature.is_empty() { "none" } else { feature });
         // `RUSTFLAGS` would compile all dependencies again.

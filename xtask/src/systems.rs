@@ -39,7 +39,7 @@ pub(crate) fn check(names: &[&str]) -> Result<(), String> {
 /// Builds all targets with MinGW, and runs them under Wine.
 fn windows() -> Result<(), String> {
     if cfg!(windows) {
-        return Err("not run: on Windows, use `cargo test --workspace --all-features`".into());
+        return Err("not run: on Windows, use `cargo xtask test`".into());
     }
     require(MINGW, "apt-get install gcc-mingw-w64-x86-64-win32")?;
     let toolchain = Toolchain::for_target(WINDOWS)?;
@@ -62,7 +62,7 @@ fn arm64() -> Result<(), String> {
     let toolchain = Toolchain::for_target(ARM64)?;
     let lines = [
         "run --locked --example three_nodes -- --demo --port 0",
-        "test --locked --profile dev --package kontiki --lib -- storage::",
+        "test --locked --package kontiki --features slow-tests --lib -- storage::",
     ];
     lines.into_iter().try_for_each(|line| {
         let (mut cargo, target) =

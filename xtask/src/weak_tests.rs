@@ -20,6 +20,7 @@ pub(crate) fn search(options: &[&str]) -> Result<(), String> {
     let step = changes.checked_div(count).ok_or("--count must not be 0")?.max(1);
     let mut search = mutants(paths);
     search.args(["--sharding", "round-robin", "--shard", &format!("0/{step}")]);
+    search.args(["--profile", "optimized"]);
     // The run without a change ignores `--test-package`.
     search.arg("--cargo-arg=--package=kontiki-tests");
     // CI turns this off, and each change would then cost a whole build of the library.

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{command, directory, install, isolated, programs, spawn, until};
 use crate::project::write;
-use crate::steps::{cargo, cargo_command, output, run};
+use crate::steps::{OPTIMIZED, cargo, cargo_command, output, run};
 
 pub(crate) fn check() -> Result<(), String> {
     isolated("kubernetes", prepare, test)
@@ -12,7 +12,7 @@ pub(crate) fn check() -> Result<(), String> {
 
 fn prepare() -> Result<(), String> {
     install("kube-apiserver", "etcd kubernetes-client kubernetes-server openssl")?;
-    cargo(&format!("build --quiet --profile test {TEST} --bin kontiki"))
+    cargo(&format!("build --quiet {OPTIMIZED} {TEST} --bin kontiki"))
 }
 
 fn test() -> Result<(), String> {
@@ -35,12 +35,11 @@ fn test() -> Result<(), String> {
     let (program, run_directory) = (programs()?.join("bin/kubectl"), directory()?);
     let kubectl =
         format!("{program:?} --kubeconfig={run_directory:?}/config --cache-dir={run_directory:?}");
-    run(cargo_command(&format!("test --offline {TEST} -- rollouts --nocapture"))
+    run(cargo_command(&format!("test --offline {OPTIMIZED} {TEST} -- rollouts --nocapture"))
         .env("TEST_KUBECTL", kubectl))
 }
 
-/// With the features of all tests, nothing is compiled again.
-const TEST: &str = "--workspace --all-features --test control_plane";
+const TEST: &str = "--test control_plane";
 const API_SERVER: &str = "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir=.
     --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none
     --token-auth-file=tokens --service-account-issuer=test --service-account-key-file=key

@@ -239,6 +239,18 @@ pub(super) const PARTS: &[Part] = &[
         needs: &[],
     },
     Part {
+        name: "package",
+        command: "package",
+        summary: "the crates are packaged, and a program runs with them",
+        needs: &[],
+    },
+    Part {
+        name: "protoc",
+        command: "protoc",
+        summary: "the three ways to generate the engine's code have the same result",
+        needs: &[],
+    },
+    Part {
         name: "minimal-versions",
         command: "minimal-versions",
         summary: "the crates compile with their oldest permitted dependencies",

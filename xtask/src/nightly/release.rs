@@ -66,16 +66,20 @@ fn resume(
 const HEAD: &str = "| `cargo xtask` | result | seconds |\n|---|---|---|\n";
 /// What fits into three hours on two cores, with all builds. The parts that CI lacks fail more
 /// often, so the short ones come first.
-const COMMANDS: [&str; 16] = [
+const COMMANDS: [&str; 20] = [
     "systems msrv",
     "console",
     "monitoring",
     "nomad-clients",
     "nginx",
+    "protoc",
+    "package",
     "check",
     "instructions",
     // CI simulates the copy with the mutations. These runs use the real sources.
-    "sim seeds --first SEED --count 100",
+    "sim seeds --first SEED --count 300",
+    "sim seeds --first SEED --count 70 --bytes",
+    "sim seeds --first SEED --count 70 --groups",
     "sim seeds --first SEED --count 1000 --quick",
     "porcupine 50",
     "chaos",

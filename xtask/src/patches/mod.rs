@@ -6,7 +6,7 @@
 //! - `Defect`: a description.
 //! - `Found by`: the invariants that may find it, separated by commas, or `tests`.
 //! - `Search`: arguments of `cargo xtask sim seeds` that select the runs, or those of
-//!   `cargo test` that select the tests.
+//!   `cargo xtask test` that select the tests.
 //!
 //! Each change is a branch with the condition `crate::planted::is("NAME")`, or `kontiki::…` in
 //! other crates.
@@ -25,7 +25,7 @@ use serde_json::Value;
 
 use crate::project::{read, write};
 use crate::sim::program;
-use crate::steps::{cargo_command, output, run};
+use crate::steps::{OPTIMIZED, cargo_command, output, run};
 
 /// Fails if the patches do not apply to the current sources, or one of them is incomplete.
 pub(crate) fn check(options: &[&str]) -> Result<(), String> {
@@ -232,7 +232,7 @@ impl Patch {
 
     /// Runs tests. One must fail with the defect, and none without it.
     fn find_with_tests(&self, copy: &Copy) -> Result<String, String> {
-        let mut tests = cargo_command("test --quiet --workspace --all-features");
+        let mut tests = cargo_command(&format!("test --quiet {OPTIMIZED}"));
         tests.current_dir(&copy.0).env("CARGO_TARGET_DIR", target()?).env("PLANTED", &self.name);
         let ended = tests.args(&self.search).output().map_err(|error| error.to_string())?;
         let stdout = String::from_utf8_lossy(&ended.stdout);
@@ -241,7 +241,7 @@ impl Patch {
         match (ended.status.success(), has_run) {
             (true, _) => Err("no test fails".to_owned()),
             (false, true) => match output(tests.env("PLANTED", "")) {
-                Ok(_) => Ok(format!("found by `cargo test {}`", self.search.join(" "))),
+                Ok(_) => Ok(format!("found by `cargo xtask test {}`", self.search.join(" "))),
                 Err(why) => Err(format!("the tests also fail without the defect: {why}")),
             },
             (false, false) => {

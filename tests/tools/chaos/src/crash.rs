@@ -97,7 +97,7 @@ fn remove_and_return(
 
 /// Runs a subcommand of `kontiki data` for a stopped server.
 fn run_tool(words: &[&str], server: &Server) -> Result<(), String> {
-    let mut tool = Command::new("target/debug/kontiki");
+    let mut tool = Command::new("target/optimized/kontiki");
     tool.arg("data").args(words).arg(&server.directory);
     let status = tool.status().map_err(|error| format!("starting the tool: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("{words:?} ended with {status}")) }

@@ -38,7 +38,7 @@ pub(crate) enum JoinMode<'a> {
 /// tests, no dependency is compiled again.
 pub(crate) fn build() -> Result<(), String> {
     let programs = ["--workspace", "--all-features", "--example=kv", "--bin=kontiki"];
-    let build = ["build", "--quiet", "--profile=test"];
+    let build = ["build", "--quiet", "--profile=optimized"];
     let status = Command::new("cargo").args(build).args(programs).status();
     let status = status.map_err(|error| format!("starting cargo: {error}"))?;
     if !status.success() {
@@ -191,4 +191,4 @@ fn append(path: &Path) -> std::io::Result<std::fs::File> {
 }
 
 /// The program that [`build`] creates.
-pub(crate) const PROGRAM: &str = "target/debug/examples/kv";
+pub(crate) const PROGRAM: &str = "target/optimized/examples/kv";

@@ -187,6 +187,6 @@ fn expect(output: String, part: &str) -> Result<(), String> {
     if output.contains(part) { Ok(()) } else { Err(format!("{part:?} is missing in {output:?}")) }
 }
 
-const TOOL: &str = "target/debug/kontiki";
+const TOOL: &str = "target/optimized/kontiki";
 const MAX_TIME: Duration = Duration::from_secs(60);
 const USAGE: &str = "usage: cargo xtask witness [--kills N]";
