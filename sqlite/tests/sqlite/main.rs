@@ -1,6 +1,8 @@
 //! Tests of the state machine alone, and in clusters.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+// Some helpers have users only in the second tier.
+#![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 
 use std::path::{Path, PathBuf};
 
@@ -24,10 +26,13 @@ mod migrations;
 mod neighbours;
 mod plain;
 #[cfg(target_os = "linux")]
+#[cfg(feature = "slow-tests")]
 mod power;
+#[cfg(feature = "slow-tests")]
 mod property;
 mod released;
 mod replica;
+#[cfg(feature = "slow-tests")]
 mod rollouts;
 mod scripts;
 mod servers;

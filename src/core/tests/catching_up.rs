@@ -206,6 +206,7 @@ fn heartbeat_responses_do_not_exceed_the_maximum_in_flight() {
 
 /// P32: after a late or duplicated rejection, the leader still knows what a follower has
 /// acknowledged.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn reordered_messages_do_not_reduce_progress() {
     let mut late_rejections = 0;

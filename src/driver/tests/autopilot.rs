@@ -35,6 +35,7 @@ fn observation(silent_for: Duration) -> Observation {
 
 /// Servers crash, return and join at random. After that, every failed server must leave, unless too
 /// few voters would remain.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn random_failures_never_cost_the_quorum() {
     let (mut removed, mut promoted) = (0, 0);

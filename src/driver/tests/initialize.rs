@@ -127,6 +127,7 @@ fn join_takes_as_long_as_the_state() {
 }
 
 /// The leader may be unable to write a snapshot.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn join_without_any_state_ends() {
     let (server, mut joined) = join();

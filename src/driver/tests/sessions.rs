@@ -275,6 +275,7 @@ fn own_session_survives_all_sequences_of_outcomes() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn client_session_survives_all_sequences_of_outcomes() {
     use Outcome::{Applied, Dropped, Overloaded, TooLarge, Unknown};

@@ -328,6 +328,7 @@ fn woken_follower_votes_at_once() {
 }
 
 /// Otherwise, it would replace a leader that sleeps.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn woken_follower_contacts_the_leader_before_it_campaigns() {
     let host = new_host();

@@ -288,6 +288,7 @@ fn request_replaces_a_leader_that_does_not_respond() {
 
 /// Two of the servers can reach the third one, but not each other. If the group slept, the one that
 /// the leader cannot reach would replace the leader again and again.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn partial_partition_causes_no_repeated_elections() {
     let group = Group::new();

@@ -106,6 +106,7 @@ fn commands_to_snapshot(server: &TestServer, bytes: usize) -> usize {
     commands
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn snapshots_take_at_most_twice_the_bytes_of_the_commands() {
     for (bytes, grows) in [(LARGE, false), (10 * LARGE, false), (LARGE, true), (10 * LARGE, true)] {

@@ -91,6 +91,7 @@ fn seconds(server: &TestServer, count: u32) {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn snapshot_that_cannot_be_written_is_retried() {
     let faults = [
@@ -235,6 +236,7 @@ fn snapshot_is_due_after_its_time_if_entries_were_applied() {
     assert_eq!(taken(&server), first + 2);
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn snapshots_keep_their_interval() {
     // The first threshold is reached within the interval, the second one long after it.
@@ -289,6 +291,7 @@ fn installed_snapshot_is_restored_at_once() {
     assert_eq!(server.raft.status().applied, 100);
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn received_snapshot_is_restored_when_readable() {
     let (server, store) = leader(Writes::Bytes);

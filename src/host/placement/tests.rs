@@ -265,6 +265,7 @@ fn groups_without_data_elsewhere_stay() {
     assert_eq!(cluster.plan(0), []);
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn large_clusters_are_planned_quickly() {
     let mut cluster = Cluster::new(3_000);

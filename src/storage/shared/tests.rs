@@ -19,6 +19,7 @@ use crate::storage::{
     SnapshotStore as _, StorageError, WriteBatch,
 };
 
+#[cfg(feature = "slow-tests")]
 mod crash;
 mod damage;
 mod files;

@@ -268,6 +268,7 @@ impl CrashTest {
 }
 
 /// P24.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn log_survives_power_loss_at_every_operation() {
     let script = Arc::new(script(100));
@@ -288,6 +289,7 @@ fn log_survives_power_loss_at_every_operation() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn log_survives_process_end_then_power_loss() {
     let script = Arc::new(script(100));
@@ -302,6 +304,7 @@ fn log_survives_process_end_then_power_loss() {
 }
 
 /// P51, P52.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn no_write_is_acknowledged_after_a_failed_operation() {
     let script = Arc::new(script(100));

@@ -84,6 +84,7 @@ impl Closed {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn every_flipped_bit_is_detected() {
     let closed = Closed::new();
@@ -109,6 +110,7 @@ fn every_flipped_bit_is_detected() {
     assert!(rejected > flips / 2, "{rejected} of {flips} rejected");
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn truncated_segment_is_detected() {
     let closed = Closed::new();

@@ -49,6 +49,7 @@ async fn read_concurrently(
 }
 
 /// P41.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn concurrent_read_returns_old_new_or_compacted() {
     let script = Arc::new(script(100));

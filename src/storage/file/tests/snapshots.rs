@@ -184,6 +184,7 @@ fn snapshot_with_failed_write_is_not_committed() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn list_succeeds_during_writes_and_removals() {
     for seed in 0..50 {
@@ -239,6 +240,7 @@ fn after(change: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, String> {
     })
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn damaged_snapshot_returns_error_never_wrong_bytes() {
     let len = 150_000 + 3 * 4 + 1 + 3 * 8 + 6 + 16;
@@ -370,6 +372,7 @@ fn check_recovery(seed: u64, at: u64, fault: Fault, power: bool) -> bool {
     fault_occurred
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn snapshot_is_complete_or_absent_after_any_failure() {
     for seed in 0..4 {

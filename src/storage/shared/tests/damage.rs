@@ -73,6 +73,7 @@ impl Closed {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn every_damage_is_detected() {
     let closed = Closed::new();

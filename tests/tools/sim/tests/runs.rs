@@ -1,5 +1,7 @@
 //! Tests of the simulator: successful runs, repeated runs, and a state machine with a defect.
 
+#![cfg(feature = "slow-tests")]
+
 use std::sync::Arc;
 
 use kontiki_sim::kit;

@@ -2,6 +2,8 @@
 //! dependencies would enable HTTP/2 in the build of the README's first command.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+// Some helpers have users only in the second tier.
+#![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 
 mod authentication;
 #[path = "../../../../tests/api/logs.rs"]

@@ -145,6 +145,7 @@ async fn proxy(process: &Arc<SimProcess>, server: String) -> String {
     listen(process, "proxy:0", forward).await
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn cluster_works_behind_a_proxy_that_ends_every_call() {
     in_sim(async |sim| {
@@ -163,6 +164,7 @@ fn cluster_works_behind_a_proxy_that_ends_every_call() {
 }
 
 /// A server that is paused, or has lost its power, never closes its calls.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn call_of_a_vanished_server_ends() {
     in_sim(async |sim| {
