@@ -41,6 +41,7 @@ async fn replace_stalled_leader(mut cluster: Cluster) -> Duration {
     replaced_after
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn stalled_leader_is_replaced_in_three_timeouts() {
     /// Whether the time was exceeded, for each seed.

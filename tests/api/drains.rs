@@ -33,6 +33,7 @@ async fn write(machines: &Machines, node: &Node<Journal>, path: u64, end: Durati
     count
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn no_outcome_is_unknown_on_any_server() {
     for seed in 0..12 {

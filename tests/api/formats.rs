@@ -44,6 +44,7 @@ fn first_command_of_a_cluster_may_be_large() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn format_changes_while_the_cluster_runs() {
     run(|machines| async move {

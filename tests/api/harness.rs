@@ -87,9 +87,9 @@ pub(crate) fn on_sim_with_seed(seed: u64, test: Test) {
     sim.run_until(Duration::from_secs(3_600), test(cluster)).unwrap();
 }
 
-/// Returns the first `count` seeds with the feature `exhaustive`, and otherwise a quarter of them.
+/// Returns the first `count` seeds with the feature `slow-tests`, and otherwise a quarter of them.
 pub(crate) fn seeds(count: u64) -> std::ops::Range<u64> {
-    0..if cfg!(feature = "exhaustive") { count } else { count.div_ceil(4) }
+    0..if cfg!(feature = "slow-tests") { count } else { count.div_ceil(4) }
 }
 
 pub(crate) fn on_custom_transport(test: Test) {
@@ -108,17 +108,14 @@ pub(crate) fn http_on_smol(test: Test) {
     smol::block_on(over_sockets(Kind::Http, TestRuntime::new(Smol::new()), test));
 }
 
-#[cfg(feature = "exhaustive")]
 pub(crate) fn http_on_async_std(test: Test) {
     async_std::task::block_on(over_sockets(Kind::Http, TestRuntime::new(AsyncStd::new()), test));
 }
 
-#[cfg(feature = "exhaustive")]
 pub(crate) fn http_on_tokio(test: Test) {
     over_sockets_on_tokio(Kind::Http, test);
 }
 
-#[cfg(feature = "exhaustive")]
 pub(crate) fn quic_on_smol(test: Test) {
     smol::block_on(over_sockets(Kind::Quic, TestRuntime::new(Smol::new()), test));
 }

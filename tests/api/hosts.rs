@@ -14,10 +14,15 @@ use kontiki_transport_memory::Network;
 
 use crate::harness::{Journal, address};
 
+#[cfg(feature = "slow-tests")]
 mod isolation;
+#[cfg(feature = "slow-tests")]
 mod losses;
+#[cfg(feature = "slow-tests")]
 mod moves;
+#[cfg(feature = "slow-tests")]
 mod servers;
+#[cfg(feature = "slow-tests")]
 mod tasks;
 
 const LIMIT: Duration = Duration::from_secs(100);

@@ -225,6 +225,7 @@ fn new_voters_of_a_joint_configuration_count() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn vacant_place_is_awaited() {
     run(|machines| async move {
@@ -246,6 +247,7 @@ fn vacant_place_is_awaited() {
 }
 
 /// The status of both servers is still `Ready`.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn fault_of_the_witness_is_found_at_once_on_either_server() {
     for fault in [Fault::Hangs, Fault::Off, Fault::ReadOnly, Fault::Unmounted] {
@@ -339,6 +341,7 @@ fn host_that_has_just_started_checks_the_groups_that_it_does_not_know_yet() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn host_checks_each_of_its_groups_also_sleeping_ones() {
     run(|machines| async move {
@@ -378,6 +381,7 @@ async fn restart_behind(cluster: &mut Cluster) -> u64 {
 }
 
 /// Heartbeats tell the restarted server a commit index that it has already applied.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn restarted_server_is_ready_when_it_has_applied_the_first_commit_index() {
     on_sim(|mut cluster| {

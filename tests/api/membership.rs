@@ -243,6 +243,7 @@ pub(crate) async fn join_fails_if_no_server_responds(mut cluster: Cluster) {
 }
 
 /// If the first snapshot already contained the command, its response would be lost.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn command_right_after_join_gets_a_response() {
     for seed in 0..20 {
@@ -307,6 +308,7 @@ async fn remove_unconfirmed(
     (removed, via)
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn removal_is_reported_when_the_remaining_voters_know_it() {
     on_sim(|cluster| Box::pin(repeat_unconfirmed_removal(cluster, true)));

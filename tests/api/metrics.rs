@@ -106,6 +106,7 @@ fn of_peers(metrics: &PrometheusHandle, name: &str, n: u64) -> BTreeMap<String, 
     all.filter(|(_, value)| !value.is_nan()).collect()
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn gauges_of_peers_have_only_current_values() {
     let recorder = PrometheusBuilder::new().build_recorder();

@@ -24,6 +24,7 @@ async fn time_to_lead(machines: &Machines, listed: &[u64]) -> Duration {
     machines.sim.elapsed() - began
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn old_image_of_a_single_server_does_not_elect_itself() {
     run(|machines| async move {

@@ -26,6 +26,7 @@ fn member(n: u64, count: u64) -> Value {
     json!({ "data_dir": "data", "peer_listen": address(n), "cluster": cluster })
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn server_without_a_directory_warns() {
     logs::install();
@@ -47,6 +48,7 @@ fn exactly_once_is_an_option() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn pair_uses_the_witness_at_a_url_with_its_token() {
     let token = tempfile::NamedTempFile::new().unwrap();
@@ -93,6 +95,7 @@ fn invalid_witness_prevents_the_start() {
 }
 
 /// The others connect while a server listens, but its node does not run yet, or not any more.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn rolling_restart_logs_no_warning() {
     logs::install();

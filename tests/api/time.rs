@@ -139,6 +139,7 @@ fn time_stands_still_without_a_leader() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn new_leader_loses_a_tenth_of_the_remaining_time_at_most() {
     run(|machines| async move {
@@ -160,6 +161,7 @@ async fn passed(node: &Node<Keys>) -> Duration {
 
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3_600);
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn long_deadline_approaches_although_each_leader_fails() {
     for (term, min_counted) in [(15, 10), (50, 40), (400, 340)] {
@@ -206,6 +208,7 @@ fn shutdown_of_a_single_server_loses_no_time() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn sleeping_group_appends_the_time_rarely() {
     run(|machines| async move {
@@ -278,6 +281,7 @@ fn deadline_that_stays_is_reported_once_in_a_tick() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn time_begins_after_the_last_upgrade() {
     run(|machines| async move {
@@ -417,6 +421,7 @@ impl StateMachine for SlowCheck {
 }
 
 /// The caller of the restoration disappears, so the leader cancels it during the check.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn check_of_a_backup_delays_no_read_and_loses_no_deadline() {
     for changes_members in [false, true] {
@@ -445,6 +450,7 @@ fn check_of_a_backup_delays_no_read_and_loses_no_deadline() {
 }
 
 /// The leader appends the time only once a minute, but a countdown must advance in between.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn reads_know_how_long_a_key_still_lasts() {
     run(|machines| async move {

@@ -19,6 +19,7 @@ use crate::machines::{LIMIT, Machines};
 
 mod envelopes;
 mod peers;
+#[cfg(feature = "slow-tests")]
 mod versions;
 
 /// The lines that a server has applied. The envelope of `x` is `[x]`, and its line is `x!`.

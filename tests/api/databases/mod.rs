@@ -24,7 +24,9 @@ use crate::harness::address;
 use crate::machines::{LIMIT, Machines, SECOND, run};
 
 mod disk;
+#[cfg(feature = "slow-tests")]
 mod late_mounts;
+#[cfg(feature = "slow-tests")]
 mod restores;
 
 type Image = BTreeMap<(&'static str, String), Vec<u8>>;
@@ -330,6 +332,7 @@ fn backup_in_a_new_data_directory_replaces_a_newer_database() {
 }
 
 /// The restoration cannot end without the follower, which cannot catch up without the state.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn follower_that_the_majority_needs_gets_the_state_during_a_restoration() {
     run(|machines| async move {
@@ -431,6 +434,7 @@ fn database_with_a_skipped_command_is_replaced() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn sleeping_group_keeps_its_log_and_can_move() {
     run(|machines| async move {

@@ -41,6 +41,7 @@ fn corrupt_last_record_is_noticed_after_the_window() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn cluster_that_has_scrubbed_its_disks_survives_a_power_failure() {
     for (store, text) in [("log", "+old"), ("log", "+new"), ("snapshots", "+old")] {
@@ -67,6 +68,7 @@ fn cluster_that_has_scrubbed_its_disks_survives_a_power_failure() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn shared_segment_is_dropped_after_snapshots_of_all_its_groups() {
     run(|machines| async move {
@@ -172,6 +174,7 @@ fn corrupt_segment_stays_until_a_snapshot_is_durable() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn gauge_counts_the_groups_that_cannot_replace_a_corrupt_snapshot() {
     let recorder = PrometheusBuilder::new().build_recorder();

@@ -26,6 +26,7 @@ fn servers_that_must_not_form_a_cluster_wait_for_their_volumes() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn hosts_that_must_not_form_a_cluster_wait() {
     run(|machines| async move {

@@ -13,9 +13,12 @@ use crate::harness::address;
 use crate::machines::{LIMIT, Machines, SECOND, start};
 
 mod corruption;
+#[cfg(feature = "slow-tests")]
 mod data_loss;
+#[cfg(feature = "slow-tests")]
 mod full;
 mod guards;
+#[cfg(feature = "slow-tests")]
 mod schedule;
 
 /// Keeps the commands that begin with `+`. A number sets the length of the padding.

@@ -53,6 +53,7 @@ async fn read(node: &Server) -> usize {
     node.read(|journal| journal.0.len()).await.unwrap()
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn crash_at_any_moment_of_a_write_costs_less_than_a_tick() {
     for seed in 0..24 {
@@ -168,6 +169,7 @@ fn restarted_voters_wait_if_their_list_names_a_further_server() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn thousand_resets_of_all_connections_cause_no_election() {
     run(|machines| async move {
@@ -208,6 +210,7 @@ fn read_at_a_follower_takes_one_round_trip_with_three_voters() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn sleeping_groups_fail_over_without_a_request() {
     run(|machines| async move {

@@ -22,6 +22,7 @@ async fn assert_continues_after(machines: &Machines, server: &Server, min: LogId
     assert_eq!(other.rows(), server.rows());
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn recovery_keeps_the_positions_of_unapplied_commands() {
     run(|machines| async move {

@@ -14,9 +14,13 @@ use crate::harness::{Journal, address};
 use crate::machines::{LIMIT, Machines, SECOND, run, start};
 
 mod directories;
+#[cfg(feature = "slow-tests")]
 mod hosts;
+#[cfg(feature = "slow-tests")]
 mod messages;
+#[cfg(feature = "slow-tests")]
 mod needed_votes;
+#[cfg(feature = "slow-tests")]
 mod old_data;
 
 const WAIT: Duration = Duration::from_secs(120);
@@ -130,6 +134,7 @@ fn empty_server_whose_id_was_removed_joins_with_another_one() {
 }
 
 /// An operator then gets the results that earlier releases have given.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn replacement_needs_the_setting_and_the_version() {
     let changes: [fn(&mut Config); 2] =
@@ -155,6 +160,7 @@ fn replacement_needs_the_setting_and_the_version() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn pause_of_the_requests_begins_the_wait_again() {
     run(|machines| async move {
@@ -172,6 +178,7 @@ fn pause_of_the_requests_begins_the_wait_again() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn server_that_could_not_vote_takes_no_place() {
     let changes: [fn(&mut Config); 3] = [
@@ -200,6 +207,7 @@ fn server_that_could_not_vote_takes_no_place() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn last_voter_of_two_reports_the_missing_majority() {
     run(|machines| async move {
@@ -225,6 +233,7 @@ async fn vacate(machines: &Machines, nodes: &[Node<Journal>]) {
     machines.sim.kill(count);
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn vacant_place_stops_autopilot_until_an_operator_acts() {
     run(|machines| async move {

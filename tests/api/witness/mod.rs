@@ -16,10 +16,14 @@ use kontiki::{Builder, Bytes, Change, Config, EventKind, Node, Status, WitnessSt
 use crate::harness::{Journal, address};
 use crate::machines::{LIMIT, Machines, SECOND, leader, run, run_with_seed, start};
 
+#[cfg(feature = "slow-tests")]
 mod copies;
+#[cfg(feature = "slow-tests")]
 mod failures;
+#[cfg(feature = "slow-tests")]
 mod members;
 mod rate_limit;
+#[cfg(feature = "slow-tests")]
 mod recovery;
 
 const CHECK: Duration = Duration::from_secs(600);
@@ -142,6 +146,7 @@ async fn until(node: &Node<Journal>, wanted: WitnessStatus) -> Status {
     reached.unwrap_or_else(|_| panic!("{:?} instead of {wanted:?}", node.status().witness))
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn object_is_read_regularly_and_written_only_for_failures_elections_and_checks() {
     run(|machines| async move {
@@ -184,6 +189,7 @@ fn object_is_read_regularly_and_written_only_for_failures_elections_and_checks()
 }
 
 /// The time is virtual, so the limits do not depend on the machine.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn writes_pause_briefly_after_a_failure() {
     run(|machines| async move {
@@ -223,6 +229,7 @@ fn server_waits_for_the_one_that_has_worked_alone() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn cluster_changes_only_when_both_servers_have_the_same_store() {
     run(|machines| async move {
@@ -274,6 +281,7 @@ fn witness_is_added_after_the_leader_has_mounted_the_folder() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn witness_waits_for_an_old_release_and_a_held_version() {
     run(|machines| async move {
@@ -296,6 +304,7 @@ fn witness_waits_for_an_old_release_and_a_held_version() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn failed_store_is_reported_and_tried_with_pauses() {
     run(|machines| async move {
@@ -320,6 +329,7 @@ fn failed_store_is_reported_and_tried_with_pauses() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn lost_object_is_exchanged_only_while_both_servers_work() {
     run(|machines| async move {
