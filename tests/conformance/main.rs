@@ -2,9 +2,13 @@
 //! which must fail. The example `custom_log_store` and `kontiki-sqlite` have their own tests.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+// Some helpers have users only in the second tier.
+#![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 
+#[cfg(feature = "slow-tests")]
 mod defects;
 mod machines;
+#[cfg(feature = "slow-tests")]
 mod rehearsal;
 mod runtimes;
 mod stores;

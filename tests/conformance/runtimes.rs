@@ -234,6 +234,7 @@ mod sim {
     kontiki_conformance::runtime_tests!(SimFixture(Sim::new(0)));
     kontiki_conformance::net_tests!(SimFixture(Sim::new(0)));
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn all_cases_pass_with_twenty_seeds() {
         for seed in 1..=20 {

@@ -1,4 +1,4 @@
-//! Transports. Without the feature `exhaustive`, each one runs on only one real runtime.
+//! Transports. On real sockets, the cases wait for timeouts, so these runs are in the second tier.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,6 +18,7 @@ mod http;
 mod local_network;
 mod messages;
 mod proxied;
+#[cfg(feature = "slow-tests")]
 mod quic;
 mod sockets;
 
@@ -125,6 +126,7 @@ mod tcp_in_the_simulator {
         proxied::check(fixture(1));
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn all_cases_pass_with_three_seeds() {
         for seed in 2..5 {
@@ -192,10 +194,10 @@ impl TransportFixture for Real {
 }
 
 /// Real sockets, which are slower and less deterministic.
+#[cfg(feature = "slow-tests")]
 mod tcp_on_real_sockets {
     use super::*;
 
-    #[cfg(feature = "exhaustive")]
     mod smol {
         use super::*;
         kontiki_conformance::transport_tests!(Real::on(Smol::new()));
@@ -212,7 +214,6 @@ mod tcp_on_real_sockets {
         kontiki_conformance::transport_tests!(Real::on(Secure::new(Smol::new())));
     }
 
-    #[cfg(feature = "exhaustive")]
     mod tokio {
         use super::*;
         kontiki_conformance::transport_tests!(Real::on_tokio());

@@ -42,6 +42,7 @@ fn hash_collections_fail_only_if_their_order_has_an_effect() {
     assert!(text.contains("`free[]` has"), "{text}");
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn mistakes_with_deadlines_are_named() {
     assert_eq!(failures(seats::<{ faulty_seats::ROUNDS_UP }>()), BTreeMap::new());

@@ -2,19 +2,30 @@
 
 #![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+// Some helpers have users only in the second tier.
+#![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 
+#[cfg(feature = "slow-tests")]
 mod bad_starts;
+#[cfg(feature = "slow-tests")]
 #[path = "../../cli/src/certificates.rs"]
 mod certificates;
+#[cfg(feature = "slow-tests")]
 mod hello;
+#[cfg(feature = "slow-tests")]
 mod in_process;
+#[cfg(feature = "slow-tests")]
 mod kv;
+#[cfg(feature = "slow-tests")]
 mod leader_election;
 mod ports;
+#[cfg(feature = "slow-tests")]
 mod shards;
+#[cfg(feature = "slow-tests")]
 mod sigterm;
 mod stack;
 mod three_nodes;
+#[cfg(feature = "slow-tests")]
 mod upgrade;
 
 use std::path::{Path, PathBuf};
@@ -30,7 +41,7 @@ use smol::process::{Child, ChildStdout, Command};
 fn example(name: &str) -> PathBuf {
     let this = std::env::current_exe().unwrap();
     let path = this.parent().unwrap().parent().unwrap().join("examples").join(name);
-    assert!(path.exists(), "{} is missing: cargo build --examples", path.display());
+    assert!(path.exists(), "{} is missing: run the tests once without `--test`", path.display());
     path
 }
 

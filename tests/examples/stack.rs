@@ -5,7 +5,7 @@ use std::path::Path;
 
 use smol::process::Command;
 
-use crate::{Program, kv, repeat, with_timeout};
+use crate::{Program, with_timeout};
 
 /// Returns a command that runs a program with the stack of Windows. The program replaces the shell,
 /// so signals reach it.
@@ -21,8 +21,11 @@ fn programs_get_the_stack_of_windows() {
     assert_eq!(output.unwrap().stdout, b"1024\n");
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn kv_serves_with_a_small_stack_on_each_runtime() {
+    use crate::{kv, repeat};
+
     let serve = async |runtime| {
         let data = tempfile::tempdir().unwrap();
         let server = kv::start("n1", data.path(), &["--bootstrap", "--runtime", runtime]).await;

@@ -42,6 +42,7 @@ async fn serve(port: &str, data: &Path) -> (Program, Vec<String>) {
     (program, addresses)
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn ctrl_c_transfers_leadership_and_keeps_the_data() {
     with_timeout(async {
@@ -79,6 +80,7 @@ fn ctrl_c_transfers_leadership_and_keeps_the_data() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn invalid_start_prints_one_line() {
     with_timeout(async {

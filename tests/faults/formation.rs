@@ -1,7 +1,7 @@
 //! Servers that are started with the same list of addresses form one cluster, even if servers crash
 //! or lose their disks during the formation.
 //!
-//! `FORMATION_SEEDS=1000 cargo test --release --test faults formation::` runs more seeds.
+//! `FORMATION_SEEDS=1000 cargo xtask test --test faults formation::` runs more seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -391,6 +391,7 @@ fn cluster_is_formed_despite_crashes() {
     seeds().for_each(|seed| form_under_faults(seed, false));
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn erased_disks_never_lead_to_two_active_clusters() {
     seeds().for_each(|seed| form_under_faults(seed, true));

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod crashes;
+#[cfg(feature = "slow-tests")]
 mod determinism;
 mod formation;
 #[path = "../tools/sim/src/stateless.rs"]

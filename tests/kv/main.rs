@@ -2,6 +2,8 @@
 //! three servers.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+// Some helpers have users only in the second tier.
+#![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 
 #[path = "../../examples/common/service.rs"]
 mod service;

@@ -139,6 +139,7 @@ fn data_of_earlier_commits_is_complete() {
 
 /// Power losses interrupt the servers at any moment while new entries and snapshots replace the old
 /// ones.
+#[cfg(feature = "slow-tests")]
 #[test]
 fn data_of_earlier_commits_survives_crashes() {
     for (seed, commit) in (0..).zip(COMMITS.repeat(2)) {

@@ -128,6 +128,7 @@ fn list_returns_keys_with_prefix_in_order() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn values_are_limited_to_one_mebibyte() {
     on_cluster(|cluster| async move {

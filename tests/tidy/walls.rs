@@ -60,6 +60,7 @@ fn features_of_the_driver_do_not_use_each_other() {
     fail_with(new.chain(unused).collect());
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn added_import_or_call_is_found() {
     let cases = [

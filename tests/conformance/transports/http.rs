@@ -83,18 +83,19 @@ fn with_http(real: Real) -> Real {
     Real { bind, ..real }
 }
 
-#[cfg(feature = "exhaustive")]
+#[cfg(feature = "slow-tests")]
 mod smol {
     use super::*;
     kontiki_conformance::transport_tests!(with_http(Real::on(Smol::new())));
 }
 
-#[cfg(feature = "exhaustive")]
+#[cfg(feature = "slow-tests")]
 mod async_std {
     use super::*;
     kontiki_conformance::transport_tests!(with_http(Real::on(AsyncStd::new())));
 }
 
+#[cfg(feature = "slow-tests")]
 mod tokio {
     use super::*;
     kontiki_conformance::transport_tests!(with_http(Real::on_tokio()));

@@ -108,6 +108,7 @@ fn on_udp() -> Real {
     Real { bind, uses_net: false, ..Real::on(Smol::new()) }
 }
 
+#[cfg(feature = "slow-tests")]
 mod in_datagrams {
     use super::*;
     kontiki_conformance::transport_tests!(on_udp());

@@ -17,13 +17,11 @@ fn with_quic(real: Real) -> Real {
     Real { bind, uses_net: false, ..real }
 }
 
-#[cfg(feature = "exhaustive")]
 mod smol {
     use super::*;
     kontiki_conformance::transport_tests!(with_quic(Real::on(Smol::new())));
 }
 
-#[cfg(feature = "exhaustive")]
 mod async_std {
     use super::*;
     kontiki_conformance::transport_tests!(with_quic(Real::on(AsyncStd::new())));

@@ -14,6 +14,7 @@ use super::*;
 mod unix_sockets;
 
 #[cfg(unix)]
+#[cfg(feature = "slow-tests")]
 mod of_the_guide {
     use kontiki_conformance::Sockets;
 

@@ -18,11 +18,14 @@ mod autopilot;
 mod cases;
 mod console;
 mod forwarding;
+#[cfg(feature = "slow-tests")]
 mod groups;
+#[cfg(feature = "slow-tests")]
 mod half_broken;
 mod metrics;
 mod presentation;
 mod probes;
+#[cfg(feature = "slow-tests")]
 mod stops;
 mod wire;
 
