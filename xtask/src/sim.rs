@@ -12,7 +12,7 @@ pub(crate) fn run_command(arguments: &[&str]) -> Result<(), String> {
     if arguments.is_empty() { check() } else { run(simulator().args(arguments)) }
 }
 
-/// Runs fixed seeds, in which all pairs of features must occur, and 1 % of the long ones again in
+/// Runs fixed seeds, in which all pairs of features must occur, and some of the long ones again in
 /// another process. Also checks that a failure is reported.
 /// Only the long test suite uses new seeds, so that the result of CI is deterministic.
 ///
@@ -23,10 +23,11 @@ fn check() -> Result<(), String> {
     let simulator = || patches::simulator("");
     canary()?;
     for (preset, count) in FULL_RUNS {
-        let count = &count.to_string();
+        let first = REPEATED_SEED + 1 - count;
+        let seeds = format!("seeds --first {first} --count {count}");
         let report = format!("target/sim{preset}.json");
         let preset = Some(preset).filter(|preset| !preset.is_empty());
-        run(simulator()?.arg("seeds").args(preset).args(["--count", count, "--report", &report]))?;
+        run(simulator()?.args(seeds.split(' ')).args(preset).args(["--report", &report]))?;
         let report = read(&report)?;
         if preset.is_none() {
             check_pairs(&report)?;
@@ -82,7 +83,7 @@ fn check_pairs(report: &Value) -> Result<(), String> {
     }
 }
 
-/// Runs 1 % of the seeds again in another process, environment and directory.
+/// Runs the seeds with a hash again in another process, environment and directory.
 fn check_in_other_process(preset: Option<&str>, report: &Value) -> Result<(), String> {
     let hashes = report["hashes"].as_object().filter(|all| !all.is_empty());
     let hashes = hashes.ok_or("the report has no hashes")?;
@@ -126,6 +127,8 @@ fn simulator() -> Command {
 /// The presets of CI, each with its number of seeds. The first one lets the seed select everything.
 /// The release check runs more seeds.
 const FULL_RUNS: [(&str, usize); 3] = [("", 100), ("--bytes", 30), ("--groups", 30)];
+/// A report has the hash of every hundredth seed, so the seeds of each preset end with this one.
+const REPEATED_SEED: usize = 100;
 /// The options of the short runs of CI, each with its number of seeds.
 const SHORT_RUNS: [(&str, usize); 8] = [
     ("--quick --pairs 1", 1500),
