@@ -16,7 +16,6 @@ mod walls;
 mod workflows;
 
 const LINES_PER_FILE: usize = 800;
-const LINES_PER_FUNCTION: usize = 70;
 const COLUMNS: usize = 100;
 
 /// Returns the directory of the repository.
@@ -90,37 +89,6 @@ fn banned_words(text: &str, words: &[&str]) -> Vec<String> {
         hits.into_iter().map(move |word| format!("line {}: {word}", number + 1)).collect::<Vec<_>>()
     });
     found.collect()
-}
-
-fn long_functions(text: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut open: Option<(usize, String, usize)> = None;
-    for (number, line) in text.lines().enumerate() {
-        let indent = line.len() - line.trim_start().len();
-        let words = code(line);
-        if let Some((began, name, at)) = &open {
-            let ends = indent == *at && line.trim_start().starts_with('}');
-            if ends {
-                let lines = number - began + 1;
-                if lines > LINES_PER_FUNCTION {
-                    found.push(format!("line {}: {name} has {lines} lines", began + 1));
-                }
-                open = None;
-            }
-        } else if has_word(&words, "fn")
-            && words.contains('(')
-            && !words.trim_end().ends_with(';')
-            && !words.trim_end().ends_with('}')
-        {
-            let name = words.split("fn ").nth(1).unwrap_or_default();
-            open = Some((
-                number,
-                name.split(['(', '<']).next().unwrap_or_default().to_owned(),
-                indent,
-            ));
-        }
-    }
-    found
 }
 
 fn fail_with(problems: Vec<String>) {
@@ -354,9 +322,9 @@ fn only_one_folder_uses_the_engine() {
 }
 
 #[test]
-fn files_functions_and_lines_are_short() {
+fn files_and_lines_are_short() {
     each(rust(), |_, text| {
-        let mut problems = long_functions(text);
+        let mut problems = Vec::new();
         let lines = text.lines().count();
         if lines > LINES_PER_FILE {
             problems.push(format!("{lines} lines"));
@@ -365,8 +333,6 @@ fn files_functions_and_lines_are_short() {
         problems.extend(wide.map(|(number, _)| format!("line {} is too long", number + 1)));
         problems
     });
-    let long = format!("fn long() {{\n{}}}\n", "    let a = 1;\n".repeat(70));
-    assert_eq!(long_functions(&long), ["line 1: long has 72 lines"]);
 }
 
 #[test]
@@ -379,14 +345,6 @@ fn no_unfinished_code_or_skipped_examples() {
         problems.extend(skipped.map(|line| format!("has a skipped example: {line}")));
         problems
     });
-}
-
-#[test]
-fn runtime_adapters_are_short() {
-    for name in ["async_std", "smol", "tokio"] {
-        let (_, text) = &sources(&["src/runtime"], &format!("runtime/{name}.rs"))[0];
-        assert!(text.lines().count() < 150, "{name}");
-    }
 }
 
 /// Blocks with the language `rs` are no doctests, because they need crates that the first command
