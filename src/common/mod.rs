@@ -4,6 +4,8 @@ pub(crate) mod codec;
 pub(crate) mod error_chain;
 #[cfg(test)]
 pub(crate) mod fixture;
+#[cfg(any(feature = "http-server", feature = "storage-file"))]
+pub(crate) mod flag;
 pub(crate) mod gate;
 pub(crate) mod id;
 #[cfg(test)]

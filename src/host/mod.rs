@@ -33,7 +33,6 @@ mod reconcile;
 mod replica;
 mod settle;
 mod shared;
-mod signal;
 mod status;
 mod stopped;
 mod stores;

@@ -50,7 +50,7 @@ pub(super) async fn run(guard: EndGuard) {
         if !pause.is_zero() {
             shared.runtime.timer(now + pause).await;
         }
-        shared.work.wait().await;
+        shared.work.wait_and_clear().await;
     }
     shared.begin_stop();
     stop(shared).await;
@@ -85,7 +85,7 @@ async fn watch_catalog(shared: Arc<SharedHost>) {
 async fn stop(shared: &Arc<SharedHost>) {
     // Replicas that are being opened or deleted use the stores.
     while shared.replicas().values().any(|replica| replica.state.is_busy()) {
-        shared.work.wait().await;
+        shared.work.wait_and_clear().await;
     }
     let running: Vec<Raft> = shared
         .replicas()

@@ -11,9 +11,9 @@ use futures::future::{self, FutureExt as _};
 use super::catalog::{Catalog, GroupPlan};
 use super::kind::Kind;
 use super::link::HostLink;
-use super::signal::Signal;
 use super::stores::Stores;
 use super::waiting::Waiting;
+use crate::common::flag::Flag;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
 use crate::common::oneshot;
@@ -46,7 +46,7 @@ pub(super) struct SharedHost {
     #[cfg(feature = "operator")]
     pub(super) was_open: AtomicBool,
     /// Wakes the task that compares the catalog with the replicas.
-    pub(super) work: Signal,
+    pub(super) work: Flag,
     /// The replicas of this server, by their id.
     replicas: Mutex<BTreeMap<NodeId, OpenReplica>>,
     /// The replicas on this server that are changing the members of their groups.
@@ -140,7 +140,7 @@ impl SharedHost {
             is_checking: AtomicBool::new(false),
             #[cfg(feature = "operator")]
             was_open: AtomicBool::new(false),
-            work: Signal::default(),
+            work: Flag::default(),
             replicas: Mutex::default(),
             settling: Mutex::default(),
             creating: Mutex::default(),

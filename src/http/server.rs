@@ -22,6 +22,7 @@ use super::io_adapter::HyperIo;
 use super::request_clock::{RequestClock, RequestTimer};
 use super::stall_timeout::{StallTimeout, TimeoutBody};
 use super::{Body, ClientAddress, Handler, from_http_body};
+use crate::common::flag::Flag;
 use crate::common::lock::lock;
 use crate::runtime::{BoxFuture, BoxStream, LONGEST, Listener, Net, Runtime, yield_now};
 
@@ -103,16 +104,20 @@ struct SharedServer {
     handler: Arc<dyn Handler>,
     config: ServerConfig,
     state: Mutex<ServerState>,
+    /// Set when the shutdown begins. The accepting task waits for it.
+    closing: Flag,
+    /// Set when the last task has ended. [`Server::shutdown`] waits for it.
+    all_ended: Flag,
 }
 
 struct ServerState {
-    closing: bool,
+    /// The number of tasks: one accepts connections, and one serves each connection.
     running: usize,
     /// See [`Server::idle_timeout`].
     idle_timeout: Duration,
     connections: Connections,
-    /// Tasks to wake on shutdown: the accepting task, each connection, and the caller of
-    /// [`Server::shutdown`]. Each task removes its entry when it ends.
+    /// The task of each connection, by its number. An eviction wakes one of them, and the shutdown
+    /// wakes all. Each task removes its entry when it ends.
     wakers: BTreeMap<u64, Waker>,
     /// The number of connections so far.
     accepted: u64,
@@ -142,15 +147,22 @@ impl Server {
         })?;
         let address = listener.local_address()?;
         let state = Mutex::new(ServerState {
-            closing: false,
             running: 1,
             idle_timeout: IDLE_TIMEOUT.max(config.header_timeout),
             connections: Connections::new(config.clone()),
             wakers: BTreeMap::new(),
             accepted: 0,
         });
-        let shared = Arc::new(SharedServer { runtime, handler, config, state });
-        let guard = RunningTask { shared: Arc::clone(&shared), number: ACCEPT_TASK };
+        let shared = Arc::new(SharedServer {
+            runtime,
+            handler,
+            config,
+            state,
+            closing: Flag::default(),
+            all_ended: Flag::default(),
+        });
+
+        let guard = RunningTask { shared: Arc::clone(&shared), connection: None };
         shared.runtime.spawn(Box::pin(accept(guard, listener)));
         Ok(Self { shared, address })
     }
@@ -178,15 +190,7 @@ impl Server {
     /// Stops accepting requests and returns after all current requests have received a response.
     pub async fn shutdown(self) {
         self.shared.close();
-        poll_fn(|cx| {
-            let mut state = lock(&self.shared.state);
-            if state.running == 0 {
-                return Poll::Ready(());
-            }
-            state.wakers.insert(SHUTDOWN, cx.waker().clone());
-            Poll::Pending
-        })
-        .await;
+        self.shared.all_ended.wait().await;
     }
 }
 
@@ -210,7 +214,7 @@ impl ServerState {
     }
 }
 
-/// What a task of the server must do.
+/// What the task of a connection must do.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Order {
     /// Close the connection now, because another one has replaced it.
@@ -240,7 +244,7 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
         let accepted = {
             let mut accepting = listener.accept();
             poll_fn(|cx| {
-                if shared.order(ACCEPT_TASK, cx) != Order::Serve {
+                if shared.closing.poll_set(cx).is_ready() {
                     return Poll::Ready(None);
                 }
                 accepting.as_mut().poll(cx).map(Some)
@@ -269,7 +273,7 @@ impl SharedServer {
         let clock = RequestClock::new(Arc::clone(&self.runtime));
         let mut state = lock(&self.state);
         state.accepted += 1;
-        let number = ACCEPT_TASK + state.accepted;
+        let number = state.accepted;
         let Some(admitted) = state.connections.open(number, client, clock.clone()) else {
             drop(state);
             // A connection that needs a handshake is closed without a response.
@@ -281,7 +285,7 @@ impl SharedServer {
         drop(state);
         evicted.into_iter().for_each(Waker::wake);
         // The runtime may drop the task before its first poll.
-        let guard = RunningTask { shared: Arc::clone(self), number };
+        let guard = RunningTask { shared: Arc::clone(self), connection: Some(number) };
         let from = ClientAddress(from.to_owned());
         let accepted = Accepted { number, from, clock, is_reserved: admitted.is_reserved };
         self.runtime.spawn(Box::pin(async move {
@@ -463,22 +467,23 @@ impl SharedServer {
         response
     }
 
-    /// Returns what a task must do. The task is woken when this changes.
-    fn order(&self, task: u64, cx: &Context<'_>) -> Order {
+    /// Returns what the task of a connection must do. The task is woken when this changes.
+    fn order(&self, number: u64, cx: &Context<'_>) -> Order {
         let mut state = lock(&self.state);
-        state.wakers.insert(task, cx.waker().clone());
-        if task != ACCEPT_TASK && !state.connections.contains(task) {
+        state.wakers.insert(number, cx.waker().clone());
+        if !state.connections.contains(number) {
             return Order::Close;
         }
-        if state.closing { Order::Finish } else { Order::Serve }
+        if self.closing.is_set() { Order::Finish } else { Order::Serve }
     }
 
     fn close(&self) {
-        let mut state = lock(&self.state);
-        state.closing = true;
-        let wakers = std::mem::take(&mut state.wakers);
-        drop(state);
-        wakers.into_values().for_each(Waker::wake);
+        // The flag comes first, so a task that registers too late for its wake-up sees the flag.
+        self.closing.set();
+        let wakers = std::mem::take(&mut lock(&self.state).wakers);
+        for waker in wakers.into_values() {
+            waker.wake();
+        }
     }
 }
 
@@ -502,19 +507,25 @@ fn too_many_connections() -> http::Response<Body> {
 /// Counts a task as running until it is dropped.
 struct RunningTask {
     shared: Arc<SharedServer>,
-    number: u64,
+    /// The number of the connection that the task serves. `None` for the accepting task.
+    connection: Option<u64>,
 }
 
 impl Drop for RunningTask {
     fn drop(&mut self) {
         let mut state = lock(&self.shared.state);
+        if let Some(number) = self.connection {
+            state.wakers.remove(&number);
+            state.connections.close(number);
+        }
         state.running -= 1;
-        state.wakers.remove(&self.number);
-        state.connections.close(self.number);
-        debug_assert!(state.running > 0 || state.connections.is_empty(), "a connection is left");
-        let last = if state.running == 0 { state.wakers.remove(&SHUTDOWN) } else { None };
+        let is_last = state.running == 0;
+        debug_assert!(!is_last || state.connections.is_empty(), "a connection is left");
         drop(state);
-        last.into_iter().for_each(Waker::wake);
+
+        if is_last {
+            self.shared.all_ended.set();
+        }
     }
 }
 
@@ -548,9 +559,6 @@ const PEER_HEADER: &str = "x-kontiki-peer";
 const PEER_PATH: &str = "/raft";
 /// The maximum time until the first header of a connection in the reserve is complete.
 const RESERVE_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Keys of `wakers`. The keys of connections follow.
-const SHUTDOWN: u64 = 0;
-const ACCEPT_TASK: u64 = 1;
 const MAX_HEADERS: usize = 100;
 /// The default of [`Server::idle_timeout`]. Load balancers usually keep idle connections for 60
 /// seconds.
@@ -597,7 +605,7 @@ mod tests {
             }
             client.timer(client.now() + Duration::from_secs(1)).await;
             let state = lock(&server.shared.state);
-            assert_eq!(state.wakers.len(), 1, "only the accepting task is left");
+            assert!(state.wakers.is_empty());
             assert!(state.running == 1 && state.connections.is_empty());
         };
         sim.run_until(Duration::from_secs(60), talk).unwrap();

@@ -11,7 +11,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::select;
 
-use super::flag::Flag;
 use super::reader::LogFileReader;
 use super::reserve::Reserve;
 use super::scrub::Scrubber;
@@ -19,6 +18,7 @@ use super::segment::Format;
 use super::space::Space;
 use super::unfinished::UnfinishedSnapshots;
 use super::watermark::Watermark;
+use crate::common::flag::Flag;
 use crate::common::lock::lock;
 use crate::runtime::{BoxFuture, Files, Runtime};
 use crate::storage::{Claim, Maintain, Maintenance, Pace, Room, StorageError};

@@ -12,7 +12,6 @@
 
 mod config;
 mod directory;
-mod flag;
 pub(super) mod index;
 pub(super) mod maintenance;
 pub(super) mod metadata;

@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::flag::Flag;
 use super::record;
+use crate::common::flag::Flag;
 use crate::runtime::{FileId, FileOp, Files, OpenMode, is_disk_full};
 use crate::storage::StorageError;
 
