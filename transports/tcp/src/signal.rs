@@ -1,4 +1,8 @@
 //! Stops tasks and waits for their end.
+//!
+//! Wakers are called and dropped without the lock. If an executor has ended, a waker may drop its
+//! task, which then needs the lock to unregister. `event-listener` wakes under its lock, and would
+//! deadlock.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -141,6 +145,9 @@ pub(crate) async fn timeout<T>(
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Wake};
+
+    use kontiki::runtime::BoxFuture;
     use smol::block_on;
 
     use super::*;
@@ -156,6 +163,32 @@ mod tests {
             Poll::Ready(())
         })
         .await;
+    }
+
+    /// A task whose executor has ended, so that only its wakers own it.
+    struct Orphan(Mutex<BoxFuture<'static>>);
+
+    impl Wake for Orphan {
+        fn wake(self: Arc<Self>) {
+            drop(self);
+        }
+    }
+
+    #[test]
+    fn waker_may_drop_its_task() {
+        let signal = Signal::default();
+        let running = signal.enter();
+        let task = Arc::new(Orphan(Mutex::new(Box::pin(async move {
+            running.0.until(std::future::pending::<()>()).await;
+        }))));
+        let waker = Waker::from(Arc::clone(&task));
+        assert!(lock(&task.0).as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        drop((task, waker));
+        assert_eq!(lock(&signal.state).running, 1);
+
+        signal.set();
+
+        assert_eq!(lock(&signal.state).running, 0);
     }
 
     #[test]
