@@ -3,8 +3,8 @@
 //!
 //! A leader knows all members, and a follower usually only its leader. The engine feeds the model
 //! with the messages of Raft, and `src/driver/health` with the reports of the members. `storing.rs`
-//! compares the disks, `silence.rs` finds lasting silence for operators, and `survey.rs` collects
-//! evidence for checks that permit something.
+//! compares the disks, `space.rs` knows the full ones, `silence.rs` finds lasting silence for
+//! operators, and `survey.rs` collects evidence for checks that permit something.
 //!
 //! Time is counted in ticks, which stop while the node sleeps or its machine is suspended.
 
@@ -12,10 +12,12 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 mod silence;
+mod space;
 mod storing;
 mod survey;
 
 use self::silence::Silence;
+pub(crate) use self::space::FullDisk;
 pub(super) use self::storing::LeaderLog;
 use self::storing::Replication;
 use self::survey::Evidence;
@@ -59,6 +61,7 @@ struct Record {
     left_at: Option<u64>,
     /// The last report, and the tick of its arrival.
     report: Option<(Report, u64)>,
+    full_disk: Option<FullDisk>,
     evidence: Evidence,
     replication: Replication,
     silence: Silence,
@@ -145,6 +148,7 @@ impl HealthModel {
     pub(crate) fn handle_report(&mut self, from: u64, report: Report, release: Release) {
         self.update(from, |record, now| {
             (record.report, record.release) = (Some((report, now)), release);
+            record.note_space(report, now);
         });
     }
 
@@ -163,7 +167,7 @@ impl HealthModel {
         MemberHealth {
             responds: self.responds(id),
             storing: self.storing(record, report),
-            has_space: !report.is_full,
+            has_space: self.has_space(id),
             applies: !report.lags,
             is_leaving: id != self.own_id && record.is_some_and(is_leaving),
         }
@@ -272,6 +276,7 @@ impl Record {
             responded_at: None,
             left_at: None,
             report: None,
+            full_disk: None,
             evidence: Evidence::default(),
             replication: Replication::new(now),
             silence: Silence::default(),

@@ -13,6 +13,7 @@ use crate::driver::leadership::Leadership;
 use crate::driver::log_time::LogClock;
 use crate::driver::members::Members;
 use crate::driver::messages::RequestKind;
+use crate::driver::space::Space;
 use crate::error::StopReason;
 use crate::transport::Rejection;
 
@@ -61,7 +62,7 @@ impl Driver {
         leadership.watch_state_machine(node);
         pass(members.run_autopilot(node), node, leadership, members, reads);
         let is_changing = members.is_changing() || machine.replacement.blocks_snapshots();
-        let must_stay = is_changing || space.is_preferred_leader_full(node);
+        let must_stay = is_changing || Space::is_preferred_leader_full(node);
         space.successor(node).into_iter().for_each(|id| leadership.hand_over(node, id));
         pass(leadership.prefer_leader(node, must_stay), node, leadership, members, reads);
         pass(members.raise_version(node), node, leadership, members, reads);

@@ -11,10 +11,11 @@ use std::time::Instant;
 
 mod followers;
 
-use self::followers::FullFollowers;
+use self::followers::Succession;
 use super::context::NodeContext;
 use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::common::id::{LogId, NodeId};
+use crate::membership::Member;
 use crate::results::event::EventKind;
 use crate::results::status::DiskSpace;
 use crate::storage::{Claim, Room};
@@ -37,7 +38,7 @@ pub(super) struct Space {
     /// The position up to which the leader of its term needs this server to store the log.
     needed: LogId,
     next_report: Instant,
-    followers: FullFollowers,
+    succession: Succession,
 }
 
 /// An entry that did not fit, although smaller ones may.
@@ -62,7 +63,7 @@ impl Space {
             enough_bytes: 0,
             needed: LogId::default(),
             next_report: node.now,
-            followers: FullFollowers::default(),
+            succession: Succession::default(),
         }
     }
 
@@ -74,7 +75,7 @@ impl Space {
     pub(super) fn allowance(&mut self, node: &NodeContext) -> Allowance {
         let room = self.room(node);
         let bytes = match room {
-            _ if !self.followers.quorum_has_space(node, true) => 0,
+            _ if !followers::quorum_has_space(node, true) => 0,
             Some(Room { for_commands: ..=0, .. }) => 0,
             Some(room) => room.for_commands.unsigned_abs() / self.copies() + room.margin / 4,
             None => u64::MAX,
@@ -125,8 +126,7 @@ impl Space {
         snapshots: SnapshotUse,
         is_restoring: bool,
     ) -> Pressure {
-        self.followers.expire(node);
-        self.followers.step_down_if_blocked(node);
+        self.succession.step_down_if_blocked(node);
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
         let room = self.room(node);
@@ -160,11 +160,11 @@ impl Space {
         message: SpaceMessage,
     ) {
         match message {
-            SpaceMessage::Available => self.followers.has_space(node, from),
+            SpaceMessage::Available => followers::resume(node, from),
             SpaceMessage::Full { is_compacting, spare_bytes } => {
-                self.followers.add(node, from, is_compacting);
-                if !self.followers.quorum_has_space(node, self.shortage.is_none()) {
-                    FullFollowers::complete_log(node, from, spare_bytes);
+                node.core.observe().handle_disk_full(from.raft_id(), is_compacting);
+                if !followers::quorum_has_space(node, self.shortage.is_none()) {
+                    followers::complete_log(node, from, spare_bytes);
                 }
             }
             SpaceMessage::Needed { last } => self.needed = self.needed.max(last),
@@ -173,12 +173,17 @@ impl Space {
 
     /// Returns the voter that should lead instead of this full leader, if a quorum has space.
     pub(super) fn successor(&mut self, node: &NodeContext) -> Option<NodeId> {
-        (self.level == DiskSpace::Full).then(|| self.followers.successor(node)).flatten()
+        (self.level == DiskSpace::Full).then(|| self.succession.successor(node)).flatten()
     }
 
     /// Returns whether a voter is full that would otherwise be a better leader.
-    pub(super) fn is_preferred_leader_full(&self, node: &NodeContext) -> bool {
-        self.followers.has_priority_above(node, node.env.config.priority)
+    pub(super) fn is_preferred_leader_full(node: &NodeContext) -> bool {
+        let core = &node.core;
+        let is_preferred_and_full = |member: &Member| {
+            member.priority > node.env.config.priority
+                && core.health().full_disk(member.id.raft_id()).is_some()
+        };
+        core.is_leader() && core.membership().all_members().any(is_preferred_and_full)
     }
 
     /// Returns whether this follower has stopped storing the log. It could not apply its own
@@ -191,7 +196,7 @@ impl Space {
     pub(super) fn may_recover(&self, node: &NodeContext) -> bool {
         let will_have_space = !matches!(self.shortage, Some((Shortage::Lasting, _)));
         match node.core.is_leader() {
-            true => self.followers.quorum_will_have_space(node, will_have_space),
+            true => followers::quorum_will_have_space(node, will_have_space),
             false => will_have_space,
         }
     }
@@ -223,7 +228,7 @@ impl Space {
         let (core, uncommitted) = (&node.core, node.core.uncommitted_bytes());
         let unsaved = core.bytes_after_snapshot().max(uncommitted);
         // A group whose followers are full must not keep the others from writing.
-        let can_commit = core.is_leader() && self.followers.quorum_has_space(node, true);
+        let can_commit = core.is_leader() && followers::quorum_has_space(node, true);
         Claim {
             snapshot_bytes: self.claim.snapshot_bytes,
             pending_bytes: core.pending_disk_bytes(),

@@ -1,0 +1,147 @@
+//! The one record of full disks.
+//!
+//! Two messages feed it. `SpaceMessage` announces each shortage at once, even a brief one, so that
+//! the leader accepts only commands that a quorum can store. The regular [`Report`] says whether
+//! the shortage lasts, and only then does the member count as not working. Releases up to 0.1.3
+//! send neither, and count as having space.
+
+use super::{HealthModel, REPORT_TIMEOUTS, Record};
+use crate::transport::health::Report;
+
+/// The disk of a member that has no space for further commands.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FullDisk {
+    /// Whether a pending compaction may free enough space.
+    pub(crate) is_compacting: bool,
+    /// Whether the shortage is more than the usual wait for a snapshot.
+    is_lasting: bool,
+    /// The tick of the last message that has confirmed the shortage.
+    confirmed_at: u64,
+}
+
+impl HealthModel {
+    /// Records that a member has announced a shortage.
+    pub(crate) fn handle_disk_full(&mut self, from: u64, is_compacting: bool) {
+        let is_lasting = !self.has_space(from);
+        self.update(from, |record, now| {
+            record.full_disk = Some(FullDisk { is_compacting, is_lasting, confirmed_at: now });
+        });
+    }
+
+    /// Records that a member has announced the end of its shortage.
+    pub(crate) fn handle_space_available(&mut self, from: u64) {
+        self.update(from, |record, _| record.full_disk = None);
+    }
+
+    /// Returns the disk of another member, if it cannot store commands at the moment.
+    pub(crate) fn full_disk(&self, id: u64) -> Option<FullDisk> {
+        self.current_shortage(self.record(id)?)
+    }
+
+    /// Returns whether any other member has a [`full_disk`](Self::full_disk).
+    pub(crate) fn has_full_peer(&self) -> bool {
+        self.members.iter().any(|record| self.current_shortage(record).is_some())
+    }
+
+    /// Returns `false` if a member, or this server, has a lasting shortage.
+    pub(super) fn has_space(&self, id: u64) -> bool {
+        let Some(disk) = self.record(id).and_then(|record| record.full_disk) else { return true };
+        !disk.is_lasting || !self.is_recent(Some(disk.confirmed_at), REPORT_TIMEOUTS)
+    }
+
+    fn current_shortage(&self, record: &Record) -> Option<FullDisk> {
+        let disk = record.full_disk?;
+        let is_peer = record.id.raft_id() != self.own_id;
+        // A full member repeats its announcement with each heartbeat, but announces the end only
+        // once. That message may be lost.
+        let is_confirmed = self.is_recent(Some(disk.confirmed_at), 1);
+        (is_peer && is_confirmed).then_some(disk)
+    }
+}
+
+impl Record {
+    /// Records what a report says about the space of the member.
+    pub(super) fn note_space(&mut self, report: Report, now: u64) {
+        if report.is_full {
+            let disk = self.full_disk.get_or_insert_default();
+            disk.is_lasting = true;
+            disk.confirmed_at = now;
+        } else if let Some(disk) = &mut self.full_disk {
+            // Reports omit a brief shortage, so they cannot end one.
+            disk.is_lasting = false;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::core::Release;
+    use crate::membership::{Member, Membership};
+
+    const LEADER: u64 = 1;
+    const FOLLOWER: u64 = 2;
+    const ELECTION_TICKS: usize = 20;
+
+    fn model() -> HealthModel {
+        let mut model = HealthModel::new(LEADER, Duration::from_millis(50), ELECTION_TICKS);
+        let voters = [Member::voter(1.into(), "a"), Member::voter(2.into(), "b")];
+        model.handle_membership(&Membership::first(voters));
+        model
+    }
+
+    fn report(model: &mut HealthModel, from: u64, is_full: bool) {
+        model.handle_report(from, Report { is_full, ..Report::default() }, Release::Current);
+    }
+
+    fn pass_election_timeout(model: &mut HealthModel) {
+        for _ in 0..ELECTION_TICKS {
+            model.handle_tick(1, LEADER);
+        }
+    }
+
+    #[test]
+    fn brief_shortage_holds_back_commands_but_is_no_fault() {
+        let mut model = model();
+        model.handle_disk_full(FOLLOWER, true);
+        report(&mut model, FOLLOWER, false);
+
+        assert!(model.full_disk(FOLLOWER).is_some_and(|disk| disk.is_compacting));
+        assert!(model.of(FOLLOWER).has_space);
+    }
+
+    #[test]
+    fn both_messages_change_the_same_record() {
+        let mut model = model();
+        report(&mut model, FOLLOWER, true);
+        assert!(model.has_full_peer());
+
+        model.handle_disk_full(FOLLOWER, true);
+        assert!(!model.of(FOLLOWER).has_space);
+
+        model.handle_space_available(FOLLOWER);
+        assert!(model.of(FOLLOWER).has_space && !model.has_full_peer());
+    }
+
+    #[test]
+    fn shortage_expires_if_its_end_is_not_announced() {
+        let mut model = model();
+        report(&mut model, FOLLOWER, true);
+
+        pass_election_timeout(&mut model);
+        assert!(!model.has_full_peer());
+
+        pass_election_timeout(&mut model);
+        assert!(model.of(FOLLOWER).has_space);
+    }
+
+    #[test]
+    fn full_leader_is_no_full_peer() {
+        let mut model = model();
+        report(&mut model, LEADER, true);
+
+        assert!(!model.of(LEADER).has_space && !model.has_full_peer());
+    }
+}
