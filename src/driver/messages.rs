@@ -415,6 +415,22 @@ pub(super) enum Next {
     Propose(ChangeRequest),
 }
 
+/// What keeps a leader from serving requests. A feature returns it, and `leadership/step_down.rs`
+/// decides whether the leader steps down.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Obstacle {
+    /// A write or a read of the log has been pending for an election timeout.
+    DiskStalled,
+    /// Full followers cannot store the end of the leader's log. The leader can never commit in its
+    /// term, so no server can serve reads. A successor replaces those entries.
+    FollowersFull,
+    /// A read of the log hangs.
+    LogUnreadable,
+    /// A ReadIndex round does not end. Reads would fail for as long as the responses to appends
+    /// keep the leader in office.
+    ReadsUnconfirmed,
+}
+
 /// The requested operation, with the receiver of the response.
 #[derive(Debug)]
 pub(super) enum RequestKind {

@@ -120,6 +120,17 @@ fn small_features_only_read_the_node() {
     });
 }
 
+#[test]
+fn only_one_feature_gives_up_the_leadership() {
+    each(driver(), |path, text| {
+        if path.starts_with("src/driver/leadership") {
+            return Vec::new();
+        }
+        let calls = ["core.hand_over(", "core.handle_transfer("].into_iter();
+        calls.filter(|call| text.contains(call)).map(str::to_owned).collect()
+    });
+}
+
 /// Returns how a file uses what is only meant for display.
 fn uses_of_output(path: &Path, text: &str) -> Vec<String> {
     let (product, mut found) = (product_code(text), Vec::new());

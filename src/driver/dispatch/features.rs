@@ -9,7 +9,7 @@ use super::{pass, write_first};
 use crate::driver::Driver;
 use crate::driver::context::NodeContext;
 use crate::driver::forming::state::Forming;
-use crate::driver::leadership::Leadership;
+use crate::driver::leadership::{Leadership, step_down_if_replaceable};
 use crate::driver::log_time::LogClock;
 use crate::driver::members::Members;
 use crate::driver::messages::RequestKind;
@@ -37,6 +37,9 @@ impl Driver {
         node.core.note_awaited_commit();
         node.requests.resume();
 
+        if let Some(obstacle) = space.find_obstacle(node) {
+            step_down_if_replaceable(node, obstacle);
+        }
         let is_restoring = machine.replacement.blocks_snapshots();
         let pressure = space.tick(node, snapshots.disk_use(node), is_restoring);
         snapshots.scrub(node);
@@ -54,11 +57,15 @@ impl Driver {
         node.shared.reception.discard_up_to(node.core.commit());
 
         health.tick(node, log.disk_state(node.now), space.is_full());
-        log.tick(node);
+        if let Some(obstacle) = log.tick(node) {
+            step_down_if_replaceable(node, obstacle);
+        }
         if let Err(error) = directory.tick(node) {
             node.shutdown.fail(error.into());
         }
-        reads.tick(node);
+        if let Some(obstacle) = reads.tick(node) {
+            step_down_if_replaceable(node, obstacle);
+        }
         leadership.watch_state_machine(node);
         pass(members.run_autopilot(node), node, leadership, members, reads);
         let is_changing = members.is_changing() || machine.replacement.blocks_snapshots();

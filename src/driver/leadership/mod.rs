@@ -1,13 +1,13 @@
-//! Leader changes, and transfers of leadership. A transfer begins because a caller requests it,
-//! because the leader leaves the cluster, shuts down or has a state machine that hangs, or because
-//! `preferred_leader.rs` finds a better leader in a tick. At the end of each turn, the event loop
-//! checks whether the transfer has ended.
+//! Transfers the leadership, or gives it up. No other feature does that, and `step_down.rs` lists
+//! all causes. At the end of each turn, the event loop checks whether a transfer has ended.
 
 use std::time::{Duration, Instant};
 
 mod preferred_leader;
+mod step_down;
 
 use self::preferred_leader::{PreferredLeader, find_preferred};
+pub(super) use self::step_down::step_down_if_replaceable;
 use super::context::NodeContext;
 use super::messages::{ChangeRequest, Completion, Next, Responder, TransferResult, Trigger};
 use super::peers::replies::transfer_result;

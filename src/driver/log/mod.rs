@@ -1,7 +1,6 @@
 //! Writes and reads the log store. At the end of a turn, the event loop passes the next batch of
 //! the core to `writer.rs`. It takes the result at the beginning of a later turn. Each tick checks
-//! the disk. A leader whose disk does not respond steps down if the others have faster ones. They
-//! would not replace it, because it still sends heartbeats, but its own callers would wait.
+//! whether the disk responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,7 @@ pub(super) mod writer;
 use self::writer::{LogWriter, RunningMaintenance};
 use super::context::NodeContext;
 use super::jobs::spawn_job;
-use super::messages::{Call, JobDone};
+use super::messages::{Call, JobDone, Obstacle};
 use crate::common::position::EntryIndex;
 use crate::core::{Fetch, WriteJob};
 use crate::results::event::EventKind;
@@ -105,8 +104,8 @@ impl LogWriter {
         true
     }
 
-    /// Steps down if the disk does not respond, but those of a quorum do.
-    pub(super) fn tick(&mut self, node: &mut NodeContext) {
+    /// Checks the disk. Returns an obstacle if the disk does not respond.
+    pub(super) fn tick(&mut self, node: &NodeContext) -> Option<Obstacle> {
         self.check_space(node.now);
         let timeout = node.env.config.election_timeout;
         let stalled = self.slowest_operation(node.now).filter(|(_, delay)| *delay >= timeout);
@@ -121,15 +120,17 @@ impl LogWriter {
                 None => EventKind::DiskResponds,
             });
         }
-        // A follower with an old release that waits for this read cannot show that it is faster.
+
+        stalled_since.map(|_| self.stall_obstacle(node))
+    }
+
+    /// Returns what a stalled disk means for a leader.
+    fn stall_obstacle(&self, node: &NodeContext) -> Obstacle {
         let hangs = |began| began + node.env.config.hang_timeout() <= node.now;
-        let cannot_read = || self.oldest_read().is_some_and(hangs) && node.is_replaceable();
-        if stalled_since.is_some()
-            && node.core.is_leader()
-            && (node.core.should_be_replaced(node.witness_vote) || cannot_read())
-        {
-            node.reporter.disk_stalled();
-            node.core.hand_over();
+        if self.oldest_read().is_some_and(hangs) {
+            Obstacle::LogUnreadable
+        } else {
+            Obstacle::DiskStalled
         }
     }
 }

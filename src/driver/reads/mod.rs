@@ -11,7 +11,7 @@ mod rounds;
 use self::lease::{Lease, LeaseState};
 use self::rounds::ReadRounds;
 use super::context::NodeContext;
-use super::messages::{Completion, RequestKind};
+use super::messages::{Completion, Obstacle, RequestKind};
 use crate::core::LeaseGrant;
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::results::operations::ReadError;
@@ -202,17 +202,14 @@ impl Reads {
             || self.lease.state(node.now, &node.core) != LeaseState::Expired
     }
 
-    /// Lets another server lead if this leader reaches a majority, but cannot confirm that it
-    /// leads. Reads would otherwise fail as long as commands keep it in office.
-    pub(super) fn tick(&mut self, node: &mut NodeContext) {
+    /// Returns an obstacle if the oldest round has been in progress for two election timeouts.
+    pub(super) fn tick(&mut self, node: &NodeContext) -> Option<Obstacle> {
         let (oldest, (last, ticks)) = (self.rounds.oldest(), self.oldest_round);
         let ticks = if oldest.is_some() && oldest == last { ticks + 1 } else { 0 };
         self.oldest_round = (oldest, ticks);
         let waited = node.env.config.tick * ticks;
         let is_stalled = waited >= 2 * node.env.config.election_timeout;
-        if is_stalled && node.core.is_leader() && node.is_replaceable() {
-            node.core.hand_over();
-        }
+        is_stalled.then_some(Obstacle::ReadsUnconfirmed)
     }
 
     /// Sends the responses that a read round has confirmed. Returns how many of them are reads of

@@ -6,6 +6,7 @@ use std::time::Instant;
 use crate::common::id::NodeId;
 use crate::core::FullDisk;
 use crate::driver::context::NodeContext;
+use crate::driver::messages::Obstacle;
 use crate::transport::probe::SpaceMessage;
 
 /// Finds out when full disks call for another leader.
@@ -17,18 +18,22 @@ pub(super) struct Succession {
 }
 
 impl Succession {
-    /// Steps down if full followers cannot store the end of this leader's log. It could never
-    /// commit in its term, and so no server could serve reads. A successor replaces those entries.
-    pub(super) fn step_down_if_blocked(&mut self, node: &mut NodeContext) {
-        let is_blocked = node.core.is_leader()
-            && !node.core.can_serve()
-            && !quorum_has_space(node, true)
-            && node.is_replaceable();
-        self.blocked_since = is_blocked.then(|| self.blocked_since.unwrap_or(node.now));
-        let max_wait = BLOCKED_TIMEOUTS * node.env.config.election_timeout;
-        if self.blocked_since.take_if(|since| *since + max_wait <= node.now).is_some() {
-            node.core.hand_over();
+    /// Returns an obstacle if full followers keep this leader from committing in its term.
+    pub(super) fn find_obstacle(&mut self, node: &NodeContext) -> Option<Obstacle> {
+        let awaits_first_commit = node.core.is_leader() && !node.core.can_serve();
+        let is_blocked = awaits_first_commit && !quorum_has_space(node, true);
+        // The wait counts only while enough followers respond, because they need it to store.
+        if !is_blocked || !node.is_replaceable() {
+            self.blocked_since = None;
+            return None;
         }
+
+        let since = *self.blocked_since.get_or_insert(node.now);
+        if node.now < since + BLOCKED_TIMEOUTS * node.env.config.election_timeout {
+            return None;
+        }
+        self.blocked_since = None;
+        Some(Obstacle::FollowersFull)
     }
 
     /// Returns the best voter with space, if such voters are a quorum.

@@ -13,6 +13,7 @@ mod followers;
 
 use self::followers::Succession;
 use super::context::NodeContext;
+use super::messages::Obstacle;
 use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::common::id::{LogId, NodeId};
 use crate::membership::Member;
@@ -126,7 +127,6 @@ impl Space {
         snapshots: SnapshotUse,
         is_restoring: bool,
     ) -> Pressure {
-        self.succession.step_down_if_blocked(node);
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
         let room = self.room(node);
@@ -169,6 +169,11 @@ impl Space {
             }
             SpaceMessage::Needed { last } => self.needed = self.needed.max(last),
         }
+    }
+
+    /// Returns an obstacle if full followers block this leader. Call this once per tick.
+    pub(super) fn find_obstacle(&mut self, node: &NodeContext) -> Option<Obstacle> {
+        self.succession.find_obstacle(node)
     }
 
     /// Returns the voter that should lead instead of this full leader, if a quorum has space.
