@@ -10,6 +10,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 
 use super::id::{ClusterId, GroupId, LogId, NodeId, SessionId};
 use super::version::Version;
+use crate::common::tick::Tick;
 
 /// A value with an encoding. `Layout` selects another one than the usual one of the type.
 pub(crate) trait Field<Layout = ()>: Sized {
@@ -278,6 +279,7 @@ conversions! {
         |time| time.as_nanos().try_into().unwrap_or(u64::MAX),
         |nanos| Ok(Self::from_nanos(nanos)),
     }
+    Tick => u64 { |tick| tick.0, |number| Ok(Self(number)) }
     GroupId => u64 { |id| id.0, |number| Ok(Self(number)) }
     ClusterId => [u8; 16] { |id| id.to_bytes(), |id| Ok(Self::from_bytes(id)) }
     SessionId => [u8; 16] { |id| id.to_bytes(), |id| Ok(Self::from_bytes(id)) }

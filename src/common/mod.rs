@@ -15,5 +15,6 @@ pub(crate) mod lock;
 pub(crate) mod oneshot;
 pub(crate) mod position;
 pub(crate) mod text;
+pub(crate) mod tick;
 pub(crate) mod tree;
 pub(crate) mod version;

@@ -2,6 +2,7 @@
 
 use super::Core;
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::membership::{Member, Membership, MembershipError};
 use crate::transport::health::{Finding, MemberHealth, Survey, SurveyRequest};
 
@@ -11,8 +12,8 @@ pub(super) struct Attempts {
     /// The term, and the index of the membership.
     concerns: (u64, u64),
     voters: Vec<NodeId>,
-    first_tick: u64,
-    last_tick: u64,
+    first_tick: Tick,
+    last_tick: Tick,
     /// The entry that was committed at the first attempt.
     committed: u64,
 }
@@ -84,7 +85,7 @@ impl Core {
 
     /// Returns the series to which this attempt belongs. Another change needs its own evidence.
     fn take_attempts(&mut self, after: &Membership) -> Attempts {
-        let (now, timeout) = (self.ticks(), self.health().election_ticks());
+        let (now, timeout) = (self.now(), self.health().election_ticks());
         let concerns = (self.term(), self.membership().index);
         let continues = |it: &Attempts| {
             it.concerns == concerns

@@ -4,6 +4,7 @@ use super::witness::{State, WitnessVote};
 use super::{Core, HealthModel};
 use crate::common::id::{LogId, NodeId};
 use crate::common::position::{EntryIndex, Positions};
+use crate::common::tick::Tick;
 use crate::error::StopReason;
 use crate::membership::{Member, Membership};
 use crate::results::status::RaftRole;
@@ -202,9 +203,9 @@ impl Core {
         self.health().responds(member)
     }
 
-    /// Returns the number of ticks since this node has started.
-    pub(crate) fn ticks(&self) -> u64 {
-        self.health().ticks()
+    /// Returns the current tick.
+    pub(crate) fn now(&self) -> Tick {
+        self.health().now()
     }
 
     /// Returns whether this server has led for less than an election timeout. Followers do not talk

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::common::codec::{Encoder, Field, fields, variants};
+use crate::common::tick::Tick;
 use crate::error::DecodeError;
 
 /// What a server knows about itself.
@@ -81,21 +82,21 @@ pub(crate) enum Storing {
 pub(crate) struct SurveyRequest {
     /// Only evidence from this tick of the receiver on counts. The first request of a series has
     /// one of the constants, and later ones repeat the value of the first response.
-    pub(crate) since: u64,
+    pub(crate) since: Tick,
     /// The Raft ids of the members that must show that they reach each other.
     pub(crate) linked: Vec<u64>,
 }
 
 impl SurveyRequest {
-    pub(crate) const FROM_NOW: u64 = u64::MAX;
+    pub(crate) const FROM_NOW: Tick = Tick(u64::MAX);
     /// Accepts the evidence of the last few election timeouts.
-    pub(crate) const RECENT: u64 = 0;
+    pub(crate) const RECENT: Tick = Tick::START;
 }
 
 /// The health of all members, and the evidence for it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Survey {
-    pub(crate) since: u64,
+    pub(crate) since: Tick,
     /// The last committed position.
     pub(crate) commit: u64,
     /// The time for which entries have been pending without any commit.

@@ -13,6 +13,7 @@ use crate::common::codec::{
     Encoder, Field, Nanos, Rest, conversions, decode, encode, fields, read, tagged_enum,
 };
 use crate::common::id::{GroupId, LogId, NodeId};
+use crate::common::tick::Tick;
 use crate::error::DecodeError;
 use crate::membership::LostDiskStep;
 
@@ -94,11 +95,11 @@ probes! {
     /// is the leader's tick at the request.
     Replacement(ReplacementMessage) {
         /// From the leader. The receiver shows the `step` in its status.
-        [7, since 5, Extensible] Request { old: NodeId, asked_at: u64, step: LostDiskStep },
+        [7, since 5, Extensible] Request { old: NodeId, asked_at: Tick, step: LostDiskStep },
         /// For how long the sender has received no message from `old`, and whether one of its
         /// replicas does not work in a group that also has a replica on `old`.
         [8, since 5, Extensible] Response {
-            old: NodeId, asked_at: u64, silent_for: Duration as Nanos,
+            old: NodeId, asked_at: Tick, silent_for: Duration as Nanos,
             has_failed_replica: bool as Appended,
         },
     }

@@ -4,6 +4,7 @@ use raft::StateRole;
 
 use super::Engine;
 use super::backoff::{Election, ElectionBackoff};
+use crate::common::tick::Tick;
 
 /// The reason why a node may campaign before its election timeout.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -111,7 +112,7 @@ impl Engine {
     /// Campaigns if the [`HeadStart`] permits it. Each tick tries again, because messages get lost,
     /// and the engine does not campaign before it has applied all committed changes.
     fn campaign_early(&mut self) {
-        let (raft, ticks) = (&self.raw.raft, self.health.ticks());
+        let (raft, ticks) = (&self.raw.raft, self.health.now() - Tick::START);
         let Some(head_start) = self.head_start.filter(|_| raft.leader_id == raft::INVALID_ID)
         else {
             return;

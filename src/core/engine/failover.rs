@@ -15,6 +15,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Engine;
 use crate::common::id::LogId;
+use crate::common::tick::Tick;
 use crate::transport::probe::Announcement;
 
 #[derive(Debug, Default)]
@@ -34,13 +35,13 @@ struct Vacancy {
     /// The leader that is gone, or `None` after a start.
     leader: Option<u64>,
     /// `None` before the first one.
-    next_announcement: Option<u64>,
+    next_announcement: Option<Tick>,
     /// From then on, this server relies on its timeout, until another voter announces a vacancy.
-    quiet_from: u64,
+    quiet_from: Tick,
     /// The time since which enough voters agree.
-    agreed_at: Option<u64>,
+    agreed_at: Option<Tick>,
     /// The time at which the pre-vote is repeated, or `None` before the first one.
-    next_campaign: Option<u64>,
+    next_campaign: Option<Tick>,
     /// It has granted a pre-vote. Its own campaign would now split the votes.
     has_yielded: bool,
 }
@@ -49,7 +50,7 @@ struct Vacancy {
 struct OtherVoter {
     id: u64,
     announcement: Announcement,
-    expires_at: u64,
+    expires_at: Tick,
 }
 
 /// The highest one campaigns first. Voters would reject a shorter log, or an earlier term.
@@ -89,7 +90,7 @@ impl Engine {
                 engine.raw.raft.leader_id = raft::INVALID_ID;
                 engine.begin_vacancy(Some(from));
             }
-            let (now, quiet_from) = (engine.health.ticks(), engine.quiet_from());
+            let (now, quiet_from) = (engine.health.now(), engine.quiet_from());
             let expires_at = now + 2 * engine.turn_ticks();
             let Failover { vacancy, others, .. } = &mut engine.failover;
             let is_new = others.extract_if(.., |other| other.id == from).count() == 0;
@@ -119,7 +120,7 @@ impl Engine {
     }
 
     pub(super) fn expire_announcements(&mut self) {
-        let now = self.health.ticks();
+        let now = self.health.now();
         self.failover.others.retain(|other| now < other.expires_at);
     }
 
@@ -151,7 +152,7 @@ impl Engine {
     #[cold]
     pub(super) fn fill_vacancy(&mut self) {
         let Some(mut vacancy) = self.failover.vacancy.take() else { return };
-        let (raft, now) = (&self.raw.raft, self.health.ticks());
+        let (raft, now) = (&self.raw.raft, self.health.now());
         if vacancy.term != raft.term || !self.may_elect_early() {
             // They describe logs from before the next leader.
             return self.failover.others.clear();
@@ -196,14 +197,14 @@ impl Engine {
         let raft = &mut self.raw.raft;
         let campaigns = raft.state == StateRole::PreCandidate && vacancy.next_campaign.is_some();
         vacancy.has_yielded |= is_better || !campaigns;
-        if is_better && campaigns && self.health.ticks() < vacancy.quiet_from {
+        if is_better && campaigns && self.health.now() < vacancy.quiet_from {
             let elapsed = raft.election_elapsed;
             raft.become_follower(raft.term, raft::INVALID_ID);
             raft.election_elapsed = elapsed;
         }
     }
 
-    fn campaign_in_turn(&mut self, vacancy: &mut Vacancy, now: u64) {
+    fn campaign_in_turn(&mut self, vacancy: &mut Vacancy, now: Tick) {
         let Some(wait) = self.wait_for_turn(vacancy.leader) else {
             vacancy.agreed_at = None;
             return;
@@ -267,8 +268,8 @@ impl Engine {
         2 * self.raw.raft.heartbeat_timeout() as u64
     }
 
-    fn quiet_from(&self) -> u64 {
-        self.health.ticks() + 2 * self.election_ticks as u64
+    fn quiet_from(&self) -> Tick {
+        self.health.now() + 2 * self.election_ticks as u64
     }
 }
 

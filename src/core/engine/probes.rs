@@ -11,6 +11,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Engine;
 use crate::common::id::LogId;
+use crate::common::tick::Tick;
 use crate::config::Ticks;
 
 /// The last probe sent to each follower. The pause before the next copy doubles, from a heartbeat
@@ -20,23 +21,29 @@ pub(super) struct Probes {
     min_pause: u64,
     max_pause: u64,
     /// All times are in ticks.
-    now: u64,
+    now: Tick,
     sent: BTreeMap<u64, Probe>,
     /// When each follower may receive an append beyond the maximum in flight.
-    next_extra: BTreeMap<u64, u64>,
+    next_extra: BTreeMap<u64, Tick>,
 }
 
 struct Probe {
     /// The entry before the first one sent.
     previous: LogId,
-    resend_at: u64,
+    resend_at: Tick,
     pause: u64,
 }
 
 impl Probes {
     pub(super) fn new(ticks: &Ticks) -> Self {
         let (min_pause, max_pause) = (ticks.heartbeat as u64, 8 * ticks.election as u64);
-        Self { min_pause, max_pause, now: 0, sent: BTreeMap::new(), next_extra: BTreeMap::new() }
+        Self {
+            min_pause,
+            max_pause,
+            now: Tick::START,
+            sent: BTreeMap::new(),
+            next_extra: BTreeMap::new(),
+        }
     }
 
     pub(super) fn tick(&mut self, is_leader: bool) {

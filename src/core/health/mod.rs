@@ -5,8 +5,6 @@
 //! with the messages of Raft, and `src/driver/health` with the reports of the members. `storing.rs`
 //! compares the disks, `space.rs` knows the full ones, `silence.rs` finds lasting silence for
 //! operators, and `survey.rs` collects evidence for checks that permit something.
-//!
-//! Time is counted in ticks, which stop while the node sleeps or its machine is suspended.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -22,6 +20,7 @@ pub(super) use self::storing::LeaderLog;
 use self::storing::Replication;
 use self::survey::Evidence;
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::common::version::Version;
 use crate::membership::{Member, Membership};
 use crate::transport::RaftKind;
@@ -33,13 +32,13 @@ pub(crate) struct HealthModel {
     own_id: u64,
     tick: Duration,
     election_ticks: u64,
-    now: u64,
+    now: Tick,
     /// The term and the leader at the last tick.
     leadership: (u64, u64),
     /// The tick at which `leadership` has changed.
-    leader_since: u64,
+    leader_since: Tick,
     /// The commit index, and the last tick at which it has advanced or no entry was pending.
-    commit: (u64, u64),
+    commit: (u64, Tick),
     /// The index of the membership from which `members` is.
     membership_index: u64,
     /// Sorted by their Raft ids.
@@ -55,12 +54,12 @@ struct Record {
     /// The version in the entry of the member.
     announced: u32,
     release: Release,
-    heard_at: Option<u64>,
-    responded_at: Option<u64>,
+    heard_at: Option<Tick>,
+    responded_at: Option<Tick>,
     /// The tick at which the member has announced its shutdown.
-    left_at: Option<u64>,
+    left_at: Option<Tick>,
     /// The last report, and the tick of its arrival.
-    report: Option<(Report, u64)>,
+    report: Option<(Report, Tick)>,
     full_disk: Option<FullDisk>,
     evidence: Evidence,
     replication: Replication,
@@ -109,7 +108,7 @@ impl HealthModel {
         if std::mem::replace(&mut self.leadership, (term, leader)) == (term, leader) {
             return;
         }
-        (self.leader_since, self.commit.1) = (self.now - 1, self.now);
+        (self.leader_since, self.commit.1) = (self.now.saturating_sub(1), self.now);
         for record in &mut self.members {
             record.replication = Replication::new(self.now);
             if record.id.raft_id() == leader {
@@ -213,8 +212,8 @@ impl HealthModel {
         (fitness, matched, Reverse(missed), voter.priority, Reverse(silence))
     }
 
-    /// Returns the number of ticks since this node has started.
-    pub(crate) fn ticks(&self) -> u64 {
+    /// Returns the current tick.
+    pub(crate) fn now(&self) -> Tick {
         self.now
     }
 
@@ -242,16 +241,16 @@ impl HealthModel {
         self.is_recent(Some(at), REPORT_TIMEOUTS).then_some(report)
     }
 
-    fn is_recent(&self, at: Option<u64>, timeouts: u64) -> bool {
+    fn is_recent(&self, at: Option<Tick>, timeouts: u64) -> bool {
         at.is_some_and(|at| self.now - at < timeouts * self.election_ticks)
     }
 
-    fn ticks_since(&self, id: u64, at: fn(&Record) -> Option<u64>) -> u64 {
+    fn ticks_since(&self, id: u64, at: fn(&Record) -> Option<Tick>) -> u64 {
         let at = self.record(id).and_then(at).unwrap_or_default();
         if id == self.own_id { 0 } else { self.now - at }
     }
 
-    fn update(&mut self, id: u64, change: impl FnOnce(&mut Record, u64)) {
+    fn update(&mut self, id: u64, change: impl FnOnce(&mut Record, Tick)) {
         if let Ok(at) = self.position(id) {
             change(&mut self.members[at], self.now);
         }
@@ -267,7 +266,7 @@ impl HealthModel {
 }
 
 impl Record {
-    fn new(id: NodeId, now: u64) -> Self {
+    fn new(id: NodeId, now: Tick) -> Self {
         Self {
             id,
             announced: 0,
@@ -283,7 +282,7 @@ impl Record {
         }
     }
 
-    fn responded(&mut self, now: u64) {
+    fn responded(&mut self, now: Tick) {
         (self.heard_at, self.responded_at) = (Some(now), Some(now));
         self.silence.end();
     }

@@ -6,6 +6,7 @@
 
 use super::{HealthModel, Record};
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::core::witness::WitnessVote;
 use crate::membership::Membership;
 use crate::results::event::EventKind;
@@ -13,7 +14,7 @@ use crate::results::event::EventKind;
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     /// The first and the last attempt to reach the member since its last response.
-    attempts: Option<(u64, u64)>,
+    attempts: Option<(Tick, Tick)>,
     /// Whether the last event about the member says that it does not respond.
     is_reported: bool,
 }

@@ -6,6 +6,7 @@
 //! send neither, and count as having space.
 
 use super::{HealthModel, REPORT_TIMEOUTS, Record};
+use crate::common::tick::Tick;
 use crate::transport::health::Report;
 
 /// The disk of a member that has no space for further commands.
@@ -16,7 +17,7 @@ pub(crate) struct FullDisk {
     /// Whether the shortage is more than the usual wait for a snapshot.
     is_lasting: bool,
     /// The tick of the last message that has confirmed the shortage.
-    confirmed_at: u64,
+    confirmed_at: Tick,
 }
 
 impl HealthModel {
@@ -61,7 +62,7 @@ impl HealthModel {
 
 impl Record {
     /// Records what a report says about the space of the member.
-    pub(super) fn note_space(&mut self, report: Report, now: u64) {
+    pub(super) fn note_space(&mut self, report: Report, now: Tick) {
         if report.is_full {
             let disk = self.full_disk.get_or_insert_default();
             disk.is_lasting = true;

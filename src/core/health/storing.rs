@@ -2,6 +2,7 @@
 //! faster ones: if all disks are slow, no other leader and no other server would do better.
 
 use super::{HealthModel, Record, Release};
+use crate::common::tick::Tick;
 use crate::membership::Membership;
 use crate::transport::health::{Report, Storing, SurveyRequest};
 
@@ -18,18 +19,18 @@ pub(in crate::core) struct LeaderLog<'a> {
 pub(super) struct Replication {
     matched: u64,
     /// The last tick at which the member has acknowledged a new entry, or had all entries.
-    advanced_at: u64,
+    advanced_at: Tick,
     /// The ticks that its last acknowledgement took.
     last_wait: u64,
     /// A committed entry that the member must store next, and the tick at which it was chosen.
-    round: (u64, u64),
+    round: (u64, Tick),
     /// The longest recent time of its disk, and the tick of that report.
-    peak: (u64, u64),
+    peak: (u64, Tick),
     is_outpaced: bool,
 }
 
 impl Replication {
-    pub(super) fn new(now: u64) -> Self {
+    pub(super) fn new(now: Tick) -> Self {
         Self { advanced_at: now, round: (0, now), ..Self::default() }
     }
 }

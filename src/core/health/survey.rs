@@ -5,19 +5,20 @@
 //! test both. Its caller repeats the request until it has the evidence, or gives up.
 
 use super::{HealthModel, Record, Release};
+use crate::common::tick::Tick;
 use crate::transport::health::{Finding, Survey, SurveyRequest};
 
 /// What a member has shown, each with the tick of the request that has caused it.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
-    answered_at: Option<u64>,
-    stored_at: Option<u64>,
+    answered_at: Option<Tick>,
+    stored_at: Option<Tick>,
     /// Its round trips to other members.
-    links: Vec<(u64, u64)>,
+    links: Vec<(u64, Tick)>,
 }
 
 impl Evidence {
-    pub(super) fn stored(&mut self, at: u64) {
+    pub(super) fn stored(&mut self, at: Tick) {
         self.stored_at = self.stored_at.max(Some(at));
     }
 
@@ -25,7 +26,7 @@ impl Evidence {
         self.links.retain(|(peer, _)| is_member(*peer));
     }
 
-    pub(super) fn has_stored(&self, since: u64) -> bool {
+    pub(super) fn has_stored(&self, since: Tick) -> bool {
         self.stored_at >= Some(since)
     }
 }
@@ -33,7 +34,7 @@ impl Evidence {
 impl HealthModel {
     /// Records the response to a health probe of the tick `asked_at`. Returns `false` if the
     /// response to a later one has overtaken it.
-    pub(crate) fn handle_answer(&mut self, from: u64, asked_at: u64) -> bool {
+    pub(crate) fn handle_answer(&mut self, from: u64, asked_at: Tick) -> bool {
         let answered_at = Some(asked_at);
         let is_new = self.record(from).is_some_and(|one| one.evidence.answered_at <= answered_at);
         if is_new {
@@ -45,12 +46,12 @@ impl HealthModel {
     }
 
     /// Records that a member, or this server, has completed an fsync after the tick `at`.
-    pub(crate) fn handle_stored(&mut self, id: u64, at: u64) {
+    pub(crate) fn handle_stored(&mut self, id: u64, at: Tick) {
         self.update(id, |record, _| record.evidence.stored(at));
     }
 
     /// Records that a member has completed a round trip to `peer` after the tick `at`.
-    pub(crate) fn handle_link(&mut self, id: u64, peer: u64, at: u64) {
+    pub(crate) fn handle_link(&mut self, id: u64, peer: u64, at: Tick) {
         if let (Ok(position), Ok(_)) = (self.position(id), self.position(peer)) {
             let links = &mut self.members[position].evidence.links;
             match links.iter_mut().find(|(known, _)| *known == peer) {
@@ -83,7 +84,7 @@ impl HealthModel {
     }
 
     /// Returns the evidence from the tick `since` on. The caller adds what concerns the log.
-    pub(crate) fn survey(&self, since: u64) -> Survey {
+    pub(crate) fn survey(&self, since: Tick) -> Survey {
         let since = match since {
             SurveyRequest::RECENT => self.now.saturating_sub(RECENT_TIMEOUTS * self.election_ticks),
             since => since.min(self.now + 1),
@@ -98,7 +99,7 @@ impl HealthModel {
         }
     }
 
-    fn finding(&self, record: &Record, since: u64) -> Finding {
+    fn finding(&self, record: &Record, since: Tick) -> Finding {
         let (raft_id, evidence) = (record.id.raft_id(), &record.evidence);
         let mut health = self.of(raft_id);
         let is_first = record.release == Release::First;
@@ -144,7 +145,7 @@ mod tests {
             let other = Member { version, ..Member::voter(2.into(), "b") };
             let mut model = HealthModel::new(1, Duration::from_millis(50), 20);
             model.handle_membership(&Membership::first([Member::voter(1.into(), "a"), other]));
-            assert_eq!(model.survey(0).connected(vec![1, 2]).len(), connected);
+            assert_eq!(model.survey(SurveyRequest::RECENT).connected(vec![1, 2]).len(), connected);
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::view::View;
+use crate::common::tick::Tick;
 
 /// What a leader has observed of the other voters with data, in its term.
 #[derive(Debug)]
@@ -11,14 +12,14 @@ pub(crate) struct Partner {
     election_ticks: u64,
     /// The leader's last index when it began to observe. That entry is of its own term.
     own_term_index: u64,
-    /// The ticks since the leader has begun to observe.
-    ticks: u64,
+    /// A clock of its own, which starts when the leader begins to observe.
+    now: Tick,
     servers: BTreeMap<u64, Server>,
     /// The last entry of the leader at each tick within the last
     /// [`max_lag_ticks`](Self::max_lag_ticks), oldest first.
     recent_last_indexes: VecDeque<u64>,
     /// The last tick at which the other server did not work.
-    failed_at: Option<u64>,
+    failed_at: Option<Tick>,
     /// The election timeouts for which the other server must work after a failure, before it counts
     /// as keeping up. The number grows if the link flaps.
     probation: u64,
@@ -30,9 +31,9 @@ struct Server {
     /// The highest commit index in its responses. The server has durably stored the commit of each
     /// membership change up to that index.
     commit: u64,
-    heard_at: u64,
+    heard_at: Tick,
     /// The last tick at which the server acknowledged a new entry, or had all entries.
-    advanced_at: u64,
+    advanced_at: Tick,
 }
 
 impl Partner {
@@ -44,7 +45,7 @@ impl Partner {
             term,
             election_ticks,
             own_term_index,
-            ticks: 0,
+            now: Tick::START,
             servers,
             recent_last_indexes,
             failed_at,
@@ -53,7 +54,7 @@ impl Partner {
     }
 
     pub(crate) fn tick(&mut self, last: u64) {
-        self.ticks += 1;
+        self.now += 1;
         self.recent_last_indexes.push_back(last);
         if self.recent_last_indexes.len() as u64 > self.max_lag_ticks() {
             self.recent_last_indexes.pop_front();
@@ -63,13 +64,13 @@ impl Partner {
     /// Records a response in this term.
     pub(crate) fn handle_response(&mut self, from: u64, commit: u64) {
         if let Some(server) = self.servers.get_mut(&from) {
-            (server.heard_at, server.commit) = (self.ticks, server.commit.max(commit));
+            (server.heard_at, server.commit) = (self.now, server.commit.max(commit));
         }
     }
 
     /// Records the other voters, each with the last entry that it has acknowledged.
     pub(crate) fn observe(&mut self, voters: impl Iterator<Item = (u64, u64)> + Clone, last: u64) {
-        let now = self.ticks;
+        let now = self.now;
         self.servers.retain(|id, _| voters.clone().any(|(voter, _)| voter == *id));
         for (id, matched) in voters {
             let new = Server { matched, commit: 0, heard_at: now, advanced_at: now };
@@ -94,7 +95,7 @@ impl Partner {
     /// of the current membership.
     pub(crate) fn fill_view(&self, view: &mut View, membership_index: u64) {
         let probation = self.probation * self.election_ticks;
-        let is_steady = self.failed_at.is_none_or(|at| self.ticks - at > probation);
+        let is_steady = self.failed_at.is_none_or(|at| self.now - at > probation);
         view.own_term_index = self.own_term_index;
         view.other_matched = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
         view.other_works = self.works();
@@ -110,10 +111,10 @@ impl Partner {
     /// Returns whether each other voter has recently responded and made progress. Responses alone
     /// are not enough: a server whose disk hangs, or that is far behind, would stall all commits.
     fn works(&self) -> bool {
-        let is_recent = |tick| self.ticks - tick < self.max_lag_ticks();
+        let is_recent = |tick| self.now - tick < self.max_lag_ticks();
         self.servers.values().all(|one| {
             is_recent(one.heard_at.min(one.advanced_at))
-                && (one.matched >= self.own_term_index || is_recent(0))
+                && (one.matched >= self.own_term_index || is_recent(Tick::START))
         })
     }
 

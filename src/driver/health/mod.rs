@@ -14,6 +14,7 @@ use super::context::NodeContext;
 use super::messages::DiskState;
 use crate::common::codec::encode;
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::core::Release;
 use crate::transport::health::{Report, Survey, SurveyRequest};
 use crate::transport::probe::{AppliedMessage, CheckMessage, HealthMessage, QueryMessage};
@@ -23,11 +24,11 @@ pub(super) struct HealthExchange {
     /// The report of this server.
     report: Report,
     /// The leader that has received the last report, and the tick at which the next one is due.
-    next_report: (u64, u64),
+    next_report: (u64, Tick),
     /// Whether the log must run an fsync, unless it is about to do so anyway.
     must_test_disk: bool,
     /// The tick at which the last fsync has ended.
-    stored_at: u64,
+    stored_at: Tick,
     /// Each member has at most one for the disk, and one for each other member.
     tests: Vec<PendingTest>,
     readiness: Readiness,
@@ -38,7 +39,7 @@ struct PendingTest {
     requester: u64,
     subject: Subject,
     stamp: u64,
-    expires_at: u64,
+    expires_at: Tick,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -49,7 +50,7 @@ enum Subject {
 
 impl HealthExchange {
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState, is_full: bool) {
-        let (now, timeout) = (node.core.ticks(), node.env.ticks.election as u64);
+        let (now, timeout) = (node.core.now(), node.env.ticks.election as u64);
         self.readiness.tick(node, disk);
         let is_behind = node.shared.with_state(|it| it.stalled_at.is_some() || it.is_catching_up);
         let lags = is_behind || self.readiness.lags();
@@ -78,7 +79,7 @@ impl HealthExchange {
         node: &mut NodeContext,
         disk: impl FnOnce(Instant) -> DiskState,
     ) {
-        (self.must_test_disk, self.stored_at) = (false, node.core.ticks());
+        (self.must_test_disk, self.stored_at) = (false, node.core.now());
         if !self.tests.is_empty() {
             self.update_report(node, disk(node.now));
             self.complete_tests(node, Subject::Disk);
@@ -92,10 +93,11 @@ impl HealthExchange {
         message: HealthMessage,
         disk: DiskState,
     ) {
-        let now = node.core.ticks();
+        let now = node.core.now();
         // The stamps of an earlier process are almost certainly no tick of the past.
         let incarnation = node.env.incarnation;
-        let tick_of = |stamp: u64| Some(stamp.wrapping_sub(incarnation)).filter(|at| *at <= now);
+        let tick_of =
+            |stamp: u64| Some(Tick(stamp.wrapping_sub(incarnation))).filter(|at| *at <= now);
         match message {
             _ if node.core.membership().by_raft_id(from).is_none() => {}
             HealthMessage::Request { stamp, report, tests_disk, peers } => {
@@ -129,7 +131,7 @@ impl HealthExchange {
 
     /// Handles the response of a member that has proved to run 0.1.3 or earlier.
     pub(super) fn handle_old_response(&mut self, node: &mut NodeContext, from: u64, applied: u64) {
-        let now = node.core.ticks();
+        let now = node.core.now();
         if node.core.observe().handle_answer(from, now) {
             self.note_report(
                 node,
@@ -186,7 +188,7 @@ impl HealthExchange {
         from: u64,
         report: Report,
         release: Release,
-        at: u64,
+        at: Tick,
     ) {
         node.core.observe().handle_report(from, report, release);
         self.readiness.handle_report(from, report, at);
@@ -195,7 +197,7 @@ impl HealthExchange {
     /// Sends the regular report to the leader. Without one, finds out whether silent members
     /// respond again.
     fn send_report(&mut self, node: &mut NodeContext) {
-        let (now, leader) = (node.core.ticks(), node.core.leader());
+        let (now, leader) = (node.core.now(), node.core.leader());
         let is_due = self.next_report.0 != leader || self.next_report.1 <= now;
         if !is_due || node.core.is_leader() || node.shared.check_member().is_err() {
             return;
@@ -227,7 +229,7 @@ impl HealthExchange {
     }
 
     fn request(&self, node: &mut NodeContext, to: u64, tests_disk: bool, peers: Vec<u64>) {
-        let (stamp, report) = (node.env.incarnation.wrapping_add(node.core.ticks()), self.report);
+        let (stamp, report) = (node.env.incarnation.wrapping_add(node.core.now().0), self.report);
         node.send_probe_to(to, HealthMessage::Request { stamp, report, tests_disk, peers });
         if !node.core.health().sends_reports(to) {
             // An old release ignores the request, and reveals itself in its response to this one.
@@ -249,7 +251,7 @@ impl HealthExchange {
             Subject::Link(_) => return,
         }
         // The requester repeats its request as long as it waits.
-        let expires_at = node.core.ticks() + 2 * node.env.ticks.election as u64;
+        let expires_at = node.core.now() + 2 * node.env.ticks.election as u64;
         self.tests.retain(|test| (test.requester, test.subject) != (requester, subject));
         self.tests.push(PendingTest { requester, subject, stamp, expires_at });
     }

@@ -5,6 +5,7 @@
 
 use std::time::Instant;
 
+use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
 use crate::driver::messages::DiskState;
 use crate::results::status::Impairment;
@@ -13,16 +14,16 @@ use crate::transport::health::Report;
 #[derive(Default)]
 pub(super) struct Readiness {
     /// A report of another server whose position this one must apply, and its tick.
-    round: Option<(Report, u64)>,
+    round: Option<(Report, Tick)>,
     /// The sender of that report.
     reporter: u64,
     /// The tick at which the last round has ended.
-    round_ended_at: u64,
+    round_ended_at: Tick,
     lags: bool,
     /// The tick until which the leader's verdict holds that this server's disk is too slow.
-    outpaced_until: u64,
+    outpaced_until: Option<Tick>,
     /// The last fault of the disk or of the link to the leader, and the tick until which it counts.
-    fault: Option<(Impairment, u64)>,
+    fault: Option<(Impairment, Tick)>,
     /// The number of ticks since this server has lost its leader, if it ever had one.
     leaderless_ticks: Option<u64>,
     published: Option<Impairment>,
@@ -30,10 +31,10 @@ pub(super) struct Readiness {
 
 impl Readiness {
     /// Records what another server had applied at the tick `at`.
-    pub(super) fn handle_report(&mut self, from: u64, report: Report, at: u64) {
+    pub(super) fn handle_report(&mut self, from: u64, report: Report, at: Tick) {
         // A leader receives several reports at once. A later one must not move the target, because
         // a server that always lags a little would never reach it.
-        let is_ahead = |(old, began): (Report, u64)| began == at && old.applied < report.applied;
+        let is_ahead = |(old, began): (Report, Tick)| began == at && old.applied < report.applied;
         if self.round.is_none_or(is_ahead) {
             (self.round, self.reporter) = (Some((report, at)), from);
         } else if let Some((old, _)) = self.round.as_mut().filter(|_| from == self.reporter) {
@@ -44,13 +45,13 @@ impl Readiness {
 
     pub(super) fn handle_verdict(&mut self, node: &NodeContext, from: u64, is_outpaced: bool) {
         if from == node.core.leader() {
-            let until = node.core.ticks() + node.env.ticks.election as u64;
-            self.outpaced_until = if is_outpaced { until } else { 0 };
+            let until = node.core.now() + node.env.ticks.election as u64;
+            self.outpaced_until = is_outpaced.then_some(until);
         }
     }
 
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState) {
-        let (now, timeout) = (node.core.ticks(), node.env.ticks.election as u64);
+        let (now, timeout) = (node.core.now(), node.env.ticks.election as u64);
         self.check_lag(node);
         let fault = self.find_fault(node, disk);
         let held = self.fault.filter(|(_, until)| now < *until);
@@ -85,8 +86,8 @@ impl Readiness {
 
     fn find_fault(&self, node: &NodeContext, disk: DiskState) -> Option<Impairment> {
         let health = node.core.health();
-        let is_outpaced =
-            health.is_outpaced(node.core.raft_id()) || health.ticks() < self.outpaced_until;
+        let is_outpaced = health.is_outpaced(node.core.raft_id())
+            || self.outpaced_until.is_some_and(|until| health.now() < until);
         if is_outpaced && disk.time() >= node.env.config.election_timeout / 2 {
             let began = node.now.checked_sub(disk.time());
             return Some(Impairment::Disk {
@@ -100,7 +101,7 @@ impl Readiness {
     /// Measures how long this server needs to apply what another one has applied. Its requests wait
     /// that long.
     fn check_lag(&mut self, NodeContext { core, env, .. }: &NodeContext) {
-        let (now, config) = (core.ticks(), &env.config);
+        let (now, config) = (core.now(), &env.config);
         let Some((other, began)) = self.round else {
             // No other server is left that could do better.
             self.lags &= now < self.round_ended_at + HOLD_TIMEOUTS * env.ticks.election as u64;
@@ -109,7 +110,7 @@ impl Readiness {
         let usual = (config.request_timeout / 2).max(config.election_timeout);
         // With equally slow disks, servers differ by up to two writes.
         let limit = usual.saturating_add(other.disk_time.saturating_mul(2).min(usual));
-        let (age, limit) = (now.saturating_sub(began), core.health().ticks_in(limit));
+        let (age, limit) = (now.saturating_since(began), core.health().ticks_in(limit));
         self.lags |= age >= limit;
         if core.applied().index >= other.applied {
             self.lags &= age > limit / 2;

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::core::Core;
 use crate::driver::catch_up_rounds::CatchUpRounds;
 use crate::driver::context::NodeContext;
@@ -35,7 +36,7 @@ impl Autopilot {
         let max_silence = 2 * env.config.heartbeat_interval + tick;
         let observe = |id| observe(core, id, tick);
         self.observations.update(
-            duration_of_ticks(tick, core.ticks()),
+            duration_of_ticks(tick, core.now() - Tick::START),
             max_silence,
             core.membership(),
             observe,
@@ -101,7 +102,7 @@ impl Autopilot {
         NodeContext { core, env, .. }: &NodeContext,
         id: NodeId,
     ) {
-        let now = duration_of_ticks(env.config.tick, core.ticks());
+        let now = duration_of_ticks(env.config.tick, core.now() - Tick::START);
         self.observations.shutdown_announced(id, now, core.membership());
     }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::autopilot::duration_of_ticks;
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::common::version::Version;
 use crate::core::witness::WitnessVote;
 use crate::driver::context::NodeContext;
@@ -39,12 +40,12 @@ pub(crate) struct PendingReplacements {
 struct ReplacementRequest {
     joiner: NodeId,
     term: u64,
-    first_join_at: u64,
+    first_join_at: Tick,
     /// The start of the waiting time. Since then, the old voter has been silent, and the joining
     /// server has kept sending requests.
-    waiting_since: u64,
-    last_join_at: u64,
-    last_probe_at: Option<u64>,
+    waiting_since: Tick,
+    last_join_at: Tick,
+    last_probe_at: Option<Tick>,
     step: LostDiskStep,
     /// The newest report of each other member.
     silence_reports: BTreeMap<NodeId, SilenceReport>,
@@ -61,14 +62,14 @@ pub(super) enum Verdict {
 #[derive(Debug)]
 struct ReportedStep {
     step: LostDiskStep,
-    received_at: u64,
+    received_at: Tick,
 }
 
 /// For how long another member has received no message from the old voter.
 #[derive(Debug)]
 struct SilenceReport {
     /// The tick at which this leader sent the probe. The report is at least as recent.
-    asked_at: u64,
+    asked_at: Tick,
     silent_for: Duration,
     /// On a host: whether a replica of the sender has failed in a group of the old voter.
     has_failed_replica: bool,
@@ -89,7 +90,7 @@ impl PendingReplacements {
             false => LostDiskStep::Unsuitable,
         };
         let joiner = joiner.id;
-        let (now, term) = (node.core.ticks(), node.core.term());
+        let (now, term) = (node.core.now(), node.core.term());
         self.requests.retain(|old, request| request.is_valid(node, *old));
         let request =
             self.requests.entry(old).or_insert_with(|| ReplacementRequest::new(joiner, term, now));
@@ -113,7 +114,7 @@ impl PendingReplacements {
     /// it. The probes inform all hosts. Otherwise, a group that is moving a replica to this server
     /// would wait for the server forever, while the server waits for the group.
     pub(super) fn wait_for_groups(&mut self, node: &NodeContext, old: NodeId, joiner: NodeId) {
-        let request = ReplacementRequest::new(joiner, node.core.term(), node.core.ticks());
+        let request = ReplacementRequest::new(joiner, node.core.term(), node.core.now());
         // Keeps the probes and their responses, so that not each request to join causes new ones.
         let earlier = self.requests.remove(&old).map(|it| (it.last_probe_at, it.silence_reports));
         let (last_probe_at, silence_reports) = earlier.unwrap_or_default();
@@ -149,7 +150,7 @@ impl PendingReplacements {
                 && !silent.iter().any(|id| id.raft_id() == raft_id)
         };
         if silent.contains(&old.id) && !membership.has_majority(responds) {
-            let (step, received_at) = (LostDiskStep::NoMajority, node.core.ticks());
+            let (step, received_at) = (LostDiskStep::NoMajority, node.core.now());
             self.reported_steps.insert(old.id, ReportedStep { step, received_at });
         }
     }
@@ -166,7 +167,7 @@ impl PendingReplacements {
             ReplacementMessage::Request { old, asked_at, step }
                 if membership.member(old).is_some() =>
             {
-                let received_at = node.core.ticks();
+                let received_at = node.core.now();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
                 let silent_for = duration_of_ticks(node.env.config.tick, silent_ticks(node, old));
                 let has_failed_replica =
@@ -181,7 +182,7 @@ impl PendingReplacements {
                     request.silence_reports.get(&from).is_none_or(|last| last.asked_at <= asked_at);
                 // A delayed response must not replace a newer one. A tick in the future is from
                 // before a restart of this server, and would make an old report look recent.
-                if is_newer && asked_at <= node.core.ticks() {
+                if is_newer && asked_at <= node.core.now() {
                     let report = SilenceReport { asked_at, silent_for, has_failed_replica };
                     request.silence_reports.insert(from, report);
                 }
@@ -194,7 +195,7 @@ impl PendingReplacements {
     /// Drops outdated requests and reports. Returns the probes that are due, each with the old
     /// voter that it concerns. The caller sends each probe to all other members.
     pub(super) fn tick(&mut self, node: &NodeContext) -> Vec<(NodeId, ReplacementMessage)> {
-        let (now, interval) = (node.core.ticks(), node.env.ticks.election as u64);
+        let (now, interval) = (node.core.now(), node.env.ticks.election as u64);
         self.requests.retain(|old, request| request.is_valid(node, *old));
         self.reported_steps.retain(|old, report| {
             let is_recent = now - report.received_at <= MAX_REPORT_AGE_TIMEOUTS * interval;
@@ -227,7 +228,7 @@ impl PendingReplacements {
 }
 
 impl ReplacementRequest {
-    fn new(joiner: NodeId, term: u64, now: u64) -> Self {
+    fn new(joiner: NodeId, term: u64, now: Tick) -> Self {
         Self {
             joiner,
             term,
@@ -243,7 +244,7 @@ impl ReplacementRequest {
     /// Returns `false` if the waiting time must begin again with the next request.
     fn is_valid(&self, node: &NodeContext, old: NodeId) -> bool {
         let (core, config) = (&node.core, &node.env.config);
-        let paused = core.ticks() - self.last_join_at;
+        let paused = core.now() - self.last_join_at;
         let max_pause = MAX_JOIN_PAUSE.max(config.election_timeout.saturating_mul(10));
         // Followers do not talk to each other. If time from before its election counted, a new
         // leader would find every other follower silent, and could remove a healthy voter.
@@ -264,8 +265,8 @@ impl ReplacementRequest {
         let obstacle = core.membership().replacement_obstacle(responds);
         // Each message of the old voter proves that its data exists, and restarts the waiting time.
         self.waiting_since =
-            self.waiting_since.max(core.ticks().saturating_sub(silent_ticks(node, old)));
-        let waited = duration_of_ticks(node.env.config.tick, core.ticks() - self.waiting_since);
+            self.waiting_since.max(core.now().saturating_sub(silent_ticks(node, old)));
+        let waited = duration_of_ticks(node.env.config.tick, core.now() - self.waiting_since);
         let remaining = wait.saturating_sub(waited);
         if wait.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
             return Verdict::Wait(LostDiskStep::SwitchedOff);
@@ -317,7 +318,7 @@ impl ReplacementRequest {
 
     fn recent_report(&self, node: &NodeContext, from: NodeId) -> Option<&SilenceReport> {
         let max_age = MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
-        self.silence_reports.get(&from).filter(|it| node.core.ticks() - it.asked_at <= max_age)
+        self.silence_reports.get(&from).filter(|it| node.core.now() - it.asked_at <= max_age)
     }
 }
 

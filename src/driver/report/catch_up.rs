@@ -49,7 +49,7 @@ impl NodeContext {
 
     /// Sends a request to each new leader, and repeats it after each election timeout.
     fn request_commit_index(&mut self) {
-        let (term, now) = (self.core.term(), self.core.ticks());
+        let (term, now) = (self.core.term(), self.core.now());
         let is_due = self.reporter.catch_up.asked.is_none_or(|(old, at)| old != term || now >= at);
         if is_due && self.core.leader() != 0 && !self.core.is_leader() {
             self.reporter.catch_up.asked = Some((term, now + self.env.ticks.election as u64));

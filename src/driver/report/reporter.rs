@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::core::Core;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::node_state::NodeState;
@@ -36,7 +37,7 @@ pub(crate) struct CatchUp {
     /// The commit index of the leader.
     pub(super) target: Option<u64>,
     /// The term of the last request, and the tick at which the next one is due in this term.
-    pub(super) asked: Option<(u64, u64)>,
+    pub(super) asked: Option<(u64, Tick)>,
 }
 
 /// The feature that reports some of the lost disks.

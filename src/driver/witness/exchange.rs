@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use super::object::Problem;
 use super::operation::{Nonces, Pending, Purpose, health_read_ticks, open};
 use super::sharing::Sharing;
+use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome};
 use crate::driver::context::NodeContext;
 use crate::driver::messages::{ChangeRequest, Next};
@@ -26,7 +27,7 @@ struct Successor {
     nonce: u64,
     term: u64,
     /// The tick at which its object was created, or at which this leader has last found it.
-    seen_at: Option<u64>,
+    seen_at: Option<Tick>,
     /// Whether the other server has found the object.
     is_found: bool,
 }
@@ -36,7 +37,7 @@ struct Successor {
 struct Retirement {
     id: u64,
     /// The tick of the next attempt, or `None` after a success.
-    due_at: Option<u64>,
+    due_at: Option<Tick>,
     failures: u32,
 }
 
@@ -89,8 +90,7 @@ impl Exchange {
             return Some((Purpose::Create(new.id), create.boxed()));
         };
         // A later mount may hide the object that this leader has created.
-        let is_due =
-            node.core.ticks() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
+        let is_due = node.core.now() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
         let read = async move { store.execute(id, Operation::Read, 0).await };
         is_due.then(|| (Purpose::RereadSuccessor(new.id), read.boxed()))
     }
@@ -98,7 +98,7 @@ impl Exchange {
     /// Handles the result of [`prepare_successor`](Self::prepare_successor).
     pub(super) fn successor_prepared(&mut self, node: &NodeContext, id: u64, exists: bool) {
         let Some(new) = self.successor.as_mut().filter(|new| new.id == id) else { return };
-        new.seen_at = Some(node.core.ticks());
+        new.seen_at = Some(node.core.now());
         if !exists {
             // The next attempt gets a new id, because this object may exist in a directory that a
             // mount now hides. If the id were created again, the hidden copy would grant every vote
@@ -131,7 +131,7 @@ impl Exchange {
         if let Some(id) = members.newest_witness().filter(|_| members.witness().is_none())
             && self.retirement.is_none_or(|known| known.id != id)
         {
-            self.retirement = Some(Retirement { id, due_at: Some(0), failures: 0 });
+            self.retirement = Some(Retirement { id, due_at: Some(Tick::START), failures: 0 });
         }
     }
 
@@ -139,7 +139,7 @@ impl Exchange {
     /// that is restored from an old disk image at any later time, which causes split brain.
     pub(super) fn retire(&self, node: &NodeContext) -> Option<Pending> {
         let old =
-            self.retirement.filter(|old| old.due_at.is_some_and(|at| node.core.ticks() >= at))?;
+            self.retirement.filter(|old| old.due_at.is_some_and(|at| node.core.now() >= at))?;
         // Waits until all voters know of the removal. A voter that does not could campaign, read
         // the final record, and shut down with an error.
         if !node.core.is_leader() || !node.core.is_membership_confirmed_by_all() {
@@ -157,7 +157,7 @@ impl Exchange {
         if let Some(old) = self.retirement.as_mut().filter(|old| old.id == id) {
             // An object that is really lost never returns, so the attempts become rare.
             let pause = health_read_ticks(node) << old.failures.min(MAX_DOUBLINGS);
-            old.due_at = (!is_done).then(|| node.core.ticks() + pause);
+            old.due_at = (!is_done).then(|| node.core.now() + pause);
             old.failures = old.failures.saturating_add(1);
         }
     }

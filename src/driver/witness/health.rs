@@ -1,6 +1,7 @@
 //! Tracks the failures of operations on the store, and the pauses after them.
 
 use super::object::Problem;
+use crate::common::tick::Tick;
 use crate::core::witness::Outcome;
 
 /// What the last operations have shown. All times are in ticks.
@@ -16,7 +17,7 @@ pub(super) struct Health {
     /// The number of consecutive tests in which the store has ignored a condition.
     failed_tests: u32,
     /// The first tick at which the next operation may start.
-    pub(super) resume_at: u64,
+    pub(super) resume_at: Tick,
 }
 
 impl Health {
@@ -37,7 +38,7 @@ impl Health {
     pub(super) fn update_backoff(
         &mut self,
         result: &Result<Outcome, Problem>,
-        now: u64,
+        now: Tick,
         timeout: u64,
     ) {
         match result {
@@ -61,7 +62,7 @@ impl Health {
         }
     }
 
-    pub(super) fn tick(&mut self, now: u64, timeout: u64) {
+    pub(super) fn tick(&mut self, now: Tick, timeout: u64) {
         if now > self.resume_at + QUIET_TIMEOUTS * timeout {
             self.failures = 0;
         }

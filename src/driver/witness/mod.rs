@@ -32,6 +32,7 @@ use self::sharing::Sharing;
 use super::context::NodeContext;
 use super::messages::Next;
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome, State};
 use crate::membership::WitnessStatus;
 use crate::transport::probe::WitnessMessage;
@@ -48,7 +49,7 @@ pub(super) struct Witnessing {
     /// The witness of the membership at the last tick.
     current: Option<u64>,
     /// The tick at which this server has last used the object of the current witness.
-    used_at: u64,
+    used_at: Tick,
     /// What this server knew about the witness at the last tick.
     status: Option<WitnessStatus>,
     /// The time since which this leader commits without the other server.
@@ -65,7 +66,7 @@ impl Witnessing {
 
     /// Starts the next operation, if one is due. Call this in each turn.
     pub(super) fn start_operation(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) {
-        if node.env.config.witness.is_none() || node.core.ticks() < self.health.resume_at {
+        if node.env.config.witness.is_none() || node.core.now() < self.health.resume_at {
             return;
         }
         let next = match self.operation {
@@ -122,8 +123,8 @@ impl Witnessing {
         if std::mem::replace(&mut self.current, witness) != witness && self.is_tested {
             self.health.clear_problem();
         }
-        self.health.tick(node.core.ticks(), node.env.ticks.election as u64);
-        self.numbers.tick(node.core.ticks(), health_read_ticks(node));
+        self.health.tick(node.core.now(), node.env.ticks.election as u64);
+        self.numbers.tick(node.core.now(), health_read_ticks(node));
         self.exchange.note_removal(node);
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
@@ -208,7 +209,7 @@ impl Witnessing {
     fn health_read(&self, node: &NodeContext) -> Option<Pending> {
         let witness = node.core.membership().witness()?;
         let is_due = self.health.problem.is_some()
-            || node.core.ticks() >= self.used_at.saturating_add(health_read_ticks(node));
+            || node.core.now() >= self.used_at.saturating_add(health_read_ticks(node));
         if !is_due || !is_voter(node) || node.shared.check_member().is_err() {
             return None;
         }
@@ -298,7 +299,7 @@ impl Witnessing {
         purpose: Purpose,
         result: &Result<Outcome, Problem>,
     ) {
-        let (now, witness) = (node.core.ticks(), node.core.membership().witness());
+        let (now, witness) = (node.core.now(), node.core.membership().witness());
         let is_current = match purpose {
             Purpose::Create(_) => witness.is_none(),
             Purpose::Proxy(id, _) | Purpose::HealthRead(id) => witness == Some(id),

@@ -13,6 +13,7 @@ use futures::FutureExt as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::common::codec::{decode, encode};
+use crate::common::tick::Tick;
 use crate::runtime::{BoxFuture, FileOp, Files, OpenMode};
 use crate::storage::StorageError;
 
@@ -29,7 +30,7 @@ pub(crate) struct RecordNumbers {
     /// disk may hang.
     write: Option<BoxFuture<'static, io::Result<Numbers>>>,
     /// The tick at which a failed write is repeated.
-    retry_at: Option<u64>,
+    retry_at: Option<Tick>,
 }
 
 impl RecordNumbers {
@@ -61,7 +62,7 @@ impl RecordNumbers {
     }
 
     /// Stores new numbers. After a failure, the next write begins `pause` ticks later.
-    pub(super) fn tick(&mut self, now: u64, pause: u64) {
+    pub(super) fn tick(&mut self, now: Tick, pause: u64) {
         let is_due = self.known != self.stored && self.retry_at.is_none_or(|at| now >= at);
         if let Some(files) = self.files.as_ref().filter(|_| is_due && self.write.is_none()) {
             self.write = Some(write(Arc::clone(files), self.known.clone()).boxed());

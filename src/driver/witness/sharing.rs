@@ -5,6 +5,7 @@
 
 use super::numbers::FIRST;
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
 use crate::membership::Role;
 use crate::transport::probe::WitnessMessage;
@@ -12,14 +13,14 @@ use crate::transport::probe::WitnessMessage;
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
     /// The last report of this leader, and its tick.
-    sent: Option<(WitnessMessage, u64)>,
+    sent: Option<(WitnessMessage, Tick)>,
     /// The last response: its sender, the witness, and whether the nonce was found.
     response: Option<(NodeId, u64, bool)>,
     /// The witness and the nonce that this follower has to look for.
     wanted: Option<(u64, u64)>,
     found: Option<Found>,
     /// The tick of the last report, and whether it said that the witness is ready.
-    reported: Option<(u64, bool)>,
+    reported: Option<(Tick, bool)>,
 }
 
 /// The record that this follower has found last.
@@ -28,7 +29,7 @@ struct Found {
     witness: u64,
     nonce: u64,
     number: u64,
-    tick: u64,
+    tick: Tick,
 }
 
 impl Sharing {
@@ -41,10 +42,9 @@ impl Sharing {
         nonce: Option<u64>,
         is_ready: bool,
     ) {
-        let (report, now) =
-            (WitnessMessage::Report { witness, nonce, is_ready }, node.core.ticks());
+        let (report, now) = (WitnessMessage::Report { witness, nonce, is_ready }, node.core.now());
         let interval = node.env.ticks.election as u64;
-        if self.sent.as_ref().is_none_or(|(last, at)| *last != report || now >= at + interval) {
+        if self.sent.as_ref().is_none_or(|(last, at)| *last != report || now >= *at + interval) {
             self.sent = Some((report.clone(), now));
             node.send_to_voters(report);
             // A learner needs only the status. Without a nonce, it does not read or respond.
@@ -61,7 +61,7 @@ impl Sharing {
         message: WitnessMessage,
         check_ticks: u64,
     ) {
-        let now = node.core.ticks();
+        let now = node.core.now();
         match message {
             WitnessMessage::Found { witness, is_found } => {
                 self.response = Some((from, witness, is_found));
@@ -102,7 +102,7 @@ impl Sharing {
         wanted: (u64, u64),
         number: Option<u64>,
     ) {
-        let ((witness, nonce), tick) = (wanted, node.core.ticks());
+        let ((witness, nonce), tick) = (wanted, node.core.now());
         self.found = number.map(|number| Found { witness, nonce, number, tick });
         node.send_to_voters(WitnessMessage::Found { witness, is_found: number.is_some() });
     }
@@ -133,6 +133,6 @@ impl Sharing {
     /// Returns whether the witness is ready, if the leader has just reported it.
     pub(super) fn reported_readiness(&self, node: &NodeContext) -> Option<bool> {
         let (at, is_ready) = self.reported.filter(|_| node.core.leader() != 0)?;
-        (node.core.ticks() < at + 3 * node.env.ticks.election as u64).then_some(is_ready)
+        (node.core.now() < at + 3 * node.env.ticks.election as u64).then_some(is_ready)
     }
 }

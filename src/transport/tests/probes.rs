@@ -21,7 +21,7 @@ fn all_probes() -> Vec<Probe> {
     let tested = |result| TestMessage::Tested { process: 1, number: 2, result };
     let disk_time = Duration::from_millis(2);
     let report = Report { applied: 7, disk_time, disk_hangs: false, is_full: true, lags: false };
-    let request = SurveyRequest { since: 2, linked: vec![3] };
+    let request = SurveyRequest { since: Tick(2), linked: vec![3] };
     vec![
         Probe::Shutdown(ShutdownMessage::Own),
         Probe::Applied(AppliedMessage::Request),
@@ -29,10 +29,10 @@ fn all_probes() -> Vec<Probe> {
         Probe::Shutdown(ShutdownMessage::Member { id: old }),
         Probe::Sleep(SleepMessage::Request { number: 7, last, failed: vec![1.into(), 2.into()] }),
         Probe::Sleep(SleepMessage::Response { number: 7, agrees: true }),
-        Probe::Replacement(ReplacementMessage::Request { old, asked_at: 4, step }),
+        Probe::Replacement(ReplacementMessage::Request { old, asked_at: Tick(4), step }),
         Probe::Replacement(ReplacementMessage::Response {
             old,
-            asked_at: 4,
+            asked_at: Tick(4),
             silent_for: time,
             has_failed_replica: false,
         }),
@@ -113,7 +113,7 @@ fn encoding_of_surveys_does_not_change() {
     };
     let commit_wait = Duration::from_millis(3);
     let survey =
-        Survey { since: 1, commit: 2, commit_wait, is_log_full: false, members: vec![member] };
+        Survey { since: Tick(1), commit: 2, commit_wait, is_log_full: false, members: vec![member] };
     let fixtures = "
         0100000000000000 0200000000000000 0300000000000000 00 01000000
         0400000000000000 01 02 01 00 01 00 01 00 0500000000000000 01000000 0600000000000000;";
