@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::io::{AsyncReadExt as _, Cursor};
 
 use crate::common::codec::{Encoder, read, read_version};
-use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::common::id::{ClusterId, LogId, NodeId, RaftId};
 use crate::common::lock::lock;
 use crate::membership::{ChangeRecord, Member, Membership, Tombstone};
 use crate::runtime::ByteReader;
@@ -212,7 +212,7 @@ fn decode(mut bytes: Bytes) -> Option<Membership> {
         }
     }
     let (staging, removed): (Vec<NodeId>, Vec<u64>) = read(&mut bytes).ok()?;
-    let tombstone = |id| Tombstone { id, index: UNKNOWN_INDEX, by_autopilot: false };
+    let tombstone = |id| Tombstone { id: RaftId(id), index: UNKNOWN_INDEX, by_autopilot: false };
     membership.staging.extend(staging);
     membership.tombstones.extend(removed.into_iter().map(tombstone));
     (bytes.is_empty() && membership.is_valid()).then_some(membership)

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::common::id::{ClusterId, GroupId, LogId, NodeId, SessionId};
+use crate::common::id::{ClusterId, GroupId, LogId, NodeId, RaftId, SessionId};
 use crate::common::position::{EntryIndex, Run};
 use crate::config::{Config, ConfigError};
 use crate::core::{self, Outgoing, Start};
@@ -73,15 +73,30 @@ impl Core {
     /// Handles a message of the engine. Ignores others.
     pub fn handle_message(&mut self, message: Message) {
         if let MessageBody::Raft(raft) = message.body {
-            self.node.handle_message(message.from.raft_id(), raft);
+            self.node.handle_message(message.from.to_raft(), raft);
         }
     }
 
     /// Handles the header of a stored snapshot.
     pub fn handle_snapshot(&mut self, message: Message) {
         if let MessageBody::Raft(raft) = message.body {
-            self.node.handle_snapshot(message.from.raft_id(), raft);
+            self.node.handle_snapshot(message.from.to_raft(), raft);
         }
+    }
+
+    /// Starts a leadership transfer.
+    pub fn handle_transfer(&mut self, to: u64) {
+        self.node.handle_transfer(RaftId(to));
+    }
+
+    /// Records that the last messages to `peer` may be lost.
+    pub fn handle_unreachable(&mut self, peer: u64) {
+        self.node.handle_unreachable(RaftId(peer));
+    }
+
+    /// Records whether `peer` received the snapshot that was sent to it.
+    pub fn handle_snapshot_sent(&mut self, peer: u64, arrived: bool) {
+        self.node.handle_snapshot_sent(RaftId(peer), arrived);
     }
 
     /// Proposes commands, and returns their positions. Returns `None` if this core cannot propose.
@@ -124,7 +139,7 @@ impl Core {
 
     /// Returns the peers that need a snapshot.
     pub fn take_snapshot_sends(&mut self) -> Vec<(u64, SnapshotMeta)> {
-        std::mem::take(&mut self.node.output().snapshots)
+        self.node.output().snapshots.drain(..).map(|(to, meta)| (to.0, meta)).collect()
     }
 
     /// Returns the next write. The previous one must be durable.
@@ -173,10 +188,10 @@ impl Core {
             group: GroupId::default(),
             from: self.id,
             from_address: Arc::from(""),
-            to: Some(outgoing.to.into()),
+            to: Some(outgoing.to.to_node()),
             body: MessageBody::Raft(outgoing.message),
         };
-        (outgoing.to, message)
+        (outgoing.to.0, message)
     }
 }
 
@@ -192,9 +207,6 @@ macro_rules! forward {
 impl Core {
     forward! { &mut Self {
         handle_tick();
-        handle_transfer(to: u64);
-        handle_unreachable(peer: u64);
-        handle_snapshot_sent(peer: u64, arrived: bool);
         handle_snapshot_taken(meta: SnapshotMeta, keep: u64);
         handle_persisted(number: u64);
         handle_installed(number: u64);

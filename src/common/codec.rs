@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 
-use super::id::{ClusterId, GroupId, LogId, NodeId, SessionId};
+use super::id::{ClusterId, GroupId, LogId, NodeId, RaftId, SessionId};
 use super::version::Version;
 use crate::common::tick::Tick;
 
@@ -263,6 +263,8 @@ fields! { Version { kontiki, application } }
 
 /// The layout of a time in nanoseconds, instead of milliseconds.
 pub(crate) struct Nanos;
+/// The layout of an optional number that is never 0, and therefore needs no flag.
+pub(crate) struct ZeroIsNone;
 
 conversions! {
     bool => u8 {
@@ -280,6 +282,15 @@ conversions! {
         |nanos| Ok(Self::from_nanos(nanos)),
     }
     Tick => u64 { |tick| tick.0, |number| Ok(Self(number)) }
+    RaftId => u64 { |id| id.0, |number| Ok(Self(number)) }
+    Option<u64> as ZeroIsNone => u64 {
+        |number| number.unwrap_or_default(),
+        |number| Ok((number != 0).then_some(number)),
+    }
+    Option<RaftId> as ZeroIsNone => u64 {
+        |id| id.map_or(0, |id| id.0),
+        |number| Ok(RaftId::new(number)),
+    }
     GroupId => u64 { |id| id.0, |number| Ok(Self(number)) }
     ClusterId => [u8; 16] { |id| id.to_bytes(), |id| Ok(Self::from_bytes(id)) }
     SessionId => [u8; 16] { |id| id.to_bytes(), |id| Ok(Self::from_bytes(id)) }

@@ -42,6 +42,11 @@ impl NodeId {
     pub fn raft_id(self) -> u64 {
         (u128::from_be_bytes(self.to_bytes()) >> 64) as u64
     }
+
+    /// Returns the [`raft_id`](Self::raft_id) with the type that the library uses internally.
+    pub(crate) fn to_raft(self) -> RaftId {
+        RaftId(self.raft_id())
+    }
 }
 
 /// Creates an id with `number` in its first eight bytes, for tests and examples. 0 gives the same
@@ -63,6 +68,36 @@ impl FromStr for NodeId {
 
     fn from_str(text: &str) -> Result<Self, InvalidId> {
         Self::from_bytes(text.parse::<Uuid>()?.0)
+    }
+}
+
+/// The id of a server or a witness in the consensus engine; see [`NodeId::raft_id`].
+///
+/// The engine and the stored formats write 0 for "no server". Other code uses an `Option`.
+#[derive(Clone, Copy, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub(crate) struct RaftId(pub(crate) u64);
+
+impl RaftId {
+    /// Converts a number of the engine or of a stored format. Returns `None` for 0.
+    pub(crate) fn new(number: u64) -> Option<Self> {
+        (number != 0).then_some(Self(number))
+    }
+
+    /// Returns `false` for 0, which only corrupt data or a faulty peer uses as an id.
+    pub(crate) fn is_valid(self) -> bool {
+        self.0 != 0
+    }
+
+    /// Returns an id with this prefix. It stands in for a witness, or for a server whose whole id
+    /// is unknown.
+    pub(crate) fn to_node(self) -> NodeId {
+        NodeId::from(self.0)
+    }
+}
+
+impl fmt::Debug for RaftId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.0, f)
     }
 }
 

@@ -48,13 +48,13 @@ impl Core {
         let after = if sets_target { after.target() } else { after.clone() };
         let changes_voters = !after.has_voters_of(now);
         let is_other =
-            |voter: &Member| now.is_voter(voter.id) && voter.id.raft_id() != self.raft_id();
+            |voter: &Member| now.is_voter(voter.id) && voter.id.to_raft() != self.raft_id();
         let is_silent = |voter: &&Member| {
             let will_respond = sets_target && !now.is_voter(voter.id);
             // The other server of a pair responds also while its disk hangs. Without the witness,
             // all commits would wait for it.
             let is_behind = is_other(voter) && self.is_partner_behind();
-            !will_respond && (is_behind || !self.responds(voter.id.raft_id()))
+            !will_respond && (is_behind || !self.responds(voter.id.to_raft()))
         };
         let silent: Vec<&Member> = after.voters().filter(is_silent).collect();
         let failed = silent.len() + usize::from(self.lacks_witness(&after));
@@ -75,7 +75,7 @@ impl Core {
     pub(super) fn lacks_witness(&self, after: &Membership) -> bool {
         // This leader knows only that the witness serves itself. If it left, a successor without
         // access to the store would stop a cluster that has worked until then.
-        let stays = after.voters().any(|voter| voter.id.raft_id() == self.raft_id());
+        let stays = after.voters().any(|voter| voter.id.to_raft() == self.raft_id());
         let has_witness = stays && self.is_witness_reachable();
         after.has_witness() && !has_witness
     }
@@ -87,7 +87,7 @@ impl Core {
     fn check_ready(&self, record: &ChangeRecord) -> Result<(), MembershipError> {
         let now = self.membership();
         let silent =
-            |id: NodeId| self.progress(id.raft_id()).is_none_or(|(matched, _, _)| matched == 0);
+            |id: NodeId| self.progress(id.to_raft()).is_none_or(|(matched, _, _)| matched == 0);
         let mut voters = record.after.voters().map(|voter| voter.id);
         match voters.find(|&id| !now.is_voter(id) && silent(id)) {
             // The learner may not have responded to this leader yet, for example after a transfer.

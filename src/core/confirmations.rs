@@ -6,6 +6,7 @@
 
 use super::Core;
 use super::witness::State;
+use crate::common::id::RaftId;
 use crate::transport::{RaftKind, RaftMessage};
 
 /// The other members that have stored the commit of a membership. This stays true in later terms.
@@ -13,14 +14,14 @@ use crate::transport::{RaftKind, RaftMessage};
 pub(super) struct Confirmations {
     /// The entry of the membership.
     index: u64,
-    members: Vec<u64>,
+    members: Vec<RaftId>,
     /// The term and the membership with which this server follows a leader, and for how many ticks.
     followed: ((u64, u64), u64),
 }
 
 impl Core {
     /// Records the commit index in the response of a member.
-    pub(super) fn note_confirmation(&mut self, from: u64, message: &RaftMessage) {
+    pub(super) fn note_confirmation(&mut self, from: RaftId, message: &RaftMessage) {
         let index = self.membership().index;
         let is_response =
             matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse);
@@ -53,7 +54,7 @@ impl Core {
     pub(super) fn tick_confirmations(&mut self) {
         let now = (self.term(), self.membership().index);
         let (before, ticks) = self.confirmations.followed;
-        let continues = before == now && self.leader() != 0;
+        let continues = before == now && self.leader().is_some();
         self.confirmations.followed = (now, if continues { ticks.saturating_add(1) } else { 0 });
     }
 
@@ -65,7 +66,7 @@ impl Core {
         }
         let (membership, leader) = (self.membership(), self.leader());
         let ((_, index), ticks) = self.confirmations.followed;
-        leader != 0 && membership.has_majority(|id| id == leader || id == self.raft_id())
+        leader.is_some() && membership.has_majority(|id| Some(id) == leader || id == self.raft_id())
             || index == membership.index
                 && ticks > TIMEOUTS_OF_CUT_LEADER * self.health().election_ticks()
     }
@@ -79,7 +80,7 @@ impl Core {
             |id| id == self.raft_id() || *index == membership.index && members.contains(&id);
         self.is_membership_durable()
             && !membership.is_joint()
-            && membership.voters().all(|voter| has_stored(voter.id.raft_id()))
+            && membership.voters().all(|voter| has_stored(voter.id.to_raft()))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Permits a change of the voters only with evidence that a quorum of the new voters works.
 
 use super::Core;
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::membership::{Member, Membership, MembershipError};
 use crate::transport::health::{Finding, MemberHealth, Survey, SurveyRequest};
@@ -29,7 +29,7 @@ impl Core {
         let (attempts, timeout) = (self.take_attempts(after), self.health().election_ticks());
         let survey = self.health().survey(attempts.first_tick.saturating_sub(timeout));
         let counts = self.needed_health(after, &survey);
-        let voters = || after.voters().filter_map(|voter| survey.member(voter.id.raft_id()));
+        let voters = || after.voters().filter_map(|voter| survey.member(voter.id.to_raft()));
         let is_proven = |one: &&Finding| {
             let progress = self.engine.progress(one.raft_id);
             // A full disk is not tested.
@@ -37,8 +37,8 @@ impl Core {
                 && progress.is_some_and(|progress| progress.matched >= attempts.committed)
         };
         let healthy = || voters().filter(|one| counts(one.health));
-        let candidates: Vec<u64> = healthy().map(|one| one.raft_id).collect();
-        let proven: Vec<u64> = healthy().filter(is_proven).map(|one| one.raft_id).collect();
+        let candidates: Vec<RaftId> = healthy().map(|one| one.raft_id).collect();
+        let proven: Vec<RaftId> = healthy().filter(is_proven).map(|one| one.raft_id).collect();
         // Without this leader, the others must elect one of themselves.
         let stays = candidates.contains(&self.raft_id());
         let connected = if stays { proven.clone() } else { survey.connected(proven.clone()) };
@@ -67,7 +67,7 @@ impl Core {
         let now = self.membership();
         let is_at_stake = |test: &fn(MemberHealth) -> bool| {
             let passes = |id| survey.member(id).is_some_and(|one| test(one.health));
-            let is_loss = |voter: &Member| !after.is_voter(voter.id) && passes(voter.id.raft_id());
+            let is_loss = |voter: &Member| !after.is_voter(voter.id) && passes(voter.id.to_raft());
             now.has_majority(|id| passes(id) || now.witness() == Some(id))
                 || now.voters().any(is_loss)
         };
@@ -76,9 +76,9 @@ impl Core {
     }
 
     /// Returns a voter that does not count, unless those that do are a quorum `after` the change.
-    fn missing_voter(&self, after: &Membership, counted: &[u64]) -> Option<NodeId> {
+    fn missing_voter(&self, after: &Membership, counted: &[RaftId]) -> Option<NodeId> {
         let voters = after.voters().map(|voter| voter.id);
-        let missing: Vec<NodeId> = voters.filter(|id| !counted.contains(&id.raft_id())).collect();
+        let missing: Vec<NodeId> = voters.filter(|id| !counted.contains(&id.to_raft())).collect();
         let failed = missing.len() + usize::from(self.lacks_witness(after));
         missing.first().copied().filter(|_| failed > after.tolerated_failures())
     }

@@ -54,7 +54,7 @@ use self::promises::Leases;
 use self::snapshots::Transfer;
 pub(crate) use self::space::disk_bytes;
 use self::witness::WitnessVote;
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::{LogId, NodeId, RaftId};
 use crate::common::limits::Limits;
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::version::Version;
@@ -82,9 +82,9 @@ pub(crate) struct Core {
     /// Other servers wait until they can apply the log up to this entry.
     awaited_commit: u64,
     /// The snapshot that was last sent to each peer, until the peer has caught up.
-    catching_up: BTreeMap<u64, Transfer>,
+    catching_up: BTreeMap<RaftId, Transfer>,
     /// The members that have received a snapshot from this node, and whether more than one.
-    snapshot_receivers: BTreeMap<u64, bool>,
+    snapshot_receivers: BTreeMap<RaftId, bool>,
     confirmations: Confirmations,
     leases: Leases,
     attempts: Vec<Attempts>,
@@ -162,7 +162,7 @@ impl Core {
     }
 
     /// Processes a message from the peer with the Raft id `from`.
-    pub(crate) fn handle_message(&mut self, from: u64, mut message: RaftMessage) {
+    pub(crate) fn handle_message(&mut self, from: RaftId, mut message: RaftMessage) {
         self.note_confirmation(from, &message);
         self.take_promise(from, &mut message);
         self.step(|engine| engine.handle_message(from, message));
@@ -204,12 +204,12 @@ impl Core {
     }
 
     /// Records that the last messages to `peer` may be lost.
-    pub(crate) fn handle_unreachable(&mut self, peer: u64) {
+    pub(crate) fn handle_unreachable(&mut self, peer: RaftId) {
         self.step(|engine| engine.handle_unreachable(peer));
     }
 
     /// Records evidence of the transport that the process of `peer` has ended.
-    pub(crate) fn handle_gone(&mut self, peer: u64) {
+    pub(crate) fn handle_gone(&mut self, peer: RaftId) {
         self.step(|engine| engine.handle_gone(peer));
     }
 
@@ -219,18 +219,18 @@ impl Core {
     }
 
     /// Records that a voter has no leader.
-    pub(crate) fn handle_vacancy(&mut self, from: u64, announcement: Announcement) {
+    pub(crate) fn handle_vacancy(&mut self, from: RaftId, announcement: Announcement) {
         self.step(|engine| engine.handle_vacancy(from, announcement));
     }
 
     /// Records a message that is not one of the Raft algorithm.
-    pub(crate) fn handle_heard(&mut self, from: u64) {
+    pub(crate) fn handle_heard(&mut self, from: RaftId) {
         self.engine.refute_vacancy(from);
         self.observe().handle_heard(from);
     }
 
     /// Starts a leadership transfer. It ends when the target leads or after an election timeout.
-    pub(crate) fn handle_transfer(&mut self, to: u64) {
+    pub(crate) fn handle_transfer(&mut self, to: RaftId) {
         self.leases.transferred = self.term();
         self.step(|engine| engine.transfer(to));
     }

@@ -1,6 +1,7 @@
 //! The effects of the inputs of the core.
 
 use super::{Fetch, LeaseGrant};
+use crate::common::id::RaftId;
 use crate::membership::Membership;
 use crate::storage::SnapshotMeta;
 use crate::transport::RaftMessage;
@@ -20,7 +21,7 @@ pub(crate) struct Output {
     /// Messages to send now. A message that must wait for a write is part of that write.
     pub(crate) messages: Vec<Outgoing>,
     /// Snapshots to send, each with its receiver.
-    pub(crate) snapshots: Vec<(u64, SnapshotMeta)>,
+    pub(crate) snapshots: Vec<(RaftId, SnapshotMeta)>,
     /// Reads of entries that are not in memory.
     pub(crate) fetches: Vec<Fetch>,
     /// Confirmed read rounds: incarnation, round and position. The engine adds them with an entry,
@@ -39,8 +40,7 @@ pub(crate) struct Output {
 /// A message to send.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Outgoing {
-    /// The receiver's [`raft_id`](crate::NodeId::raft_id).
-    pub(crate) to: u64,
+    pub(crate) to: RaftId,
     pub(crate) message: RaftMessage,
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Buf as _;
 
 use super::Core;
+use crate::common::id::RaftId;
 use crate::config::{Config, Ticks};
 use crate::transport::{RaftKind, RaftMessage};
 
@@ -32,7 +33,7 @@ pub(super) struct Leases {
     /// The newest read round with promises: the start number of this server, and the round.
     round: (u64, u64),
     /// The promises of the other voters in this round.
-    received: BTreeMap<u64, Duration>,
+    received: BTreeMap<RaftId, Duration>,
     /// The last term in which this server has started a leadership transfer. A late message of the
     /// transfer can still start an election, so there is no lease in the rest of this term.
     pub(super) transferred: u64,
@@ -84,7 +85,7 @@ impl Promises {
 
 impl Core {
     /// Removes the promise from a response, and grants the lease if a majority has promised it.
-    pub(super) fn take_promise(&mut self, from: u64, message: &mut RaftMessage) {
+    pub(super) fn take_promise(&mut self, from: RaftId, message: &mut RaftMessage) {
         if message.kind != RaftKind::HeartbeatResponse || message.context.len() <= ROUND_BYTES {
             return;
         }

@@ -13,11 +13,12 @@
 //! it was sent. It therefore confirms no other request, and extends no lease.
 
 use super::Core;
+use crate::common::id::RaftId;
 
 impl Core {
     /// Returns the read index for a request that `follower` has sent directly to this server in
     /// `term`, or `None` if the request needs a round.
-    pub(crate) fn short_read(&self, follower: u64, term: u64) -> Option<u64> {
+    pub(crate) fn short_read(&self, follower: RaftId, term: u64) -> Option<u64> {
         let membership = self.membership();
         let is_current = self.can_serve() && term == self.term();
         // Other servers may already use the quorums of a change that this one has not applied.
@@ -27,7 +28,7 @@ impl Core {
             && self.transfer_target().is_none();
         // Older releases do not promise when they determine the term of a request.
         let is_known = self.health().has_reported(follower)
-            && membership.voters().any(|voter| voter.id.raft_id() == follower);
+            && membership.voters().any(|voter| voter.id.to_raft() == follower);
         let is_quorum = || membership.has_majority(|id| id == follower || id == self.raft_id());
         (is_current && is_stable && is_known && is_quorum()).then(|| self.commit())
     }

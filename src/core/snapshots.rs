@@ -1,6 +1,7 @@
 //! Snapshots, and the entries that stay in the log after one.
 
 use super::Core;
+use crate::common::id::RaftId;
 use crate::storage::SnapshotMeta;
 use crate::transport::RaftMessage;
 
@@ -54,7 +55,7 @@ impl Core {
     }
 
     /// Keeps the log after the position of a state that `peer` receives, within the limits.
-    pub(crate) fn keep_log_for(&mut self, peer: u64, position: u64) {
+    pub(crate) fn keep_log_for(&mut self, peer: RaftId, position: u64) {
         let entry = self.positions.entry(position).0;
         let new = Transfer { snapshot: entry, began: entry };
         let transfer = self.catching_up.entry(peer).or_insert(new);
@@ -62,12 +63,12 @@ impl Core {
     }
 
     /// Ends the effect of [`keep_log_for`](Self::keep_log_for).
-    pub(crate) fn release_log(&mut self, peer: u64) {
+    pub(crate) fn release_log(&mut self, peer: RaftId) {
         self.catching_up.remove(&peer);
     }
 
     /// Records whether `peer` received the snapshot that was sent to it.
-    pub(crate) fn handle_snapshot_sent(&mut self, peer: u64, arrived: bool) {
+    pub(crate) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {
         if !arrived {
             self.catching_up.remove(&peer);
         }
@@ -81,7 +82,7 @@ impl Core {
     }
 
     /// Passes the header of a stored snapshot to the engine, which then installs the snapshot.
-    pub(crate) fn handle_snapshot(&mut self, from: u64, message: RaftMessage) {
+    pub(crate) fn handle_snapshot(&mut self, from: RaftId, message: RaftMessage) {
         self.step(|engine| engine.handle_snapshot(from, message));
     }
 

@@ -1,6 +1,7 @@
 //! Replication to servers whose disks are nearly full.
 
 use super::Core;
+use crate::common::id::RaftId;
 use crate::state::batch::Batch;
 use crate::storage::{Entry, EntryKind};
 use crate::transport::RaftMessage;
@@ -54,14 +55,14 @@ impl Core {
     }
 
     /// Returns the size of the entries that a follower lacks, if the log has all of them.
-    pub(crate) fn missing_bytes(&self, peer: u64) -> Option<u64> {
+    pub(crate) fn missing_bytes(&self, peer: RaftId) -> Option<u64> {
         let (log, matched) = (self.engine.log(), self.engine.progress(peer)?.matched);
         (log.base().index..log.last()).contains(&matched).then(|| log.bytes_after(matched))
     }
 
     /// Lets the next heartbeat response of a follower cause an append, without the pause that its
     /// refusals have caused.
-    pub(crate) fn resume_appends(&mut self, peer: u64) {
+    pub(crate) fn resume_appends(&mut self, peer: RaftId) {
         self.engine.resume_probes(peer);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::witness::{State, WitnessVote};
 use super::{Core, HealthModel};
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::{LogId, NodeId, RaftId};
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::tick::Tick;
 use crate::error::StopReason;
@@ -47,7 +47,7 @@ impl Core {
     }
 
     /// Returns the transfer target while a leadership transfer is in progress.
-    pub(crate) fn transfer_target(&self) -> Option<u64> {
+    pub(crate) fn transfer_target(&self) -> Option<RaftId> {
         self.engine.status().transfer_target
     }
 
@@ -55,12 +55,12 @@ impl Core {
         self.engine.status().role
     }
 
-    pub(crate) fn raft_id(&self) -> u64 {
+    pub(crate) fn raft_id(&self) -> RaftId {
         self.engine.status().id
     }
 
-    /// Returns the leader's [`raft_id`](crate::NodeId::raft_id), or 0 if it is unknown.
-    pub(crate) fn leader(&self) -> u64 {
+    /// Returns the leader, if it is known.
+    pub(crate) fn leader(&self) -> Option<RaftId> {
         self.engine.status().leader
     }
 
@@ -162,11 +162,11 @@ impl Core {
 
     /// Returns the best voter to replace this leader, of those that are eligible and can campaign.
     pub(crate) fn successor(&self, is_eligible: impl Fn(&Member) -> bool) -> Option<NodeId> {
-        let is_candidate = |voter: &Member| is_eligible(voter) && self.can_vote(voter.id.raft_id());
+        let is_candidate = |voter: &Member| is_eligible(voter) && self.can_vote(voter.id.to_raft());
         self.engine.successor(&is_candidate).map(|voter| voter.id)
     }
 
-    fn can_vote(&self, member: u64) -> bool {
+    fn can_vote(&self, member: RaftId) -> bool {
         let MemberHealth { responds, storing, is_leaving, .. } = self.health().of(member);
         responds && !is_leaving && storing != Storing::Hangs
     }
@@ -188,7 +188,7 @@ impl Core {
 
     /// Returns the progress of a peer: its last matched position, whether it
     /// [responds](Self::responds), and whether it is receiving a snapshot.
-    pub(crate) fn progress(&self, peer: u64) -> Option<(u64, bool, bool)> {
+    pub(crate) fn progress(&self, peer: RaftId) -> Option<(u64, bool, bool)> {
         let progress = self.engine.progress(peer)?;
         let matched = self.positions.of(EntryIndex(progress.matched));
         Some((matched, self.responds(peer), progress.receives_snapshot))
@@ -199,7 +199,7 @@ impl Core {
     }
 
     /// Returns whether a round trip to a member has ended within an election timeout.
-    pub(crate) fn responds(&self, member: u64) -> bool {
+    pub(crate) fn responds(&self, member: RaftId) -> bool {
         self.health().responds(member)
     }
 

@@ -38,7 +38,7 @@ impl CatchUpRounds {
         let target = core.commit();
         let round = self.0.entry(id).or_insert(Round { target, began: now, is_ready: false });
         let duration = now.duration_since(round.began);
-        let (matched, responds, _) = core.progress(id.raft_id()).unwrap_or_default();
+        let (matched, responds, _) = core.progress(id.to_raft()).unwrap_or_default();
         let is_short = responds && duration <= max_duration;
         if matched >= round.target && !duration.is_zero() {
             *round = Round { target, began: now, is_ready: is_short };

@@ -186,12 +186,12 @@ impl Driver {
     pub(super) fn handle_inbound(&mut self, inbound: Inbound) {
         self.wake_for(&inbound);
         match inbound {
-            Inbound::Gone(peer) => self.node.core.handle_gone(peer.raft_id()),
+            Inbound::Gone(peer) => self.node.core.handle_gone(peer.to_raft()),
             Inbound::Message(message) => self.handle_message(message),
             // The end of the turn rejects the pending requests.
             Inbound::Removed => {}
             Inbound::Snapshot { from, message, permit } => {
-                self.node.core.handle_snapshot(from.raft_id(), message);
+                self.node.core.handle_snapshot(from.to_raft(), message);
                 if self.node.core.is_installing() {
                     self.machine.queue.keep_until_restored(permit);
                 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::messages::StateDigest;
-use crate::common::codec::{Encoder, Field, Nanos, Rest, conversions, encode, read, variants};
-use crate::common::id::SessionId;
+use crate::common::codec::{Encoder, Field, Nanos, Rest, ZeroIsNone, encode, read, variants};
+use crate::common::id::{RaftId, SessionId};
 use crate::error::DecodeError;
 use crate::state::sessions::SessionLimits;
 
@@ -50,7 +50,7 @@ pub(crate) enum InternalEntry {
     },
     /// The digest of the state of a server after the entry `at`.
     ReportState {
-        server: u64,
+        server: RaftId,
         at: u64,
         digest: StateDigest,
     },
@@ -100,16 +100,6 @@ variants! { InternalEntry, "internal entry" {
     [10, step as Nanos, may_expire] => Self::AdvanceStateTime { step, may_expire },
 }}
 
-/// The layout of an optional number without a flag.
-struct ZeroIsNone;
-
-conversions! {
-    Option<u64> as ZeroIsNone => u64 {
-        |number| number.unwrap_or_default(),
-        |number| Ok((number > 0).then_some(number)),
-    }
-}
-
 /// The response to a part of a state that was not cancelled, and to the entry that has replaced the
 /// state.
 pub(crate) const EFFECTIVE: Bytes = Bytes::from_static(&[1]);
@@ -141,7 +131,7 @@ mod tests {
             InternalEntry::RegisterSession { session: SessionId::from_bytes([7; 16]), limits },
             InternalEntry::AdvanceTime { step: Duration::from_millis(4) },
             InternalEntry::CompareStates,
-            InternalEntry::ReportState { server: 5, at: 6, digest: [8; 32] },
+            InternalEntry::ReportState { server: RaftId(5), at: 6, digest: [8; 32] },
             InternalEntry::Check { upload: 9 },
             InternalEntry::AdvanceStateTime { step: Duration::from_nanos(4), may_expire: true },
         ];

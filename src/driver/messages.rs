@@ -9,7 +9,7 @@ use futures::lock::OwnedMutexGuard;
 
 use super::recent_responses::RecentResponses;
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::common::id::{ClusterId, LogId, NodeId, RaftId};
 use crate::common::oneshot;
 use crate::common::position::EntryIndex;
 use crate::core::{ApplyJob, Fetch};
@@ -601,7 +601,7 @@ pub(super) enum JobDone {
     /// A pass of scrubbing has ended, and has found these corrupt snapshots.
     Scrubbed(Vec<(LogId, StorageError)>),
     SnapshotSent {
-        peer: u64,
+        peer: RaftId,
         number: u64,
         arrived: bool,
     },
@@ -610,7 +610,7 @@ pub(super) enum JobDone {
     ApplierIdle,
     /// The log contains the digest of the state of a server.
     StateReported {
-        server: u64,
+        server: RaftId,
         at: u64,
         digest: StateDigest,
     },

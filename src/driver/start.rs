@@ -164,7 +164,7 @@ fn check_data_loss(
         return Ok(());
     };
     let Identity { cluster, node, group } = identity;
-    let mut text = loss.describe(state.term, node.raft_id(), &membership);
+    let mut text = loss.describe(state.term, node.to_raft(), &membership);
     if is_in_host && group != GroupId::default() {
         text += loss.advice_for_host();
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::select;
 
 use super::Raft;
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
 use crate::driver::Call;
 use crate::driver::shared::queries::{MAX_QUERY_BYTES, PendingQuery};
@@ -127,7 +127,7 @@ impl Peers {
     pub fn is_quorum(&self, includes: impl Fn(NodeId) -> bool) -> bool {
         let membership = self.raft.node_state().membership;
         let ids = membership.all_members().map(|member| member.id).filter(|id| includes(*id));
-        let ids: Vec<u64> = ids.map(NodeId::raft_id).collect();
+        let ids: Vec<RaftId> = ids.map(NodeId::to_raft).collect();
         !ids.is_empty() && membership.has_majority(|id| ids.contains(&id))
     }
 

@@ -12,7 +12,7 @@ use super::{
 use crate::common::codec::{
     Encoder, Field, Nanos, Rest, conversions, encode, fields, invalid, read, read_version, variants,
 };
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
 use crate::error::DecodeError;
 
@@ -187,7 +187,7 @@ variants! { Change, "change" {
 
 conversions! {
     // The flags follow later in a membership.
-    Tombstone => (u64, u64) {
+    Tombstone => (RaftId, u64) {
         |removed| (removed.id, removed.index),
         |(id, index)| Ok(Self { id, index, by_autopilot: false }),
     }

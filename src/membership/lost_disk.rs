@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Change, Member, Membership, Role};
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
 
 /// A server that has lost its disk, on its way back into the cluster. The
@@ -157,7 +157,7 @@ impl Membership {
     /// whether a voter has responded to the leader recently, by its [`raft_id`](NodeId::raft_id).
     pub(crate) fn replacement_obstacle(
         &self,
-        responds: impl Fn(u64) -> bool,
+        responds: impl Fn(RaftId) -> bool,
     ) -> Option<LostDiskStep> {
         // An older release cannot store that a slot is vacant, and would forget it as the leader.
         if self.version.kontiki < Version::VOTER_SLOTS {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::tree::CollectTree as _;
 use crate::common::version::Version;
@@ -82,8 +82,7 @@ pub(crate) enum Leaving {
 /// A removed server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Tombstone {
-    /// The [`raft_id`](NodeId::raft_id) of the server.
-    pub(crate) id: u64,
+    pub(crate) id: RaftId,
     /// The index of the entry that removed the server. 0 in a change that is not in the log yet.
     pub(crate) index: u64,
     /// Whether the server was removed because it had not responded.
@@ -117,7 +116,7 @@ impl Membership {
 
     /// Returns this membership with only one of its members, or with its removal.
     pub(crate) fn only(&self, id: NodeId) -> Self {
-        let removal = self.tombstones.iter().filter(|removed| removed.id == id.raft_id());
+        let removal = self.tombstones.iter().filter(|removed| removed.id == id.to_raft());
         Self {
             tombstones: removal.filter(|_| self.removal(id).is_some()).copied().collect(),
             index: self.index,
@@ -251,16 +250,16 @@ impl Membership {
     /// Returns whether a majority of the voters has a property, by their
     /// [`raft_id`](NodeId::raft_id). In a joint configuration, this must also be true for the old
     /// voters. A witness is one of them.
-    pub(crate) fn has_majority(&self, has_property: impl Fn(u64) -> bool) -> bool {
+    pub(crate) fn has_majority(&self, has_property: impl Fn(RaftId) -> bool) -> bool {
         self.quorums().all(|voters| {
-            voters.iter().filter(|id| has_property(id.raft_id())).count() > voters.len() / 2
+            voters.iter().filter(|id| has_property(id.to_raft())).count() > voters.len() / 2
         })
     }
 
     /// Returns the voters with the witness, and in a joint configuration also the old ones.
     fn quorums(&self) -> impl Iterator<Item = Vec<NodeId>> {
-        let ids = |voters: &mut dyn Iterator<Item = &Member>, witness: Option<u64>| {
-            voters.map(|voter| voter.id).chain(witness.map(NodeId::from)).collect()
+        let ids = |voters: &mut dyn Iterator<Item = &Member>, witness: Option<RaftId>| {
+            voters.map(|voter| voter.id).chain(witness.map(RaftId::to_node)).collect()
         };
         let old =
             self.is_joint().then(|| ids(&mut self.outgoing_voters(), self.outgoing_witness()));
@@ -279,15 +278,15 @@ impl Membership {
         self.members.values().chain(leaving)
     }
 
-    pub(crate) fn by_raft_id(&self, id: u64) -> Option<&Member> {
-        self.all_members().find(|member| member.id.raft_id() == id)
+    pub(crate) fn by_raft_id(&self, id: RaftId) -> Option<&Member> {
+        self.all_members().find(|member| member.id.to_raft() == id)
     }
 
     /// Returns how this server was removed. Returns `None` while the server is still a voter of the
     /// old configuration.
     pub(crate) fn removal(&self, id: NodeId) -> Option<Removed> {
         let Tombstone { id, index, by_autopilot } =
-            *self.tombstones.iter().rfind(|removed| removed.id == id.raft_id())?;
+            *self.tombstones.iter().rfind(|removed| removed.id == id.to_raft())?;
         // The index is unknown in data of format version 0.
         let index = self.positions().of(EntryIndex(index.min(self.index)));
         self.by_raft_id(id).is_none().then_some(Removed { index, by_autopilot })
@@ -296,7 +295,7 @@ impl Membership {
     /// Returns an id that counts as that of the server which was removed last.
     #[cfg(feature = "operator")]
     pub(crate) fn last_removed(&self) -> Option<NodeId> {
-        self.tombstones.last().map(|removed| NodeId::from(removed.id))
+        self.tombstones.last().map(|removed| removed.id.to_node())
     }
 
     /// Returns whether a cluster can have this membership: there is a voter, and all ids have
@@ -304,9 +303,9 @@ impl Membership {
     pub(crate) fn is_valid(&self) -> bool {
         let mut known = BTreeMap::new();
         let mut all = self.members.keys().chain(self.outgoing.keys());
-        all.all(|id| *known.entry(id.raft_id()).or_insert(*id) == *id)
+        all.all(|id| *known.entry(id.to_raft()).or_insert(*id) == *id)
             && self.voters().next().is_some()
-            && self.witness().is_none_or(|id| id != 0 && self.by_raft_id(id).is_none())
+            && self.witness().is_none_or(|id| id.is_valid() && self.by_raft_id(id).is_none())
     }
 
     /// Returns whether this membership, and a joint configuration after it, fit into a message.

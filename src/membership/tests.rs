@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::common::fixture;
-use crate::common::id::ClusterId;
+use crate::common::id::{ClusterId, RaftId};
 
 #[test]
 fn encoding_of_memberships_does_not_change() {
@@ -53,7 +53,11 @@ fn encoding_of_changes_does_not_change() {
 #[test]
 fn encoding_of_records_does_not_change() {
     let kinds = [StepKind::Learner, StepKind::Remove, StepKind::Voter];
-    let steps = kinds.into_iter().zip(4..).map(|(kind, id)| change::Step { kind, id }).collect();
+    let steps = kinds
+        .into_iter()
+        .zip(4..)
+        .map(|(kind, id)| change::Step { kind, id: RaftId(id) })
+        .collect();
     let after = Membership { index: 0, ..first() };
     let decode = |bytes| ChangeRecord::decode(bytes).ok();
     fixture::check(part(2), &[ChangeRecord { steps, after }], ChangeRecord::encode, decode);
@@ -84,7 +88,7 @@ fn first() -> Membership {
 }
 
 fn complete() -> Membership {
-    let removed = |id, by_autopilot| Tombstone { id, index: id + 1, by_autopilot };
+    let removed = |id, by_autopilot| Tombstone { id: RaftId(id), index: id + 1, by_autopilot };
     Membership {
         index: 20,
         is_version_held: true,
@@ -111,14 +115,14 @@ fn witness_is_at_the_end_and_survives_all_changes() {
     };
     let raised = apply(&|now| now.plan(&Change::RaiseVersion).unwrap());
     assert_eq!(raised.version.kontiki, Version::VOTER_SLOTS);
-    apply(&|now| now.plan_witness(now.next_witness_step(9)).unwrap());
-    let added = apply(&|now| now.plan_witness(now.next_witness_step(9)).unwrap());
+    apply(&|now| now.plan_witness(now.next_witness_step(RaftId(9))).unwrap());
+    let added = apply(&|now| now.plan_witness(now.next_witness_step(RaftId(9))).unwrap());
     assert!(added.encode().ends_with(&[0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0]));
 
     let joint = apply(&|now| now.plan(&Change::RemoveWithWitness(2.into())).unwrap());
     assert!(joint.encode().ends_with(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 1]));
-    assert!(joint.has_majority(|id| id != 2) && !joint.has_majority(|id| id == 1));
-    assert_eq!((joint.witness(), apply(&|_| None).witness()), (Some(9), None));
+    assert!(joint.has_majority(|id| id != RaftId(2)) && !joint.has_majority(|id| id == RaftId(1)));
+    assert_eq!((joint.witness(), apply(&|_| None).witness()), (Some(RaftId(9)), None));
 }
 
 fn learner() -> Member {

@@ -7,14 +7,14 @@ use std::fmt;
 
 use super::change::Step;
 use super::{ChangeRecord, Membership, MembershipError, StepKind};
-use crate::common::id::NodeId;
+use crate::common::id::RaftId;
 use crate::common::version::Version;
 
 /// The newest witness of a cluster that has or had one.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct WitnessSlot {
     /// The Raft id of the witness. Each new object in the store gets a new id.
-    pub(crate) id: u64,
+    pub(crate) id: RaftId,
     pub(crate) state: SlotState,
     /// Whether it votes in the old half of a joint configuration.
     pub(crate) is_outgoing: bool,
@@ -37,7 +37,7 @@ pub(crate) enum WitnessStep {
     RaiseVersion,
     /// Removes a lost witness, so that a new one can follow.
     Vacate,
-    Add(u64),
+    Add(RaftId),
 }
 
 /// What a server knows about the witness; see [`Status::witness`](crate::Status::witness).
@@ -144,21 +144,21 @@ impl Membership {
     }
 
     /// Returns the witness of the new configuration.
-    pub(crate) fn voting_witness(&self) -> Option<u64> {
+    pub(crate) fn voting_witness(&self) -> Option<RaftId> {
         self.witness_slot.filter(|slot| slot.state == SlotState::Voter).map(|slot| slot.id)
     }
 
-    pub(crate) fn outgoing_witness(&self) -> Option<u64> {
+    pub(crate) fn outgoing_witness(&self) -> Option<RaftId> {
         self.witness_slot.filter(|slot| slot.is_outgoing && self.is_joint()).map(|slot| slot.id)
     }
 
     /// Returns the witness that votes in either half of the configuration.
-    pub(crate) fn witness(&self) -> Option<u64> {
+    pub(crate) fn witness(&self) -> Option<RaftId> {
         self.voting_witness().or_else(|| self.outgoing_witness())
     }
 
     /// Returns the last witness that the cluster had, also if it was removed.
-    pub(crate) fn newest_witness(&self) -> Option<u64> {
+    pub(crate) fn newest_witness(&self) -> Option<RaftId> {
         self.witness_slot.map(|slot| slot.id)
     }
 
@@ -189,7 +189,7 @@ impl Membership {
     }
 
     /// Returns the next step towards the new witness `id`.
-    pub(crate) fn next_witness_step(&self, id: u64) -> WitnessStep {
+    pub(crate) fn next_witness_step(&self, id: RaftId) -> WitnessStep {
         match self.version.kontiki < Version::WITNESS {
             true => WitnessStep::RaiseVersion,
             false if self.has_witness() => WitnessStep::Vacate,
@@ -210,7 +210,7 @@ impl Membership {
             WitnessStep::Vacate => steps.extend(after.remove_witness(SlotState::Wanted)),
             WitnessStep::Add(id) => {
                 if self.by_raft_id(id).is_some() {
-                    return Err(MembershipError::UsedId { id: NodeId::from(id) });
+                    return Err(MembershipError::UsedId { id: id.to_node() });
                 }
                 if after.has_first_autopilot() {
                     // The encoding omits the initial settings of autopilot. This forces them in,

@@ -97,7 +97,7 @@ impl PeerContacts {
     }
 
     fn health(&self, id: NodeId) -> Option<MemberHealth> {
-        Some(self.survey.as_ref()?.member(id.raft_id())?.health)
+        Some(self.survey.as_ref()?.member(id.to_raft())?.health)
     }
 }
 
@@ -110,7 +110,7 @@ impl OperatorApi {
     ) -> usize {
         let is_ready = self.raft.status().witness == Some(WitnessStatus::Ready);
         let witness = membership.witness().filter(|_| is_ready);
-        let servers = membership.spare_voters(|id| Some(id.raft_id()) == witness || responds(id));
+        let servers = membership.spare_voters(|id| Some(id.to_raft()) == witness || responds(id));
         let works = |id: NodeId| membership.member(id).is_some() && responds(id);
         let groups = self.groups.as_ref().map(|groups| groups.tolerated_failures(works));
         groups.map_or(servers, |groups| groups.min(servers))
@@ -148,7 +148,7 @@ impl OperatorApi {
             request.since = survey.since;
             let waited = runtime.now().saturating_duration_since(began);
             let is_awaited = |one: &Finding| {
-                let is_heard = |it: &Progress| it.id.raft_id() == one.raft_id && it.recently_active;
+                let is_heard = |it: &Progress| it.id.to_raft() == one.raft_id && it.recently_active;
                 match one.health.responds {
                     true => one.health.works() && !one.has_stored,
                     // If the leader is too old for a survey, this server contacts the others now.

@@ -22,10 +22,10 @@ impl StoppedServer {
         let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some()
             // An operator may notice only after a recovery that it needed a bump.
             || self.bump != Bump::default() && self.others().next().is_none();
-        let can_continue = |id: u64| {
+        let can_continue = |id| {
             let member = self.membership.by_raft_id(id);
             let is_left = member.is_some_and(|member| servers.contains(&member.address));
-            is_left && !(is_stuck && id == self.identity.node.raft_id())
+            is_left && !(is_stuck && id == self.identity.node.to_raft())
         };
         match self.membership.has_majority(can_continue) {
             true => Err(RecoveryError::HasMajority { group: self.identity.group }),

@@ -56,7 +56,7 @@ pub use self::restore::restore_directory;
 use self::skip::Skipped;
 pub use self::skip::{SkipError, SkippedCommand, SkippedKind};
 pub use self::witness::RecoveryLoss;
-use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
+use crate::common::id::{ClusterId, GroupId, LogId, NodeId, RaftId};
 use crate::common::position::{EntryIndex, Positions};
 use crate::core::{DataLoss, membership_at, take_won_term};
 use crate::format_0;
@@ -79,7 +79,7 @@ pub struct StoppedServer {
     skipped: Skipped,
     bump: Bump,
     /// The witness that may still vote for another server.
-    witness: Option<u64>,
+    witness: Option<RaftId>,
     /// The servers of the cluster, if this is a group of a host. The replicas have them as
     /// addresses.
     pub(crate) servers: Option<Arc<BTreeSet<String>>>,
@@ -244,7 +244,7 @@ impl StoppedServer {
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         let mut stored = self.recovered.hard_state;
-        take_won_term(&mut stored, self.id().raft_id());
+        take_won_term(&mut stored, self.id().to_raft());
         let commit = self.positions().of(EntryIndex(stored.commit()));
         HardState { commit, ..stored }
     }
@@ -256,7 +256,7 @@ impl StoppedServer {
     pub fn data_loss(&self) -> Option<String> {
         let state = self.recovered.hard_state;
         let loss = DataLoss::stored_in(state)?;
-        let text = loss.describe(state.term, self.id().raft_id(), &self.membership);
+        let text = loss.describe(state.term, self.id().to_raft(), &self.membership);
         Some(text + if self.servers.is_some() { loss.advice_for_host() } else { "" })
     }
 

@@ -7,7 +7,7 @@ use super::Bump;
 use super::restore::restore_after;
 use super::witness::{open_store, write_final_record};
 use crate::backup::RestoreError;
-use crate::common::id::{ClusterId, NodeId};
+use crate::common::id::{ClusterId, NodeId, RaftId};
 use crate::core::witness::{ObjectId, Record};
 use crate::driver::WitnessStore;
 use crate::runtime::{ByteReader, Runtime};
@@ -137,7 +137,11 @@ impl OldWitness {
         let mut clusters = Vec::new();
         for id in self.listed() {
             let record = read_listed(store, id).await?;
-            clusters.extend(record.filter(|one| ids.contains(&one.server)).map(|_| id.cluster));
+            clusters.extend(
+                record
+                    .filter(|one| one.server.is_some_and(|server| ids.contains(&server.0)))
+                    .map(|_| id.cluster),
+            );
         }
         match clusters.is_empty() {
             true => Err("the name of its object is unknown, and must be given".to_owned()),
@@ -163,6 +167,6 @@ async fn read_listed(store: &WitnessStore, id: ObjectId) -> Result<Option<Record
 fn parse(name: &str) -> Option<ObjectId> {
     let (cluster, witness) = name.split_once('-')?;
     let cluster = ClusterId::from_bytes(u128::from_str_radix(cluster, 16).ok()?.to_be_bytes());
-    let id = ObjectId { cluster, witness: u64::from_str_radix(witness, 16).ok()? };
+    let id = ObjectId { cluster, witness: RaftId(u64::from_str_radix(witness, 16).ok()?) };
     (id.name() == name).then_some(id)
 }

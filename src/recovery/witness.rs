@@ -111,7 +111,7 @@ impl StoppedServer {
     fn loss(&self, record: &Record, written_at: u64) -> RecoveryLoss {
         if record.is_final() {
             RecoveryLoss::Unknown
-        } else if record.is_solo && record.server != self.id().raft_id() {
+        } else if record.is_solo && record.server != Some(self.id().to_raft()) {
             let since = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(written_at));
             RecoveryLoss::Alone { since: since.unwrap_or(SystemTime::UNIX_EPOCH) }
         } else if self.recovered.last < record.end {
@@ -137,7 +137,7 @@ pub(super) async fn write_final_record(
         let (old, written_at, tag) = store.read(id).await.map_err(|one| one.reason().to_owned())?;
         inspect(&old, written_at);
         let (number, nonce) = (old.number + 1, store.runtime.random());
-        let record = Record { number, nonce, server: 0, is_solo: true, ..old };
+        let record = Record { number, nonce, server: None, is_solo: true, ..old };
         if store.replace(id, Some(&tag), &record).await.map_err(|one| one.reason().to_owned())? {
             return Ok(());
         }

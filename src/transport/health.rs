@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::common::codec::{Encoder, Field, fields, variants};
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::error::DecodeError;
 
@@ -84,7 +85,7 @@ pub(crate) struct SurveyRequest {
     /// one of the constants, and later ones repeat the value of the first response.
     pub(crate) since: Tick,
     /// The Raft ids of the members that must show that they reach each other.
-    pub(crate) linked: Vec<u64>,
+    pub(crate) linked: Vec<RaftId>,
 }
 
 impl SurveyRequest {
@@ -107,7 +108,7 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    pub(crate) fn member(&self, raft_id: u64) -> Option<&Finding> {
+    pub(crate) fn member(&self, raft_id: RaftId) -> Option<&Finding> {
         self.members.iter().find(|one| one.raft_id == raft_id)
     }
 
@@ -115,13 +116,14 @@ impl Survey {
     ///
     /// A quorum around one well-connected voter is not enough: if that voter has the shortest log,
     /// no server can win an election.
-    pub(crate) fn connected(&self, mut members: Vec<u64>) -> Vec<u64> {
+    pub(crate) fn connected(&self, mut members: Vec<RaftId>) -> Vec<RaftId> {
         let are_linked = |a, b| {
             let Some((one, other)) = self.member(a).zip(self.member(b)) else { return false };
             one.reaches.contains(&b) || other.reaches.contains(&a) || one.is_old && other.is_old
         };
         loop {
-            let gaps = |a: u64| members.iter().filter(|b| a != **b && !are_linked(a, **b)).count();
+            let gaps =
+                |a: RaftId| members.iter().filter(|b| a != **b && !are_linked(a, **b)).count();
             match members.iter().map(|id| (gaps(*id), *id)).max() {
                 Some((1.., worst)) => members.retain(|id| *id != worst),
                 _ => return members,
@@ -133,7 +135,7 @@ impl Survey {
 /// The health of a member, and what it has shown since a survey began.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Finding {
-    pub(crate) raft_id: u64,
+    pub(crate) raft_id: RaftId,
     pub(crate) health: MemberHealth,
     /// It has proved to run 0.1.3 or earlier, so it cannot test its disk or its links.
     pub(crate) is_old: bool,
@@ -142,7 +144,7 @@ pub(crate) struct Finding {
     pub(crate) has_stored: bool,
     pub(crate) applied: u64,
     /// The members with which it has completed a round trip.
-    pub(crate) reaches: Vec<u64>,
+    pub(crate) reaches: Vec<RaftId>,
 }
 
 fields! { Report { applied, disk_time, disk_hangs, is_full, lags } }

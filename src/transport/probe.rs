@@ -10,9 +10,9 @@ use bytes::Bytes;
 use super::health::{Report, SurveyRequest};
 use super::message::MessageBody;
 use crate::common::codec::{
-    Encoder, Field, Nanos, Rest, conversions, decode, encode, fields, read, tagged_enum,
+    Encoder, Field, Nanos, Rest, ZeroIsNone, conversions, decode, encode, fields, read, tagged_enum,
 };
-use crate::common::id::{GroupId, LogId, NodeId};
+use crate::common::id::{GroupId, LogId, NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::error::DecodeError;
 use crate::membership::LostDiskStep;
@@ -109,10 +109,10 @@ probes! {
         /// From the leader, once in each election timeout. The receiver must look for the `nonce`
         /// in the object, if there is one.
         [9, since 6, Exact] Report {
-            witness: u64, nonce: Option<u64> as ZeroIsNone, is_ready: bool,
+            witness: RaftId, nonce: Option<u64> as ZeroIsNone, is_ready: bool,
         },
         /// The response, and the result of each read.
-        [10, since 6, Exact] Found { witness: u64, is_found: bool },
+        [10, since 6, Exact] Found { witness: RaftId, is_found: bool },
     }
 
     /// Lets the other server of a pair test the store of the witness. `process` is the incarnation
@@ -148,7 +148,7 @@ probes! {
         /// Requests a report. The receiver must also run an fsync if `tests_disk` is set, and send
         /// a request to the members with the Raft ids `peers`.
         [19, since 8, Extensible] Request {
-            stamp: u64, report: Report, tests_disk: bool, peers: Vec<u64>,
+            stamp: u64, report: Report, tests_disk: bool, peers: Vec<RaftId>,
         },
         /// Sent at once, and again with `has_stored` after the fsync. A leader adds whether the
         /// disk of the receiver `is_outpaced`.
@@ -156,7 +156,7 @@ probes! {
             stamp: u64, report: Report, has_stored: bool, is_outpaced: bool,
         },
         /// One of the `peers` has responded.
-        [21, since 8, Extensible] Reached { stamp: u64, peer: u64 },
+        [21, since 8, Extensible] Reached { stamp: u64, peer: RaftId },
     }
 
     /// Lets another server run a check. The result is a [`QueryMessage::Response`].
@@ -207,8 +207,6 @@ impl Length {
 
 /// The layout of a flag that is set by every byte except 0.
 struct NotZero;
-/// The layout of an optional number that is never 0.
-struct ZeroIsNone;
 /// The layout of a last flag that earlier releases lack: the byte 1, or nothing.
 struct Appended;
 
@@ -226,10 +224,6 @@ impl Field<Appended> for bool {
 
 conversions! {
     bool as NotZero => u8 { |flag| u8::from(*flag), |byte| Ok(byte != 0) }
-    Option<u64> as ZeroIsNone => u64 {
-        |number| number.unwrap_or_default(),
-        |number| Ok((number != 0).then_some(number)),
-    }
     Result<(), String> => (bool, String) {
         |result| (result.is_ok(), result.clone().err().unwrap_or_default()),
         |(is_ok, error)| Ok(if is_ok { Ok(()) } else { Err(error) }),

@@ -110,8 +110,9 @@ impl Engine {
     /// Informs the leader as soon as the commit of a change is durable. The next heartbeat would be
     /// later, and a leader that has removed itself sends none.
     pub(super) fn confirm_change(&mut self, index: u64) {
-        let leader = self.raw.raft.leader_id;
-        if leader != raft::INVALID_ID && leader != self.raw.raft.id {
+        if let Some(leader) = self.leader()
+            && leader != self.id()
+        {
             let (kind, term) = (RaftKind::HeartbeatResponse, self.raw.raft.term);
             let message = RaftMessage { kind, term, commit: index, ..RaftMessage::default() };
             self.writes.then_send(Outgoing { to: leader, message });

@@ -9,7 +9,7 @@ use raft::ProgressState;
 
 use super::inspect::Inspection;
 use super::{DataLoss, Engine};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::membership::Membership;
 use crate::transport::{RaftKind, RaftMessage};
 
@@ -73,9 +73,9 @@ impl Engine {
     }
 
     /// Makes the next append to a follower begin after `index`, so that it finds the conflict.
-    pub(super) fn probe_at(&mut self, peer: u64, index: u64) {
+    pub(super) fn probe_at(&mut self, peer: RaftId, index: u64) {
         let next = index.min(self.raw.store().last()) + 1;
-        let progress = self.raw.raft.mut_prs().get_mut(peer);
+        let progress = self.raw.raft.mut_prs().get_mut(peer.0);
         if let Some(progress) = progress.filter(|known| known.state != ProgressState::Snapshot) {
             progress.become_probe();
             progress.next_idx = progress.next_idx.max(next);

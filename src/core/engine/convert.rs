@@ -7,7 +7,7 @@ use protobuf::Message as _;
 use raft::eraftpb::MessageType;
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, EntryType};
 
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::tree::CollectTree as _;
 use crate::config::{Config, Ticks};
 use crate::membership::{ChangeRecord, Membership, Role, StepKind};
@@ -16,9 +16,9 @@ use crate::storage::{Entry, EntryKind, HardState, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
 
 /// Returns the engine's configuration. It replaces every default that is unsafe here.
-pub(super) fn config(id: u64, applied: u64, config: &Config, ticks: Ticks) -> raft::Config {
+pub(super) fn config(id: RaftId, applied: u64, config: &Config, ticks: Ticks) -> raft::Config {
     raft::Config {
-        id,
+        id: id.0,
         applied,
         election_tick: ticks.election,
         heartbeat_tick: ticks.heartbeat,
@@ -109,7 +109,7 @@ fn change_to_engine(record: Bytes) -> Bytes {
     let mut change = ConfChangeV2::default();
     for step in &parsed.steps {
         let mut single = ConfChangeSingle::default();
-        single.node_id = step.id;
+        single.node_id = step.id.0;
         single.change_type = match step.kind {
             StepKind::Learner => ConfChangeType::AddLearnerNode,
             StepKind::Remove => ConfChangeType::RemoveNode,
@@ -130,11 +130,15 @@ pub(super) fn parse_change(data: &Bytes) -> Option<ConfChangeV2> {
     ConfChangeV2::parse_from_bytes(data).ok()
 }
 
-pub(super) fn message_to_engine(from: u64, to: u64, message: RaftMessage) -> eraftpb::Message {
+pub(super) fn message_to_engine(
+    from: RaftId,
+    to: RaftId,
+    message: RaftMessage,
+) -> eraftpb::Message {
     let mut out = eraftpb::Message::default();
     out.msg_type = kind_to_engine(message.kind);
-    out.from = from;
-    out.to = to;
+    out.from = from.0;
+    out.to = to.0;
     out.term = message.term;
     out.log_term = message.log_id.term;
     out.index = message.log_id.index;
@@ -201,8 +205,8 @@ pub(super) fn conf_state(membership: &Membership) -> ConfState {
         }
     }
     state.voters_outgoing = membership.outgoing.keys().map(|id| id.raft_id()).collect();
-    state.voters.extend(membership.voting_witness());
-    state.voters_outgoing.extend(membership.outgoing_witness());
+    state.voters.extend(membership.voting_witness().map(|id| id.0));
+    state.voters_outgoing.extend(membership.outgoing_witness().map(|id| id.0));
     state.auto_leave = membership.is_joint();
     state
 }
@@ -230,12 +234,12 @@ pub(super) fn hard_state_from_engine(state: &eraftpb::HardState) -> HardState {
 }
 
 /// Returns a logger that forwards the engine's log lines to `tracing`.
-pub(super) fn logger(id: u64) -> slog::Logger {
+pub(super) fn logger(id: RaftId) -> slog::Logger {
     slog::Logger::root(slog::Fuse(TracingDrain { id }), slog::o!())
 }
 
 struct TracingDrain {
-    id: u64,
+    id: RaftId,
 }
 
 impl slog::Drain for TracingDrain {
@@ -246,14 +250,14 @@ impl slog::Drain for TracingDrain {
         let text = record.msg();
         match record.level() {
             slog::Level::Critical | slog::Level::Error => {
-                tracing::error!(target: "kontiki::engine", node = self.id, "{text}");
+                tracing::error!(target: "kontiki::engine", node = self.id.0, "{text}");
             }
             slog::Level::Warning => {
-                tracing::warn!(target: "kontiki::engine", node = self.id, "{text}");
+                tracing::warn!(target: "kontiki::engine", node = self.id.0, "{text}");
             }
             // The engine logs many details at this level. kontiki logs the important events itself.
             slog::Level::Info => {
-                tracing::debug!(target: "kontiki::engine", node = self.id, "{text}")
+                tracing::debug!(target: "kontiki::engine", node = self.id.0, "{text}")
             }
             slog::Level::Debug | slog::Level::Trace => {}
         }

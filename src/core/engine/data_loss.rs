@@ -20,6 +20,7 @@
 
 use super::Engine;
 use super::inspect::Inspection;
+use crate::common::id::RaftId;
 use crate::error::StopReason;
 use crate::membership::Membership;
 use crate::storage::HardState;
@@ -41,7 +42,7 @@ impl DataLoss {
     }
 
     /// Says who has lost data in `term`, and what the operator of the server `id` must do.
-    pub(crate) fn describe(self, term: u64, id: u64, membership: &Membership) -> String {
+    pub(crate) fn describe(self, term: u64, id: RaftId, membership: &Membership) -> String {
         // A leader has reported the loss, so a membership with one voter is outdated.
         let is_needed =
             membership.voters().count() > 1 && !membership.has_majority(|voter| voter != id);
@@ -90,10 +91,10 @@ impl DataLoss {
 
 impl Engine {
     /// Judges a message of another leader of a term in which this server has led.
-    pub(super) fn inspect_other_leader(&self, from: u64) -> Inspection {
+    pub(super) fn inspect_other_leader(&self, from: RaftId) -> Inspection {
         // A removed server, for example one that a recovery has left behind, must not stop the
         // cluster. It learns of its removal when it connects, and then rejects all requests.
-        match self.history.current().removal(from.into()) {
+        match self.history.current().removal(from.to_node()) {
             Some(_) => Inspection::Outdated,
             None => Inspection::DataLoss(DataLoss::SplitBrain, None),
         }
@@ -107,7 +108,7 @@ impl Engine {
         self.writes.add(self.writes.last_taken, Vec::new(), Some(state));
         self.writes.must_sync();
         let evidence = evidence.map(|text| format!("{text}: ")).unwrap_or_default();
-        let text = evidence + &loss.describe(term, raft.id, self.history.current());
+        let text = evidence + &loss.describe(term, self.id(), self.history.current());
         self.stop_reason = Some(StopReason::DataLoss(text));
     }
 
@@ -132,11 +133,11 @@ impl Engine {
 
 /// Turns the mark of a won election into the vote of the server `id` for itself. Returns the term
 /// of that election, or 0.
-pub(crate) fn take_won_term(state: &mut HardState, id: u64) -> u64 {
+pub(crate) fn take_won_term(state: &mut HardState, id: RaftId) -> u64 {
     if state.vote != WON_ELECTION {
         return 0;
     }
-    state.vote = id;
+    state.vote = id.0;
     state.term
 }
 

@@ -4,6 +4,7 @@ use raft::StateRole;
 
 use super::Engine;
 use super::backoff::{Election, ElectionBackoff};
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 
 /// The reason why a node may campaign before its election timeout.
@@ -73,8 +74,8 @@ impl Engine {
         self.raw.raft.election_elapsed = 2 * self.election_ticks;
     }
 
-    pub(crate) fn transfer(&mut self, to: u64) {
-        self.guarded(|engine| engine.raw.transfer_leader(to));
+    pub(crate) fn transfer(&mut self, to: RaftId) {
+        self.guarded(|engine| engine.raw.transfer_leader(to.0));
     }
 
     pub(crate) fn hand_over(&mut self) {
@@ -83,11 +84,11 @@ impl Engine {
 
     /// Lets another voter start an election, and steps down. This needs no disk.
     pub(super) fn step_down(&mut self) {
-        let successor = self.successor(&|_| true).map(|voter| voter.id.raft_id());
+        let successor = self.successor(&|_| true).map(|voter| voter.id.to_raft());
         let raft = &mut self.raw.raft;
         raft.bcast_append();
         if let Some(successor) = successor {
-            raft.send_timeout_now(successor);
+            raft.send_timeout_now(successor.0);
         }
         let term = raft.term;
         raft.become_follower(term, raft::INVALID_ID);
@@ -160,7 +161,7 @@ impl Engine {
     /// system, so that runs are reproducible. The engine uses the timeout only in a tick.
     fn fix_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
-        let (id, term) = (raft.id, raft.term);
+        let (id, term) = (RaftId(raft.id), raft.term);
         let ticks = timeout_ticks(self.seed, id, term, self.attempt, self.election_ticks);
         raft.set_randomized_election_timeout(ticks);
     }
@@ -192,8 +193,8 @@ impl Engine {
 ///
 /// The result depends only on the arguments, so it stays the same until the term changes. Pre-votes
 /// do not change the term; `attempt` changes the result for them.
-fn timeout_ticks(seed: u64, id: u64, term: u64, attempt: u64, ticks_min: usize) -> usize {
-    let mixed = [id, term, attempt].iter().fold(seed, |state, &part| splitmix(state ^ part));
+fn timeout_ticks(seed: u64, id: RaftId, term: u64, attempt: u64, ticks_min: usize) -> usize {
+    let mixed = [id.0, term, attempt].iter().fold(seed, |state, &part| splitmix(state ^ part));
     ticks_min + usize::try_from(mixed % ticks_min as u64).expect("below ticks_min")
 }
 
@@ -211,7 +212,7 @@ mod tests {
     #[test]
     fn timeouts_are_in_range_and_differ() {
         let all: std::collections::BTreeSet<_> = (1..200)
-            .map(|n| timeout_ticks(7, n % 5, n, n / 3, 20))
+            .map(|n| timeout_ticks(7, RaftId(n % 5), n, n / 3, 20))
             .inspect(|ticks| assert!((20..40).contains(ticks)))
             .collect();
         assert_eq!(all.len(), 20, "every value of the range is drawn");

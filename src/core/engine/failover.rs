@@ -14,7 +14,7 @@ use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Engine;
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::tick::Tick;
 use crate::transport::probe::Announcement;
 
@@ -25,7 +25,7 @@ pub(super) struct Failover {
     /// The recent announcements, at most one for each other voter.
     others: Vec<OtherVoter>,
     /// The candidate and the term of the last pre-vote that this voter has granted in a vacancy.
-    supported: (u64, u64),
+    supported: Option<(RaftId, u64)>,
 }
 
 /// The evidence of this server that a term has no leader. Times are in ticks.
@@ -33,7 +33,7 @@ pub(super) struct Failover {
 struct Vacancy {
     term: u64,
     /// The leader that is gone, or `None` after a start.
-    leader: Option<u64>,
+    leader: Option<RaftId>,
     /// `None` before the first one.
     next_announcement: Option<Tick>,
     /// From then on, this server relies on its timeout, until another voter announces a vacancy.
@@ -48,7 +48,7 @@ struct Vacancy {
 
 #[derive(Debug)]
 struct OtherVoter {
-    id: u64,
+    id: RaftId,
     announcement: Announcement,
     expires_at: Tick,
 }
@@ -59,7 +59,7 @@ struct Rank {
     log: (u64, u64),
     term: u64,
     priority: i32,
-    id: u64,
+    id: RaftId,
 }
 
 impl Failover {
@@ -69,8 +69,8 @@ impl Failover {
 }
 
 impl Engine {
-    pub(crate) fn handle_gone(&mut self, peer: u64) {
-        if peer == self.raw.raft.leader_id && !self.is_leader() {
+    pub(crate) fn handle_gone(&mut self, peer: RaftId) {
+        if self.leader() == Some(peer) && !self.is_leader() {
             self.guarded(|engine| engine.begin_vacancy(Some(peer)));
         }
     }
@@ -79,13 +79,13 @@ impl Engine {
         self.guarded(|engine| engine.begin_vacancy(None));
     }
 
-    pub(crate) fn handle_vacancy(&mut self, from: u64, announcement: Announcement) {
-        let is_voter = self.raw.raft.prs().conf().voters().contains(from);
+    pub(crate) fn handle_vacancy(&mut self, from: RaftId, announcement: Announcement) {
+        let is_voter = self.raw.raft.prs().conf().voters().contains(from.0);
         if !is_voter || self.is_leader() || !self.may_elect_early() {
             return;
         }
         self.guarded(|engine| {
-            if (from, announcement.term) == (engine.raw.raft.leader_id, engine.raw.raft.term) {
+            if engine.leader() == Some(from) && announcement.term == engine.raw.raft.term {
                 // The leader has restarted. Its further messages must not end the vacancy.
                 engine.raw.raft.leader_id = raft::INVALID_ID;
                 engine.begin_vacancy(Some(from));
@@ -108,8 +108,8 @@ impl Engine {
     }
 
     /// Drops all evidence if `from` is the leader, which has just sent a message.
-    pub(crate) fn refute_vacancy(&mut self, from: u64) {
-        if from == self.raw.raft.leader_id {
+    pub(crate) fn refute_vacancy(&mut self, from: RaftId) {
+        if self.leader() == Some(from) {
             self.failover.vacancy = None;
             self.failover.others.clear();
         }
@@ -127,7 +127,7 @@ impl Engine {
     /// Passes a request for a vote or a pre-vote to the engine, which ignores it for an election
     /// timeout after each message of its leader.
     pub(super) fn step_vote_request(&mut self, request: Message) -> raft::Result<()> {
-        let (raft, candidate) = (&self.raw.raft, (request.from, request.term));
+        let (raft, candidate) = (&self.raw.raft, Some((RaftId(request.from), request.term)));
         // A message of the leader may arrive between the pre-vote and the vote. But the candidate
         // has raised its term by then, which deposes that leader anyway.
         let follows_pre_vote =
@@ -174,7 +174,7 @@ impl Engine {
         self.failover.vacancy = Some(vacancy);
     }
 
-    fn begin_vacancy(&mut self, leader: Option<u64>) {
+    fn begin_vacancy(&mut self, leader: Option<RaftId>) {
         if self.may_elect_early() && !self.has_vacancy() {
             self.failover.vacancy = Some(Vacancy {
                 term: self.raw.raft.term,
@@ -192,7 +192,7 @@ impl Engine {
     /// candidate yields.
     fn yield_to(&mut self, request: &Message) {
         let last = LogId { term: request.log_term, index: request.index };
-        let is_better = self.rank(request.from, request.term - 1, last) > self.own_rank();
+        let is_better = self.rank(RaftId(request.from), request.term - 1, last) > self.own_rank();
         let Some(vacancy) = &mut self.failover.vacancy else { return };
         let raft = &mut self.raw.raft;
         let campaigns = raft.state == StateRole::PreCandidate && vacancy.next_campaign.is_some();
@@ -225,15 +225,16 @@ impl Engine {
 
     /// Returns the ticks between the agreement of the voters and the campaign of this one, or
     /// `None` if too few agree.
-    fn wait_for_turn(&self, gone: Option<u64>) -> Option<u64> {
+    fn wait_for_turn(&self, gone: Option<RaftId>) -> Option<u64> {
         let (raft, others) = (&self.raw.raft, &self.failover.others);
         let announced = |id| others.iter().find(|other| other.id == id).map(|it| it.announcement);
         let has_evidence = |id| {
-            id == raft.id && gone.is_some()
+            id == self.id() && gone.is_some()
                 || announced(id).is_some_and(|it| it.has_evidence && it.term == raft.term)
         };
         let voters = raft.prs().conf().voters().ids();
-        let missing = || voters.iter().filter(|id| *id != raft.id && announced(*id).is_none());
+        let missing =
+            || voters.iter().map(RaftId).filter(|id| *id != self.id() && announced(*id).is_none());
         // A start says nothing about a missing voter. It may be a healthy leader, or the only one
         // with the newest entries, if the started server has an old image of its disk.
         if missing().next().is_some() && !self.history.current().has_majority(has_evidence) {
@@ -246,13 +247,13 @@ impl Engine {
         Some(others.iter().filter(is_earlier).count() as u64 * self.turn_ticks() + grace)
     }
 
-    fn rank(&self, id: u64, term: u64, last: LogId) -> Rank {
+    fn rank(&self, id: RaftId, term: u64, last: LogId) -> Rank {
         let priority = self.history.current().by_raft_id(id).map_or(0, |voter| voter.priority);
         Rank { log: (last.term, last.index), term, priority, id }
     }
 
     fn own_rank(&self) -> Rank {
-        self.rank(self.raw.raft.id, self.raw.raft.term, self.log().last_id())
+        self.rank(self.id(), self.raw.raft.term, self.log().last_id())
     }
 
     /// The protocol of the witness relies on timeouts. The only voter waits, so that a leader can

@@ -12,7 +12,7 @@ impl Engine {
     }
 
     pub(super) fn tick_health(&mut self) {
-        self.health.handle_tick(self.raw.raft.term, self.raw.raft.leader_id);
+        self.health.handle_tick(self.raw.raft.term, self.leader());
         if self.is_leader() {
             self.observe_progress();
             let newer = self.unapplied_membership();
@@ -25,7 +25,7 @@ impl Engine {
         self.health.handle_progress(&LeaderLog {
             committed: log.committed,
             last: log.last_index(),
-            matched: &|id| members.get(id).map_or(0, |progress| progress.matched),
+            matched: &|id| members.get(id.0).map_or(0, |progress| progress.matched),
         });
     }
 
@@ -62,7 +62,7 @@ impl Engine {
     /// Returns the best other voter to replace this leader, of those that are eligible.
     pub(crate) fn successor(&self, is_eligible: &dyn Fn(&Member) -> bool) -> Option<&Member> {
         let (raft, voters) = (&self.raw.raft, self.history.current().voters());
-        let others = voters.filter(|voter| voter.id.raft_id() != raft.id && is_eligible(voter));
+        let others = voters.filter(|voter| voter.id.to_raft() != self.id() && is_eligible(voter));
         others.max_by_key(|voter| {
             let matched = raft.prs().get(voter.id.raft_id()).map_or(0, |one| one.matched);
             self.health.rank_as_successor(voter, matched)

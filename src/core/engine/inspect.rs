@@ -4,7 +4,7 @@
 use raft::{ProgressState, StateRole};
 
 use super::{DataLoss, Engine, convert};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::version::{UnsupportedVersion, Version};
 use crate::membership::{ChangeRecord, Membership};
 use crate::storage::{Entry, EntryKind, MAX_INDEX};
@@ -34,15 +34,15 @@ pub(crate) enum Inspection {
 
 impl Engine {
     /// Checks a message and passes it to the engine if it is valid.
-    pub(super) fn step_checked(&mut self, from: u64, mut message: RaftMessage) {
-        if self.raw.raft.prs().get(from).is_some() {
+    pub(super) fn step_checked(&mut self, from: RaftId, mut message: RaftMessage) {
+        if self.raw.raft.prs().get(from.0).is_some() {
             self.health.handle_message(from, message.kind);
             self.note_partner(from, &message);
         }
         self.guarded(|engine| match engine.inspect(from, &mut message) {
             Inspection::Valid => {
                 let requests_vote = matches!(message.kind, RaftKind::PreVote | RaftKind::Vote);
-                let message = convert::message_to_engine(from, engine.raw.raft.id, message);
+                let message = convert::message_to_engine(from, engine.id(), message);
                 let done = match requests_vote {
                     true => engine.step_vote_request(message),
                     false => engine.step_with_limit(message),
@@ -64,10 +64,10 @@ impl Engine {
     }
 
     /// Checks a message from `from`, and corrects two kinds that the engine handles incorrectly.
-    pub(super) fn inspect(&self, from: u64, message: &mut RaftMessage) -> Inspection {
+    pub(super) fn inspect(&self, from: RaftId, message: &mut RaftMessage) -> Inspection {
         let is_malformed = !(1..=MAX_TERM).contains(&message.term)
-            || from == 0
-            || from == self.raw.raft.id
+            || !from.is_valid()
+            || from == self.id()
             || self.is_witness(from)
             || message.snapshot.is_some() != (message.kind == RaftKind::Snapshot)
             || !message.entries.is_empty() && message.kind != RaftKind::Append
@@ -155,7 +155,7 @@ impl Engine {
         }
     }
 
-    fn inspect_append_response(&self, from: u64, message: &mut RaftMessage) -> Inspection {
+    fn inspect_append_response(&self, from: RaftId, message: &mut RaftMessage) -> Inspection {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader || message.term != raft.term {
             return Inspection::Valid;
@@ -166,7 +166,7 @@ impl Engine {
         if message.log_id.index > raft.raft_log.last_index() {
             return Inspection::Malformed;
         }
-        let Some(progress) = raft.prs().get(from) else { return Inspection::Outdated };
+        let Some(progress) = raft.prs().get(from.0) else { return Inspection::Outdated };
         if !message.reject {
             // After a snapshot, the engine probes at its end. A late acknowledgement of compacted
             // entries would move it back before the log, and it would send another snapshot. These
@@ -239,7 +239,7 @@ fn is_well_formed(entry: &Entry) -> bool {
     match entry.kind {
         EntryKind::Change if !entry.data.is_empty() => ChangeRecord::decode(entry.data.clone())
             .is_ok_and(|record| {
-                !record.steps.is_empty() && record.steps.iter().all(|step| step.id != 0)
+                !record.steps.is_empty() && record.steps.iter().all(|step| step.id.is_valid())
             }),
         EntryKind::Application | EntryKind::Change | EntryKind::Session | EntryKind::System => true,
         EntryKind::Empty => entry.data.is_empty(),

@@ -60,7 +60,7 @@ use super::health::HealthModel;
 use super::history::History;
 use super::output::{ChangeOutcome, Output};
 use super::promises::Promises;
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::version::Version;
 use crate::error::{StopReason, panic_text};
 use crate::membership::Membership;
@@ -94,7 +94,7 @@ pub(super) struct Engine {
     /// The newest `Ready` whose write is durable.
     durable: u64,
     /// The term and the vote that were last submitted for writing.
-    vote: (u64, u64),
+    vote: (u64, Option<RaftId>),
     /// W1: the newest `Ready` that changed the term or the vote.
     vote_barrier: u64,
     /// W3: the newest `Ready` that replaced entries submitted earlier.
@@ -118,7 +118,7 @@ pub(super) struct Engine {
     promises: Promises,
     witness: Option<Box<Witness>>,
     /// Peers to which the engine tried to send a snapshot that a newer one has replaced.
-    outdated_snapshot_sends: Vec<u64>,
+    outdated_snapshot_sends: Vec<RaftId>,
     /// The last change that this node proposed, if its outcome is open, and whether it is joint.
     pending_change: Option<(LogId, bool)>,
     /// Outcomes of changes, each with the `Ready` that must be durable before it is reported.
@@ -131,7 +131,7 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(crate) fn handle_message(&mut self, from: u64, message: RaftMessage) {
+    pub(crate) fn handle_message(&mut self, from: RaftId, message: RaftMessage) {
         if message.kind == RaftKind::Snapshot {
             // Snapshots arrive as streams. The engine sees this message only after the snapshot
             // is stored, because it would assume that the snapshot is available.
@@ -141,7 +141,7 @@ impl Engine {
         self.step_checked(from, message);
     }
 
-    pub(crate) fn handle_snapshot(&mut self, from: u64, message: RaftMessage) {
+    pub(crate) fn handle_snapshot(&mut self, from: RaftId, message: RaftMessage) {
         self.staged_snapshot.clone_from(&message.snapshot);
         self.step_checked(from, message);
         if self.installing.is_none() {
@@ -243,13 +243,13 @@ impl Engine {
         self.guarded(|engine| engine.remove_entries(to));
     }
 
-    pub(crate) fn handle_unreachable(&mut self, peer: u64) {
-        self.guarded(|engine| engine.raw.report_unreachable(peer));
+    pub(crate) fn handle_unreachable(&mut self, peer: RaftId) {
+        self.guarded(|engine| engine.raw.report_unreachable(peer.0));
     }
 
-    pub(crate) fn handle_snapshot_sent(&mut self, peer: u64, arrived: bool) {
+    pub(crate) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
-        self.guarded(|engine| engine.raw.report_snapshot(peer, status));
+        self.guarded(|engine| engine.raw.report_snapshot(peer.0, status));
     }
 
     pub(crate) fn send_heartbeats(&mut self) {

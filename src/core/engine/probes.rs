@@ -10,7 +10,7 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Engine;
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::tick::Tick;
 use crate::config::Ticks;
 
@@ -22,9 +22,9 @@ pub(super) struct Probes {
     max_pause: u64,
     /// All times are in ticks.
     now: Tick,
-    sent: BTreeMap<u64, Probe>,
+    sent: BTreeMap<RaftId, Probe>,
     /// When each follower may receive an append beyond the maximum in flight.
-    next_extra: BTreeMap<u64, Tick>,
+    next_extra: BTreeMap<RaftId, Tick>,
 }
 
 struct Probe {
@@ -55,7 +55,7 @@ impl Probes {
     }
 
     /// Returns whether a probe with the entries after `previous` may be sent to `peer` now.
-    pub(super) fn may_send(&mut self, peer: u64, previous: LogId) -> bool {
+    pub(super) fn may_send(&mut self, peer: RaftId, previous: LogId) -> bool {
         let last = self.sent.get(&peer).filter(|probe| probe.previous == previous);
         let pause = match last {
             Some(probe) if self.now < probe.resend_at => return false,
@@ -67,7 +67,7 @@ impl Probes {
     }
 
     /// Returns whether `peer` may receive an append beyond the maximum in flight now.
-    fn may_send_extra(&mut self, peer: u64) -> bool {
+    fn may_send_extra(&mut self, peer: RaftId) -> bool {
         let next = self.next_extra.entry(peer).or_default();
         let may_send = self.now >= *next;
         if may_send {
@@ -77,13 +77,13 @@ impl Probes {
     }
 
     /// Removes the probe of a follower that acknowledges entries again.
-    pub(super) fn end(&mut self, peer: u64) {
+    pub(super) fn end(&mut self, peer: RaftId) {
         self.sent.remove(&peer);
     }
 }
 
 impl Engine {
-    pub(crate) fn resume_probes(&mut self, peer: u64) {
+    pub(crate) fn resume_probes(&mut self, peer: RaftId) {
         self.probes.end(peer);
     }
 
@@ -94,8 +94,9 @@ impl Engine {
     /// slow connection.
     pub(super) fn step_with_limit(&mut self, message: Message) -> raft::Result<()> {
         self.adapt_window(&message);
-        let (from, leads) = (message.from, self.is_leader() && message.term == self.raw.raft.term);
-        let progress = self.raw.raft.mut_prs().get_mut(from);
+        let (from, leads) =
+            (RaftId(message.from), self.is_leader() && message.term == self.raw.raft.term);
+        let progress = self.raw.raft.mut_prs().get_mut(from.0);
         let full = progress.filter(|progress| {
             let is_heartbeat = message.msg_type == MessageType::MsgHeartbeatResponse;
             let is_full = progress.state == ProgressState::Replicate && progress.ins.full();
@@ -109,7 +110,7 @@ impl Engine {
         });
         let done = self.raw.step(message);
         if let Some(in_flight) = in_flight
-            && let Some(progress) = self.raw.raft.mut_prs().get_mut(from)
+            && let Some(progress) = self.raw.raft.mut_prs().get_mut(from.0)
         {
             progress.ins = in_flight;
         }

@@ -5,7 +5,7 @@ use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{ProgressState, Ready};
 
 use super::{Engine, convert};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::core::output::Outgoing;
 use crate::core::promises::read_round;
 use crate::storage::{Base, SnapshotMeta};
@@ -32,10 +32,10 @@ impl Engine {
             self.process_committed(&committed, number);
             self.complete_if_idle(number);
             for peer in std::mem::take(&mut self.outdated_snapshot_sends) {
-                self.raw.report_snapshot(peer, raft::SnapshotStatus::Failure);
+                self.raw.report_snapshot(peer.0, raft::SnapshotStatus::Failure);
             }
         }
-        debug_assert!(!self.is_leader() || self.raw.raft.leader_id == self.raw.raft.id);
+        debug_assert!(!self.is_leader() || self.leader() == Some(self.id()));
         let stable = self.raw.raft.raft_log.persisted.min(self.raw.raft.raft_log.committed);
         let unneeded = self.applied.min(self.replicated_to(|_| true));
         // A large state takes minutes to load, and the entries of this time are read from the disk.
@@ -71,8 +71,8 @@ impl Engine {
 
     fn changes_vote(&mut self, ready: &Ready) -> bool {
         let Some(state) = ready.hs() else { return false };
-        let changed = (state.term, state.vote) != self.vote;
-        self.vote = (state.term, state.vote);
+        let changed = (state.term, RaftId::new(state.vote)) != self.vote;
+        self.vote = (state.term, RaftId::new(state.vote));
         changed
     }
 
@@ -92,28 +92,29 @@ impl Engine {
     }
 
     fn plan_message(&mut self, message: &mut eraftpb::Message, immediately: bool) {
+        let to = RaftId(message.to);
         let snapshot = self.raw.store().snapshot_meta();
         let Some(mut converted) = convert::message_from_engine(message, snapshot) else { return };
-        if self.history.current().newest_witness() == Some(message.to) {
+        if self.history.current().newest_witness() == Some(to) {
             return self.send_to_witness(converted);
         }
         if converted.kind == RaftKind::Snapshot {
             let index = message.get_snapshot().get_metadata().index;
             match &converted.snapshot {
                 Some(meta) if self.raw.store().snapshot_index() == index => {
-                    self.output.snapshots.push((message.to, meta.clone()));
+                    self.output.snapshots.push((to, meta.clone()));
                 }
-                _ => self.outdated_snapshot_sends.push(message.to),
+                _ => self.outdated_snapshot_sends.push(to),
             }
             return;
         }
-        if converted.kind == RaftKind::Append && !self.may_send_append(message.to, &converted) {
+        if converted.kind == RaftKind::Append && !self.may_send_append(to, &converted) {
             return;
         }
         self.limit_confirmation(&mut converted);
         self.add_term(&mut converted);
         self.promises.add_promise(&mut converted);
-        let outgoing = Outgoing { to: message.to, message: converted };
+        let outgoing = Outgoing { to, message: converted };
         if immediately {
             self.output.messages.push(outgoing);
         } else {
@@ -122,8 +123,8 @@ impl Engine {
     }
 
     /// Drops copies of a probe that the follower may still acknowledge.
-    fn may_send_append(&mut self, peer: u64, append: &RaftMessage) -> bool {
-        let progress = self.raw.raft.prs().get(peer);
+    fn may_send_append(&mut self, peer: RaftId, append: &RaftMessage) -> bool {
+        let progress = self.raw.raft.prs().get(peer.0);
         if progress.is_none_or(|progress| progress.state != ProgressState::Probe) {
             self.probes.end(peer);
             return true;

@@ -8,7 +8,7 @@ use super::{
     ElectionBackoff, Engine, Failover, HealthModel, History, LogCache, Output, Probes, Promises,
     Windows, Writes, convert, take_won_term,
 };
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::core::Start;
 use crate::core::history::decode;
 
@@ -17,7 +17,7 @@ impl Engine {
     /// The state machine has begun the entry `state`, and completed the one at `applied`.
     pub(crate) fn start(start: Start<'_>, state: LogId, applied: u64) -> Result<Self, String> {
         let Start { id, config, ticks, seed, mut recovered, snapshot, applied: at } = start;
-        let (id, base, last) = (id.raft_id(), recovered.base.log_id, recovered.last);
+        let (id, base, last) = (id.to_raft(), recovered.base.log_id, recovered.last);
         // W7, W2: no entry that was known to be committed may be missing.
         let commit = recovered.hard_state.commit;
         if commit > last.index {
@@ -59,7 +59,7 @@ impl Engine {
             history,
             writes: Writes::new(last.index, Arc::clone(&config.limits)),
             durable: 0,
-            vote: (term, vote),
+            vote: (term, RaftId::new(vote)),
             vote_barrier: 0,
             truncate_barrier: 0,
             change_barrier: 0,

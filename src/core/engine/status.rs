@@ -3,17 +3,17 @@
 use raft::{ProgressState, StateRole};
 
 use super::{Engine, HealthModel, History, LogCache, Promises};
+use crate::common::id::RaftId;
 use crate::error::StopReason;
 use crate::results::status::RaftRole;
 
 /// The state of this server in the Raft algorithm.
 pub(crate) struct Status<'a> {
-    pub(crate) id: u64,
+    pub(crate) id: RaftId,
     pub(crate) term: u64,
     pub(crate) role: RaftRole,
-    /// The leader, or 0 if it is unknown.
-    pub(crate) leader: u64,
-    pub(crate) transfer_target: Option<u64>,
+    pub(crate) leader: Option<RaftId>,
+    pub(crate) transfer_target: Option<RaftId>,
     /// The number of elections that this node has started because it had no leader.
     pub(crate) elections: u64,
     /// The last durable entry.
@@ -41,15 +41,15 @@ impl Engine {
     pub(crate) fn status(&self) -> Status<'_> {
         let raft = &self.raw.raft;
         Status {
-            id: raft.id,
+            id: self.id(),
             term: raft.term,
             role: match raft.state {
                 StateRole::Follower => RaftRole::Follower,
                 StateRole::Leader => RaftRole::Leader,
                 StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
             },
-            leader: raft.leader_id,
-            transfer_target: raft.lead_transferee,
+            leader: self.leader(),
+            transfer_target: raft.lead_transferee.map(RaftId),
             elections: self.attempt,
             stored: raft.raft_log.persisted,
             committed: raft.raft_log.committed,
@@ -62,25 +62,33 @@ impl Engine {
         }
     }
 
+    pub(super) fn id(&self) -> RaftId {
+        RaftId(self.raw.raft.id)
+    }
+
+    pub(super) fn leader(&self) -> Option<RaftId> {
+        RaftId::new(self.raw.raft.leader_id)
+    }
+
     pub(crate) fn log(&self) -> &LogCache {
         self.raw.store()
     }
 
     /// Returns the progress of a member, or `None` for other servers.
-    pub(crate) fn progress(&self, id: u64) -> Option<PeerProgress> {
-        let progress = self.raw.raft.prs().get(id)?;
+    pub(crate) fn progress(&self, id: RaftId) -> Option<PeerProgress> {
+        let progress = self.raw.raft.prs().get(id.0)?;
         let receives_snapshot = progress.state == ProgressState::Snapshot;
         Some(PeerProgress { matched: progress.matched, receives_snapshot })
     }
 
     /// Returns the last entry that all selected members have acknowledged. There is no limit on
     /// followers, which send no entries.
-    pub(crate) fn replicated_to(&self, is_selected: impl Fn(u64) -> bool) -> u64 {
+    pub(crate) fn replicated_to(&self, is_selected: impl Fn(RaftId) -> bool) -> u64 {
         if !self.is_leader() {
             return u64::MAX;
         }
-        let selected = self.raw.raft.prs().iter();
-        let selected = selected.filter(|(id, _)| is_selected(**id) && !self.is_witness(**id));
+        let selected = self.raw.raft.prs().iter().map(|(id, progress)| (RaftId(*id), progress));
+        let selected = selected.filter(|(id, _)| is_selected(*id) && !self.is_witness(*id));
         selected.map(|(_, progress)| progress.matched).min().unwrap_or_default()
     }
 

@@ -3,7 +3,7 @@
 pub(crate) use super::election::splitmix;
 pub(crate) use super::inspect::Inspection;
 use super::{Engine, convert};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::config::{Config, Ticks};
 use crate::storage::Entry;
 use crate::transport::RaftMessage;
@@ -13,7 +13,7 @@ pub(crate) const TRANSFER: &[u8] = raft::CAMPAIGN_TRANSFER;
 
 /// Checks a configuration with the engine's own rules.
 pub(crate) fn check_config(config: &Config, ticks: Ticks) -> Result<(), String> {
-    convert::config(1, 0, config, ticks).validate().map_err(|error| error.to_string())
+    convert::config(RaftId(1), 0, config, ticks).validate().map_err(|error| error.to_string())
 }
 
 /// Returns as many entries as the engine puts into one message.
@@ -25,7 +25,7 @@ pub(crate) fn one_message(entries: impl Iterator<Item = Entry>, max_bytes: u64) 
 
 impl Engine {
     pub(crate) fn inspection(&self, from: u64, message: &mut RaftMessage) -> Inspection {
-        self.inspect(from, message)
+        self.inspect(RaftId(from), message)
     }
 
     /// Asserts that the configuration of raft-rs has the members of the membership.

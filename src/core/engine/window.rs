@@ -12,9 +12,10 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Engine;
+use crate::common::id::RaftId;
 
 /// The windows that are smaller than `Config::max_inflight_appends`, by their followers.
-pub(super) type Windows = BTreeMap<u64, usize>;
+pub(super) type Windows = BTreeMap<RaftId, usize>;
 
 impl Engine {
     /// Adapts the window of a follower to its response, before the engine sends further appends.
@@ -30,10 +31,10 @@ impl Engine {
         if !is_leader || response.term != raft.term || !is_new {
             return;
         }
-        let old = self.windows.remove(&response.from).unwrap_or(raft.max_inflight);
+        let old = self.windows.remove(&RaftId(response.from)).unwrap_or(raft.max_inflight);
         let new = if response.reject { old.div_ceil(2) } else { old + 1 }.min(raft.max_inflight);
         if new < raft.max_inflight {
-            self.windows.insert(response.from, new);
+            self.windows.insert(RaftId(response.from), new);
         }
         raft.adjust_max_inflight_msgs(response.from, new);
     }
@@ -43,9 +44,9 @@ impl Engine {
         let (is_leader, raft) = (self.is_leader(), &mut self.raw.raft);
         self.windows.retain(|&peer, _| {
             if !is_leader {
-                raft.adjust_max_inflight_msgs(peer, raft.max_inflight);
+                raft.adjust_max_inflight_msgs(peer.0, raft.max_inflight);
             }
-            is_leader && raft.prs().get(peer).is_some()
+            is_leader && raft.prs().get(peer.0).is_some()
         });
     }
 }

@@ -1,7 +1,7 @@
 //! Connects the engine with the proxy of the witness. `src/core/witness` has the protocol.
 
 use super::{Engine, convert};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::core::witness::{NonVoter, Operation, Outcome, Partner, View, WitnessProxy};
 use crate::error::StopReason;
 use crate::transport::{RaftKind, RaftMessage};
@@ -33,7 +33,7 @@ impl Engine {
         operation
     }
 
-    pub(crate) fn handle_witness_outcome(&mut self, id: u64, outcome: Outcome) {
+    pub(crate) fn handle_witness_outcome(&mut self, id: RaftId, outcome: Outcome) {
         self.guarded(|engine| {
             let view = engine.view();
             let Some(witness) = engine.witness.as_mut().filter(|one| one.proxy.witness == id)
@@ -52,7 +52,7 @@ impl Engine {
         });
     }
 
-    pub(super) fn is_witness(&self, id: u64) -> bool {
+    pub(super) fn is_witness(&self, id: RaftId) -> bool {
         self.witness.as_ref().is_some_and(|one| one.proxy.witness == id)
     }
 
@@ -72,12 +72,12 @@ impl Engine {
         }
     }
 
-    pub(super) fn note_partner(&mut self, from: u64, message: &RaftMessage) {
+    pub(super) fn note_partner(&mut self, from: RaftId, message: &RaftMessage) {
         let is_rejection = message.reject
             && matches!(message.kind, RaftKind::PreVoteResponse | RaftKind::VoteResponse);
         // A rejection counts only if the sender and this server form a quorum, so that the sender
         // can be elected instead. In a joint configuration, they may not.
-        let is_pair = |id| id == from || id == self.raw.raft.id;
+        let is_pair = |id| id == from || id == self.id();
         if is_rejection
             && self.history.current().has_majority(is_pair)
             && let Some(witness) = &mut self.witness
@@ -102,7 +102,7 @@ impl Engine {
             self.witness = None;
             return false;
         };
-        let own_id = self.raw.raft.id;
+        let own_id = self.id();
         if !self.is_witness(id) {
             let proxy = WitnessProxy::new(id, own_id, self.election_ticks as u64);
             self.witness = Some(Box::new(Witness { proxy, partner: None }));
@@ -120,7 +120,7 @@ impl Engine {
         has_responses
     }
 
-    fn observe_partner(&mut self, witness_id: u64) {
+    fn observe_partner(&mut self, witness_id: RaftId) {
         let is_leader = self.is_leader();
         let Some(Witness { partner, .. }) = self.witness.as_deref_mut() else { return };
         let raft = &mut self.raw.raft;
@@ -130,15 +130,15 @@ impl Engine {
         }
         // Keeps the progress of the witness in the snapshot state, in which the engine sends no
         // appends. Otherwise, it would read entries from the disk for the witness.
-        if let Some(progress) = raft.mut_prs().get_mut(witness_id) {
+        if let Some(progress) = raft.mut_prs().get_mut(witness_id.0) {
             progress.become_snapshot(u64::MAX);
         }
         let (raft, members) = (&*raft, self.history.current());
         let (last, ticks) = (raft.raft_log.last_index(), self.election_ticks as u64);
         let voters = members.members.values().filter(|one| members.is_voter(one.id));
-        let others = voters.chain(members.outgoing.values()).map(|one| one.id.raft_id());
-        let others = others.filter(|id| *id != raft.id);
-        let matched = others.map(|id| (id, raft.prs().get(id).map_or(0, |one| one.matched)));
+        let others = voters.chain(members.outgoing.values()).map(|one| one.id.to_raft());
+        let others = others.filter(|id| id.0 != raft.id);
+        let matched = others.map(|id| (id, raft.prs().get(id.0).map_or(0, |one| one.matched)));
         partner.get_or_insert_with(|| Partner::new(raft.term, last, ticks)).observe(matched, last);
     }
 

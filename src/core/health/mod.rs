@@ -19,22 +19,22 @@ pub(crate) use self::space::FullDisk;
 pub(super) use self::storing::LeaderLog;
 use self::storing::Replication;
 use self::survey::Evidence;
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::common::version::Version;
 use crate::membership::{Member, Membership};
 use crate::transport::RaftKind;
 use crate::transport::health::{MemberHealth, Report, SurveyRequest};
 
-/// What this server knows about the members, including itself. Its methods take Raft ids.
-#[derive(Debug, Default)]
+/// What this server knows about the members, including itself.
+#[derive(Debug)]
 pub(crate) struct HealthModel {
-    own_id: u64,
+    own_id: RaftId,
     tick: Duration,
     election_ticks: u64,
     now: Tick,
     /// The term and the leader at the last tick.
-    leadership: (u64, u64),
+    leadership: (u64, Option<RaftId>),
     /// The tick at which `leadership` has changed.
     leader_since: Tick,
     /// The commit index, and the last tick at which it has advanced or no entry was pending.
@@ -78,8 +78,20 @@ pub(crate) enum Release {
 }
 
 impl HealthModel {
-    pub(super) fn new(own_id: u64, tick: Duration, election_ticks: usize) -> Self {
-        Self { own_id, tick, election_ticks: election_ticks as u64, ..Self::default() }
+    pub(super) fn new(own_id: RaftId, tick: Duration, election_ticks: usize) -> Self {
+        Self {
+            own_id,
+            tick,
+            election_ticks: election_ticks as u64,
+            now: Tick::START,
+            leadership: (0, None),
+            leader_since: Tick::START,
+            commit: (0, Tick::START),
+            membership_index: 0,
+            members: Vec::new(),
+            is_majority_lost: false,
+            wanted: None,
+        }
     }
 
     pub(super) fn handle_membership(&mut self, membership: &Membership) {
@@ -90,7 +102,7 @@ impl HealthModel {
         self.members.retain(|record| ids.contains(&record.id));
         self.members.reserve_exact(ids.len().saturating_sub(self.members.len()));
         for Member { id, version, .. } in membership.all_members() {
-            let at = self.position(id.raft_id()).unwrap_or_else(|at| {
+            let at = self.position(id.to_raft()).unwrap_or_else(|at| {
                 self.members.insert(at, Record::new(*id, self.now));
                 at
             });
@@ -103,7 +115,7 @@ impl HealthModel {
         }
     }
 
-    pub(super) fn handle_tick(&mut self, term: u64, leader: u64) {
+    pub(super) fn handle_tick(&mut self, term: u64, leader: Option<RaftId>) {
         self.now += 1;
         if std::mem::replace(&mut self.leadership, (term, leader)) == (term, leader) {
             return;
@@ -111,7 +123,7 @@ impl HealthModel {
         (self.leader_since, self.commit.1) = (self.now.saturating_sub(1), self.now);
         for record in &mut self.members {
             record.replication = Replication::new(self.now);
-            if record.id.raft_id() == leader {
+            if leader == Some(record.id.to_raft()) {
                 // A leader ignores requests for votes.
                 record.silence.end();
             }
@@ -120,7 +132,7 @@ impl HealthModel {
 
     /// Records a message of the Raft algorithm. Only a response proves a round trip: a server that
     /// receives nothing still sends requests for votes.
-    pub(super) fn handle_message(&mut self, from: u64, kind: RaftKind) {
+    pub(super) fn handle_message(&mut self, from: RaftId, kind: RaftKind) {
         use RaftKind::{AppendResponse, HeartbeatResponse, PreVoteResponse, VoteResponse};
         let is_response =
             matches!(kind, AppendResponse | HeartbeatResponse | PreVoteResponse | VoteResponse);
@@ -131,32 +143,32 @@ impl HealthModel {
     }
 
     /// Records any other message.
-    pub(super) fn handle_heard(&mut self, from: u64) {
+    pub(super) fn handle_heard(&mut self, from: RaftId) {
         self.update(from, |record, now| record.heard_at = Some(now));
     }
 
     /// Records the response to a request or a probe. It is no use to a leader, whose quorum needs
     /// responses to heartbeats.
-    pub(crate) fn handle_response(&mut self, from: u64) {
+    pub(crate) fn handle_response(&mut self, from: RaftId) {
         if !self.leads() {
             self.update(from, Record::responded);
         }
     }
 
     /// Records a report of a member, or of this server.
-    pub(crate) fn handle_report(&mut self, from: u64, report: Report, release: Release) {
+    pub(crate) fn handle_report(&mut self, from: RaftId, report: Report, release: Release) {
         self.update(from, |record, now| {
             (record.report, record.release) = (Some((report, now)), release);
             record.note_space(report, now);
         });
     }
 
-    pub(crate) fn handle_shutdown(&mut self, id: u64) {
+    pub(crate) fn handle_shutdown(&mut self, id: RaftId) {
         self.update(id, |record, now| record.left_at = Some(now));
     }
 
     /// Returns the health of a member. Other servers do not respond.
-    pub(crate) fn of(&self, id: u64) -> MemberHealth {
+    pub(crate) fn of(&self, id: RaftId) -> MemberHealth {
         let record = self.record(id);
         let report = record.and_then(|record| self.report(record)).unwrap_or_default();
         // The last messages before the shutdown may arrive after the announcement.
@@ -173,38 +185,38 @@ impl HealthModel {
     }
 
     /// Returns whether a round trip to a member has ended within an election timeout.
-    pub(crate) fn responds(&self, id: u64) -> bool {
+    pub(crate) fn responds(&self, id: RaftId) -> bool {
         id == self.own_id || self.record(id).is_some_and(|one| self.is_recent(one.responded_at, 1))
     }
 
     /// Returns whether any message of a member has arrived within an election timeout.
-    pub(crate) fn is_heard(&self, id: u64) -> bool {
+    pub(crate) fn is_heard(&self, id: RaftId) -> bool {
         id == self.own_id || self.record(id).is_some_and(|one| self.is_recent(one.heard_at, 1))
     }
 
     /// Returns the ticks since any message of a member, or since the start of this node.
-    pub(crate) fn unheard_ticks(&self, id: u64) -> u64 {
+    pub(crate) fn unheard_ticks(&self, id: RaftId) -> u64 {
         self.ticks_since(id, |record| record.heard_at)
     }
 
     /// Returns the ticks since the last round trip to a member, or since the start of this node.
-    pub(crate) fn unresponsive_ticks(&self, id: u64) -> u64 {
+    pub(crate) fn unresponsive_ticks(&self, id: RaftId) -> u64 {
         self.ticks_since(id, |record| record.responded_at)
     }
 
-    pub(crate) fn release(&self, id: u64) -> Release {
+    pub(crate) fn release(&self, id: RaftId) -> Release {
         self.record(id).map_or(Release::Current, |record| record.release)
     }
 
     /// Returns whether a member has recently sent a report, which 0.1.3 and earlier never do.
-    pub(super) fn has_reported(&self, id: u64) -> bool {
+    pub(super) fn has_reported(&self, id: RaftId) -> bool {
         let record = self.record(id).filter(|record| record.release == Release::Current);
         record.is_some_and(|record| self.report(record).is_some())
     }
 
     /// Orders the voters that could replace this leader. `matched` is the end of a voter's log.
     pub(super) fn rank_as_successor(&self, voter: &Member, matched: u64) -> impl Ord + use<> {
-        let id = voter.id.raft_id();
+        let id = voter.id.to_raft();
         let (health, silence) = (self.of(id), self.unresponsive_ticks(id));
         let fitness = (health.works(), health.acknowledges(), health.responds);
         // A voter that has missed a heartbeat may just have failed.
@@ -233,7 +245,7 @@ impl HealthModel {
     }
 
     fn leads(&self) -> bool {
-        self.leadership.1 == self.own_id
+        self.leadership.1 == Some(self.own_id)
     }
 
     fn report(&self, record: &Record) -> Option<Report> {
@@ -245,23 +257,23 @@ impl HealthModel {
         at.is_some_and(|at| self.now - at < timeouts * self.election_ticks)
     }
 
-    fn ticks_since(&self, id: u64, at: fn(&Record) -> Option<Tick>) -> u64 {
+    fn ticks_since(&self, id: RaftId, at: fn(&Record) -> Option<Tick>) -> u64 {
         let at = self.record(id).and_then(at).unwrap_or_default();
         if id == self.own_id { 0 } else { self.now - at }
     }
 
-    fn update(&mut self, id: u64, change: impl FnOnce(&mut Record, Tick)) {
+    fn update(&mut self, id: RaftId, change: impl FnOnce(&mut Record, Tick)) {
         if let Ok(at) = self.position(id) {
             change(&mut self.members[at], self.now);
         }
     }
 
-    fn record(&self, id: u64) -> Option<&Record> {
+    fn record(&self, id: RaftId) -> Option<&Record> {
         self.position(id).ok().map(|at| &self.members[at])
     }
 
-    fn position(&self, id: u64) -> Result<usize, usize> {
-        self.members.binary_search_by_key(&id, |record| record.id.raft_id())
+    fn position(&self, id: RaftId) -> Result<usize, usize> {
+        self.members.binary_search_by_key(&id, |record| record.id.to_raft())
     }
 }
 

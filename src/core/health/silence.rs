@@ -5,7 +5,7 @@
 //! refuse connections.
 
 use super::{HealthModel, Record};
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::witness::WitnessVote;
 use crate::membership::Membership;
@@ -27,7 +27,7 @@ impl Silence {
 
 impl HealthModel {
     /// Records an attempt to reach a member that has failed, or needs a response.
-    pub(crate) fn handle_attempt(&mut self, to: u64) {
+    pub(crate) fn handle_attempt(&mut self, to: RaftId) {
         self.update(to, |record, now| record.silence.attempts.get_or_insert((now, now)).1 = now);
     }
 
@@ -43,7 +43,8 @@ impl HealthModel {
             let (is_silent, is_outdated) = self.judge(&self.members[at]);
             let Record { id, ref mut silence, .. } = self.members[at];
             // The members have no reason to respond to a server that they have removed.
-            let is_needed = !is_removed && [0, self.own_id, id.raft_id()].contains(&leader);
+            let is_needed = !is_removed
+                && leader.is_none_or(|leader| leader == self.own_id || leader == id.to_raft());
             match (silence.is_reported, is_silent) {
                 (false, true) if is_needed => events.push(EventKind::MemberSilent { id }),
                 (true, false) => events.push(EventKind::MemberResponds { id }),
@@ -65,10 +66,10 @@ impl HealthModel {
     }
 
     /// Returns the members that send messages, but have not responded to the last attempt.
-    pub(crate) fn doubtful(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn doubtful(&self) -> impl Iterator<Item = RaftId> {
         let is_doubtful =
             |one: &&Record| one.silence.attempts.is_some() && self.is_recent(one.heard_at, 1);
-        self.members.iter().filter(is_doubtful).map(|record| record.id.raft_id())
+        self.members.iter().filter(is_doubtful).map(|record| record.id.to_raft())
     }
 
     /// Returns whether a member has ignored attempts for a long time, and whether the last of them

@@ -6,6 +6,7 @@
 //! send neither, and count as having space.
 
 use super::{HealthModel, REPORT_TIMEOUTS, Record};
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::transport::health::Report;
 
@@ -22,7 +23,7 @@ pub(crate) struct FullDisk {
 
 impl HealthModel {
     /// Records that a member has announced a shortage.
-    pub(crate) fn handle_disk_full(&mut self, from: u64, is_compacting: bool) {
+    pub(crate) fn handle_disk_full(&mut self, from: RaftId, is_compacting: bool) {
         let is_lasting = !self.has_space(from);
         self.update(from, |record, now| {
             record.full_disk = Some(FullDisk { is_compacting, is_lasting, confirmed_at: now });
@@ -30,12 +31,12 @@ impl HealthModel {
     }
 
     /// Records that a member has announced the end of its shortage.
-    pub(crate) fn handle_space_available(&mut self, from: u64) {
+    pub(crate) fn handle_space_available(&mut self, from: RaftId) {
         self.update(from, |record, _| record.full_disk = None);
     }
 
     /// Returns the disk of another member, if it cannot store commands at the moment.
-    pub(crate) fn full_disk(&self, id: u64) -> Option<FullDisk> {
+    pub(crate) fn full_disk(&self, id: RaftId) -> Option<FullDisk> {
         self.current_shortage(self.record(id)?)
     }
 
@@ -45,14 +46,14 @@ impl HealthModel {
     }
 
     /// Returns `false` if a member, or this server, has a lasting shortage.
-    pub(super) fn has_space(&self, id: u64) -> bool {
+    pub(super) fn has_space(&self, id: RaftId) -> bool {
         let Some(disk) = self.record(id).and_then(|record| record.full_disk) else { return true };
         !disk.is_lasting || !self.is_recent(Some(disk.confirmed_at), REPORT_TIMEOUTS)
     }
 
     fn current_shortage(&self, record: &Record) -> Option<FullDisk> {
         let disk = record.full_disk?;
-        let is_peer = record.id.raft_id() != self.own_id;
+        let is_peer = record.id.to_raft() != self.own_id;
         // A full member repeats its announcement with each heartbeat, but announces the end only
         // once. That message may be lost.
         let is_confirmed = self.is_recent(Some(disk.confirmed_at), 1);
@@ -82,8 +83,8 @@ mod tests {
     use crate::core::Release;
     use crate::membership::{Member, Membership};
 
-    const LEADER: u64 = 1;
-    const FOLLOWER: u64 = 2;
+    const LEADER: RaftId = RaftId(1);
+    const FOLLOWER: RaftId = RaftId(2);
     const ELECTION_TICKS: usize = 20;
 
     fn model() -> HealthModel {
@@ -93,13 +94,13 @@ mod tests {
         model
     }
 
-    fn report(model: &mut HealthModel, from: u64, is_full: bool) {
+    fn report(model: &mut HealthModel, from: RaftId, is_full: bool) {
         model.handle_report(from, Report { is_full, ..Report::default() }, Release::Current);
     }
 
     fn pass_election_timeout(model: &mut HealthModel) {
         for _ in 0..ELECTION_TICKS {
-            model.handle_tick(1, LEADER);
+            model.handle_tick(1, Some(LEADER));
         }
     }
 

@@ -2,6 +2,7 @@
 //! faster ones: if all disks are slow, no other leader and no other server would do better.
 
 use super::{HealthModel, Record, Release};
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::membership::Membership;
 use crate::transport::health::{Report, Storing, SurveyRequest};
@@ -11,7 +12,7 @@ pub(in crate::core) struct LeaderLog<'a> {
     pub(in crate::core) committed: u64,
     pub(in crate::core) last: u64,
     /// Returns the last entry that a member has acknowledged.
-    pub(in crate::core) matched: &'a dyn Fn(u64) -> u64,
+    pub(in crate::core) matched: &'a dyn Fn(RaftId) -> u64,
 }
 
 /// What the current leader has observed of a member's log.
@@ -43,7 +44,7 @@ impl HealthModel {
             self.commit = (log.committed, now);
         }
         for Record { id, evidence, replication: it, .. } in &mut self.members {
-            let matched = (log.matched)(id.raft_id());
+            let matched = (log.matched)(id.to_raft());
             if matched > it.matched {
                 // The acknowledgement may have arrived before this tick.
                 evidence.stored(now.saturating_sub(1));
@@ -62,12 +63,12 @@ impl HealthModel {
     pub(in crate::core) fn compare_disks(&mut self, voters: &Membership) {
         for at in 0..self.members.len() {
             let record = &self.members[at];
-            let (id, was_outpaced) = (record.id.raft_id(), record.replication.is_outpaced);
+            let (id, was_outpaced) = (record.id.to_raft(), record.replication.is_outpaced);
             let time = self.reported_disk_ticks(record).unwrap_or_default();
             // With the same limits in both directions, the judgement would flap.
             let weighed = if was_outpaced { 2 * time } else { time };
             let is_faster = |other: &Record| {
-                let other_id = other.id.raft_id();
+                let other_id = other.id.to_raft();
                 other_id != id && self.responds(other_id) && FACTOR * self.pace(other) <= weighed
             };
             // The speed of an idle disk may be from before all disks became slow.
@@ -98,7 +99,7 @@ impl HealthModel {
     }
 
     /// Returns whether this leader knows a quorum with much faster disks than that of a member.
-    pub(crate) fn is_outpaced(&self, id: u64) -> bool {
+    pub(crate) fn is_outpaced(&self, id: RaftId) -> bool {
         self.record(id).is_some_and(|record| record.replication.is_outpaced)
     }
 

@@ -5,6 +5,7 @@
 //! test both. Its caller repeats the request until it has the evidence, or gives up.
 
 use super::{HealthModel, Record, Release};
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::transport::health::{Finding, Survey, SurveyRequest};
 
@@ -14,7 +15,7 @@ pub(super) struct Evidence {
     answered_at: Option<Tick>,
     stored_at: Option<Tick>,
     /// Its round trips to other members.
-    links: Vec<(u64, Tick)>,
+    links: Vec<(RaftId, Tick)>,
 }
 
 impl Evidence {
@@ -22,7 +23,7 @@ impl Evidence {
         self.stored_at = self.stored_at.max(Some(at));
     }
 
-    pub(super) fn retain_links(&mut self, is_member: impl Fn(u64) -> bool) {
+    pub(super) fn retain_links(&mut self, is_member: impl Fn(RaftId) -> bool) {
         self.links.retain(|(peer, _)| is_member(*peer));
     }
 
@@ -34,7 +35,7 @@ impl Evidence {
 impl HealthModel {
     /// Records the response to a health probe of the tick `asked_at`. Returns `false` if the
     /// response to a later one has overtaken it.
-    pub(crate) fn handle_answer(&mut self, from: u64, asked_at: Tick) -> bool {
+    pub(crate) fn handle_answer(&mut self, from: RaftId, asked_at: Tick) -> bool {
         let answered_at = Some(asked_at);
         let is_new = self.record(from).is_some_and(|one| one.evidence.answered_at <= answered_at);
         if is_new {
@@ -46,12 +47,12 @@ impl HealthModel {
     }
 
     /// Records that a member, or this server, has completed an fsync after the tick `at`.
-    pub(crate) fn handle_stored(&mut self, id: u64, at: Tick) {
+    pub(crate) fn handle_stored(&mut self, id: RaftId, at: Tick) {
         self.update(id, |record, _| record.evidence.stored(at));
     }
 
     /// Records that a member has completed a round trip to `peer` after the tick `at`.
-    pub(crate) fn handle_link(&mut self, id: u64, peer: u64, at: Tick) {
+    pub(crate) fn handle_link(&mut self, id: RaftId, peer: RaftId, at: Tick) {
         if let (Ok(position), Ok(_)) = (self.position(id), self.position(peer)) {
             let links = &mut self.members[position].evidence.links;
             match links.iter_mut().find(|(known, _)| *known == peer) {
@@ -78,7 +79,7 @@ impl HealthModel {
     }
 
     /// Returns whether a member has recently responded to a health probe with a report.
-    pub(crate) fn sends_reports(&self, id: u64) -> bool {
+    pub(crate) fn sends_reports(&self, id: RaftId) -> bool {
         let record = self.record(id).filter(|record| record.release == Release::Current);
         record.is_some_and(|record| self.is_recent(record.evidence.answered_at, 1))
     }
@@ -100,7 +101,7 @@ impl HealthModel {
     }
 
     fn finding(&self, record: &Record, since: Tick) -> Finding {
-        let (raft_id, evidence) = (record.id.raft_id(), &record.evidence);
+        let (raft_id, evidence) = (record.id.to_raft(), &record.evidence);
         let mut health = self.of(raft_id);
         let is_first = record.release == Release::First;
         // Only its leader can tell whether such a member responds.
@@ -111,7 +112,7 @@ impl HealthModel {
         let links = evidence.links.iter().filter(|(_, at)| *at >= since);
         let reaches = match is_first {
             // No member can test a link to it, so no leader could stop during an upgrade.
-            true => self.members.iter().map(|peer| peer.id.raft_id()).collect(),
+            true => self.members.iter().map(|peer| peer.id.to_raft()).collect(),
             false => links.map(|(peer, _)| *peer).collect(),
         };
         Finding {
@@ -143,9 +144,12 @@ mod tests {
         for (kontiki, connected) in [(1, 2), (2, 1)] {
             let version = Version { kontiki, application: 1 };
             let other = Member { version, ..Member::voter(2.into(), "b") };
-            let mut model = HealthModel::new(1, Duration::from_millis(50), 20);
+            let mut model = HealthModel::new(RaftId(1), Duration::from_millis(50), 20);
             model.handle_membership(&Membership::first([Member::voter(1.into(), "a"), other]));
-            assert_eq!(model.survey(SurveyRequest::RECENT).connected(vec![1, 2]).len(), connected);
+            assert_eq!(
+                model.survey(SurveyRequest::RECENT).connected(vec![RaftId(1), RaftId(2)]).len(),
+                connected
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::cluster::{Cluster, Disk, Server, voter};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::position::Positions;
 use crate::common::version::Version;
 use crate::config::Config;
@@ -93,12 +93,12 @@ fn batches_are_applied_only_after_the_commit_of_their_beginning_is_durable() {
         entries,
         ..RaftMessage::default()
     };
-    node.handle_message(2, append(LogId { term: 1, index: 1 }, 1, entries));
+    node.handle_message(RaftId(2), append(LogId { term: 1, index: 1 }, 1, entries));
     let written = node.take_write().unwrap();
     node.handle_persisted(written.number);
     assert!(node.take_apply().is_none(), "nothing is committed");
 
-    node.handle_message(2, append(at(3), 3, Vec::new()));
+    node.handle_message(RaftId(2), append(at(3), 3, Vec::new()));
     let job = node.take_apply().unwrap();
     assert_eq!(job.last, at(2));
     node.handle_applied(job.last);

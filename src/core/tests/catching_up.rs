@@ -1,7 +1,7 @@
 //! Tests of lagging followers and linearizable reads.
 
 use super::cluster::{Cluster, Disk, Server, voter};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::limits::Limits;
 use crate::config::Config;
 use crate::core::engine::tests::splitmix;
@@ -48,11 +48,11 @@ fn messages_per_write_are_limited() {
         log_id: LogId { term: 1, index: 1 },
         ..RaftMessage::default()
     };
-    server.node.handle_message(3, RaftMessage { kind: RaftKind::Vote, ..request(2) });
+    server.node.handle_message(RaftId(3), RaftMessage { kind: RaftKind::Vote, ..request(2) });
     let writing = server.node.take_write().unwrap();
     let max = Limits::default().max_messages_per_write.max();
     for term in 3..3 + 2 * max as u64 {
-        server.node.handle_message(2, request(term));
+        server.node.handle_message(RaftId(2), request(term));
     }
     server.node.handle_persisted(writing.number);
     let messages = server.node.take_write().unwrap().then_send;
@@ -99,7 +99,7 @@ fn late_response_confirms_no_later_round() {
     assert!(cluster.node(leader).handle_read(9, 2));
     assert!(cluster.node(leader).handle_read(10, 1));
     for (from, _, response) in responses {
-        cluster.node(leader).handle_message(from, response);
+        cluster.node(leader).handle_message(RaftId(from), response);
     }
     cluster.settle();
     assert_eq!(cluster.server(leader).reads.len(), 1);
@@ -136,7 +136,7 @@ fn heartbeat_responses_do_not_resend_a_probe() {
     let follower = leader % 3 + 1;
     cluster.tick(4);
     cluster.isolated.insert(follower);
-    cluster.node(leader).handle_unreachable(follower);
+    cluster.node(leader).handle_unreachable(RaftId(follower));
     cluster.sent.clear();
     cluster.propose(leader, "x");
 
@@ -145,7 +145,7 @@ fn heartbeat_responses_do_not_resend_a_probe() {
         RaftMessage { kind: RaftKind::HeartbeatResponse, term, ..RaftMessage::default() };
     let probes_after = |cluster: &mut Cluster, responses| {
         for _ in 0..responses {
-            cluster.node(leader).handle_message(follower, response.clone());
+            cluster.node(leader).handle_message(RaftId(follower), response.clone());
             cluster.work();
         }
         let probes = cluster.sent.iter().filter(|(_, to, message)| {
@@ -183,7 +183,7 @@ fn heartbeat_responses_do_not_exceed_the_maximum_in_flight() {
     let response =
         RaftMessage { kind: RaftKind::HeartbeatResponse, term, ..RaftMessage::default() };
     for _ in 0..100 {
-        cluster.node(leader).handle_message(follower, response.clone());
+        cluster.node(leader).handle_message(RaftId(follower), response.clone());
         cluster.work();
     }
     let appends = |cluster: &Cluster| {
@@ -195,7 +195,7 @@ fn heartbeat_responses_do_not_exceed_the_maximum_in_flight() {
     assert_eq!(appends(&cluster), 4 + 1);
     // The other appends may have been lost, so one more follows after each heartbeat.
     cluster.tick(config.ticks().unwrap().heartbeat);
-    cluster.node(leader).handle_message(follower, response);
+    cluster.node(leader).handle_message(RaftId(follower), response);
     cluster.work();
     assert_eq!(appends(&cluster), 4 + 2);
 
@@ -224,7 +224,7 @@ fn reordered_messages_do_not_reduce_progress() {
                 0..=9 => drop(
                     cluster.node(leader).handle_proposal(EntryKind::Application, vec!["x".into()]),
                 ),
-                10..=12 if peer != leader => cluster.node(leader).handle_unreachable(peer),
+                10..=12 if peer != leader => cluster.node(leader).handle_unreachable(RaftId(peer)),
                 13..=15 => cluster.node(peer).handle_tick(),
                 16 => cluster.node(leader).take_snapshot(random(4)),
                 _ => {}
@@ -237,11 +237,11 @@ fn reordered_messages_do_not_reduce_progress() {
                 if random(3) > 0 {
                     cluster.in_flight.remove(at);
                 }
-                let (matched, ..) = cluster.node(to).progress(from).unwrap_or_default();
+                let (matched, ..) = cluster.node(to.0).progress(RaftId(from)).unwrap_or_default();
                 let late = message.reject && message.log_id.index <= matched;
-                late_rejections += u32::from(late && cluster.node(to).is_leader());
-                cluster.node(to).handle_message(from, message);
-                assert_eq!(cluster.node(to).stop_reason(), None, "seed {seed}");
+                late_rejections += u32::from(late && cluster.node(to.0).is_leader());
+                cluster.node(to.0).handle_message(RaftId(from), message);
+                assert_eq!(cluster.node(to.0).stop_reason(), None, "seed {seed}");
             }
             if cluster.in_flight.len() > 200 {
                 cluster.in_flight.drain(..100);
@@ -260,18 +260,22 @@ fn late_acknowledgement_causes_no_second_snapshot() {
     cluster.isolated.insert(2);
     let late = cluster.propose(1, "a");
     cluster.propose(1, "b");
-    cluster.node(1).handle_unreachable(2);
+    cluster.node(1).handle_unreachable(RaftId(2));
     cluster.snapshot(1, 0);
     cluster.streams = Some(Vec::new());
     let response =
         |kind, log_id| RaftMessage { kind, term: late.term, log_id, ..Default::default() };
-    cluster.node(1).handle_message(2, response(RaftKind::HeartbeatResponse, LogId::default()));
+    cluster
+        .node(1)
+        .handle_message(RaftId(2), response(RaftKind::HeartbeatResponse, LogId::default()));
     cluster.settle();
     assert_eq!(cluster.streams.replace(Vec::new()).unwrap().len(), 1);
 
-    cluster.node(1).handle_snapshot_sent(2, true);
-    cluster.node(1).handle_message(2, response(RaftKind::AppendResponse, late));
-    cluster.node(1).handle_message(2, response(RaftKind::HeartbeatResponse, LogId::default()));
+    cluster.node(1).handle_snapshot_sent(RaftId(2), true);
+    cluster.node(1).handle_message(RaftId(2), response(RaftKind::AppendResponse, late));
+    cluster
+        .node(1)
+        .handle_message(RaftId(2), response(RaftKind::HeartbeatResponse, LogId::default()));
     cluster.settle();
     assert_eq!(cluster.streams.unwrap(), []);
 }
@@ -291,7 +295,7 @@ fn lagging_follower(cluster: &mut Cluster) -> impl FnMut(u64, bool) -> usize {
         let reject_hint = if reject { index - 1 } else { 0 };
         let response =
             RaftMessage { kind, term, log_id, reject, reject_hint, ..Default::default() };
-        cluster.node(1).handle_message(2, response);
+        cluster.node(1).handle_message(RaftId(2), response);
         std::mem::take(&mut cluster.node(1).output().messages).len()
     }
 }
@@ -320,7 +324,7 @@ fn window_is_full_again_in_the_next_term() {
     lagging_follower(&mut cluster)(1, true);
     cluster.isolated.clear();
     for (from, to) in [(1, 3), (3, 1)] {
-        cluster.node(from).handle_transfer(to);
+        cluster.node(from).handle_transfer(RaftId(to));
         cluster.tick(3 * config.ticks().unwrap().election);
         assert!(cluster.node(to).is_leader());
     }

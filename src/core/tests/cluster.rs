@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::position::EntryIndex;
 use crate::config::Config;
 use crate::core::{ChangeOutcome, Core, Fetch, Outgoing, Start, WriteJob};
@@ -261,7 +261,7 @@ impl Cluster {
     pub(super) fn work(&mut self) {
         for (&id, server) in &mut self.servers {
             for outgoing in server.work() {
-                self.sent.push((id, outgoing.to, outgoing.message.clone()));
+                self.sent.push((id, outgoing.to.0, outgoing.message.clone()));
                 self.in_flight.push_back((id, outgoing));
             }
         }
@@ -275,8 +275,8 @@ impl Cluster {
         for &from in &ids {
             let Some(announcement) = self.node(from).output().vacancy.take() else { continue };
             for &to in ids.iter().filter(|to| **to != from) {
-                self.node(to).handle_heard(from);
-                self.node(to).handle_vacancy(from, announcement);
+                self.node(to).handle_heard(RaftId(from));
+                self.node(to).handle_vacancy(RaftId(from), announcement);
             }
             self.work();
         }
@@ -287,8 +287,8 @@ impl Cluster {
         for id in ids {
             for (to, meta) in std::mem::take(&mut self.node(id).output().snapshots) {
                 match &mut self.streams {
-                    Some(streams) => streams.push((id, to, meta)),
-                    None => self.end_stream(id, to, meta),
+                    Some(streams) => streams.push((id, to.0, meta)),
+                    None => self.end_stream(id, to.0, meta),
                 }
             }
         }
@@ -306,18 +306,18 @@ impl Cluster {
                 ..RaftMessage::default()
             };
             self.sent.push((from, to, message.clone()));
-            server.node.handle_snapshot(from, message);
+            server.node.handle_snapshot(RaftId(from), message);
         }
-        self.node(from).handle_snapshot_sent(to, arrives);
+        self.node(from).handle_snapshot_sent(RaftId(to), arrives);
     }
 
     /// Delivers messages until there are none left.
     pub(super) fn settle(&mut self) {
         self.work();
         while let Some((from, outgoing)) = self.in_flight.pop_front() {
-            let is_lost = self.isolated.contains(&from) || self.isolated.contains(&outgoing.to);
-            if let Some(server) = self.servers.get_mut(&outgoing.to).filter(|_| !is_lost) {
-                server.node.handle_message(from, outgoing.message);
+            let is_lost = self.isolated.contains(&from) || self.isolated.contains(&outgoing.to.0);
+            if let Some(server) = self.servers.get_mut(&outgoing.to.0).filter(|_| !is_lost) {
+                server.node.handle_message(RaftId(from), outgoing.message);
             }
             self.work();
         }
@@ -389,7 +389,7 @@ impl Cluster {
     /// Restarts a server with its durable state. Pending writes and messages are lost.
     pub(super) fn crash(&mut self, id: u64) {
         let disk = self.server(id).disk.clone();
-        self.in_flight.retain(|(from, outgoing)| *from != id && outgoing.to != id);
+        self.in_flight.retain(|(from, outgoing)| *from != id && outgoing.to != RaftId(id));
         self.servers.insert(id, Server::new(id, disk, &Config::default()));
     }
 

@@ -1,7 +1,7 @@
 //! Servers whose committed entries differ, because a majority has returned to old disk images.
 
 use super::cluster::{Cluster, Server, voter};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::config::Config;
 use crate::core::engine::tests::Inspection;
 use crate::error::StopReason;
@@ -45,7 +45,7 @@ fn server_with_lost_commands_stops_and_is_not_counted() {
         let reason = cluster.node(NEWEST).stop_reason().cloned();
         let Some(StopReason::DataLoss(text)) = reason else { panic!("{commands} {keep}") };
         assert!(text.contains("has commands that the others have lost"), "{text}");
-        assert_eq!(cluster.node(leader).progress(NEWEST).unwrap().0, 0);
+        assert_eq!(cluster.node(leader).progress(RaftId(NEWEST)).unwrap().0, 0);
         assert_eq!(cluster.server(NEWEST).disk.entries, before);
     }
 }
@@ -56,7 +56,7 @@ fn lost_commands_are_not_replaced_by_a_snapshot() {
     let (mut cluster, first) = after_loss(&Config::default());
     (0..20).for_each(|_| _ = cluster.propose(first, "new"));
     let leader = 3 - first;
-    cluster.node(first).handle_transfer(leader);
+    cluster.node(first).handle_transfer(RaftId(leader));
     cluster.tick(4);
     assert!(cluster.node(leader).can_serve());
     cluster.snapshot(leader, 15);
@@ -74,13 +74,13 @@ fn acknowledgement_of_another_entry_commits_nothing() {
         cluster.isolated.insert(3 - leader);
         (0..commands).for_each(|_| _ = cluster.propose(leader, "new"));
         let harmless = append(term, LogId { term: 1, index: 1 }, commit, &[]);
-        cluster.node(NEWEST).handle_message(leader, harmless);
+        cluster.node(NEWEST).handle_message(RaftId(leader), harmless);
         cluster.isolated.remove(&NEWEST);
         cluster.settle();
         let mut sent = cluster.sent.iter().rev();
         let (.., response) = sent.find(|(from, ..)| *from == NEWEST).unwrap();
         assert!(response.kind == RaftKind::AppendResponse && !response.reject);
-        assert_eq!(cluster.node(leader).progress(NEWEST).unwrap().0, 0);
+        assert_eq!(cluster.node(leader).progress(RaftId(NEWEST)).unwrap().0, 0);
         assert_eq!(cluster.node(leader).commit(), commit);
     }
 }

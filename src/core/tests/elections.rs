@@ -1,7 +1,7 @@
 //! Tests of elections and leadership transfers, including defects of other implementations.
 
 use super::cluster::{Cluster, Disk, Server, voter};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::limits::Limits;
 use crate::common::position::EntryIndex;
 use crate::config::Config;
@@ -34,7 +34,7 @@ fn pre_vote_requests_do_not_delay_an_election() {
             }
             if let Some(log_id) = request_log_id {
                 let request = RaftMessage { log_id, ..message(RaftKind::PreVote, 2) };
-                server.node.handle_message(2, request);
+                server.node.handle_message(RaftId(2), request);
             }
         }
         panic!("the server does not campaign");
@@ -61,7 +61,7 @@ fn membership_change_restarts_a_campaign() {
         server.node.handle_tick();
     }
     let reject = RaftMessage { reject: true, ..message(RaftKind::PreVoteResponse, 3) };
-    server.node.handle_message(3, RaftMessage { commit: 2, commit_term: 1, ..reject });
+    server.node.handle_message(RaftId(3), RaftMessage { commit: 2, commit_term: 1, ..reject });
     assert_eq!(server.node.membership().voters().count(), 2);
     assert_eq!((server.node.role(), server.node.term()), (RaftRole::Follower, 5));
 }

@@ -1,6 +1,7 @@
 //! Tests of elections before the timeout.
 
 use super::cluster::{Cluster, voter};
+use crate::common::id::RaftId;
 use crate::config::Config;
 use crate::transport::RaftKind;
 
@@ -18,7 +19,7 @@ fn cluster(voters: u64, config: &Config) -> Cluster {
 
 impl Cluster {
     fn suspect(&mut self, voters: &[u64]) {
-        voters.iter().for_each(|id| self.node(*id).handle_gone(1));
+        voters.iter().for_each(|id| self.node(*id).handle_gone(RaftId(1)));
         self.settle();
     }
 
@@ -50,13 +51,13 @@ fn minority_with_evidence_keeps_its_leader() {
     cluster.isolated.insert(1);
     cluster.suspect(&[4, 5]);
     cluster.tick(19);
-    assert_eq!((cluster.candidates(), cluster.node(5).leader()), (vec![], 1));
+    assert_eq!((cluster.candidates(), cluster.node(5).leader()), (vec![], Some(RaftId(1))));
 }
 
 #[test]
 fn any_message_of_the_leader_cancels_the_evidence() {
     let refutations: [fn(&mut Cluster); 2] =
-        [|it| it.tick(2), |it| (2..=3).for_each(|id| it.node(id).handle_heard(1))];
+        [|it| it.tick(2), |it| (2..=3).for_each(|id| it.node(id).handle_heard(RaftId(1)))];
     for refute in refutations {
         let mut cluster = cluster(3, &Config::default());
         cluster.suspect(&[2]);
@@ -106,7 +107,7 @@ fn late_message_of_the_leader_does_not_undo_a_granted_pre_vote() {
     cluster.server(3).writes_immediately = false;
     cluster.isolated.insert(1);
     cluster.suspect(&[2, 3]);
-    cluster.node(2).handle_heard(1);
+    cluster.node(2).handle_heard(RaftId(1));
     cluster.server(3).writes_immediately = true;
     cluster.settle();
     assert!(cluster.node(3).can_serve());
@@ -168,9 +169,9 @@ fn restart_of_a_follower_does_not_complete_a_quorum() {
 fn election_continues_at_once_if_the_evidence_returns_after_a_late_message() {
     let mut cluster = cluster(3, &Config::default());
     cluster.isolated.insert(1);
-    (2..=3).for_each(|id| cluster.node(id).handle_gone(1));
+    (2..=3).for_each(|id| cluster.node(id).handle_gone(RaftId(1)));
     cluster.work();
-    cluster.node(2).handle_heard(1);
+    cluster.node(2).handle_heard(RaftId(1));
     cluster.settle();
     assert_eq!((cluster.candidates(), cluster.node(3).term()), (vec![3], 2));
     cluster.suspect(&[2]);
@@ -181,7 +182,7 @@ fn election_continues_at_once_if_the_evidence_returns_after_a_late_message() {
 fn crossing_pre_votes_do_not_split_the_vote() {
     let mut cluster = cluster(3, &Config::default());
     cluster.isolated.insert(1);
-    (2..=3).for_each(|id| cluster.node(id).handle_gone(1));
+    (2..=3).for_each(|id| cluster.node(id).handle_gone(RaftId(1)));
     cluster.work();
     (0..4).for_each(|_| cluster.node(2).handle_tick());
     cluster.settle();

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::cluster::{Cluster, learner, voter};
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::{LogId, NodeId, RaftId};
 use crate::core::engine::tests::Inspection;
 use crate::membership::{Change, Member, Membership};
 use crate::storage::{Entry, EntryKind, SnapshotMeta};
@@ -47,7 +47,7 @@ fn unreadable_entry_is_malformed() {
     let mut nothing = good.clone();
     nothing.steps.clear();
     let mut no_server = good.clone();
-    no_server.steps[0].id = 0;
+    no_server.steps[0].id = RaftId(0);
     assert_eq!(inspect_entry(EntryKind::Change, good.encode()), Inspection::Valid);
     assert_eq!(
         inspect_entry(EntryKind::Change, Bytes::new()),
@@ -110,7 +110,7 @@ fn late_rejection_does_not_undo_an_ack() {
     let follower = leader % 3 + 1;
     cluster.propose(leader, "b");
     let node = cluster.node(leader);
-    let (matched, _, _) = node.progress(follower).unwrap();
+    let (matched, _, _) = node.progress(RaftId(follower)).unwrap();
     let mut rejection = RaftMessage {
         kind: RaftKind::AppendResponse,
         term: node.term(),

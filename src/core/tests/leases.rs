@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::cluster::{Cluster, voter};
+use crate::common::id::RaftId;
 use crate::config::Config;
 use crate::membership::Change;
 
@@ -34,7 +35,7 @@ fn majority_grants_a_lease_until_a_transfer() {
     assert_ne!(cluster.node(leader).membership().index(), lease.membership);
 
     cluster.isolated.insert(followers[1]);
-    cluster.node(leader).handle_transfer(followers[1]);
+    cluster.node(leader).handle_transfer(RaftId(followers[1]));
     cluster.tick(25);
     assert!(!cluster.node(leader).may_use_lease());
 }

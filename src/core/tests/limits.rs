@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::cluster::{Cluster, Disk, Server, voter};
-use crate::common::id::{ClusterId, GroupId, LogId};
+use crate::common::id::{ClusterId, GroupId, LogId, RaftId};
 use crate::common::limits::Limits;
 use crate::common::position::EntryIndex;
 use crate::config::Config;
@@ -34,7 +34,7 @@ fn apply_job_size_is_limited() {
             entries: (2..=40).map(entry).collect(),
             ..RaftMessage::default()
         };
-        server.node.handle_message(2, append);
+        server.node.handle_message(RaftId(2), append);
         let job = server.node.take_write().unwrap();
         server.node.handle_persisted(job.number);
         assert_eq!(server.node.take_apply().unwrap().entries.len(), count);
@@ -68,7 +68,7 @@ fn apply_job_from_disk_is_limited() {
             entries: (2..=33).map(entry).collect(),
             ..RaftMessage::default()
         };
-        server.node.handle_message(2, append);
+        server.node.handle_message(RaftId(2), append);
         let job = server.node.take_write().unwrap();
         server.node.handle_persisted(job.number);
         let (mut next, mut counts) = (2, Vec::new());

@@ -1,7 +1,7 @@
 //! Tests of membership changes in the core.
 
 use super::cluster::{Cluster, Disk, learner, voter};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::config::Config;
 use crate::core::{ChangeOutcome, Outgoing};
 use crate::membership::{Change, ChangeOptions, Membership, MembershipError};
@@ -71,7 +71,7 @@ fn invalid_committed_change_has_no_effect() {
         entries: vec![Entry { log_id, kind: EntryKind::Change, data: record.encode() }],
         ..RaftMessage::default()
     };
-    node.handle_message(leader, message);
+    node.handle_message(RaftId(leader), message);
     cluster.work();
     let node = cluster.node(follower);
     assert_eq!((node.stop_reason(), node.applied()), (None, log_id));
@@ -127,7 +127,7 @@ fn last_voter_learns_its_role_from_a_rejection() {
     cluster.node(leader).change(&Change::Demote(leader.into()), ChangeOptions::default()).unwrap();
     cluster.work();
     let (_, append) = cluster.in_flight.pop_front().unwrap();
-    cluster.node(other).handle_message(leader, append.message);
+    cluster.node(other).handle_message(RaftId(leader), append.message);
     assert!(
         cluster.node(leader).handle_proposal(EntryKind::Application, vec!["x".into()]).is_some()
     );
@@ -135,7 +135,7 @@ fn last_voter_learns_its_role_from_a_rejection() {
     // The acknowledgement arrives, but later appends of the leader are lost.
     let is_ack = |outgoing: &Outgoing| outgoing.message.kind == RaftKind::AppendResponse;
     let (_, ack) = cluster.in_flight.drain(..).find(|(_, outgoing)| is_ack(outgoing)).unwrap();
-    cluster.node(leader).handle_message(other, ack.message);
+    cluster.node(leader).handle_message(RaftId(other), ack.message);
     cluster.work();
     assert!(!cluster.node(leader).is_leader());
     // `TimeoutNow` arrives, but the election fails.
@@ -143,7 +143,7 @@ fn last_voter_learns_its_role_from_a_rejection() {
         .in_flight
         .drain(..)
         .find(|(_, outgoing)| outgoing.message.kind == RaftKind::TimeoutNow);
-    cluster.node(other).handle_message(leader, timeout_now.unwrap().1.message);
+    cluster.node(other).handle_message(RaftId(leader), timeout_now.unwrap().1.message);
     cluster.work();
     cluster.in_flight.clear();
     assert!(cluster.node(other).term() > cluster.node(leader).term());

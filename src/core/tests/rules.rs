@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::cluster::{Cluster, Disk, learner, voter};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::config::Config;
 use crate::core::ChangeOutcome;
 use crate::error::StopReason;
@@ -119,7 +119,7 @@ fn clean_shutdown_stores_only_committed_entries_as_committed() {
     let lost = cluster.propose(leader, "lost");
     let (term, log_id) = (committed.term, LogId { term: 0, index: committed.index });
     let ack = RaftMessage { kind: RaftKind::AppendResponse, term, log_id, ..Default::default() };
-    cluster.node(leader).handle_message(leader % 3 + 1, ack);
+    cluster.node(leader).handle_message(RaftId(leader % 3 + 1), ack);
     cluster.work();
     assert_eq!(cluster.node(leader).commit(), committed.index);
     cluster.node(leader).flush();

@@ -22,6 +22,7 @@
 use std::sync::Arc;
 
 use super::cluster::{Cluster, Disk, Server, learner, voter};
+use crate::common::id::RaftId;
 use crate::common::limits::Limits;
 use crate::config::Config;
 use crate::core::engine::tests::TRANSFER;
@@ -119,7 +120,7 @@ fn execute(cluster: &mut Cluster, words: &[&str], settles: bool) -> Vec<String> 
             let changed = cluster.node(id()).change(&change(how), ChangeOptions::default());
             result.extend(changed.map(Option::unwrap).err().map(variant));
         }
-        ["transfer", _, to] => cluster.node(id()).handle_transfer(int(to)),
+        ["transfer", _, to] => cluster.node(id()).handle_transfer(RaftId(int(to))),
         ["read", _, round] => {
             result.extend(
                 (!cluster.node(id()).handle_read(1, int(round))).then(|| "rejected".into()),
@@ -150,7 +151,7 @@ fn execute(cluster: &mut Cluster, words: &[&str], settles: bool) -> Vec<String> 
         }
         _ => {
             let (from, to, message) = message(cluster, words);
-            cluster.node(to).handle_message(from, message);
+            cluster.node(to).handle_message(RaftId(from), message);
             result.extend(
                 (std::mem::take(&mut cluster.node(to).output().malformed) > 0)
                     .then(|| "Malformed".to_owned()),
@@ -219,7 +220,7 @@ fn write(server: &mut Server) -> Vec<String> {
     let mut lines = vec![format!("entries={}{}{sync}", ids.join(","), state.unwrap_or_default())];
     lines.extend(job.then_send.iter().map(|outgoing| {
         let RaftMessage { kind, term, log_id, .. } = outgoing.message;
-        format!("{}>{} {kind:?} term={term} at={log_id}", server.node.raft_id(), outgoing.to)
+        format!("{:?}>{:?} {kind:?} term={term} at={log_id}", server.node.raft_id(), outgoing.to)
     }));
     server.writing.push_back(job);
     lines
@@ -236,7 +237,7 @@ fn state(server: &Server, part: &str) -> String {
         "commands" => commands.collect::<Vec<_>>().join(","),
         "commit" => node.commit().to_string(),
         "last" => node.last().to_string(),
-        "leader" => node.leader().to_string(),
+        "leader" => node.leader().map_or(0, |id| id.0).to_string(),
         "members" => notation(node.membership()),
         "proposes" => node.can_propose().to_string(),
         "reads" => format!("{:?}", server.reads).replace(' ', ""),
@@ -247,7 +248,7 @@ fn state(server: &Server, part: &str) -> String {
             .map(|id| id.to_string())
             .collect(),
         "term" => node.term().to_string(),
-        "transfer" => node.transfer_target().unwrap_or_default().to_string(),
+        "transfer" => node.transfer_target().map_or(0, |id| id.0).to_string(),
         _ => panic!("unknown state {name}"),
     };
     format!("{name}={value}")

@@ -1,6 +1,7 @@
 //! Tests of the reads that the request of a follower confirms.
 
 use super::cluster::{Cluster, learner, voter};
+use crate::common::id::RaftId;
 use crate::core::Release;
 use crate::membership::Change;
 use crate::transport::health::Report;
@@ -10,7 +11,7 @@ fn cluster(voters: u64) -> Cluster {
     let mut cluster = Cluster::of(&Vec::from_iter((1..=voters).map(voter).chain([learner(9)])));
     cluster.campaign(1, true);
     for id in [2, 9] {
-        cluster.node(1).observe().handle_report(id, Report::default(), Release::Current);
+        cluster.node(1).observe().handle_report(RaftId(id), Report::default(), Release::Current);
     }
     cluster
 }
@@ -20,9 +21,12 @@ fn follower_and_leader_must_be_a_quorum_in_one_term() {
     for voters in 1..=5 {
         let mut cluster = cluster(voters);
         let leader = cluster.node(1);
-        assert_eq!(leader.short_read(2, 2), matches!(voters, 2 | 3).then(|| leader.commit()));
+        assert_eq!(
+            leader.short_read(RaftId(2), 2),
+            matches!(voters, 2 | 3).then(|| leader.commit())
+        );
         for (follower, term) in [(2, 1), (2, 3), (9, 2)] {
-            assert_eq!(leader.short_read(follower, term), None);
+            assert_eq!(leader.short_read(RaftId(follower), term), None);
         }
     }
 }
@@ -30,14 +34,14 @@ fn follower_and_leader_must_be_a_quorum_in_one_term() {
 #[test]
 fn old_releases_transfers_and_pending_changes_need_a_round() {
     let obstacles: [fn(&mut Cluster); 3] = [
-        |it| it.node(1).observe().handle_report(2, Report::default(), Release::Old),
-        |it| it.node(1).handle_transfer(3),
+        |it| it.node(1).observe().handle_report(RaftId(2), Report::default(), Release::Old),
+        |it| it.node(1).handle_transfer(RaftId(3)),
         |it| it.change(1, Change::Remove(9.into())),
     ];
     for obstacle in obstacles {
         let mut cluster = cluster(3);
         cluster.isolated.insert(1);
         obstacle(&mut cluster);
-        assert_eq!(cluster.node(1).short_read(2, 2), None);
+        assert_eq!(cluster.node(1).short_read(RaftId(2), 2), None);
     }
 }

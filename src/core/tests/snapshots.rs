@@ -1,7 +1,7 @@
 //! Tests of snapshots and log compaction in the core.
 
 use super::cluster::{Cluster, voter};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::config::Config;
 use crate::membership::{Change, Member};
 use crate::storage::{Entry, EntryKind, SnapshotMeta};
@@ -20,7 +20,7 @@ fn second_snapshot_may_arrive_during_installation() {
                 let kind = RaftKind::Snapshot;
                 let snapshot = Some(meta);
                 let message = RaftMessage { kind, term: 2, snapshot, ..RaftMessage::default() };
-                cluster.node(1).handle_snapshot(2, message);
+                cluster.node(1).handle_snapshot(RaftId(2), message);
                 cluster.work();
             };
             cluster.server(1).writes_immediately = !during;
@@ -41,7 +41,7 @@ fn second_snapshot_may_arrive_during_installation() {
                 entries: vec![Entry::application(LogId { index: last.index + 1, ..last }, b"x")],
                 ..RaftMessage::default()
             };
-            cluster.node(1).handle_message(2, append);
+            cluster.node(1).handle_message(RaftId(2), append);
             cluster.work();
             assert_eq!(cluster.node(1).stop_reason(), None, "{first}, {second}, {during}");
             assert_eq!(cluster.commands(1), [b"x"], "{first}, {second}, {during}");

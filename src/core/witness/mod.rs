@@ -49,6 +49,7 @@ pub(crate) use self::proxy::{Operation, Outcome, State};
 pub(crate) use self::record::{ObjectId, Record};
 pub(super) use self::view::{NonVoter, View};
 use super::Core;
+use crate::common::id::RaftId;
 
 /// Whether a quorum can count on the vote of the witness. The driver finds this out, because it
 /// depends on the store and on the other server.
@@ -57,7 +58,7 @@ pub(crate) enum WitnessVote {
     /// Both servers can use the store, so the witness could elect either of them.
     Available,
     /// The witness with this id cannot give this server a quorum.
-    Unavailable(u64),
+    Unavailable(RaftId),
     /// There is no witness, or neither of the other cases is certain.
     #[default]
     Uncertain,
@@ -76,7 +77,7 @@ impl Core {
     }
 
     /// Handles the outcome of an operation on the object of `witness`, unless it was removed since.
-    pub(crate) fn handle_witness_outcome(&mut self, witness: u64, outcome: Outcome) {
+    pub(crate) fn handle_witness_outcome(&mut self, witness: RaftId, outcome: Outcome) {
         self.step(|engine| engine.handle_witness_outcome(witness, outcome));
     }
 

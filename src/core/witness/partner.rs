@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::view::View;
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 
 /// What a leader has observed of the other voters with data, in its term.
@@ -14,7 +15,7 @@ pub(crate) struct Partner {
     own_term_index: u64,
     /// A clock of its own, which starts when the leader begins to observe.
     now: Tick,
-    servers: BTreeMap<u64, Server>,
+    servers: BTreeMap<RaftId, Server>,
     /// The last entry of the leader at each tick within the last
     /// [`max_lag_ticks`](Self::max_lag_ticks), oldest first.
     recent_last_indexes: VecDeque<u64>,
@@ -62,14 +63,18 @@ impl Partner {
     }
 
     /// Records a response in this term.
-    pub(crate) fn handle_response(&mut self, from: u64, commit: u64) {
+    pub(crate) fn handle_response(&mut self, from: RaftId, commit: u64) {
         if let Some(server) = self.servers.get_mut(&from) {
             (server.heard_at, server.commit) = (self.now, server.commit.max(commit));
         }
     }
 
     /// Records the other voters, each with the last entry that it has acknowledged.
-    pub(crate) fn observe(&mut self, voters: impl Iterator<Item = (u64, u64)> + Clone, last: u64) {
+    pub(crate) fn observe(
+        &mut self,
+        voters: impl Iterator<Item = (RaftId, u64)> + Clone,
+        last: u64,
+    ) {
         let now = self.now;
         self.servers.retain(|id, _| voters.clone().any(|(voter, _)| voter == *id));
         for (id, matched) in voters {

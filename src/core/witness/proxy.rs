@@ -2,14 +2,14 @@
 
 use super::record::Record;
 use super::view::{NonVoter, View};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::transport::{RaftKind, RaftMessage};
 
 /// Responds to the messages of the Raft engine in the name of one witness.
 #[derive(Debug)]
 pub(crate) struct WitnessProxy {
-    pub(crate) witness: u64,
-    own_id: u64,
+    pub(crate) witness: RaftId,
+    own_id: RaftId,
     election_ticks: u64,
     /// The term of `state` and `acked_index`.
     term: u64,
@@ -87,7 +87,7 @@ enum Decision {
 }
 
 impl WitnessProxy {
-    pub(crate) fn new(witness: u64, own_id: u64, election_ticks: u64) -> Self {
+    pub(crate) fn new(witness: RaftId, own_id: RaftId, election_ticks: u64) -> Self {
         Self {
             witness,
             own_id,
@@ -237,7 +237,7 @@ impl WitnessProxy {
         // The number and the nonce make each content unique. A tag may be a hash of the content, so
         // with a repeated content, a delayed compare-and-swap could still succeed (the ABA
         // problem).
-        let (number, term, server) = (self.highest_number + 1, view.term, self.own_id);
+        let (number, term, server) = (self.highest_number + 1, view.term, Some(self.own_id));
         let record = Record { number, nonce, term, server, end, is_solo };
         // The write may take effect at any time from now on, even after a timeout. If the witness
         // continued to acknowledge entries, a delayed in-sync record would not cover them, and the
@@ -330,7 +330,7 @@ impl WitnessProxy {
             self.respond(RaftKind::AppendResponse, old.term);
             return Decision::Keep;
         }
-        let is_own = old.is_solo && (old.term, old.server) == (view.term, self.own_id);
+        let is_own = old.is_solo && (old.term, old.server) == (view.term, Some(self.own_id));
         // The regular check of a solo record only reads it.
         if self.stays_solo(view) && is_own {
             self.age = 0;
@@ -351,7 +351,7 @@ impl WitnessProxy {
     fn decide_vote(&mut self, old: &Record, view: &View) -> Decision {
         let Some((request, _)) = &self.request else { return Decision::Keep };
         // The other server may have committed any number of entries alone, which this one lacks.
-        let is_solo_for_other = old.is_solo && old.server != self.own_id;
+        let is_solo_for_other = old.is_solo && old.server != Some(self.own_id);
         // Raft's election restriction: the candidate's log must be at least as up to date as the
         // witness's, or its election would lose committed entries.
         let is_behind = request.log_id < old.end;
@@ -391,7 +391,7 @@ impl WitnessProxy {
         // A learner that has committed no entry of the record's term may run on an old disk image
         // of the voter. It does not know which entries the witness has acknowledged, so an end from
         // its log could omit committed entries.
-        if !old.is_solo || old.server != self.own_id || own.committed.term < old.term {
+        if !old.is_solo || old.server != Some(self.own_id) || own.committed.term < old.term {
             self.has_released = true;
             return None;
         }

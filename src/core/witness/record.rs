@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use crate::common::codec::{Encoder, Field, decode, fields};
-use crate::common::id::{ClusterId, LogId};
+use crate::common::codec::{Encoder, Field, ZeroIsNone, decode, fields};
+use crate::common::id::{ClusterId, LogId, RaftId};
 use crate::error::DecodeError;
 
 /// The whole state of a witness: its term, its vote, and which server's log stands for its own.
@@ -18,7 +18,8 @@ pub(crate) struct Record {
     /// The term of the witness.
     pub(crate) term: u64,
     /// The server that the witness has voted for, or the leader that has written the record.
-    pub(crate) server: u64,
+    /// `None` in the first record, and in the final one.
+    pub(crate) server: Option<RaftId>,
     /// The last entry that the witness has for certain.
     pub(crate) end: LogId,
     /// Whether `server` may commit alone, so that the witness may have acknowledged entries after
@@ -26,26 +27,26 @@ pub(crate) struct Record {
     pub(crate) is_solo: bool,
 }
 
-fields! { Record { number, nonce, term, server, end, is_solo } }
+fields! { Record { number, nonce, term, server as ZeroIsNone, end, is_solo } }
 
 /// Identifies the object of one witness.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct ObjectId {
     pub(crate) cluster: ClusterId,
-    pub(crate) witness: u64,
+    pub(crate) witness: RaftId,
 }
 
 impl Record {
     /// Returns whether the witness was removed, or the cluster was recovered from one server. Such
     /// a record is solo for nobody, so it grants no vote, and no server replaces it.
     pub(crate) fn is_final(&self) -> bool {
-        self.is_solo && self.server == 0
+        self.is_solo && self.server.is_none()
     }
 }
 
 impl ObjectId {
     pub(crate) fn name(self) -> String {
-        format!("{}-{:016x}", hex(self.cluster), self.witness)
+        format!("{}-{:016x}", hex(self.cluster), self.witness.0)
     }
 
     /// Returns the name of the object on which servers test the store.
@@ -71,7 +72,7 @@ impl ObjectId {
     }
 
     fn head(self) -> Vec<u8> {
-        [MAGIC, &self.cluster.to_bytes(), &self.witness.to_le_bytes()].concat()
+        [MAGIC, &self.cluster.to_bytes(), &self.witness.0.to_le_bytes()].concat()
     }
 }
 
@@ -88,9 +89,10 @@ mod tests {
 
     #[test]
     fn encoding_does_not_change_and_all_damage_is_found() {
-        let id = ObjectId { cluster: ClusterId::from_bytes([1; 16]), witness: 2 };
+        let id = ObjectId { cluster: ClusterId::from_bytes([1; 16]), witness: RaftId(2) };
         let end = LogId { term: 7, index: 8 };
-        let record = Record { number: 3, nonce: 4, term: 5, server: 6, end, is_solo: true };
+        let record =
+            Record { number: 3, nonce: 4, term: 5, server: Some(RaftId(6)), end, is_solo: true };
         let content = id.encode(&record, 9);
         let numbers = [2_u64, 3, 4, 5, 6, 7, 8].map(u64::to_le_bytes).concat();
         let expected = [&b"KTKWITN1"[..], &[1; 16], &numbers, &[1], &9_u64.to_le_bytes()].concat();
@@ -98,7 +100,7 @@ mod tests {
         assert_eq!(id.name(), format!("{}-0000000000000002", "01".repeat(16)));
         assert_eq!(id.decode(&content), Some((record, 9)));
 
-        assert_eq!(ObjectId { witness: 3, ..id }.decode(&content), None);
+        assert_eq!(ObjectId { witness: RaftId(3), ..id }.decode(&content), None);
         assert_eq!(ObjectId { cluster: ClusterId::NIL, ..id }.decode(&content), None);
         for at in 0..content.len() {
             let mut damaged = content.to_vec();

@@ -105,7 +105,7 @@ impl Driver {
             directory: _, witness: _,
         } = self;
         node.shared.check_member().is_err()
-            || node.core.leader() == 0
+            || node.core.leader().is_none()
             || !node.core.is_settled()
             || !node.requests.is_empty()
             || commands.is_busy()
@@ -155,7 +155,7 @@ impl Driver {
         reads.handle_leader_change(node);
         // The old leader responds soon or not at all.
         node.requests.handle_leader_change(node.now + node.env.config.election_timeout);
-        if node.core.leader() != 0 {
+        if node.core.leader().is_some() {
             for request in node.requests.take_repeatable(node.core.term()) {
                 request.respond(Err(Rejection::Unknown));
             }

@@ -22,9 +22,9 @@ impl Driver {
             MessageBody::Raft(_) => {}
             _ if !is_member => {}
             body => {
-                self.node.core.handle_heard(from.raft_id());
+                self.node.core.handle_heard(from.to_raft());
                 if matches!(body, MessageBody::Response(_)) {
-                    self.node.core.observe().handle_response(from.raft_id());
+                    self.node.core.observe().handle_response(from.to_raft());
                 }
             }
         }
@@ -43,7 +43,7 @@ impl Driver {
                 if raft.kind == RaftKind::TimeoutNow {
                     self.node.reporter.leadership_received(from, raft.term);
                 }
-                self.node.core.handle_message(from.raft_id(), raft);
+                self.node.core.handle_message(from.to_raft(), raft);
             }
             MessageBody::Request(request) => self.handle_request(from, request),
             // An unknown host must not end other requests.
@@ -68,7 +68,7 @@ impl Driver {
             }
             Probe::Applied(AppliedMessage::Response { applied, sends_reports }) => {
                 if !sends_reports {
-                    health.handle_old_response(node, from.raft_id(), applied);
+                    health.handle_old_response(node, from.to_raft(), applied);
                 }
                 leadership.handle_applied(node, from, applied);
             }
@@ -83,7 +83,7 @@ impl Driver {
             }
             Probe::Failover(message) => node.handle_failover_message(from, &message),
             Probe::Health(message) => {
-                health.handle_message(node, from.raft_id(), message, log.disk_state(node.now));
+                health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
             }
             Probe::Replacement(message) => {
                 if let Some(response) = members.replacements.handle_message(node, from, message) {
@@ -92,12 +92,12 @@ impl Driver {
             }
             Probe::Query(message) => node.handle_query_message(from, message),
             Probe::Shutdown(ShutdownMessage::Own) => {
-                node.core.observe().handle_shutdown(from.raft_id());
+                node.core.observe().handle_shutdown(from.to_raft());
                 members.autopilot.shutdown_announced(node, from);
                 node.report_shutdown(from);
             }
             Probe::Shutdown(ShutdownMessage::Member { id }) => {
-                node.core.observe().handle_shutdown(id.raft_id());
+                node.core.observe().handle_shutdown(id.to_raft());
                 members.autopilot.shutdown_announced(node, id);
             }
             Probe::Sleep(message) => self.handle_sleep_message(from, message),

@@ -66,7 +66,7 @@ impl Driver {
         }
         if matches!(request.body, RequestBody::ReadIndex)
             && from == id.origin
-            && let Some(index) = self.node.core.short_read(from.raft_id(), request.term)
+            && let Some(index) = self.node.core.short_read(from.to_raft(), request.term)
         {
             // The reader waits until its server can apply this index.
             self.node.core.note_awaited_commit();

@@ -13,7 +13,7 @@ pub(crate) fn check_first_members(members: &[Member], me: NodeId) -> Result<(), 
         return Err("this server must be one of the first voters");
     }
     let are_distinct = |a: &Member, b: &Member| {
-        a.id.raft_id() != b.id.raft_id() && a.address != b.address && !a.has_name_of(b)
+        a.id.to_raft() != b.id.to_raft() && a.address != b.address && !a.has_name_of(b)
     };
     let mut numbered = members.iter().enumerate();
     if !numbered.all(|(n, a)| members[..n].iter().all(|b| are_distinct(a, b))) {

@@ -13,7 +13,7 @@ use self::readiness::Readiness;
 use super::context::NodeContext;
 use super::messages::DiskState;
 use crate::common::codec::encode;
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::Release;
 use crate::transport::health::{Report, Survey, SurveyRequest};
@@ -24,7 +24,7 @@ pub(super) struct HealthExchange {
     /// The report of this server.
     report: Report,
     /// The leader that has received the last report, and the tick at which the next one is due.
-    next_report: (u64, Tick),
+    next_report: (Option<RaftId>, Tick),
     /// Whether the log must run an fsync, unless it is about to do so anyway.
     must_test_disk: bool,
     /// The tick at which the last fsync has ended.
@@ -36,7 +36,7 @@ pub(super) struct HealthExchange {
 
 /// A test whose result another member awaits.
 struct PendingTest {
-    requester: u64,
+    requester: RaftId,
     subject: Subject,
     stamp: u64,
     expires_at: Tick,
@@ -45,7 +45,7 @@ struct PendingTest {
 #[derive(Clone, Copy, PartialEq)]
 enum Subject {
     Disk,
-    Link(u64),
+    Link(RaftId),
 }
 
 impl HealthExchange {
@@ -89,7 +89,7 @@ impl HealthExchange {
     pub(super) fn handle_message(
         &mut self,
         node: &mut NodeContext,
-        from: u64,
+        from: RaftId,
         message: HealthMessage,
         disk: DiskState,
     ) {
@@ -130,7 +130,12 @@ impl HealthExchange {
     }
 
     /// Handles the response of a member that has proved to run 0.1.3 or earlier.
-    pub(super) fn handle_old_response(&mut self, node: &mut NodeContext, from: u64, applied: u64) {
+    pub(super) fn handle_old_response(
+        &mut self,
+        node: &mut NodeContext,
+        from: RaftId,
+        applied: u64,
+    ) {
         let now = node.core.now();
         if node.core.observe().handle_answer(from, now) {
             self.note_report(
@@ -154,7 +159,8 @@ impl HealthExchange {
         is_log_full: bool,
     ) {
         let (leader, is_local) = (node.core.leader(), requester == node.env.id);
-        let has_old_leader = node.core.health().release(leader) != Release::Current;
+        let has_old_leader =
+            leader.is_some_and(|leader| node.core.health().release(leader) != Release::Current);
         if node.core.is_leader() || is_local && has_old_leader {
             let is_log_full = is_log_full && node.core.is_leader();
             let content = encode(&Survey { is_log_full, ..node.core.handle_survey(request) });
@@ -162,7 +168,7 @@ impl HealthExchange {
                 true => node.shared.queries.add_response(number, requester, content),
                 false => node.send_probe(requester, QueryMessage::Response { number, content }),
             }
-        } else if is_local {
+        } else if is_local && let Some(leader) = leader {
             node.send_probe_to(leader, CheckMessage::Survey { number, request });
         }
     }
@@ -173,7 +179,7 @@ impl HealthExchange {
     }
 
     fn update_report(&mut self, node: &mut NodeContext, disk: DiskState) {
-        let (own, pending) = (node.env.id.raft_id(), disk.pending.unwrap_or_default());
+        let (own, pending) = (node.env.id.to_raft(), disk.pending.unwrap_or_default());
         self.report.applied = node.core.applied().index;
         self.report.disk_time = disk.time();
         self.report.disk_hangs = pending >= node.env.config.hang_timeout();
@@ -185,7 +191,7 @@ impl HealthExchange {
     fn note_report(
         &mut self,
         node: &mut NodeContext,
-        from: u64,
+        from: RaftId,
         report: Report,
         release: Release,
         at: Tick,
@@ -203,10 +209,10 @@ impl HealthExchange {
             return;
         }
         self.next_report = (leader, now + node.env.ticks.election as u64 / 2);
-        if leader == 0 {
-            let doubtful: Vec<u64> = node.core.health().doubtful().collect();
+        let Some(leader) = leader else {
+            let doubtful: Vec<RaftId> = node.core.health().doubtful().collect();
             return doubtful.into_iter().for_each(|id| self.request(node, id, false, Vec::new()));
-        }
+        };
         if node.core.health().release(leader) != Release::First {
             node.core.observe().handle_attempt(leader);
         }
@@ -217,7 +223,7 @@ impl HealthExchange {
     fn request_tests(&mut self, node: &mut NodeContext, request: &SurveyRequest) {
         for member in node.core.health().survey(request.since).members {
             let id = member.raft_id;
-            if id == node.env.id.raft_id() {
+            if id == node.env.id.to_raft() {
                 self.must_test_disk |= !member.has_stored;
                 continue;
             }
@@ -228,7 +234,7 @@ impl HealthExchange {
         }
     }
 
-    fn request(&self, node: &mut NodeContext, to: u64, tests_disk: bool, peers: Vec<u64>) {
+    fn request(&self, node: &mut NodeContext, to: RaftId, tests_disk: bool, peers: Vec<RaftId>) {
         let (stamp, report) = (node.env.incarnation.wrapping_add(node.core.now().0), self.report);
         node.send_probe_to(to, HealthMessage::Request { stamp, report, tests_disk, peers });
         if !node.core.health().sends_reports(to) {
@@ -237,12 +243,18 @@ impl HealthExchange {
         }
     }
 
-    fn respond(&self, node: &mut NodeContext, to: u64, stamp: u64, has_stored: bool) {
+    fn respond(&self, node: &mut NodeContext, to: RaftId, stamp: u64, has_stored: bool) {
         let (report, is_outpaced) = (self.report, node.core.health().is_outpaced(to));
         node.send_probe_to(to, HealthMessage::Response { stamp, report, has_stored, is_outpaced });
     }
 
-    fn begin_test(&mut self, node: &mut NodeContext, requester: u64, subject: Subject, stamp: u64) {
+    fn begin_test(
+        &mut self,
+        node: &mut NodeContext,
+        requester: RaftId,
+        subject: Subject,
+        stamp: u64,
+    ) {
         match subject {
             Subject::Disk => self.must_test_disk = true,
             Subject::Link(peer) if node.core.membership().by_raft_id(peer).is_some() => {

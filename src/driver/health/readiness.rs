@@ -5,6 +5,7 @@
 
 use std::time::Instant;
 
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
 use crate::driver::messages::DiskState;
@@ -16,7 +17,7 @@ pub(super) struct Readiness {
     /// A report of another server whose position this one must apply, and its tick.
     round: Option<(Report, Tick)>,
     /// The sender of that report.
-    reporter: u64,
+    reporter: Option<RaftId>,
     /// The tick at which the last round has ended.
     round_ended_at: Tick,
     lags: bool,
@@ -31,20 +32,20 @@ pub(super) struct Readiness {
 
 impl Readiness {
     /// Records what another server had applied at the tick `at`.
-    pub(super) fn handle_report(&mut self, from: u64, report: Report, at: Tick) {
+    pub(super) fn handle_report(&mut self, from: RaftId, report: Report, at: Tick) {
         // A leader receives several reports at once. A later one must not move the target, because
         // a server that always lags a little would never reach it.
         let is_ahead = |(old, began): (Report, Tick)| began == at && old.applied < report.applied;
         if self.round.is_none_or(is_ahead) {
-            (self.round, self.reporter) = (Some((report, at)), from);
-        } else if let Some((old, _)) = self.round.as_mut().filter(|_| from == self.reporter) {
+            (self.round, self.reporter) = (Some((report, at)), Some(from));
+        } else if let Some((old, _)) = self.round.as_mut().filter(|_| self.reporter == Some(from)) {
             // A wrong report must not count for good.
             old.applied = old.applied.min(report.applied);
         }
     }
 
-    pub(super) fn handle_verdict(&mut self, node: &NodeContext, from: u64, is_outpaced: bool) {
-        if from == node.core.leader() {
+    pub(super) fn handle_verdict(&mut self, node: &NodeContext, from: RaftId, is_outpaced: bool) {
+        if node.core.leader() == Some(from) {
             let until = node.core.now() + node.env.ticks.election as u64;
             self.outpaced_until = is_outpaced.then_some(until);
         }
@@ -57,8 +58,8 @@ impl Readiness {
         let held = self.fault.filter(|(_, until)| now < *until);
         self.fault = fault.map(|fault| (fault, now + HOLD_TIMEOUTS * timeout)).or(held);
         self.leaderless_ticks = match node.core.leader() {
-            0 => self.leaderless_ticks.map(|ticks| ticks + 1),
-            _ => Some(0),
+            None => self.leaderless_ticks.map(|ticks| ticks + 1),
+            Some(_) => Some(0),
         };
         if self.leaderless_ticks >= Some(timeout) || fault == Some(Impairment::LeaderUnreachable) {
             // The others may have committed much in the meantime.
@@ -94,7 +95,7 @@ impl Readiness {
                 since: self.slow_since().or(began).unwrap_or(node.now),
             });
         }
-        let is_cut_off = health.silent().any(|id| id.raft_id() == node.core.leader());
+        let is_cut_off = health.silent().any(|id| node.core.leader() == Some(id.to_raft()));
         is_cut_off.then_some(Impairment::LeaderUnreachable)
     }
 

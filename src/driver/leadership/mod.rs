@@ -158,7 +158,7 @@ impl Leadership {
         if node.core.is_leader() {
             before(node);
             node.reporter.transfer_started(transfer.target, node.core.term());
-            node.core.handle_transfer(transfer.target.raft_id());
+            node.core.handle_transfer(transfer.target.to_raft());
         }
     }
 
@@ -205,9 +205,9 @@ impl Leadership {
                 // The engine aborts a transfer after an election timeout.
                 None => Err(TransferError::TimedOut),
             }
-        } else if core.leader() == transfer.target.raft_id() {
+        } else if core.leader() == Some(transfer.target.to_raft()) {
             Ok(())
-        } else if core.leader() != 0 || transfer.deadline <= now {
+        } else if core.leader().is_some() || transfer.deadline <= now {
             Err(TransferError::TimedOut)
         } else {
             return None;

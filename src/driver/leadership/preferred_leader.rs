@@ -33,7 +33,7 @@ impl PreferredLeader {
         self.rounds.retain(|id| preferred.iter().any(|(_, one)| *one == id));
         let ready =
             preferred.into_iter().filter(|(_, id)| self.rounds.keeps_up(*id, now, core, timeout));
-        let works = |(_, id): &(i32, NodeId)| core.health().of(id.raft_id()).works();
+        let works = |(_, id): &(i32, NodeId)| core.health().of(id.to_raft()).works();
         let best = ready.filter(works).max().map(|(_, id)| id);
         let candidate = self.candidate.take().filter(|(id, _)| best == Some(*id));
         let (id, since) = candidate.or_else(|| Some((best?, now)))?;

@@ -31,7 +31,7 @@ use super::internal_entry::InternalEntry;
 use super::messages::{
     AppliedEntries, ApplyTask, CheckResult, ProposeCaller, Responder, StateDigest, UploadEvent,
 };
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::position::EntryIndex;
 use crate::error::StopReason;
 use crate::results::event::EventKind;
@@ -161,7 +161,7 @@ impl Machine {
     pub(super) fn state_reported(
         &mut self,
         node: &mut NodeContext,
-        server: u64,
+        server: RaftId,
         at: u64,
         digest: StateDigest,
     ) {
@@ -200,7 +200,7 @@ impl Machine {
     pub(super) fn allows_snapshot(&self, node: &NodeContext) -> bool {
         // A removed server never learns that an upload has ended, unless it is added again. Then a
         // leader sends the rest, for which the log must keep the beginning.
-        let is_removed = || node.shared.check_member().is_err() && node.core.leader() == 0;
+        let is_removed = || node.shared.check_member().is_err() && node.core.leader().is_none();
         !self.replacement.blocks_snapshots() || is_removed()
     }
 

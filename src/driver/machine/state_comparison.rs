@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use sha2::{Digest as _, Sha256};
 
 use super::applier::Applier;
+use crate::common::id::RaftId;
 use crate::common::tree::CollectTree as _;
 use crate::driver::jobs::spawn_job;
 use crate::driver::messages::{JobDone, StateDigest};
@@ -28,7 +29,7 @@ pub(crate) struct StateComparison {
     /// The index of the compared states.
     at: u64,
     /// The digests by the [`raft_id`](crate::NodeId::raft_id) of their servers.
-    digests: BTreeMap<u64, StateDigest>,
+    digests: BTreeMap<RaftId, StateDigest>,
 }
 
 /// The result of a comparison.
@@ -58,8 +59,8 @@ impl StateComparison {
     /// Adds the digest of a server for the state at `at`.
     pub(crate) fn add(
         &mut self,
-        (server, at, digest): (u64, u64, StateDigest),
-        own: u64,
+        (server, at, digest): (RaftId, u64, StateDigest),
+        own: RaftId,
         membership: &Membership,
     ) -> ComparisonResult {
         if at < self.at {
@@ -79,7 +80,7 @@ impl StateComparison {
             membership.has_majority(|id| self.digests.get(&id) == Some(**digest))
         };
         let is_complete = membership.has_majority(|id| self.digests.contains_key(&id))
-            && membership.voters().all(|voter| self.digests.contains_key(&voter.id.raft_id()));
+            && membership.voters().all(|voter| self.digests.contains_key(&voter.id.to_raft()));
         match different.iter().find(is_of_majority) {
             Some(right) if self.digests.get(&own).is_some_and(|own| own != *right) => {
                 ComparisonResult::Wrong

@@ -76,7 +76,7 @@ impl Autopilot {
             let may_promote = |id: &NodeId| self.observations.may_promote(membership, *id);
             // The guard may refuse a broken learner, which would then hold up all other changes.
             let may_promote =
-                |id: &NodeId| may_promote(id) && core.health().of(id.raft_id()).works();
+                |id: &NodeId| may_promote(id) && core.health().of(id.to_raft()).works();
             return ready.into_iter().find(may_promote).map(Change::Promote);
         }
         if !waiting.is_empty() {
@@ -121,7 +121,7 @@ pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
 /// Returns the current state of a member. Time is counted in ticks, because these stop while this
 /// machine is suspended. Otherwise, all servers would seem to have failed afterwards.
 fn observe(core: &Core, id: NodeId, tick: Duration) -> Option<Observation> {
-    let raft_id = id.raft_id();
+    let raft_id = id.to_raft();
     let (matched, _, receives_snapshot) = core.progress(raft_id)?;
     Some(Observation {
         silent_for: duration_of_ticks(tick, core.health().unheard_ticks(raft_id)),

@@ -186,7 +186,7 @@ fn check_joiner(
 /// name.
 fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Role)> {
     let membership = node.core.membership();
-    let is_silent = |one: &&Member| !node.core.health().is_heard(one.id.raft_id());
+    let is_silent = |one: &&Member| !node.core.health().is_heard(one.id.to_raft());
     let at_address = membership.member_at(&joiner.address).filter(|one| one.id != joiner.id);
     let mut same_name = membership.members().filter(|one| one.has_name_of(joiner));
     let holder = at_address.or_else(|| same_name.find(is_silent))?;
@@ -206,5 +206,5 @@ fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Ro
 fn has_acknowledged(node: &NodeContext, id: NodeId) -> bool {
     let mut all_members = node.core.membership().all_members();
     all_members.any(|member| member.id == id && member.role == Role::Voter)
-        || node.core.progress(id.raft_id()).is_some_and(|(matched, _, _)| matched > 0)
+        || node.core.progress(id.to_raft()).is_some_and(|(matched, _, _)| matched > 0)
 }

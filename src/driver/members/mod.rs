@@ -240,7 +240,7 @@ impl Members {
         self.autopilot.observe(node);
         let members = node.core.membership().all_members();
         let known = members.filter_map(|member| {
-            let raft_id = member.id.raft_id();
+            let raft_id = member.id.to_raft();
             let (matched, _, snapshot) = node.core.progress(raft_id)?;
             let (health, unchanged_for) = self.autopilot.health(member.id);
             Some(Progress {

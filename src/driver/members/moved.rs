@@ -14,7 +14,7 @@ pub(super) fn locate(node: &NodeContext, id: NodeId) -> Location {
             _ => Location::Known,
         };
     }
-    match node.core.health().is_heard(id.raft_id()) {
+    match node.core.health().is_heard(id.to_raft()) {
         true if node.network.peers.has_moved(membership, id) => Location::Moved,
         false if node.core.is_new_leader() => Location::Unknown,
         _ => Location::Known,

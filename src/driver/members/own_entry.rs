@@ -37,7 +37,7 @@ impl OwnEntry {
         &mut self,
         node: &NodeContext,
     ) -> Option<(Change, Responder<ChangeResult>)> {
-        if node.core.leader() == 0 {
+        if node.core.leader().is_none() {
             return None;
         }
         let wanted = wanted_entry(&node.core, &node.env)?;

@@ -147,7 +147,7 @@ impl PendingReplacements {
         // The witness may refuse its vote, for example if the lost server has committed alone.
         let responds = |raft_id| {
             node.witness_vote != WitnessVote::Unavailable(raft_id)
-                && !silent.iter().any(|id| id.raft_id() == raft_id)
+                && !silent.iter().any(|id| id.to_raft() == raft_id)
         };
         if silent.contains(&old.id) && !membership.has_majority(responds) {
             let (step, received_at) = (LostDiskStep::NoMajority, node.core.now());
@@ -251,7 +251,7 @@ impl ReplacementRequest {
         let is_same_leader = core.is_leader() && core.term() == self.term;
         // The disk was mounted after all: the old voter responds again, and the requests to join
         // have ended.
-        let has_returned = core.health().is_heard(old.raft_id())
+        let has_returned = core.health().is_heard(old.to_raft())
             && paused > MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
         is_same_leader
             && core.membership().member(old).is_some()
@@ -261,7 +261,7 @@ impl ReplacementRequest {
 
     fn decide(&mut self, node: &NodeContext, old: NodeId) -> Verdict {
         let (core, wait) = (&node.core, node.env.config.replace_lost_after);
-        let responds = |id| id != old.raft_id() && core.responds(id);
+        let responds = |id| id != old.to_raft() && core.responds(id);
         let obstacle = core.membership().replacement_obstacle(responds);
         // Each message of the old voter proves that its data exists, and restarts the waiting time.
         self.waiting_since =
@@ -273,7 +273,7 @@ impl ReplacementRequest {
         }
         // The old voter has sent a message after the first request to join, so two servers use its
         // address. An earlier message is normal, because the restart may have been quick.
-        if core.health().is_heard(old.raft_id()) && self.waiting_since > self.first_join_at {
+        if core.health().is_heard(old.to_raft()) && self.waiting_since > self.first_join_at {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
         // The disk may just not be mounted yet. Without this wait, the server would lose its id,
@@ -289,7 +289,7 @@ impl ReplacementRequest {
         }
         // If only the link between this leader and a healthy voter were broken, a misconfigured
         // server at its address would replace it.
-        if core.health().is_heard(old.raft_id()) || !self.is_silence_confirmed(node, old) {
+        if core.health().is_heard(old.to_raft()) || !self.is_silence_confirmed(node, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
         // On a host, this node replicates the list of all groups. A group that needs the old server
@@ -312,7 +312,7 @@ impl ReplacementRequest {
         let confirms = |it: &SilenceReport| it.silent_for >= node.env.config.replace_lost_after;
         let others = core.membership().voters().map(|voter| voter.id);
         let others = others.filter(|id| *id != old && *id != node.env.id);
-        let mut responding = others.filter(|id| core.health().is_heard(id.raft_id()));
+        let mut responding = others.filter(|id| core.health().is_heard(id.to_raft()));
         responding.all(|id| self.recent_report(node, id).is_some_and(confirms))
     }
 
@@ -324,7 +324,7 @@ impl ReplacementRequest {
 
 /// Returns the ticks since the last message of a member, or since the start of this node.
 fn silent_ticks(node: &NodeContext, id: NodeId) -> u64 {
-    node.core.health().unheard_ticks(id.raft_id())
+    node.core.health().unheard_ticks(id.to_raft())
 }
 
 /// A longer pause between two requests to join restarts the waiting time.

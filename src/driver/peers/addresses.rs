@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::limits::Limits;
 use crate::membership::{Member, Membership};
 use crate::transport::Peer;
@@ -40,7 +40,7 @@ impl Peers {
         from: NodeId,
         address: &Arc<str>,
     ) -> bool {
-        match membership.by_raft_id(from.raft_id()) {
+        match membership.by_raft_id(from.to_raft()) {
             Some(member) if member.id != from => return false,
             Some(member) if *member.address == **address => {
                 self.reported.retain(|reported| reported.id != from);
@@ -54,9 +54,9 @@ impl Peers {
     /// Remembers the addresses of the members of `before` that are not in `now`. One of them may
     /// have requested its removal, and await the response.
     pub(crate) fn remember_former_members(&mut self, before: &Membership, now: &Membership) {
-        let is_former = |member: &&Member| now.by_raft_id(member.id.raft_id()).is_none();
+        let is_former = |member: &&Member| now.by_raft_id(member.id.to_raft()).is_none();
         for former in before.all_members().filter(is_former) {
-            if self.reported(former.id.raft_id()).is_none() {
+            if self.reported(former.id.to_raft()).is_none() {
                 self.remember(now, former.id, &former.address.as_str().into());
             }
         }
@@ -64,12 +64,12 @@ impl Peers {
 
     /// Selects the other address of a server, if it has reported one, because it could not be
     /// reached at the address that [`find`](Self::find) returned.
-    pub(crate) fn unreachable(&mut self, raft_id: u64) {
-        let tried = self.reported.iter_mut().filter(|reported| reported.id.raft_id() == raft_id);
+    pub(crate) fn unreachable(&mut self, raft_id: RaftId) {
+        let tried = self.reported.iter_mut().filter(|reported| reported.id.to_raft() == raft_id);
         tried.for_each(|reported| reported.in_use = !reported.in_use);
     }
 
-    pub(crate) fn find(&self, membership: &Membership, raft_id: u64) -> Option<Peer> {
+    pub(crate) fn find(&self, membership: &Membership, raft_id: RaftId) -> Option<Peer> {
         let reported = self.reported(raft_id);
         let (id, address) = match (membership.by_raft_id(raft_id), reported) {
             (Some(member), Some(reported)) if reported.in_use => (member.id, &*reported.address),
@@ -80,14 +80,14 @@ impl Peers {
     }
 
     /// Returns the id of a server. Unlike [`find`](Self::find), this does not copy its address.
-    pub(crate) fn id(&self, membership: &Membership, raft_id: u64) -> Option<NodeId> {
+    pub(crate) fn id(&self, membership: &Membership, raft_id: RaftId) -> Option<NodeId> {
         let member = membership.by_raft_id(raft_id).map(|member| member.id);
         member.or_else(|| self.reported(raft_id).map(|reported| reported.id))
     }
 
     /// Returns whether a member reports another address than the one in the membership.
     pub(crate) fn has_moved(&self, membership: &Membership, id: NodeId) -> bool {
-        let both = membership.member(id).zip(self.reported(id.raft_id()));
+        let both = membership.member(id).zip(self.reported(id.to_raft()));
         both.is_some_and(|(member, reported)| *reported.address != *member.address)
     }
 
@@ -101,7 +101,7 @@ impl Peers {
             return;
         }
         if self.limits.max_remembered_senders.is_full(self.reported.len()) {
-            let is_member = |id: NodeId| membership.by_raft_id(id.raft_id()).is_some();
+            let is_member = |id: NodeId| membership.by_raft_id(id.to_raft()).is_some();
             let other = self.reported.iter().position(|reported| !is_member(reported.id));
             if other.is_none() && !is_member(from) {
                 return;
@@ -112,8 +112,8 @@ impl Peers {
         self.reported.push_back(ReportedAddress { id: from, address, in_use: false });
     }
 
-    fn reported(&self, raft_id: u64) -> Option<&ReportedAddress> {
-        self.reported.iter().find(|reported| reported.id.raft_id() == raft_id)
+    fn reported(&self, raft_id: RaftId) -> Option<&ReportedAddress> {
+        self.reported.iter().find(|reported| reported.id.to_raft() == raft_id)
     }
 }
 
@@ -132,15 +132,15 @@ mod tests {
         for n in 2..=18 {
             assert!(peers.note_sender(&membership, n.into(), &format!("at {n}").into()));
         }
-        assert_eq!(peers.find(&membership, 2), None);
+        assert_eq!(peers.find(&membership, RaftId(2)), None);
         assert!(peers.note_sender(&membership, 18.into(), &"new".into()));
-        assert_eq!(peers.find(&membership, 18), peer(18, "new"));
+        assert_eq!(peers.find(&membership, RaftId(18)), peer(18, "new"));
         let mut twin = NodeId::from(1).to_bytes();
         twin[15] = 1;
         let twin = NodeId::from_bytes(twin).unwrap();
         assert!(!peers.note_sender(&membership, twin, &"elsewhere".into()));
-        peers.unreachable(1);
-        assert_eq!(peers.find(&membership, 1), peer(1, "one"));
+        peers.unreachable(RaftId(1));
+        assert_eq!(peers.find(&membership, RaftId(1)), peer(1, "one"));
     }
 
     #[test]
@@ -148,29 +148,29 @@ mod tests {
         let membership = Membership::first([Member::voter(1.into(), "old")]);
         let mut peers = Peers::default();
         peers.note_sender(&membership, 1.into(), &"new".into());
-        peers.unreachable(1);
+        peers.unreachable(RaftId(1));
         for n in 2..=40 {
             peers.note_sender(&membership, n.into(), &format!("at {n}").into());
         }
-        assert_eq!(peers.find(&membership, 1), peer(1, "new"));
-        assert_eq!(peers.find(&membership, 40), peer(40, "at 40"));
+        assert_eq!(peers.find(&membership, RaftId(1)), peer(1, "new"));
+        assert_eq!(peers.find(&membership, RaftId(40)), peer(40, "at 40"));
     }
 
     #[test]
     fn addresses_of_moved_member_alternate() {
         let membership = Membership::first([Member::voter(1.into(), "old")]);
         let mut peers = Peers::default();
-        peers.unreachable(1);
+        peers.unreachable(RaftId(1));
         assert!(peers.note_sender(&membership, 1.into(), &"".into()));
         assert!(peers.note_sender(&membership, 1.into(), &"new".into()));
         for address in ["old", "new", "old", "new"] {
-            assert_eq!(peers.find(&membership, 1), peer(1, address));
-            peers.unreachable(1);
+            assert_eq!(peers.find(&membership, RaftId(1)), peer(1, address));
+            peers.unreachable(RaftId(1));
             assert!(peers.note_sender(&membership, 1.into(), &"new".into()));
         }
         // The member has returned to its old address, or the membership was updated.
         assert!(peers.note_sender(&membership, 1.into(), &"old".into()));
-        peers.unreachable(1);
-        assert_eq!(peers.find(&membership, 1), peer(1, "old"));
+        peers.unreachable(RaftId(1));
+        assert_eq!(peers.find(&membership, RaftId(1)), peer(1, "old"));
     }
 }

@@ -24,11 +24,11 @@ use crate::transport::{MessageBody, RaftKind, Rejection, Reply, RequestId, Respo
 
 impl NodeContext {
     pub(super) fn handle_unreachable(&mut self, peer: NodeId) {
-        self.network.peers.unreachable(peer.raft_id());
-        self.core.observe().handle_attempt(peer.raft_id());
-        self.core.handle_unreachable(peer.raft_id());
+        self.network.peers.unreachable(peer.to_raft());
+        self.core.observe().handle_attempt(peer.to_raft());
+        self.core.handle_unreachable(peer.to_raft());
         let deadline = self.now + self.env.config.election_timeout;
-        let leads = peer.raft_id() == self.core.leader();
+        let leads = self.core.leader() == Some(peer.to_raft());
         self.requests.handle_unreachable(peer, deadline, leads);
     }
 
@@ -87,7 +87,7 @@ impl NodeContext {
     /// Responds to the request of another server. The response is lost if the address of the server
     /// is unknown.
     pub(super) fn respond_to(&mut self, id: RequestId, result: Result<Reply, Rejection>) {
-        let peer = self.network.peers.find(self.core.membership(), id.origin.raft_id());
+        let peer = self.network.peers.find(self.core.membership(), id.origin.to_raft());
         if let Some(peer) = peer {
             self.network.send(&peer, MessageBody::Response(Response { id, result }));
         }

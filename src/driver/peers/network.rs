@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::addresses::Peers;
-use crate::common::id::{ClusterId, NodeId};
+use crate::common::id::{ClusterId, NodeId, RaftId};
 use crate::core::Core;
 use crate::driver::env::Env;
 use crate::driver::shared::SharedNode;
@@ -16,7 +16,7 @@ pub(crate) struct Network {
     transport: Arc<dyn Transport>,
     pub(crate) peers: Peers,
     /// The servers that the transport could not reach since the last tick.
-    pub(crate) failed: Vec<u64>,
+    pub(crate) failed: Vec<RaftId>,
     /// The address of this server.
     address: Arc<str>,
     shared: Arc<SharedNode>,
@@ -85,8 +85,8 @@ impl Network {
     /// Returns the leader, or `None` if this server leads or the leader is unknown. Requests also
     /// wait while the leader seems to be gone, because their outcome would be unknown.
     pub(crate) fn leader(&self, core: &Core) -> Option<Peer> {
-        let leader = core.leader();
-        if leader == 0 || leader == core.raft_id() || core.has_vacancy() {
+        let leader = core.leader()?;
+        if leader == core.raft_id() || core.has_vacancy() {
             return None;
         }
         self.peers.find(core.membership(), leader)
@@ -115,9 +115,9 @@ impl Network {
         if let Err(error) = &sent {
             tracing::debug!(peer = %peer.address, %error, "message dropped");
             if let (TransportError::Unreachable { .. }, Some(id)) = (error, peer.id) {
-                self.peers.unreachable(id.raft_id());
-                if !self.failed.contains(&id.raft_id()) {
-                    self.failed.push(id.raft_id());
+                self.peers.unreachable(id.to_raft());
+                if !self.failed.contains(&id.to_raft()) {
+                    self.failed.push(id.to_raft());
                 }
             }
             self.shared.count(|counters| counters.send_failures += 1);

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::driver::context::NodeContext;
 use crate::driver::shared::queries::MAX_QUERY_BYTES;
 use crate::membership::{Member, Role};
@@ -59,7 +59,7 @@ impl NodeContext {
 
     pub(crate) fn handle_failover_message(&mut self, from: NodeId, message: &FailoverMessage) {
         let FailoverMessage::Vacancy { announcement } = *message;
-        self.core.handle_vacancy(from.raft_id(), announcement);
+        self.core.handle_vacancy(from.to_raft(), announcement);
         // This server needs its own evidence, which some transports find only when they send.
         if let Some(leader) = self.network.leader(&self.core) {
             self.network.send(&leader, MessageBody::Probe(Bytes::new()));
@@ -75,7 +75,7 @@ impl NodeContext {
         let (body, membership) = (probe.into(), self.core.membership());
         let others = membership.members().filter(|member| member.id != self.env.id);
         for member in others.filter(|member| is_receiver(member)) {
-            if let Some(peer) = self.network.peers.find(membership, member.id.raft_id()) {
+            if let Some(peer) = self.network.peers.find(membership, member.id.to_raft()) {
                 self.network.send(&peer, body.clone());
             }
         }
@@ -88,11 +88,11 @@ impl NodeContext {
 
     /// Sends a probe to one server, which need not be a member any more.
     pub(crate) fn send_probe(&mut self, to: NodeId, probe: impl Into<MessageBody>) {
-        self.send_probe_to(to.raft_id(), probe);
+        self.send_probe_to(to.to_raft(), probe);
     }
 
     /// Like [`send_probe`](Self::send_probe), with a Raft id.
-    pub(crate) fn send_probe_to(&mut self, to: u64, probe: impl Into<MessageBody>) {
+    pub(crate) fn send_probe_to(&mut self, to: RaftId, probe: impl Into<MessageBody>) {
         if let Some(peer) = self.network.peers.find(self.core.membership(), to) {
             self.network.send(&peer, probe.into());
         }

@@ -155,7 +155,7 @@ impl Reads {
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
         let applied = node.core.applied().index;
         // Nothing has failed while the state machine checks a backup, so reads wait longer.
-        let awaits_check = node.shared.readable(applied) < applied && node.core.leader() != 0;
+        let awaits_check = node.shared.readable(applied) < applied && node.core.leader().is_some();
         let extension = node.env.config.request_timeout * EXTRA_TIMEOUTS_FOR_CHECK;
         let has_expired = |check: &Pending| match awaits_check && is_local_read(&check.completion) {
             true => check.deadline + extension <= node.now,

@@ -51,7 +51,7 @@ impl NodeContext {
     fn request_commit_index(&mut self) {
         let (term, now) = (self.core.term(), self.core.now());
         let is_due = self.reporter.catch_up.asked.is_none_or(|(old, at)| old != term || now >= at);
-        if is_due && self.core.leader() != 0 && !self.core.is_leader() {
+        if is_due && self.core.leader().is_some() && !self.core.is_leader() {
             self.reporter.catch_up.asked = Some((term, now + self.env.ticks.election as u64));
             // On a slow link, the response arrives after all entries that were sent before it.
             let deadline = self.now + self.env.config.request_timeout;

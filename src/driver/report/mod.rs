@@ -26,7 +26,8 @@ use crate::results::status::Progress;
 
 impl NodeContext {
     pub(super) fn publish(&mut self) {
-        let leader = self.network.peers.id(self.core.membership(), self.core.leader());
+        let leader =
+            self.core.leader().and_then(|id| self.network.peers.id(self.core.membership(), id));
         let malformed = std::mem::take(&mut self.core.output().malformed);
         let changed = publish_status(&self.core, leader, malformed, self.now, &self.shared);
         self.reporter.report_leader(leader, &self.core, &self.shared);
@@ -64,7 +65,7 @@ impl NodeContext {
                 self.shared.record(event);
                 continue;
             };
-            let name = |id: &NodeId| membership.by_raft_id(id.raft_id()).map(Member::label);
+            let name = |id: &NodeId| membership.by_raft_id(id.to_raft()).map(Member::label);
             let names: Vec<&str> = silent.iter().filter_map(name).collect();
             self.shared.record_with(event, names.join(", "));
         }
@@ -78,14 +79,14 @@ impl NodeContext {
             if is_confirmed && !node.membership.is_joint() {
                 node.confirmed_membership = node.membership.index();
             }
-            let working = progress.iter().filter(|member| health.of(member.id.raft_id()).works());
+            let working = progress.iter().filter(|member| health.of(member.id.to_raft()).works());
             node.working_members.clear();
             node.working_members.extend(working.map(|member| member.id));
             status.progress = progress;
             timings.publish(&mut status.counters);
             false
         });
-        let is_in_contact = |id: NodeId| health.is_heard(id.raft_id());
+        let is_in_contact = |id: NodeId| health.is_heard(id.to_raft());
         self.metrics.publish(self.now, &self.shared, &**self.network.transport(), &is_in_contact);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::Core;
 use crate::driver::shared::SharedNode;
@@ -15,7 +15,7 @@ use crate::results::status::Status;
 #[derive(Debug, Default)]
 pub(crate) struct Reporter {
     /// The last known term and leader.
-    leadership: (u64, u64),
+    leadership: (u64, Option<RaftId>),
     /// The index of the last known membership.
     membership_index: u64,
     /// The leader of the last reported event, and its term.
@@ -117,7 +117,7 @@ impl Reporter {
     fn step_down_reason(&mut self, old_term: u64, core: &Core) -> StepDownReason {
         let is_replaced = core.term() > old_term;
         let transferred_to = self.transferred_to.take().filter(|(_, term)| *term == old_term);
-        let is_voter = core.membership().voters().any(|one| one.id.raft_id() == core.raft_id());
+        let is_voter = core.membership().voters().any(|one| one.id.to_raft() == core.raft_id());
         match transferred_to {
             _ if std::mem::take(&mut self.is_disk_stalled) => StepDownReason::DiskStalled,
             Some((to, _)) if is_replaced => StepDownReason::Transferred { to },

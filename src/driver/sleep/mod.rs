@@ -64,7 +64,7 @@ impl Driver {
     /// Wakes the node unless the event is a late response, or the sleep of the group continues.
     pub(super) fn wake_for(&mut self, inbound: &Inbound) {
         match inbound {
-            Inbound::Gone(peer) if peer.raft_id() != self.node.core.leader() => {}
+            Inbound::Gone(peer) if self.node.core.leader() != Some(peer.to_raft()) => {}
             Inbound::Unreachable(_) => {}
             Inbound::Message(message) if matches!(message.body, MessageBody::Request(_)) => {
                 self.note_use();
@@ -121,8 +121,8 @@ impl Driver {
         let others = membership.members().map(|member| member.id).filter(|id| *id != own);
         let asked: BTreeSet<NodeId> = others.filter(|id| !failed.contains(id)).collect_tree();
         let has_all =
-            |id: &NodeId| self.has_all_entries(*id) && self.node.core.responds(id.raft_id());
-        let is_alive = |raft_id| !failed.iter().any(|id| id.raft_id() == raft_id);
+            |id: &NodeId| self.has_all_entries(*id) && self.node.core.responds(id.to_raft());
+        let is_alive = |raft_id| !failed.iter().any(|id| id.to_raft() == raft_id);
         if !asked.iter().all(has_all) || !membership.has_majority(is_alive) {
             return;
         }
@@ -156,7 +156,7 @@ impl Driver {
     /// leader, and `failed` are the members that do not respond to it.
     fn can_sleep(&self, from: NodeId, last: LogId, failed: &[NodeId]) -> bool {
         let known = self.failed_members();
-        from.raft_id() == self.node.core.leader()
+        self.node.core.leader() == Some(from.to_raft())
             && (last.term, last) == (self.node.core.term(), self.node.core.last())
             && failed.iter().all(|id| known.contains(id))
             // While it sleeps, it may still write to its log.
@@ -188,7 +188,8 @@ impl Driver {
         if self.node.core.is_leader() {
             return self.node.core.contact_members();
         }
-        let leader = self.node.core.membership().by_raft_id(self.node.core.leader());
+        let leader =
+            self.node.core.leader().and_then(|id| self.node.core.membership().by_raft_id(id));
         if leader.is_some_and(|leader| !self.node.env.is_alive(leader)) {
             self.replace_leader();
         } else if let Some(leader) = self.node.network.leader(&self.node.core) {
@@ -233,7 +234,7 @@ impl Driver {
 
     /// Returns whether this leader knows that a member has all entries.
     fn has_all_entries(&self, id: NodeId) -> bool {
-        let progress = self.node.core.progress(id.raft_id());
+        let progress = self.node.core.progress(id.to_raft());
         progress.is_some_and(|(matched, ..)| matched == self.node.core.last().index)
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Snapshots;
 use super::pending_exports::Request;
 use super::send::{TransferBody, send_snapshot};
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::driver::context::NodeContext;
 use crate::driver::jobs::spawn_job;
 use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, JobDone, Responder};
@@ -104,7 +104,7 @@ impl Snapshots {
     pub(in crate::driver) fn start_transfers(
         &mut self,
         node: &mut NodeContext,
-        sends: Vec<(u64, SnapshotMeta)>,
+        sends: Vec<(RaftId, SnapshotMeta)>,
     ) {
         for (to, meta) in sends {
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
@@ -119,7 +119,7 @@ impl Snapshots {
     }
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
-    fn send_database(&mut self, node: &mut NodeContext, to: u64) {
+    fn send_database(&mut self, node: &mut NodeContext, to: RaftId) {
         match self.live.resume(node, to) {
             Some((meta, body)) => self.start_transfer(node, to, meta, body),
             None => self.exports.add(Request::Transfer { to }),
@@ -129,7 +129,7 @@ impl Snapshots {
     fn start_transfer(
         &mut self,
         node: &mut NodeContext,
-        to: u64,
+        to: RaftId,
         meta: SnapshotMeta,
         body: TransferBody,
     ) {
@@ -158,7 +158,7 @@ impl Snapshots {
     pub(in crate::driver) fn sent(
         &mut self,
         node: &mut NodeContext,
-        peer: u64,
+        peer: RaftId,
         number: u64,
         arrived: bool,
     ) {
@@ -194,7 +194,7 @@ impl Snapshots {
 
 /// Returns whether the membership in a snapshot contains a server. The server may have been removed
 /// since Raft requested the snapshot for it, and would then reject the snapshot.
-fn has_member(meta: &SnapshotMeta, raft_id: u64) -> bool {
+fn has_member(meta: &SnapshotMeta, raft_id: RaftId) -> bool {
     let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-    membership.all_members().any(|member| member.id.raft_id() == raft_id)
+    membership.all_members().any(|member| member.id.to_raft() == raft_id)
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::live::LiveState;
 use super::send::TransferBody;
+use crate::common::id::RaftId;
 use crate::driver::context::NodeContext;
 use crate::results::event::EventKind;
 use crate::runtime::ByteReader;
@@ -14,7 +15,7 @@ use crate::storage::SnapshotMeta;
 #[derive(Default)]
 pub(super) struct LiveTransfers {
     /// By the Raft ids of the followers.
-    transfers: BTreeMap<u64, LiveTransfer>,
+    transfers: BTreeMap<RaftId, LiveTransfer>,
 }
 
 /// A captured state of the database that is sent to one follower, in one or more attempts.
@@ -36,7 +37,7 @@ impl LiveTransfers {
     pub(super) fn add(
         &mut self,
         node: &NodeContext,
-        to: u64,
+        to: RaftId,
         meta: SnapshotMeta,
         state: ByteReader,
     ) {
@@ -51,7 +52,7 @@ impl LiveTransfers {
     pub(super) fn resume(
         &mut self,
         node: &mut NodeContext,
-        to: u64,
+        to: RaftId,
     ) -> Option<(SnapshotMeta, TransferBody)> {
         let Some(transfer) = self.transfers.get_mut(&to).filter(|it| it.is_paused) else {
             // A captured state has only one read position, so two attempts cannot share it.
@@ -67,7 +68,7 @@ impl LiveTransfers {
 
     /// Handles the end of an attempt. After an interruption, it keeps the captured state and the
     /// log after it. Otherwise, a large database would never arrive over an unreliable link.
-    pub(super) fn attempt_ended(&mut self, node: &mut NodeContext, to: u64, arrived: bool) {
+    pub(super) fn attempt_ended(&mut self, node: &mut NodeContext, to: RaftId, arrived: bool) {
         let Some(mut transfer) = self.transfers.remove(&to) else { return };
         if transfer.state.written() > transfer.delivered_bytes {
             transfer.delivered_bytes = transfer.state.written();
@@ -105,7 +106,7 @@ impl LiveTransfers {
         });
     }
 
-    pub(super) fn cancel(&mut self, to: u64) {
+    pub(super) fn cancel(&mut self, to: RaftId) {
         self.transfers.remove(&to);
     }
 
@@ -120,7 +121,7 @@ impl LiveTransfers {
         active.count() >= MAX_TRANSFERS
     }
 
-    pub(super) fn contains(&self, to: u64) -> bool {
+    pub(super) fn contains(&self, to: RaftId) -> bool {
         self.transfers.contains_key(&to)
     }
 

@@ -68,7 +68,7 @@ impl Snapshots {
     /// `first` is the position of the state with which the node starts, and `kind` that of its
     /// snapshot, whose restore had this `cost`.
     pub(super) fn new(node: &NodeContext, first: u64, kind: SnapshotKind, cost: Cost) -> Self {
-        let seed = node.env.seed ^ node.core.raft_id();
+        let seed = node.env.seed ^ node.core.raft_id().0;
         let at = node.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id);
         Self {
             exports: PendingExports::default(),
@@ -349,7 +349,7 @@ impl Snapshots {
     pub(super) fn add_progress(&self, mut members: Vec<Progress>) -> Vec<Progress> {
         for member in &mut members {
             (member.sent_bytes, member.snapshot_bytes) =
-                self.transfers.progress(member.id.raft_id());
+                self.transfers.progress(member.id.to_raft());
         }
         members
     }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use crate::common::id::RaftId;
 use crate::driver::messages::{ExportResult, Responder};
 use crate::results::operations::SnapshotError;
 
@@ -21,7 +22,7 @@ pub(super) enum Request {
     /// A file with the state from before the upload of a backup, which the database no longer has.
     File,
     /// A transfer to the follower with this Raft id.
-    Transfer { to: u64 },
+    Transfer { to: RaftId },
 }
 
 impl PendingExports {
@@ -64,7 +65,7 @@ impl PendingExports {
     }
 
     /// Fails all backups, and returns the followers that wait for the state.
-    pub(super) fn fail_all(&mut self, error: &SnapshotError) -> Vec<u64> {
+    pub(super) fn fail_all(&mut self, error: &SnapshotError) -> Vec<RaftId> {
         let mut receivers = Vec::new();
         for request in self.take_all() {
             match request {

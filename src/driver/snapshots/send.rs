@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::live::LiveSource;
 use crate::common::error_chain::Chain;
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::lock::lock;
 use crate::runtime::{ByteReader, Runtime, Timer, yield_now};
 use crate::storage::{SnapshotMeta, SnapshotStore, StorageError};
@@ -28,7 +28,7 @@ pub(crate) struct SnapshotTransfers {
     /// Set when the current transfers are cancelled.
     is_cancelled: Arc<AtomicBool>,
     /// The sent bytes and the size of each snapshot, by its receiver.
-    progress: BTreeMap<u64, TransferProgress>,
+    progress: BTreeMap<RaftId, TransferProgress>,
     /// The number of the last transfer.
     number: u64,
     /// The time at which the last transfer has failed.
@@ -73,7 +73,7 @@ impl SnapshotTransfers {
     /// Records the beginning of a transfer to `peer`.
     pub(crate) fn start(
         &mut self,
-        peer: u64,
+        peer: RaftId,
         meta: &SnapshotMeta,
         runtime: Arc<dyn Runtime>,
         now: Instant,
@@ -97,7 +97,7 @@ impl SnapshotTransfers {
     /// Returns the position of the snapshot and the reason, if the transfer to `peer` has shown
     /// that it is unreadable. A failure that may be temporary must occur twice, because the
     /// transfer of another snapshot starts at its first byte.
-    pub(crate) fn read_failure(&mut self, peer: u64) -> Option<(LogId, String)> {
+    pub(crate) fn read_failure(&mut self, peer: RaftId) -> Option<(LogId, String)> {
         let progress = self.progress.get(&peer)?;
         let failure = progress.transfer.read_failure.get()?;
         let is_repeated = self.last_unreadable.replace(progress.log_id) == Some(progress.log_id);
@@ -106,7 +106,7 @@ impl SnapshotTransfers {
     }
 
     /// Records the end of a transfer. Returns `false` if it was cancelled before.
-    pub(crate) fn end(&mut self, peer: u64, number: u64, arrived: bool, now: Instant) -> bool {
+    pub(crate) fn end(&mut self, peer: RaftId, number: u64, arrived: bool, now: Instant) -> bool {
         let is_current = self.progress.get(&peer).is_some_and(|one| one.transfer.number == number);
         if is_current {
             self.progress.remove(&peer);
@@ -135,7 +135,7 @@ impl SnapshotTransfers {
     }
 
     /// Returns the number of sent bytes and the size of the snapshot, or zeros without a transfer.
-    pub(crate) fn progress(&self, peer: u64) -> (u64, u64) {
+    pub(crate) fn progress(&self, peer: RaftId) -> (u64, u64) {
         let progress = self.progress.get(&peer);
         progress.map_or((0, 0), |one| (one.transfer.sent.load(Ordering::Relaxed), one.size_bytes))
     }
@@ -346,10 +346,10 @@ mod tests {
             sink.commit().await.unwrap()
         });
         let mut transfers = SnapshotTransfers::new(0, now);
-        let transfer = transfers.start(2, &meta, runtime, now);
+        let transfer = transfers.start(RaftId(2), &meta, runtime, now);
         let part = ReceivedPart { bytes: 600, digest: Sha256::digest([7; 600]).into() };
         assert!(block_on(begins_with(&store, &meta, part, &transfer)));
-        assert_eq!(transfers.progress(2), (600, 1_000));
+        assert_eq!(transfers.progress(RaftId(2)), (600, 1_000));
     }
 
     #[test]
@@ -358,9 +358,9 @@ mod tests {
         let now = runtime.now();
         let mut transfers = SnapshotTransfers::new(0, now);
         for is_repeated in [false, true] {
-            let transfer = transfers.start(2, &meta, runtime.clone(), now);
+            let transfer = transfers.start(RaftId(2), &meta, runtime.clone(), now);
             transfer.read_failed(&io::Error::other("the disk has failed"), true);
-            assert_eq!(transfers.read_failure(2).is_some(), is_repeated);
+            assert_eq!(transfers.read_failure(RaftId(2)).is_some(), is_repeated);
         }
     }
 }

@@ -47,13 +47,13 @@ impl Succession {
         }
 
         self.next_transfer = Some(node.now + 3 * node.env.config.election_timeout);
-        core.successor(|voter| core.health().full_disk(voter.id.raft_id()).is_none())
+        core.successor(|voter| core.health().full_disk(voter.id.to_raft()).is_none())
     }
 }
 
 /// Sends entries again to a follower whose shortage has ended.
 pub(super) fn resume(node: &mut NodeContext, follower: NodeId) {
-    let id = follower.raft_id();
+    let id = follower.to_raft();
     if node.core.health().full_disk(id).is_some() {
         node.core.resume_appends(id);
     }
@@ -63,10 +63,10 @@ pub(super) fn resume(node: &mut NodeContext, follower: NodeId) {
 /// Asks a full follower to store the rest of the log, if that fits. Otherwise, the last
 /// commands could stay uncommitted, and after the next election no server could serve reads.
 pub(super) fn complete_log(node: &mut NodeContext, follower: NodeId, spare_bytes: u64) {
-    let missing = node.core.missing_bytes(follower.raft_id());
+    let missing = node.core.missing_bytes(follower.to_raft());
     if node.core.is_leader() && missing.is_some_and(|bytes| bytes < spare_bytes) {
         node.send_probe(follower, SpaceMessage::Needed { last: node.core.last() });
-        node.core.resume_appends(follower.raft_id());
+        node.core.resume_appends(follower.to_raft());
     }
 }
 

@@ -162,7 +162,7 @@ impl Space {
         match message {
             SpaceMessage::Available => followers::resume(node, from),
             SpaceMessage::Full { is_compacting, spare_bytes } => {
-                node.core.observe().handle_disk_full(from.raft_id(), is_compacting);
+                node.core.observe().handle_disk_full(from.to_raft(), is_compacting);
                 if !followers::quorum_has_space(node, self.shortage.is_none()) {
                     followers::complete_log(node, from, spare_bytes);
                 }
@@ -186,7 +186,7 @@ impl Space {
         let core = &node.core;
         let is_preferred_and_full = |member: &Member| {
             member.priority > node.env.config.priority
-                && core.health().full_disk(member.id.raft_id()).is_some()
+                && core.health().full_disk(member.id.to_raft()).is_some()
         };
         core.is_leader() && core.membership().all_members().any(is_preferred_and_full)
     }
@@ -290,7 +290,7 @@ impl Space {
         };
         self.next_report = node.now + node.env.config.heartbeat_interval;
         let leader = node.core.leader();
-        node.send_probes(message, |member| member.id.raft_id() == leader);
+        node.send_probes(message, |member| leader == Some(member.id.to_raft()));
     }
 }
 

@@ -131,7 +131,7 @@ impl Timeline {
     }
 
     fn has_leader(&self) -> bool {
-        self.membership.has_majority(|id| !self.down.keys().any(|down| down.raft_id() == id))
+        self.membership.has_majority(|id| !self.down.keys().any(|down| down.to_raft() == id))
     }
 
     /// Lets a second pass, and makes the changes of the leader.

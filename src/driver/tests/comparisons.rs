@@ -1,7 +1,7 @@
 //! Comparisons of the states of the servers.
 
 use super::server::{TestServer, append};
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::driver::InternalEntry;
 use crate::storage::EntryKind;
 
@@ -12,7 +12,7 @@ fn states_at_different_positions_are_not_compared() {
     server.become_follower(&[]);
     let report = |n: u64, at, digest| {
         let server = NodeId::from(n).raft_id();
-        let entry = InternalEntry::ReportState { server, at, digest: [digest; 32] };
+        let entry = InternalEntry::ReportState { server: RaftId(server), at, digest: [digest; 32] };
         (EntryKind::System, entry.encode())
     };
     let status = server.raft.status();

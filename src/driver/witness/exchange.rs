@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use super::object::Problem;
 use super::operation::{Nonces, Pending, Purpose, health_read_ticks, open};
 use super::sharing::Sharing;
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome};
 use crate::driver::context::NodeContext;
@@ -23,7 +24,7 @@ pub(super) struct Exchange {
 /// A new witness that this leader prepares.
 #[derive(Clone, Copy)]
 struct Successor {
-    id: u64,
+    id: RaftId,
     nonce: u64,
     term: u64,
     /// The tick at which its object was created, or at which this leader has last found it.
@@ -35,7 +36,7 @@ struct Successor {
 /// A removed witness, whose object may still grant votes.
 #[derive(Clone, Copy)]
 struct Retirement {
-    id: u64,
+    id: RaftId,
     /// The tick of the next attempt, or `None` after a success.
     due_at: Option<Tick>,
     failures: u32,
@@ -62,17 +63,17 @@ impl Exchange {
                 && members.newest_witness() != Some(new.id)
                 && (members.wants_witness() || members.has_witness() && problem.is_some())
         });
-        let works = |voter: &Member| core.responds(voter.id.raft_id());
+        let works = |voter: &Member| core.responds(voter.id.to_raft());
         if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
             self.successor = None;
         } else if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {
-            let (id, nonce) = (node.env.runtime.random() | 1 << 63, nonces.draw(node));
+            let (id, nonce) = (RaftId(node.env.runtime.random() | 1 << 63), nonces.draw(node));
             let term = core.term();
             self.successor = Some(Successor { id, nonce, term, seen_at: None, is_found: false });
         }
     }
 
-    pub(super) fn successor(&self) -> Option<u64> {
+    pub(super) fn successor(&self) -> Option<RaftId> {
         self.successor.map(|new| new.id)
     }
 
@@ -96,7 +97,7 @@ impl Exchange {
     }
 
     /// Handles the result of [`prepare_successor`](Self::prepare_successor).
-    pub(super) fn successor_prepared(&mut self, node: &NodeContext, id: u64, exists: bool) {
+    pub(super) fn successor_prepared(&mut self, node: &NodeContext, id: RaftId, exists: bool) {
         let Some(new) = self.successor.as_mut().filter(|new| new.id == id) else { return };
         new.seen_at = Some(node.core.now());
         if !exists {
@@ -147,13 +148,13 @@ impl Exchange {
         }
         let (store, id) = open(node, old.id)?;
         let outcome = |is_done| if is_done { Outcome::Replaced } else { Outcome::Unknown };
-        let voters = node.core.membership().voters().map(|voter| voter.id.raft_id()).collect();
+        let voters = node.core.membership().voters().map(|voter| voter.id.to_raft()).collect();
         let retire = async move { store.retire(id, voters).await.map(outcome) };
         Some((Purpose::Retire(old.id), retire.boxed()))
     }
 
     /// Handles the result of [`retire`](Self::retire).
-    pub(super) fn retired(&mut self, node: &NodeContext, id: u64, is_done: bool) {
+    pub(super) fn retired(&mut self, node: &NodeContext, id: RaftId, is_done: bool) {
         if let Some(old) = self.retirement.as_mut().filter(|old| old.id == id) {
             // An object that is really lost never returns, so the attempts become rare.
             let pause = health_read_ticks(node) << old.failures.min(MAX_DOUBLINGS);

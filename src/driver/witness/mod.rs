@@ -31,7 +31,7 @@ use self::peer_test::PeerTest;
 use self::sharing::Sharing;
 use super::context::NodeContext;
 use super::messages::Next;
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome, State};
 use crate::membership::WitnessStatus;
@@ -47,7 +47,7 @@ pub(super) struct Witnessing {
     numbers: RecordNumbers,
     nonces: Nonces,
     /// The witness of the membership at the last tick.
-    current: Option<u64>,
+    current: Option<RaftId>,
     /// The tick at which this server has last used the object of the current witness.
     used_at: Tick,
     /// What this server knew about the witness at the last tick.
@@ -186,7 +186,7 @@ impl Witnessing {
         // A removed server whose log lacks its removal still campaigns. If it read the final record
         // of a retired witness, it would stop with an error, and the application could not let it
         // join again.
-        if node.core.leader() == 0 && is_voter(node) && node.shared.check_member().is_err() {
+        if node.core.leader().is_none() && is_voter(node) && node.shared.check_member().is_err() {
             return None;
         }
         let nonce = self.nonces.draw(node);
@@ -223,7 +223,7 @@ impl Witnessing {
         &self,
         node: &NodeContext,
         why: Purpose,
-        witness: u64,
+        witness: RaftId,
         work: Operation,
     ) -> Option<Pending> {
         let ((store, id), highest) = (open(node, witness)?, self.numbers.highest(witness));

@@ -13,12 +13,13 @@ use futures::FutureExt as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::common::codec::{decode, encode};
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::runtime::{BoxFuture, FileOp, Files, OpenMode};
 use crate::storage::StorageError;
 
 /// Pairs of the id of a witness and its highest record number. The newest witness is last.
-type Numbers = Vec<(u64, u64)>;
+type Numbers = Vec<(RaftId, u64)>;
 
 #[derive(Default)]
 pub(crate) struct RecordNumbers {
@@ -52,7 +53,7 @@ impl RecordNumbers {
     }
 
     /// Records the number of a record that this server has read, or has written for certain.
-    pub(super) fn note(&mut self, witness: u64, number: u64) {
+    pub(super) fn note(&mut self, witness: RaftId, number: u64) {
         if let Some((_, highest)) = self.known.iter_mut().find(|(id, _)| *id == witness) {
             *highest = number.max(*highest);
         } else if number > FIRST {
@@ -80,19 +81,19 @@ impl RecordNumbers {
         }
     }
 
-    pub(super) fn highest(&self, witness: u64) -> u64 {
+    pub(super) fn highest(&self, witness: RaftId) -> u64 {
         number_of(&self.known, witness)
     }
 
     /// Returns whether a number above [`FIRST`] is on disk, so that a restarted server would reject
     /// a copy of the first record. If numbers cannot be stored, one in memory is enough.
-    pub(super) fn rejects_first_record(&self, witness: u64) -> bool {
+    pub(super) fn rejects_first_record(&self, witness: RaftId) -> bool {
         let can_store = self.files.is_some() && self.retry_at.is_none();
         number_of(if can_store { &self.stored } else { &self.known }, witness) > FIRST
     }
 }
 
-fn number_of(numbers: &Numbers, witness: u64) -> u64 {
+fn number_of(numbers: &Numbers, witness: RaftId) -> u64 {
     numbers.iter().find(|(id, _)| *id == witness).map_or(0, |(_, number)| *number)
 }
 
@@ -144,11 +145,14 @@ mod tests {
         let test = async move {
             let mut numbers = RecordNumbers::load(Some(Arc::clone(&files))).await.unwrap();
             for (witness, number) in [(1, 9), (2, 9), (3, 9), (4, 7), (4, 6), (5, 2), (6, FIRST)] {
-                numbers.note(witness, number);
+                numbers.note(RaftId(witness), number);
             }
             write(Arc::clone(&files), numbers.known).await.unwrap();
             let numbers = RecordNumbers::load(Some(Arc::clone(&files))).await.unwrap();
-            assert_eq!([1, 2, 3, 4, 5, 6].map(|id| numbers.highest(id)), [0, 9, 9, 7, 2, 0]);
+            assert_eq!(
+                [1, 2, 3, 4, 5, 6].map(|id| numbers.highest(RaftId(id))),
+                [0, 9, 9, 7, 2, 0]
+            );
             read(&*files).await.unwrap()
         };
         let content = sim.run_until(Duration::from_secs(1), test).unwrap();

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::{Either, select};
 
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId};
+use crate::common::id::{ClusterId, LogId, RaftId};
 use crate::core::witness::{ObjectId, Operation, Outcome, Record};
 use crate::driver::jobs::caught;
 use crate::runtime::{BoxFuture, Runtime};
@@ -89,7 +89,7 @@ impl Store {
 
     /// Writes the final record of a removed witness. Returns `true` if no retry is needed.
     /// `voters` are the Raft ids of the servers that continue without it.
-    pub(super) async fn retire(&self, id: ObjectId, voters: Vec<u64>) -> Result<bool, Problem> {
+    pub(super) async fn retire(&self, id: ObjectId, voters: Vec<RaftId>) -> Result<bool, Problem> {
         let (old, _, tag) = match self.read(id).await {
             // The network share may only be unmounted. The real object would grant votes again
             // after the mount, so the caller must retry.
@@ -97,10 +97,10 @@ impl Store {
             Err(problem) if problem.needs_new_object() => return Ok(true),
             read => read?,
         };
-        let voter = |at| voters.get(at).map_or(0, |id| id & SHORT_ID);
+        let voter = |at| voters.get(at).map_or(0, |id: &RaftId| id.0 & SHORT_ID);
         let end = LogId { term: voter(0) | voter(1) << 32, index: voter(2) | voter(3) << 32 };
         let (number, nonce) = (old.number + 1, LISTS_VOTERS);
-        let record = Record { number, nonce, server: 0, is_solo: true, end, ..old };
+        let record = Record { number, nonce, server: None, is_solo: true, end, ..old };
         Ok(old.is_final() || self.replace(id, Some(&tag), &record).await?)
     }
 
@@ -197,10 +197,10 @@ impl Problem {
 
 /// Returns whether a record is the final one of a removed witness, and does not list this server as
 /// a remaining voter. The final record of a disaster recovery has no list.
-pub(super) fn is_retired_without(record: &Record, raft_id: u64) -> bool {
+pub(super) fn is_retired_without(record: &Record, raft_id: RaftId) -> bool {
     let LogId { term, index } = record.end;
     let voters = [term, term >> 32, index, index >> 32].map(|id| id & SHORT_ID);
-    record.is_final() && record.nonce == LISTS_VOTERS && !voters.contains(&(raft_id & SHORT_ID))
+    record.is_final() && record.nonce == LISTS_VOTERS && !voters.contains(&(raft_id.0 & SHORT_ID))
 }
 
 /// The nonce of a final record whose `end` lists up to four voters. Earlier releases reject a

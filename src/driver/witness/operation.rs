@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 
 use super::object::{Problem, Store};
+use crate::common::id::{ClusterId, RaftId};
 use crate::core::witness::{ObjectId, Outcome};
 use crate::driver::context::NodeContext;
 use crate::runtime::BoxFuture;
@@ -12,20 +13,20 @@ use crate::runtime::BoxFuture;
 /// An operation in progress.
 pub(super) type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>);
 
-/// Why an operation runs. The first number is the id of a witness.
+/// Why an operation runs. The id is that of a witness.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose {
-    Create(u64),
+    Create(RaftId),
     /// An operation of the proxy. A write also has the number of its record.
-    Proxy(u64, Option<u64>),
+    Proxy(RaftId, Option<u64>),
     /// A follower looks for the nonce that the leader has reported.
-    FindNonce(u64, u64),
-    Retire(u64),
+    FindNonce(RaftId, u64),
+    Retire(RaftId),
     Test,
     /// The leader checks that the object of a new witness, which it has created, still exists.
-    RereadSuccessor(u64),
+    RereadSuccessor(RaftId),
     /// The periodic read with which each voter checks that the store works.
-    HealthRead(u64),
+    HealthRead(RaftId),
 }
 
 /// The number of nonces that this process has drawn.
@@ -43,16 +44,22 @@ impl Nonces {
 
 /// Tests whether the store accepts writes and obeys their conditions.
 pub(super) fn test(node: &NodeContext) -> Option<Pending> {
-    let (store, id) = open(node, 0)?;
-    let test = async move { store.test(id.cluster).await.map(|()| Outcome::Replaced) };
+    let (store, cluster) = open_store(node)?;
+    let test = async move { store.test(cluster).await.map(|()| Outcome::Replaced) };
     Some((Purpose::Test, test.boxed()))
 }
 
-pub(super) fn open(node: &NodeContext, witness: u64) -> Option<(Store, ObjectId)> {
+pub(super) fn open(node: &NodeContext, witness: RaftId) -> Option<(Store, ObjectId)> {
+    let (store, cluster) = open_store(node)?;
+    Some((store, ObjectId { cluster, witness }))
+}
+
+/// Returns `None` if this server has no store, or belongs to no cluster yet.
+fn open_store(node: &NodeContext) -> Option<(Store, ClusterId)> {
     let (config, cluster) = (&node.env.config, node.shared.local().cluster);
     let (runtime, timeout) = (node.env.runtime.clone(), config.election_timeout);
     let store = Store { witness: config.witness.clone()?, runtime, timeout };
-    (!cluster.is_nil()).then_some((store, ObjectId { cluster, witness }))
+    (!cluster.is_nil()).then_some((store, cluster))
 }
 
 /// Returns whether this server votes in either half of its membership.

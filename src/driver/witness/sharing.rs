@@ -4,7 +4,7 @@
 //! it. This finds a directory that is not mounted, a copy of the store, and a missing setting.
 
 use super::numbers::FIRST;
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
 use crate::membership::Role;
@@ -15,9 +15,9 @@ pub(super) struct Sharing {
     /// The last report of this leader, and its tick.
     sent: Option<(WitnessMessage, Tick)>,
     /// The last response: its sender, the witness, and whether the nonce was found.
-    response: Option<(NodeId, u64, bool)>,
+    response: Option<(NodeId, RaftId, bool)>,
     /// The witness and the nonce that this follower has to look for.
-    wanted: Option<(u64, u64)>,
+    wanted: Option<(RaftId, u64)>,
     found: Option<Found>,
     /// The tick of the last report, and whether it said that the witness is ready.
     reported: Option<(Tick, bool)>,
@@ -26,7 +26,7 @@ pub(super) struct Sharing {
 /// The record that this follower has found last.
 #[derive(Clone, Copy, Debug)]
 struct Found {
-    witness: u64,
+    witness: RaftId,
     nonce: u64,
     number: u64,
     tick: Tick,
@@ -38,7 +38,7 @@ impl Sharing {
     pub(super) fn report(
         &mut self,
         node: &mut NodeContext,
-        witness: u64,
+        witness: RaftId,
         nonce: Option<u64>,
         is_ready: bool,
     ) {
@@ -66,7 +66,7 @@ impl Sharing {
             WitnessMessage::Found { witness, is_found } => {
                 self.response = Some((from, witness, is_found));
             }
-            WitnessMessage::Report { .. } if from.raft_id() != node.core.leader() => {}
+            WitnessMessage::Report { .. } if node.core.leader() != Some(from.to_raft()) => {}
             WitnessMessage::Report { witness, nonce, is_ready } => {
                 self.reported = Some((now, is_ready));
                 let Some(nonce) = nonce else {
@@ -90,7 +90,7 @@ impl Sharing {
     }
 
     /// Returns the witness whose object this follower has to read, and the expected nonce.
-    pub(super) fn take_wanted(&mut self) -> Option<(u64, u64)> {
+    pub(super) fn take_wanted(&mut self) -> Option<(RaftId, u64)> {
         self.wanted.take()
     }
 
@@ -99,7 +99,7 @@ impl Sharing {
     pub(super) fn handle_read(
         &mut self,
         node: &mut NodeContext,
-        wanted: (u64, u64),
+        wanted: (RaftId, u64),
         number: Option<u64>,
     ) {
         let ((witness, nonce), tick) = (wanted, node.core.now());
@@ -120,19 +120,19 @@ impl Sharing {
     }
 
     /// Returns whether the other voter has found the object of `witness`, if it has responded.
-    pub(super) fn is_shared(&self, node: &NodeContext, witness: u64) -> Option<bool> {
+    pub(super) fn is_shared(&self, node: &NodeContext, witness: RaftId) -> Option<bool> {
         let (from, id, is_found) = self.response?;
         (id == witness && node.core.membership().is_voter(from)).then_some(is_found)
     }
 
     /// Returns whether this follower has found a record of the leader in the object of `witness`.
-    pub(super) fn has_found(&self, witness: u64) -> bool {
+    pub(super) fn has_found(&self, witness: RaftId) -> bool {
         self.found.is_some_and(|found| found.witness == witness)
     }
 
     /// Returns whether the witness is ready, if the leader has just reported it.
     pub(super) fn reported_readiness(&self, node: &NodeContext) -> Option<bool> {
-        let (at, is_ready) = self.reported.filter(|_| node.core.leader() != 0)?;
+        let (at, is_ready) = self.reported.filter(|_| node.core.leader().is_some())?;
         (node.core.now() < at + 3 * node.env.ticks.election as u64).then_some(is_ready)
     }
 }

@@ -4,6 +4,7 @@ use std::mem::discriminant;
 
 use super::Witnessing;
 use super::operation::is_voter;
+use crate::common::id::RaftId;
 use crate::core::witness::{Record, State, WitnessVote};
 use crate::driver::context::NodeContext;
 use crate::membership::WitnessStatus;
@@ -91,7 +92,7 @@ impl Witnessing {
         })
     }
 
-    fn follower_sees_ready(&self, node: &NodeContext, witness: u64) -> bool {
+    fn follower_sees_ready(&self, node: &NodeContext, witness: RaftId) -> bool {
         !node.core.is_leader()
             && self.sharing.has_found(witness)
             && self.sharing.reported_readiness(node) == Some(true)
@@ -100,10 +101,10 @@ impl Witnessing {
 
 /// Returns the name of the server that has the entries for which the witness refuses its vote.
 fn awaited_server(node: &NodeContext, record: &Record) -> String {
-    if !record.is_solo || record.server == node.core.raft_id() {
+    if !record.is_solo || record.server == Some(node.core.raft_id()) {
         return other_voter(node);
     }
-    let member = node.core.membership().by_raft_id(record.server);
+    let member = record.server.and_then(|id| node.core.membership().by_raft_id(id));
     member.map_or("the server that was removed last", |member| member.label()).to_owned()
 }
 

@@ -137,7 +137,7 @@ impl Raft {
 
     /// Checks that there would be a quorum without `server` if all other voters worked.
     fn check_members(&self, server: NodeId, members: &Membership) -> Result<(), MayStopError> {
-        let is_redundant = |members: &Membership| members.has_majority(|id| id != server.raft_id());
+        let is_redundant = |members: &Membership| members.has_majority(|id| id != server.to_raft());
         let is_promoted = |id: &NodeId| members.is_staging(*id) && !members.is_standby(*id);
         if is_redundant(members) {
             // The leader could promote this learner while it shuts down, and then wait for it.

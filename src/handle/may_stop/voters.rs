@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::handle::Raft;
 use crate::membership::{Member, Membership};
 use crate::results::may_stop::MayStopError;
@@ -34,7 +34,7 @@ impl Raft {
         leader: NodeId,
     ) -> Result<(), MayStopError> {
         let others = members.voters().filter(|voter| server == leader && voter.id != server);
-        let linked = others.map(|voter| voter.id.raft_id()).collect();
+        let linked = others.map(|voter| voter.id.to_raft()).collect();
         let mut request = SurveyRequest { since: SurveyRequest::FROM_NOW, linked };
         let (progress, survey) = self.ask_leader(&request).await?;
         let last = progress.iter().map(|one| one.matched).max().unwrap_or_default();
@@ -49,7 +49,7 @@ impl Raft {
             let Err(error) = known.check() else { return Ok(()) };
             let timeouts = match error {
                 MayStopError::NotConnected { .. } => {
-                    request.linked = known.others().map(|voter| voter.id.raft_id()).collect();
+                    request.linked = known.others().map(|voter| voter.id.to_raft()).collect();
                     LINK_TIMEOUTS
                 }
                 MayStopError::Silent { .. } => 1,
@@ -78,7 +78,7 @@ impl Evidence<'_> {
         // A voter that has just failed still counts as active for an election timeout. Only a
         // message after the first report proves anything. The leader measures silence in ticks,
         // which are late on a busy machine, so the time since that report must come from it too.
-        let clock = |all: &[Progress]| find(all, self.leader.raft_id()).map(|it| it.unchanged_for);
+        let clock = |all: &[Progress]| find(all, self.leader.to_raft()).map(|it| it.unchanged_for);
         let times = clock(&self.progress).zip(clock(&progress));
         let (earlier, now) = times.ok_or(MayStopError::NoLeader)?;
         // This clock starts again when the health of the leader changes. The sum is then too low,
@@ -108,8 +108,8 @@ impl Evidence<'_> {
             return Err(self.explain(&missing));
         }
         let working = self.others().filter_map(|voter| self.finding(voter)).filter(|it| works(it));
-        let working: Vec<u64> = working.map(|one| one.raft_id).collect();
-        if working.contains(&self.leader.raft_id()) {
+        let working: Vec<RaftId> = working.map(|one| one.raft_id).collect();
+        if working.contains(&self.leader.to_raft()) {
             return Ok(());
         }
         // The others must elect a leader.
@@ -136,10 +136,10 @@ impl Evidence<'_> {
 
     /// Returns the other voters that do not count, unless the remaining ones are a quorum.
     fn missing(&self, counts: &dyn Fn(&Finding) -> bool) -> Option<Vec<&Member>> {
-        let helps = |id| id != self.server.raft_id() && self.survey.member(id).is_some_and(counts);
+        let helps = |id| id != self.server.to_raft() && self.survey.member(id).is_some_and(counts);
         let is_quorum =
             self.members.has_majority(|id| helps(id) || self.members.witness() == Some(id));
-        (!is_quorum).then(|| self.others().filter(|voter| !helps(voter.id.raft_id())).collect())
+        (!is_quorum).then(|| self.others().filter(|voter| !helps(voter.id.to_raft())).collect())
     }
 
     fn others(&self) -> impl Iterator<Item = &Member> {
@@ -147,12 +147,12 @@ impl Evidence<'_> {
     }
 
     fn finding(&self, voter: &Member) -> Option<&Finding> {
-        self.survey.member(voter.id.raft_id())
+        self.survey.member(voter.id.to_raft())
     }
 }
 
-fn find(progress: &[Progress], raft_id: u64) -> Option<&Progress> {
-    progress.iter().find(|one| one.id.raft_id() == raft_id)
+fn find(progress: &[Progress], raft_id: RaftId) -> Option<&Progress> {
+    progress.iter().find(|one| one.id.to_raft() == raft_id)
 }
 
 fn labels(members: &[&Member]) -> Vec<String> {

@@ -3,6 +3,7 @@
 use fastrand::Rng;
 
 use super::*;
+use crate::common::id::RaftId;
 use crate::membership::{Change, Membership, Tombstone};
 
 fn replica(id: u64, server: u64) -> PlannedReplica {
@@ -294,7 +295,7 @@ fn largest_group_can_move_to_other_servers() {
         ids.map(|id| Member::voter(id, id.to_string())).collect::<Vec<_>>()
     };
     let mut old = Membership::first(members(1));
-    let removed = |id| Tombstone { id, index: 1, by_autopilot: false };
+    let removed = |id| Tombstone { id: RaftId(id), index: 1, by_autopilot: false };
     old.tombstones = (10_000..11_024).map(removed).collect();
     let change = old.plan(&Change::SetTarget(members(1_000))).unwrap().unwrap();
     let joint = old.after(Some(&change), 2).unwrap();

@@ -34,7 +34,7 @@ impl SharedHost {
             let can_check = |it: &Finding| it.health.responds && !it.is_old;
             match is_own {
                 true => (self.running(group).is_ok(), is_own),
-                false => (survey.member(id.raft_id()).is_some_and(can_check), is_own),
+                false => (survey.member(id.to_raft()).is_some_and(can_check), is_own),
             }
         };
         let mut assigned: Vec<(NodeId, Vec<GroupId>)> = Vec::new();

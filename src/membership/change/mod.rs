@@ -12,7 +12,7 @@ use super::{
     SlotState, Tombstone,
 };
 use crate::common::codec::{Encoder, decode, encode, invalid, read};
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::tree::CollectTree as _;
 use crate::common::version::{UnsupportedVersion, Version};
 use crate::error::DecodeError;
@@ -169,8 +169,7 @@ pub(crate) struct ChangeRecord {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Step {
     pub(crate) kind: StepKind,
-    /// The [`raft_id`](NodeId::raft_id) of the server.
-    pub(crate) id: u64,
+    pub(crate) id: RaftId,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -379,8 +378,8 @@ impl Membership {
     /// Returns whether the steps of a record, which the engine executes, result in the members of
     /// the record, which the servers publish.
     fn results_in(&self, record: &ChangeRecord) -> bool {
-        let role = |member: &Member| (member.id.raft_id(), member.role);
-        let roles_in = |one: &Self| -> BTreeMap<u64, Role> {
+        let role = |member: &Member| (member.id.to_raft(), member.role);
+        let roles_in = |one: &Self| -> BTreeMap<RaftId, Role> {
             one.members()
                 .map(role)
                 .chain(one.voting_witness().map(|id| (id, Role::Voter)))
@@ -396,7 +395,7 @@ impl Membership {
         }
         let members = &record.after.members;
         let after = roles_in(&record.after);
-        let known = |member: &Member| self.by_raft_id(member.id.raft_id());
+        let known = |member: &Member| self.by_raft_id(member.id.to_raft());
         let has_id_conflict =
             |member: &Member| known(member).is_some_and(|known| known.id != member.id);
         !self.is_joint()
@@ -443,8 +442,8 @@ impl Membership {
         } else {
             UnsupportedVersion::check(member.version, self.version)?;
         }
-        let id = member.id.raft_id();
-        let taken = self.members.keys().any(|known| *known != member.id && known.raft_id() == id);
+        let id = member.id.to_raft();
+        let taken = self.members.keys().any(|known| *known != member.id && known.to_raft() == id);
         let removed = self.tombstones.iter().any(|removed| removed.id == id);
         if taken || removed || self.newest_witness() == Some(id) {
             return Err(MembershipError::UsedId { id: member.id });
@@ -481,11 +480,11 @@ impl Membership {
             self.leaving.clear();
         }
         self.members.remove(&id);
-        self.tombstones.push(Tombstone { id: id.raft_id(), index: 0, by_autopilot: false });
+        self.tombstones.push(Tombstone { id: id.to_raft(), index: 0, by_autopilot: false });
         if self.tombstones.len() > MAX_TOMBSTONES {
             self.tombstones.remove(0);
         }
-        Ok(Step { kind: StepKind::Remove, id: id.raft_id() })
+        Ok(Step { kind: StepKind::Remove, id: id.to_raft() })
     }
 }
 

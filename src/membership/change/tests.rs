@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::common::id::RaftId;
 use crate::common::position::Positions;
 use crate::membership::MAX_TEXT_BYTES;
 use crate::membership::witness::WitnessStep;
@@ -316,7 +317,7 @@ fn inconsistent_record_has_no_effect() {
     assert_eq!(changed(same_prefix), None, "a different server with the same `raft_id`");
     let no_members = ChangeRecord {
         steps: (1..=3)
-            .map(|id| Step { kind: StepKind::Remove, id: NodeId::from(id).raft_id() })
+            .map(|id| Step { kind: StepKind::Remove, id: NodeId::from(id).to_raft() })
             .collect(),
         after: Membership { members: BTreeMap::new(), ..good.after.clone() },
     };
@@ -361,10 +362,10 @@ fn removed_witness_has_no_vote_in_a_later_joint_configuration() {
     let change = |from: &Membership, change| apply(from, from.plan(&change).unwrap());
     let pair = Membership { version, ..Membership::first([voter(1), voter(2)]) };
     let pair = change(&pair, Change::Add(Member { role: Role::Learner, ..voter(3) }));
-    let with = apply(&pair, pair.plan_witness(WitnessStep::Add(9)).unwrap());
+    let with = apply(&pair, pair.plan_witness(WitnessStep::Add(RaftId(9))).unwrap());
     let without = change(&with, Change::RemoveWitness);
     for (before, witness) in [(with, Some(9)), (without, None)] {
         let joint = change(&before, Change::Replace { old: 2.into(), new: voter(3) });
-        assert_eq!((joint.is_joint(), joint.outgoing_witness()), (true, witness));
+        assert_eq!((joint.is_joint(), joint.outgoing_witness()), (true, witness.map(RaftId)));
     }
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::common::id::{ClusterId, LogId, NodeId, RaftId};
 use crate::common::position::Positions;
 use crate::error::{EXECUTOR_STALLED, Removed, StopReason};
 use crate::membership::{LostDisk, Member, Membership, ServerHealth, WitnessStatus};
@@ -159,7 +159,7 @@ impl Status {
 
     /// Returns the id of the witness, if it cannot give this server a quorum.
     #[cfg(feature = "operator")]
-    pub(crate) fn useless_witness(&self) -> Option<u64> {
+    pub(crate) fn useless_witness(&self) -> Option<RaftId> {
         let cannot_vote = self.witness.as_ref().is_some_and(WitnessStatus::cannot_vote);
         self.membership.witness().filter(|_| cannot_vote && self.alone_since.is_none())
     }

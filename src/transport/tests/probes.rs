@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use crate::common::codec::{decode, encode};
 use crate::common::fixture;
-use crate::common::id::{GroupId, LogId, NodeId};
+use crate::common::id::{GroupId, LogId, NodeId, RaftId};
+use crate::common::tick::Tick;
 use crate::membership::LostDiskStep;
 use crate::transport::health::{Finding, MemberHealth, Report, Storing, Survey, SurveyRequest};
 use crate::transport::probe::{
@@ -21,7 +22,7 @@ fn all_probes() -> Vec<Probe> {
     let tested = |result| TestMessage::Tested { process: 1, number: 2, result };
     let disk_time = Duration::from_millis(2);
     let report = Report { applied: 7, disk_time, disk_hangs: false, is_full: true, lags: false };
-    let request = SurveyRequest { since: Tick(2), linked: vec![3] };
+    let request = SurveyRequest { since: Tick(2), linked: vec![RaftId(3)] };
     vec![
         Probe::Shutdown(ShutdownMessage::Own),
         Probe::Applied(AppliedMessage::Request),
@@ -36,9 +37,13 @@ fn all_probes() -> Vec<Probe> {
             silent_for: time,
             has_failed_replica: false,
         }),
-        Probe::Witness(WitnessMessage::Report { witness: 1, nonce: Some(2), is_ready: true }),
-        Probe::Witness(WitnessMessage::Report { witness: 1, nonce: None, is_ready: false }),
-        Probe::Witness(WitnessMessage::Found { witness: 1, is_found: true }),
+        Probe::Witness(WitnessMessage::Report {
+            witness: RaftId(1),
+            nonce: Some(2),
+            is_ready: true,
+        }),
+        Probe::Witness(WitnessMessage::Report { witness: RaftId(1), nonce: None, is_ready: false }),
+        Probe::Witness(WitnessMessage::Found { witness: RaftId(1), is_found: true }),
         Probe::StoreTest(TestMessage::Request { process: 1, number: 2 }),
         Probe::StoreTest(TestMessage::Received { process: 1, number: 2 }),
         Probe::StoreTest(tested(Ok(()))),
@@ -52,7 +57,7 @@ fn all_probes() -> Vec<Probe> {
             stamp: 1,
             report,
             tests_disk: true,
-            peers: vec![3],
+            peers: vec![RaftId(3)],
         }),
         Probe::Health(HealthMessage::Response {
             stamp: 1,
@@ -60,7 +65,7 @@ fn all_probes() -> Vec<Probe> {
             has_stored: true,
             is_outpaced: false,
         }),
-        Probe::Health(HealthMessage::Reached { stamp: 1, peer: 3 }),
+        Probe::Health(HealthMessage::Reached { stamp: 1, peer: RaftId(3) }),
         Probe::Check(CheckMessage::Survey { number: 1, request }),
         Probe::Check(CheckMessage::Groups { number: 1, server: old, groups: vec![GroupId(4)] }),
         Probe::Failover(FailoverMessage::Vacancy {
@@ -103,17 +108,22 @@ fn encoding_of_surveys_does_not_change() {
     let health =
         MemberHealth { responds: true, storing, has_space: true, applies: false, is_leaving: true };
     let member = Finding {
-        raft_id: 4,
+        raft_id: RaftId(4),
         health,
         is_old: false,
         has_responded: true,
         has_stored: false,
         applied: 5,
-        reaches: vec![6],
+        reaches: vec![RaftId(6)],
     };
     let commit_wait = Duration::from_millis(3);
-    let survey =
-        Survey { since: Tick(1), commit: 2, commit_wait, is_log_full: false, members: vec![member] };
+    let survey = Survey {
+        since: Tick(1),
+        commit: 2,
+        commit_wait,
+        is_log_full: false,
+        members: vec![member],
+    };
     let fixtures = "
         0100000000000000 0200000000000000 0300000000000000 00 01000000
         0400000000000000 01 02 01 00 01 00 01 00 0500000000000000 01000000 0600000000000000;";
