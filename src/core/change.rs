@@ -87,7 +87,7 @@ impl Core {
     fn check_ready(&self, record: &ChangeRecord) -> Result<(), MembershipError> {
         let now = self.membership();
         let silent =
-            |id: NodeId| self.progress(id.to_raft()).is_none_or(|(matched, _, _)| matched == 0);
+            |id: NodeId| self.progress(id.to_raft()).is_none_or(|progress| progress.matched == 0);
         let mut voters = record.after.voters().map(|voter| voter.id);
         match voters.find(|&id| !now.is_voter(id) && silent(id)) {
             // The learner may not have responded to this leader yet, for example after a transfer.

@@ -48,11 +48,12 @@ use self::engine::{Engine, Proposal};
 use self::guard::Attempts;
 pub(crate) use self::health::{FullDisk, HealthModel, Release};
 pub(crate) use self::history::{committed_membership, membership_at};
-pub(crate) use self::output::{ChangeOutcome, Outgoing, Output};
+pub(crate) use self::output::{ChangeOutcome, ConfirmedRound, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;
 use self::promises::Leases;
 use self::snapshots::Transfer;
 pub(crate) use self::space::disk_bytes;
+pub(crate) use self::state::MemberProgress;
 use self::witness::WitnessVote;
 use crate::common::id::{LogId, NodeId, RaftId};
 use crate::common::limits::Limits;
@@ -293,8 +294,8 @@ impl Core {
         let result = input(&mut self.engine);
         self.update_positions();
         let output = self.engine.output();
-        for (.., at) in output.reads.iter_mut().skip(old_reads) {
-            *at = self.positions.of(EntryIndex(*at));
+        for round in output.reads.iter_mut().skip(old_reads) {
+            round.index = self.positions.of(EntryIndex(round.index));
         }
         for (peer, meta) in output.snapshots.iter().skip(old_snapshots) {
             let snapshot = self.positions.entry(meta.log_id.index).0;

@@ -24,9 +24,7 @@ pub(crate) struct Output {
     pub(crate) snapshots: Vec<(RaftId, SnapshotMeta)>,
     /// Reads of entries that are not in memory.
     pub(crate) fetches: Vec<Fetch>,
-    /// Confirmed read rounds: incarnation, round and position. The engine adds them with an entry,
-    /// which `Core::step` converts.
-    pub(crate) reads: Vec<(u64, u64, u64)>,
+    pub(crate) reads: Vec<ConfirmedRound>,
     /// The newest lease that a majority has granted. The core adds it, not the engine.
     pub(crate) lease: Option<LeaseGrant>,
     /// What the other voters must learn, because this server has no leader.
@@ -42,6 +40,16 @@ pub(crate) struct Output {
 pub(crate) struct Outgoing {
     pub(crate) to: RaftId,
     pub(crate) message: RaftMessage,
+}
+
+/// A ReadIndex round in which a quorum has confirmed that this server leads.
+#[derive(Debug)]
+pub(crate) struct ConfirmedRound {
+    /// Identifies the process that has started the round.
+    pub(crate) incarnation: u64,
+    pub(crate) round: u64,
+    /// The read index. The engine writes an entry, which `Core::step` converts to its position.
+    pub(crate) index: u64,
 }
 
 /// The outcome of a change that this node proposed.

@@ -11,6 +11,16 @@ use crate::results::status::RaftRole;
 use crate::storage::SnapshotMeta;
 use crate::transport::health::{MemberHealth, Storing};
 
+/// How far a leader has replicated its log to a member.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MemberProgress {
+    /// The last position that the member has acknowledged.
+    pub(crate) matched: u64,
+    /// See [`Core::responds`].
+    pub(crate) responds: bool,
+    pub(crate) receives_snapshot: bool,
+}
+
 impl Core {
     pub(crate) fn stop_reason(&self) -> Option<&StopReason> {
         self.engine.status().stop_reason
@@ -186,12 +196,14 @@ impl Core {
         self.engine.log().sizes.between(durable, self.engine.log().last())
     }
 
-    /// Returns the progress of a peer: its last matched position, whether it
-    /// [responds](Self::responds), and whether it is receiving a snapshot.
-    pub(crate) fn progress(&self, peer: RaftId) -> Option<(u64, bool, bool)> {
+    /// Returns what this leader knows about the log of a member, or `None` for other servers.
+    pub(crate) fn progress(&self, peer: RaftId) -> Option<MemberProgress> {
         let progress = self.engine.progress(peer)?;
-        let matched = self.positions.of(EntryIndex(progress.matched));
-        Some((matched, self.responds(peer), progress.receives_snapshot))
+        Some(MemberProgress {
+            matched: self.positions.of(EntryIndex(progress.matched)),
+            responds: self.responds(peer),
+            receives_snapshot: progress.receives_snapshot,
+        })
     }
 
     pub(crate) fn health(&self) -> &HealthModel {

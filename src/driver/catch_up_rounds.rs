@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
-use crate::core::Core;
+use crate::core::{Core, MemberProgress};
 
 /// Measures in rounds how fast servers receive the log ([thesis], section 4.2.1).
 ///
@@ -38,7 +38,8 @@ impl CatchUpRounds {
         let target = core.commit();
         let round = self.0.entry(id).or_insert(Round { target, began: now, is_ready: false });
         let duration = now.duration_since(round.began);
-        let (matched, responds, _) = core.progress(id.to_raft()).unwrap_or_default();
+        let MemberProgress { matched, responds, .. } =
+            core.progress(id.to_raft()).unwrap_or_default();
         let is_short = responds && duration <= max_duration;
         if matched >= round.target && !duration.is_zero() {
             *round = Round { target, began: now, is_ready: is_short };

@@ -6,7 +6,7 @@ use raft::{ProgressState, Ready};
 
 use super::{Engine, convert};
 use crate::common::id::{LogId, RaftId};
-use crate::core::output::Outgoing;
+use crate::core::output::{ConfirmedRound, Outgoing};
 use crate::core::promises::read_round;
 use crate::storage::{Base, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
@@ -135,7 +135,7 @@ impl Engine {
     fn plan_reads(&mut self, ready: &mut Ready) {
         for state in ready.take_read_states() {
             if let Some((incarnation, round)) = read_round(&state.request_ctx) {
-                self.output.reads.push((incarnation, round, state.index));
+                self.output.reads.push(ConfirmedRound { incarnation, round, index: state.index });
             }
         }
     }

@@ -237,7 +237,7 @@ fn reordered_messages_do_not_reduce_progress() {
                 if random(3) > 0 {
                     cluster.in_flight.remove(at);
                 }
-                let (matched, ..) = cluster.node(to.0).progress(RaftId(from)).unwrap_or_default();
+                let matched = cluster.node(to.0).progress(RaftId(from)).unwrap_or_default().matched;
                 let late = message.reject && message.log_id.index <= matched;
                 late_rejections += u32::from(late && cluster.node(to.0).is_leader());
                 cluster.node(to.0).handle_message(RaftId(from), message);

@@ -180,7 +180,7 @@ impl Server {
             out.extend(std::mem::take(&mut self.node.output().messages));
             self.changes.extend(std::mem::take(&mut self.node.output().changes));
             let reads = std::mem::take(&mut self.node.output().reads);
-            self.reads.extend(reads.iter().map(|&(_, round, index)| (round, index)));
+            self.reads.extend(reads.iter().map(|read| (read.round, read.index)));
             let mut fetches = std::mem::take(&mut self.node.output().fetches);
             if let Some(kept) = &mut self.fetches {
                 kept.append(&mut fetches);

@@ -45,7 +45,7 @@ fn server_with_lost_commands_stops_and_is_not_counted() {
         let reason = cluster.node(NEWEST).stop_reason().cloned();
         let Some(StopReason::DataLoss(text)) = reason else { panic!("{commands} {keep}") };
         assert!(text.contains("has commands that the others have lost"), "{text}");
-        assert_eq!(cluster.node(leader).progress(RaftId(NEWEST)).unwrap().0, 0);
+        assert_eq!(cluster.node(leader).progress(RaftId(NEWEST)).unwrap().matched, 0);
         assert_eq!(cluster.server(NEWEST).disk.entries, before);
     }
 }
@@ -80,7 +80,7 @@ fn acknowledgement_of_another_entry_commits_nothing() {
         let mut sent = cluster.sent.iter().rev();
         let (.., response) = sent.find(|(from, ..)| *from == NEWEST).unwrap();
         assert!(response.kind == RaftKind::AppendResponse && !response.reject);
-        assert_eq!(cluster.node(leader).progress(RaftId(NEWEST)).unwrap().0, 0);
+        assert_eq!(cluster.node(leader).progress(RaftId(NEWEST)).unwrap().matched, 0);
         assert_eq!(cluster.node(leader).commit(), commit);
     }
 }

@@ -110,7 +110,7 @@ fn late_rejection_does_not_undo_an_ack() {
     let follower = leader % 3 + 1;
     cluster.propose(leader, "b");
     let node = cluster.node(leader);
-    let (matched, _, _) = node.progress(RaftId(follower)).unwrap();
+    let matched = node.progress(RaftId(follower)).unwrap().matched;
     let mut rejection = RaftMessage {
         kind: RaftKind::AppendResponse,
         term: node.term(),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::common::tick::Tick;
-use crate::core::Core;
+use crate::core::{Core, MemberProgress};
 use crate::driver::catch_up_rounds::CatchUpRounds;
 use crate::driver::context::NodeContext;
 use crate::membership::{Change, Observation, Observations, ServerHealth};
@@ -122,7 +122,7 @@ pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
 /// machine is suspended. Otherwise, all servers would seem to have failed afterwards.
 fn observe(core: &Core, id: NodeId, tick: Duration) -> Option<Observation> {
     let raft_id = id.to_raft();
-    let (matched, _, receives_snapshot) = core.progress(raft_id)?;
+    let MemberProgress { matched, receives_snapshot, .. } = core.progress(raft_id)?;
     Some(Observation {
         silent_for: duration_of_ticks(tick, core.health().unheard_ticks(raft_id)),
         unresponsive_for: duration_of_ticks(tick, core.health().unresponsive_ticks(raft_id)),

@@ -206,5 +206,5 @@ fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Ro
 fn has_acknowledged(node: &NodeContext, id: NodeId) -> bool {
     let mut all_members = node.core.membership().all_members();
     all_members.any(|member| member.id == id && member.role == Role::Voter)
-        || node.core.progress(id.to_raft()).is_some_and(|(matched, _, _)| matched > 0)
+        || node.core.progress(id.to_raft()).is_some_and(|progress| progress.matched > 0)
 }

@@ -23,7 +23,7 @@ use super::context::NodeContext;
 use super::messages::{ChangeRequest, Completion, Next, Responder};
 use super::peers::replies::change_result;
 use super::report::reporter::Source;
-use crate::core::ChangeOutcome;
+use crate::core::{ChangeOutcome, MemberProgress};
 use crate::error::{NoLeader, StopReason};
 use crate::membership::MembershipError::{AddressTaken, NameTaken};
 use crate::membership::{Change, ChangeOptions, ChangeRecord, Intent, Membership, MembershipError};
@@ -241,7 +241,8 @@ impl Members {
         let members = node.core.membership().all_members();
         let known = members.filter_map(|member| {
             let raft_id = member.id.to_raft();
-            let (matched, _, snapshot) = node.core.progress(raft_id)?;
+            let MemberProgress { matched, receives_snapshot: snapshot, .. } =
+                node.core.progress(raft_id)?;
             let (health, unchanged_for) = self.autopilot.health(member.id);
             Some(Progress {
                 id: member.id,

@@ -12,7 +12,7 @@ use self::lease::{Lease, LeaseState};
 use self::rounds::ReadRounds;
 use super::context::NodeContext;
 use super::messages::{Completion, Obstacle, RequestKind};
-use crate::core::LeaseGrant;
+use crate::core::{ConfirmedRound, LeaseGrant};
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::results::operations::ReadError;
 use crate::transport::{Rejection, Reply, RequestBody};
@@ -100,10 +100,10 @@ impl Reads {
     pub(super) fn confirm(
         &mut self,
         node: &NodeContext,
-        rounds: Vec<(u64, u64, u64)>,
+        rounds: Vec<ConfirmedRound>,
         grant: Option<LeaseGrant>,
     ) {
-        for (incarnation, round, index) in rounds {
+        for ConfirmedRound { incarnation, round, index } in rounds {
             if incarnation == node.env.incarnation {
                 self.rounds.confirm(round, index);
             }

@@ -235,7 +235,7 @@ impl Driver {
     /// Returns whether this leader knows that a member has all entries.
     fn has_all_entries(&self, id: NodeId) -> bool {
         let progress = self.node.core.progress(id.to_raft());
-        progress.is_some_and(|(matched, ..)| matched == self.node.core.last().index)
+        progress.is_some_and(|progress| progress.matched == self.node.core.last().index)
     }
 
     /// Returns whether this leader knows that all members have all entries.

@@ -97,7 +97,8 @@ impl LiveTransfers {
                 );
                 node.shared.record(EventKind::SnapshotFailed { reason });
             }
-            let is_needed = node.core.progress(to).is_some_and(|(matched, ..)| matched < at.index);
+            let is_needed =
+                node.core.progress(to).is_some_and(|progress| progress.matched < at.index);
             let is_unused = transfer.is_paused && (node.now >= transfer.expires_at || !is_needed);
             if is_unused {
                 node.core.release_log(to);
