@@ -2,6 +2,7 @@
 
 mod data;
 mod envelopes;
+mod forwarding;
 mod releases;
 
 use std::collections::BTreeMap;

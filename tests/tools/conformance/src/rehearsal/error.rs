@@ -174,6 +174,17 @@ impl RehearsalError {
     pub(super) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::File { action, path: path.to_owned(), source }
     }
+
+    /// Adds a note that names the methods which only the second replay of a comparison calls.
+    pub(super) fn in_optimized_pass(mut self) -> Self {
+        if let Self::Command { reason: text, .. }
+        | Self::DifferentState { difference: text, .. }
+        | Self::State { reason: text, .. } = &mut self
+        {
+            text.push_str(OPTIMIZED_PASS);
+        }
+        self
+    }
 }
 
 impl fmt::Debug for RehearsalError {
@@ -211,3 +222,5 @@ fn needs_advice(old_version: u32, new_version: u32) -> String {
 
 const NEEDS_KIND: &str = "the data belongs to a host; select a kind with `Rehearsal::groups`";
 const NEEDS_NO_KIND: &str = "the data does not belong to a host; do not call `Rehearsal::groups`";
+const OPTIMIZED_PASS: &str =
+    " (only in the replay with `apply_without_responses` and `restore_checked`)";

@@ -21,7 +21,7 @@ mod replay;
 mod reverse;
 
 pub use self::error::{Place, RehearsalError};
-use self::observer::{Mode, Observer};
+use self::observer::{Mode, Observer, Pass};
 use self::recording::{Reader, Writer};
 use self::release::Release;
 pub use self::reverse::ReverseRehearsal;
@@ -138,7 +138,7 @@ impl Rehearsal {
     /// incomplete file is removed.
     pub async fn record(&self, file: impl AsRef<Path>) -> Result<Rehearsed, RehearsalError> {
         let file = file.as_ref();
-        let result = self.run(Mode::Record(Writer::create(file)?)).await;
+        let result = self.run(Mode::Record(Writer::create(file)?), Pass::Basic).await;
         if result.is_err() {
             // If this fails, `compare` rejects the file, because it has no end.
             let _ = std::fs::remove_file(file);
@@ -149,15 +149,24 @@ impl Rehearsal {
     /// Applies the commands, and compares the responses and states with those in the file of
     /// [`record`](Self::record). Call this in the new release.
     ///
+    /// If they are equal, a new state machine replays the log again, as a follower would: with
+    /// [`StateMachine::apply_without_responses`], and for a backup with [`StateMachine::check`] and
+    /// [`StateMachine::restore_checked`]. It must reach the same states.
+    ///
     /// # Errors
     ///
     /// Returns the first difference, or the reason why nothing could be compared.
     pub async fn compare(&self, file: impl AsRef<Path>) -> Result<Rehearsed, RehearsalError> {
-        self.run(Mode::Compare(Reader::open(file.as_ref())?)).await
+        let file = file.as_ref();
+        let rehearsed = self.run(Mode::Compare(Reader::open(file)?), Pass::Basic).await?;
+
+        let optimized = self.run(Mode::Compare(Reader::open(file)?), Pass::Optimized).await;
+        optimized.map_err(RehearsalError::in_optimized_pass)?;
+        Ok(rehearsed)
     }
 
-    async fn run(&self, mode: Mode) -> Result<Rehearsed, RehearsalError> {
-        let observer = Observer::new(mode, self.release.clone(), Arc::clone(&self.runtime));
+    async fn run(&self, mode: Mode, pass: Pass) -> Result<Rehearsed, RehearsalError> {
+        let observer = Observer::new(mode, pass, self.release.clone(), Arc::clone(&self.runtime));
         self.replay(&observer).await?;
         observer.finish().await
     }

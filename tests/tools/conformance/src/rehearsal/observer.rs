@@ -1,5 +1,5 @@
-//! The state machine that the node of a rehearsal uses. It passes one command at a time to the
-//! real one, and records or compares the result.
+//! The state machine that the node of a rehearsal uses. It forwards the node's calls to the state
+//! machine of the application, one command at a time, and records or compares the results.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -9,35 +9,77 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::io::Cursor;
-use futures::lock::Mutex;
+use futures::lock::{Mutex, MutexGuard};
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxError, Chain, Command, Companion, GroupId, LogId, LogTime, Membership, Peers, Snapshot,
-    StateMachine,
+    BoxError, Chain, Command, Companion, Decoder, GroupId, LogId, LogTime, Membership, NodeId,
+    Peers, Snapshot, StateMachine,
 };
 use kontiki_values::{excerpt, of_bytes};
 
 use super::recording::{Kind, Reader, Step, Writer};
 use super::release::Release;
 use super::{Place, RehearsalError, Rehearsed};
-use crate::panic_text;
+use crate::{panic_text, read_all};
 
 pub(super) enum Mode {
     Compare(Reader),
     Record(Writer),
 }
 
+/// Selects the methods that apply commands and restore backups in one replay of the log.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Pass {
+    /// Calls `apply` and `restore`, so each command has a response to record or compare.
+    Basic,
+    /// Calls `apply_without_responses` and `restore_checked` wherever a running follower does.
+    /// Compares only the states.
+    Optimized,
+}
+
+/// The method of the state machine that applies a command.
+#[derive(Clone, Copy)]
+enum Method {
+    Envelopes,
+    WithResponses,
+    WithoutResponses,
+}
+
+impl Method {
+    /// Applies one command. Without responses, returns an empty response as a placeholder.
+    async fn apply(
+        self,
+        machine: &mut dyn StateMachine,
+        command: Command,
+    ) -> Result<Vec<Bytes>, BoxError> {
+        match self {
+            Self::Envelopes => machine.apply_envelopes(vec![command]).await,
+            Self::WithResponses => machine.apply(vec![command]).await,
+            Self::WithoutResponses => {
+                machine.apply_without_responses(vec![command]).await?;
+                Ok(vec![Bytes::new()])
+            }
+        }
+    }
+}
+
 /// Observes the groups of a rehearsal, one after another. Clones share their state.
+///
+/// This is not a [`Wrapper`](kontiki::wrapper::Wrapper), because the last state is captured after
+/// the node has stopped and dropped its state machine.
 #[derive(Clone)]
 pub(super) struct Observer(Arc<Mutex<Progress>>);
 
 struct Progress {
     mode: Mode,
+    pass: Pass,
     release: Release,
     runtime: Arc<dyn Runtime>,
-    /// The state machine of the current group, once it has restored a snapshot.
+    /// The state machine of the current group.
     machine: Option<Box<dyn StateMachine>>,
+    /// Whether the state machine has restored the snapshot with which its group begins.
+    has_state: bool,
     /// The last position that the state machine has reached.
     at: Place,
     /// The last committed position. A single voter commits later ones when it starts, but the
@@ -51,18 +93,27 @@ struct Progress {
 }
 
 impl Observer {
-    pub(super) fn new(mode: Mode, release: Release, runtime: Arc<dyn Runtime>) -> Self {
-        let (at, unchecked, total) = Default::default();
-        let (machine, error) = (None, None);
-        let progress =
-            Progress { mode, release, runtime, machine, at, end: 0, unchecked, total, error };
-        Self(Arc::new(Mutex::new(progress)))
+    pub(super) fn new(mode: Mode, pass: Pass, release: Release, runtime: Arc<dyn Runtime>) -> Self {
+        Self(Arc::new(Mutex::new(Progress {
+            mode,
+            pass,
+            release,
+            runtime,
+            machine: None,
+            has_state: false,
+            at: Place::default(),
+            end: 0,
+            unchecked: Default::default(),
+            total: Rehearsed::default(),
+            error: None,
+        })))
     }
 
     /// Begins a group whose last committed position is `end`.
     pub(super) async fn begin_group(&self, group: Option<GroupId>, end: u64) {
         let mut progress = self.0.lock().await;
         (progress.at, progress.end) = (Place { group, log_id: LogId::default() }, end);
+        progress.machine = Some((progress.release.open)());
         progress.total.groups += 1;
     }
 
@@ -75,6 +126,7 @@ impl Observer {
         progress.error.take().map_or(result, Err)?;
         progress.check_last_state().await?;
         progress.machine = None;
+        progress.has_state = false;
         Ok(())
     }
 
@@ -86,25 +138,81 @@ impl Observer {
         progress.handle(Step::default()).await?;
         Ok(progress.total)
     }
+
+    /// Locks the progress for a synchronous call of the node.
+    fn lock_now(&self) -> MutexGuard<'_, Progress> {
+        self.0.try_lock().expect("only the node locks the progress while it runs")
+    }
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default would hide the application's method")]
 impl StateMachine for Observer {
+    fn attach(&mut self, runtime: Arc<dyn Runtime>) {
+        self.lock_now().machine().attach(runtime);
+    }
+
+    async fn applied(&mut self) -> Result<LogId, BoxError> {
+        let mut progress = self.0.lock().await;
+        if progress.has_state {
+            return progress.machine().applied().await;
+        }
+
+        let at = progress.at;
+        let result = check_empty(progress.machine(), at).await;
+        progress.stop_at_error(result)?;
+        Ok(LogId::default())
+    }
+
+    async fn sync(&mut self) -> Result<LogId, BoxError> {
+        self.0.lock().await.machine().sync().await
+    }
+
+    async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
+        self.0.lock().await.machine().claim(owner).await
+    }
+
+    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+        self.0.lock().await.machine().has_existing_data().await
+    }
+
+    fn has_comparable_snapshots(&self) -> bool {
+        self.lock_now().machine().has_comparable_snapshots()
+    }
+
+    fn decoder(&self) -> Option<Arc<dyn Decoder>> {
+        self.lock_now().machine().decoder()
+    }
+
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        let companion = (self.0.try_lock()?.release.open)().companion()?;
+        let companion = self.lock_now().machine().companion()?;
         Some(Arc::new(IdleCompanion { version: companion.version() }))
     }
 
+    fn keeps_commands(&self) -> bool {
+        self.lock_now().machine().keeps_commands()
+    }
+
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        self.0.lock().await.apply_all(commands, false).await
+        self.0.lock().await.apply_all(commands, Method::WithResponses).await
+    }
+
+    async fn apply_without_responses(&mut self, commands: Vec<Command>) -> Result<(), BoxError> {
+        let mut progress = self.0.lock().await;
+        let method = match progress.pass {
+            Pass::Basic => Method::WithResponses,
+            Pass::Optimized => Method::WithoutResponses,
+        };
+        progress.apply_all(commands, method).await?;
+        Ok(())
     }
 
     async fn apply_envelopes(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        self.0.lock().await.apply_all(commands, true).await
+        self.0.lock().await.apply_all(commands, Method::Envelopes).await
     }
 
     fn next_deadline(&self) -> Option<LogTime> {
-        // Others lock it only before the node starts, and after it has stopped.
+        // The rehearsal locks the progress only before the node starts, and after it has stopped.
         self.0.try_lock()?.machine.as_ref()?.next_deadline()
     }
 
@@ -121,7 +229,17 @@ impl StateMachine for Observer {
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
-        Err("a rehearsal takes no snapshots".into())
+        self.0.lock().await.machine().snapshot().await
+    }
+
+    async fn check(&mut self, snapshot: ByteReader) -> Result<(), BoxError> {
+        self.0.lock().await.machine().check(snapshot).await
+    }
+
+    async fn restore_checked(&mut self, _: &SnapshotMeta) -> Result<bool, BoxError> {
+        // A node does not check the backups that are in its log at the start, so it passes them all
+        // to `restore`. From there, `check_and_restore` calls the method of the application.
+        Ok(false)
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
@@ -158,35 +276,31 @@ impl Companion for IdleCompanion {
 }
 
 impl Progress {
+    fn machine(&mut self) -> &mut dyn StateMachine {
+        self.machine.as_deref_mut().expect("a group has begun")
+    }
+
     async fn apply_all(
         &mut self,
         commands: Vec<Command>,
-        are_envelopes: bool,
+        method: Method,
     ) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
         for command in commands {
-            let result = self.apply(command, are_envelopes).await;
+            let result = self.apply(command, method).await;
             responses.push(self.stop_at_error(result)?);
         }
         Ok(responses)
     }
 
-    async fn apply(
-        &mut self,
-        command: Command,
-        is_envelope: bool,
-    ) -> Result<Bytes, RehearsalError> {
+    async fn apply(&mut self, command: Command, method: Method) -> Result<Bytes, RehearsalError> {
         if command.log_id.index > self.end {
             return Ok(Bytes::new());
         }
         self.at.log_id = command.log_id;
         let (at, data) = (self.at, command.data.clone());
         let failed = |reason| RehearsalError::Command { at, command: excerpt(&data), reason };
-        let machine = self.machine.as_mut().expect("a node begins with a snapshot");
-        let applying = match is_envelope {
-            true => machine.apply_envelopes(vec![command]),
-            false => machine.apply(vec![command]),
-        };
+        let applying = method.apply(self.machine(), command);
         let responses = call(applying).await.map_err(failed)?;
         let [response] = <[Bytes; 1]>::try_from(responses)
             .map_err(|all| failed(format!("`apply` returned {} responses", all.len())))?;
@@ -205,36 +319,43 @@ impl Progress {
         name: &str,
         method: impl FnOnce(&mut dyn StateMachine) -> BoxFuture<'_, Result<(), BoxError>>,
     ) -> Result<(), BoxError> {
-        let Some(machine) = self.machine.as_deref_mut().filter(|_| log_id.index <= self.end) else {
+        if !self.has_state || log_id.index > self.end {
             return Ok(());
-        };
+        }
+
         let (at, command) = (Place { log_id, ..self.at }, format!("`{name}`"));
-        let result = call(method(machine)).await;
+        let result = call(method(self.machine())).await;
         self.stop_at_error(result.map_err(|reason| RehearsalError::Command { at, command, reason }))
     }
 
+    /// Restores the first snapshot of a group or a later backup, and records or compares the state.
     async fn restore(
         &mut self,
         meta: &SnapshotMeta,
         from: ByteReader,
     ) -> Result<(), RehearsalError> {
-        if self.machine.is_some() && meta.log_id.index > self.end {
+        let is_backup = self.has_state;
+        if is_backup && meta.log_id.index > self.end {
             return Ok(());
         }
+
         // A backup would hide earlier differences.
         self.check_last_state().await?;
+
         self.at.log_id = meta.log_id;
-        let mut machine = match self.machine.take() {
-            Some(machine) => machine,
-            None => self.open().await?,
+        let restored = if is_backup && self.pass == Pass::Optimized {
+            call(check_and_restore(self.machine(), meta, from)).await
+        } else {
+            call(self.machine().restore(meta, from)).await
         };
-        call(machine.restore(meta, from)).await.map_err(failed("restore", self.at))?;
-        self.machine = Some(machine);
+        restored.map_err(failed("restore", self.at))?;
+        self.has_state = true;
+
         self.handle(Step { kind: Kind::Restored, at: self.at, ..Step::default() }).await
     }
 
     async fn check_last_state(&mut self) -> Result<(), RehearsalError> {
-        if self.machine.is_none() {
+        if !self.has_state {
             return Ok(());
         }
         self.handle(Step { kind: Kind::LastState, at: self.at, ..Step::default() }).await
@@ -267,7 +388,8 @@ impl Progress {
         if let Some(state) = old.state {
             self.compare_state(state).await?;
         }
-        if !self.release.compares_responses || step.response == old.response {
+        let compares_responses = self.release.compares_responses && self.pass == Pass::Basic;
+        if !compares_responses || step.response == old.response {
             return Ok(());
         }
         let difference = (self.release.responses)(&step.response, &old.response)
@@ -297,26 +419,50 @@ impl Progress {
 
     /// Converts a snapshot of the old release to the encoding of this one.
     async fn encode_again(&mut self, old: Bytes) -> Result<Bytes, RehearsalError> {
-        let mut other = self.open().await?;
+        let mut other = (self.release.open)();
+        other.attach(Arc::clone(&self.runtime));
+        check_empty(&mut *other, self.at).await?;
+
         let meta = SnapshotMeta { log_id: self.at.log_id, ..SnapshotMeta::default() };
         let restored = call(other.restore(&meta, Box::pin(Cursor::new(old)))).await;
         restored.map_err(failed("restore", self.at))?;
         capture(&mut *other, self.at).await
     }
 
-    async fn open(&mut self) -> Result<Box<dyn StateMachine>, RehearsalError> {
-        let mut machine = (self.release.open)();
-        machine.attach(Arc::clone(&self.runtime));
-        match call(machine.applied()).await.map_err(failed("restore", self.at))? {
-            applied if applied == LogId::default() => Ok(machine),
-            applied => Err(RehearsalError::NotEmpty { applied }),
-        }
-    }
-
     /// Keeps an error, and returns one that stops the node.
     fn stop_at_error<T>(&mut self, result: Result<T, RehearsalError>) -> Result<T, BoxError> {
         result.map_err(|error| self.error.get_or_insert(error).to_string().into())
     }
+}
+
+/// Returns an error if a newly opened state machine has a state, which a restore would destroy.
+async fn check_empty(machine: &mut dyn StateMachine, at: Place) -> Result<(), RehearsalError> {
+    let applied = call(machine.applied()).await.map_err(failed("restore", at))?;
+    if applied != LogId::default() {
+        return Err(RehearsalError::NotEmpty { applied });
+    }
+    Ok(())
+}
+
+/// Restores a backup as a running server does: with `restore_checked` if the state machine has
+/// accepted and kept the state in `check`, and otherwise with `restore`.
+async fn check_and_restore(
+    machine: &mut dyn StateMachine,
+    meta: &SnapshotMeta,
+    mut from: ByteReader,
+) -> Result<(), BoxError> {
+    let mut state = Vec::new();
+    read_all(&mut from, &mut state).await?;
+    let state = Bytes::from(state);
+
+    let checked = call(machine.check(Box::pin(Cursor::new(state.clone())))).await;
+    if checked.is_ok() {
+        let is_restored = machine.restore_checked(meta).await?;
+        if is_restored {
+            return Ok(());
+        }
+    }
+    machine.restore(meta, Box::pin(Cursor::new(state))).await
 }
 
 async fn capture(machine: &mut dyn StateMachine, at: Place) -> Result<Bytes, RehearsalError> {

@@ -75,6 +75,8 @@ impl Rehearsal {
         let config = Config {
             address: ADDRESS.to_owned(),
             application_version: self.release.version,
+            // The snapshot must replace whatever a new state machine contains, such as its schema.
+            discard_existing_data: true,
             snapshot_after_entries: 0,
             // The end is noticed after a few ticks, and a host may have thousands of groups.
             tick: Duration::from_millis(2),
