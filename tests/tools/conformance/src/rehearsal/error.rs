@@ -212,11 +212,10 @@ fn suspects(commands: u64, last: &str) -> String {
 }
 
 fn needs_advice(old_version: u32, new_version: u32) -> String {
-    match new_version > old_version {
-        true => format!("let `State::needs` return {new_version} for such a command"),
-        false => {
-            "increase `State::VERSION`, and let `needs` return it for such a command".to_owned()
-        }
+    if new_version > old_version {
+        format!("let `State::needs` return {new_version} for such a command")
+    } else {
+        "increase `State::VERSION`, and let `needs` return it for such a command".to_owned()
     }
 }
 

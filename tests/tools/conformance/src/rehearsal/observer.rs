@@ -85,11 +85,17 @@ struct Progress {
     /// The last committed position. A single voter commits later ones when it starts, but the
     /// result must not depend on how far it gets.
     end: u64,
-    /// The number of commands since the last recorded state, and the last of them.
-    unchecked: (u64, Bytes),
+    unchecked: Unchecked,
     total: Rehearsed,
     /// The reason why the node was stopped.
     error: Option<RehearsalError>,
+}
+
+/// The commands since the last state that was recorded or compared.
+#[derive(Default)]
+struct Unchecked {
+    commands: u64,
+    last_command: Bytes,
 }
 
 impl Observer {
@@ -103,7 +109,7 @@ impl Observer {
             has_state: false,
             at: Place::default(),
             end: 0,
-            unchecked: Default::default(),
+            unchecked: Unchecked::default(),
             total: Rehearsed::default(),
             error: None,
         })))
@@ -112,18 +118,24 @@ impl Observer {
     /// Begins a group whose last committed position is `end`.
     pub(super) async fn begin_group(&self, group: Option<GroupId>, end: u64) {
         let mut progress = self.0.lock().await;
-        (progress.at, progress.end) = (Place { group, log_id: LogId::default() }, end);
+        progress.at = Place { group, log_id: LogId::default() };
+        progress.end = end;
         progress.machine = Some((progress.release.open)());
         progress.total.groups += 1;
     }
 
-    /// Ends a group with the result of its node, which knows less about the reason of a failure.
+    /// Ends a group with the result of its node, and checks the last state. An error that the
+    /// observer has recorded takes precedence, because it is more precise than the node's error.
     pub(super) async fn end_group(
         &self,
         result: Result<(), RehearsalError>,
     ) -> Result<(), RehearsalError> {
         let mut progress = self.0.lock().await;
-        progress.error.take().map_or(result, Err)?;
+        if let Some(error) = progress.error.take() {
+            return Err(error);
+        }
+        result?;
+
         progress.check_last_state().await?;
         progress.machine = None;
         progress.has_state = false;
@@ -135,7 +147,7 @@ impl Observer {
         if progress.total.commands == 0 {
             return Err(RehearsalError::NothingToCompare);
         }
-        progress.handle(Step::default()).await?;
+        progress.handle(Step { kind: Kind::End, ..Step::default() }).await?;
         Ok(progress.total)
     }
 
@@ -221,10 +233,13 @@ impl StateMachine for Observer {
     }
 
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
-        let (mut progress, new) = (self.0.lock().await, new.clone());
+        let mut progress = self.0.lock().await;
+        let new = new.clone();
         let name = "membership_changed";
         progress
-            .notify(at, name, |one| Box::pin(async move { one.membership_changed(at, &new).await }))
+            .notify(at, name, |machine| {
+                Box::pin(async move { machine.membership_changed(at, &new).await })
+            })
             .await
     }
 
@@ -293,26 +308,39 @@ impl Progress {
         Ok(responses)
     }
 
+    /// Applies one command, and records or compares the result. Skips a command after the last
+    /// committed position.
     async fn apply(&mut self, command: Command, method: Method) -> Result<Bytes, RehearsalError> {
         if command.log_id.index > self.end {
             return Ok(Bytes::new());
         }
+
         self.at.log_id = command.log_id;
-        let (at, data) = (self.at, command.data.clone());
+        let at = self.at;
+        let data = command.data.clone();
         let failed = |reason| RehearsalError::Command { at, command: excerpt(&data), reason };
         let applying = method.apply(self.machine(), command);
         let responses = call(applying).await.map_err(failed)?;
-        let [response] = <[Bytes; 1]>::try_from(responses)
-            .map_err(|all| failed(format!("`apply` returned {} responses", all.len())))?;
+        let [response] = <[Bytes; 1]>::try_from(responses).map_err(|responses| {
+            failed(format!("`apply` returned {} responses", responses.len()))
+        })?;
+
         self.total.commands += 1;
-        self.unchecked = (self.unchecked.0 + 1, data.clone());
-        let (kind, state) = (Kind::Command, None);
-        self.handle(Step { kind, at, command: data, response: response.clone(), state }).await?;
+        self.unchecked.commands += 1;
+        self.unchecked.last_command = data.clone();
+        let step = Step {
+            kind: Kind::Command,
+            at,
+            command: data,
+            response: response.clone(),
+            state: None,
+        };
+        self.handle(step).await?;
         Ok(response)
     }
 
-    /// Calls a method without a command. The old release may not have it, so this is no step. The
-    /// next comparison of the states shows its effect.
+    /// Calls `expire` or `membership_changed`. The old release may lack the method, so the call is
+    /// not a step of the recording. The next comparison of the states shows its effect.
     async fn notify(
         &mut self,
         log_id: LogId,
@@ -323,7 +351,8 @@ impl Progress {
             return Ok(());
         }
 
-        let (at, command) = (Place { log_id, ..self.at }, format!("`{name}`"));
+        let at = Place { log_id, ..self.at };
+        let command = format!("`{name}`");
         let result = call(method(self.machine())).await;
         self.stop_at_error(result.map_err(|reason| RehearsalError::Command { at, command, reason }))
     }
@@ -363,50 +392,70 @@ impl Progress {
 
     /// Writes a step to the file, or compares it with the next one in the file.
     async fn handle(&mut self, mut step: Step) -> Result<(), RehearsalError> {
-        let old = match &mut self.mode {
-            Mode::Compare(reader) => reader.read()?,
-            Mode::Record(writer) => {
-                let is_due = match step.kind {
-                    Kind::Command => writer.is_state_due(self.unchecked.0),
-                    Kind::End => false,
-                    Kind::LastState => self.unchecked.0 > 0,
-                    Kind::Restored => true,
-                };
-                if let Some(machine) = self.machine.as_deref_mut().filter(|_| is_due) {
-                    step.state = Some(capture(machine, step.at).await?);
-                    (self.unchecked, self.total.states) =
-                        (Default::default(), self.total.states + 1);
-                }
-                return writer.write(&step);
+        let writer = match &mut self.mode {
+            Mode::Compare(reader) => {
+                let recorded = reader.read()?;
+                return self.compare_step(step, recorded).await;
             }
+            Mode::Record(writer) => writer,
         };
-        if !step.matches(&old) {
-            let (recorded, found) = (old.to_string(), step.to_string());
-            return Err(RehearsalError::OtherData { recorded, found });
+
+        let is_state_due = match step.kind {
+            Kind::Command => writer.is_state_due(self.unchecked.commands),
+            Kind::End => false,
+            Kind::LastState => self.unchecked.commands > 0,
+            Kind::Restored => true,
+        };
+        if is_state_due && let Some(machine) = self.machine.as_deref_mut() {
+            step.state = Some(capture(machine, step.at).await?);
+            self.unchecked = Unchecked::default();
+            self.total.states += 1;
         }
+        writer.write(&step)
+    }
+
+    /// Compares a step of this release with the step that the old release has recorded.
+    async fn compare_step(&mut self, step: Step, recorded: Step) -> Result<(), RehearsalError> {
+        if !step.matches(&recorded) {
+            return Err(RehearsalError::OtherData {
+                recorded: recorded.to_string(),
+                found: step.to_string(),
+            });
+        }
+
         // A different state is more important, and may be the reason for a different response.
-        if let Some(state) = old.state {
+        if let Some(state) = recorded.state {
             self.compare_state(state).await?;
         }
+
         let compares_responses = self.release.compares_responses && self.pass == Pass::Basic;
-        if !compares_responses || step.response == old.response {
+        if !compares_responses || step.response == recorded.response {
             return Ok(());
         }
-        let difference = (self.release.responses)(&step.response, &old.response)
-            .unwrap_or_else(|error| Some(format!("it cannot be decoded: {}", Chain(&*error))));
-        let Some(difference) = difference else { return Ok(()) };
+
+        // Different bytes may still decode to equal responses.
+        let difference = match (self.release.responses)(&step.response, &recorded.response) {
+            Ok(None) => return Ok(()),
+            Ok(Some(difference)) => difference,
+            Err(error) => format!("it cannot be decoded: {}", Chain(&*error)),
+        };
         let command = excerpt(&step.command);
         Err(RehearsalError::DifferentResponse { at: step.at, command, difference })
     }
 
+    /// Compares the current state with a snapshot that the old release has recorded.
     async fn compare_state(&mut self, old: Bytes) -> Result<(), RehearsalError> {
-        let (at, (commands, last)) = (self.at, std::mem::take(&mut self.unchecked));
+        let at = self.at;
+        let Unchecked { commands, last_command } = std::mem::take(&mut self.unchecked);
         let Some(machine) = self.machine.as_deref_mut() else { return Ok(()) };
+
         let new = capture(machine, at).await?;
         self.total.states += 1;
         if new == old {
             return Ok(());
         }
+
+        // Different bytes may still encode equal states.
         let difference = match self.release.states {
             Some(compare) => {
                 call(async { compare(&new, &old) }).await.map_err(failed("restore", at))?
@@ -414,24 +463,33 @@ impl Progress {
             None => of_bytes(&new, &self.encode_again(old).await?),
         };
         let Some(difference) = difference else { return Ok(()) };
-        Err(RehearsalError::DifferentState { at, commands, command: excerpt(&last), difference })
+        Err(RehearsalError::DifferentState {
+            at,
+            commands,
+            command: excerpt(&last_command),
+            difference,
+        })
     }
 
     /// Converts a snapshot of the old release to the encoding of this one.
     async fn encode_again(&mut self, old: Bytes) -> Result<Bytes, RehearsalError> {
-        let mut other = (self.release.open)();
-        other.attach(Arc::clone(&self.runtime));
-        check_empty(&mut *other, self.at).await?;
+        let mut machine = (self.release.open)();
+        machine.attach(Arc::clone(&self.runtime));
+        check_empty(&mut *machine, self.at).await?;
 
         let meta = SnapshotMeta { log_id: self.at.log_id, ..SnapshotMeta::default() };
-        let restored = call(other.restore(&meta, Box::pin(Cursor::new(old)))).await;
+        let restored = call(machine.restore(&meta, Box::pin(Cursor::new(old)))).await;
         restored.map_err(failed("restore", self.at))?;
-        capture(&mut *other, self.at).await
+        capture(&mut *machine, self.at).await
     }
 
-    /// Keeps an error, and returns one that stops the node.
+    /// Keeps the first error for the caller of the rehearsal, and returns its text to stop the
+    /// node.
     fn stop_at_error<T>(&mut self, result: Result<T, RehearsalError>) -> Result<T, BoxError> {
-        result.map_err(|error| self.error.get_or_insert(error).to_string().into())
+        result.map_err(|error| {
+            let first_error = self.error.get_or_insert(error);
+            first_error.to_string().into()
+        })
     }
 }
 

@@ -28,14 +28,14 @@ pub(super) struct Step {
 
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) enum Kind {
-    /// It has applied a command.
+    /// The state machine has applied a command.
     Command = 1,
     /// All groups have ended.
     #[default]
     End = 2,
-    /// It has applied the last command of the log, or the last one before a restored backup.
+    /// The state machine has applied the last command of the log, or the last one before a backup.
     LastState = 3,
-    /// It has restored a snapshot or a backup.
+    /// The state machine has restored a snapshot or a backup.
     Restored = 4,
 }
 
@@ -47,11 +47,13 @@ impl Step {
 
     fn write(&self, to: &mut impl Write) -> io::Result<()> {
         let Place { group, log_id: LogId { term, index } } = self.at;
-        let (has_group, group) = (group.is_some().into(), group.unwrap_or_default().0);
-        for number in [self.kind as u64, has_group, group, term, index, self.state.is_some().into()]
-        {
+        let has_group = u64::from(group.is_some());
+        let group_number = group.unwrap_or_default().0;
+        let has_state = u64::from(self.state.is_some());
+        for number in [self.kind as u64, has_group, group_number, term, index, has_state] {
             to.write_all(&number.to_le_bytes())?;
         }
+
         for bytes in [&self.command, &self.response].into_iter().chain(&self.state) {
             to.write_all(&(bytes.len() as u64).to_le_bytes())?;
             to.write_all(bytes)?;
@@ -65,6 +67,7 @@ impl Step {
             *number = read_number(from)?;
         }
         let [kind, has_group, group, term, index, has_state] = numbers;
+
         let kinds = [Kind::Command, Kind::End, Kind::LastState, Kind::Restored];
         let kind = kinds.into_iter().find(|known| *known as u64 == kind);
         let group = (has_group == 1).then_some(GroupId(group));
@@ -111,11 +114,12 @@ impl Writer {
         if let Some(state) = &step.state {
             self.state_bytes = state.len() as u64;
         }
-        let written = step.write(&mut self.file).and_then(|()| match step.kind {
-            Kind::End => self.file.flush(),
-            _ => Ok(()),
-        });
-        written.map_err(RehearsalError::file("writing", &self.path))
+
+        step.write(&mut self.file).map_err(RehearsalError::file("writing", &self.path))?;
+        if step.kind == Kind::End {
+            self.file.flush().map_err(RehearsalError::file("writing", &self.path))?;
+        }
+        Ok(())
     }
 
     /// Returns whether a state should be written, this many commands after the last one.
@@ -132,12 +136,13 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn open(path: &Path) -> Result<Self, RehearsalError> {
         let open = || {
-            let (mut file, mut marker) = (BufReader::new(File::open(path)?), Vec::new());
+            let mut file = BufReader::new(File::open(path)?);
+            let mut marker = Vec::new();
             file.by_ref().take(MARKER.len() as u64).read_to_end(&mut marker)?;
-            match marker == MARKER {
-                true => Ok(Self { file, path: path.into() }),
-                false => Err(invalid("`Rehearsal::record` has not written this file")),
+            if marker != MARKER {
+                return Err(invalid("`Rehearsal::record` has not written this file"));
             }
+            Ok(Self { file, path: path.into() })
         };
         open().map_err(RehearsalError::file("reading", path))
     }
@@ -158,9 +163,11 @@ fn read_number(from: &mut impl Read) -> io::Result<u64> {
 }
 
 fn read_bytes(from: &mut impl Read) -> io::Result<Bytes> {
-    // A damaged length must not cause a large allocation.
-    let (len, mut bytes) = (read_number(from)?, Vec::new());
-    if (from.take(len).read_to_end(&mut bytes)? as u64) < len {
+    // A corrupt length must not cause a large allocation.
+    let len = read_number(from)?;
+    let mut bytes = Vec::new();
+    from.take(len).read_to_end(&mut bytes)?;
+    if (bytes.len() as u64) < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(bytes.into())

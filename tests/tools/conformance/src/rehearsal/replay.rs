@@ -24,6 +24,7 @@ impl Rehearsal {
         for name in ["log", "snapshots"] {
             copy_files(&self.data_dir.join(name), &copy.path().join(name))?;
         }
+
         match (recovery::open(copy.path()).await, &self.kind) {
             (Ok(server), None) => self.replay_group(server, None, observer).await,
             (Err(RecoveryError::SeveralGroups), Some(kind)) => {
@@ -47,31 +48,43 @@ impl Rehearsal {
     ) -> Result<(), RehearsalError> {
         let mut groups = host.groups().await?;
         groups.retain(|group| group.last.is_some());
+
         let kinds: BTreeSet<String> = groups.iter().map(|group| group.kind.clone()).collect();
         if !kinds.contains(kind) {
             let found = kinds.into_iter().collect();
             return Err(RehearsalError::NoGroups { kind: kind.to_owned(), found });
         }
+
         for group in groups.iter().filter(|group| group.kind == kind) {
             self.replay_group(host.group(group.id).await?, Some(group.id), observer).await?;
         }
         Ok(())
     }
 
+    /// Runs an isolated node on the stores of one group, until it has passed all committed commands
+    /// to `observer`.
     async fn replay_group(
         &self,
         server: StoppedServer,
         group: Option<GroupId>,
         observer: &Observer,
     ) -> Result<(), RehearsalError> {
-        let (base, end) = (server.base().index, server.hard_state().commit());
-        let all = server.snapshots().await.map_err(RecoveryError::from)?;
+        let base = server.base().index;
+        let commit = server.hard_state().commit();
+        let stored_snapshots = server.snapshots().await.map_err(RecoveryError::from)?;
         let (log, snapshots) = server.into_stores();
-        // A node starts with its newest snapshot, but more commands follow the oldest one.
-        let oldest = all.iter().map(|meta| meta.log_id).filter(|at| at.index >= base).min();
-        for meta in all.iter().filter(|meta| Some(meta.log_id) != oldest) {
+
+        // A node starts with its newest snapshot. To replay as many commands as possible, keep only
+        // the oldest snapshot for which the log has all later entries.
+        let oldest = stored_snapshots
+            .iter()
+            .map(|meta| meta.log_id)
+            .filter(|log_id| log_id.index >= base)
+            .min();
+        for meta in stored_snapshots.iter().filter(|meta| Some(meta.log_id) != oldest) {
             snapshots.remove(meta).await.map_err(RecoveryError::from)?;
         }
+
         let config = Config {
             address: ADDRESS.to_owned(),
             application_version: self.release.version,
@@ -92,8 +105,10 @@ impl Rehearsal {
             snapshots,
             state_machine: Box::new(observer.clone()),
         };
-        observer.begin_group(group, end).await;
-        observer.end_group(apply_up_to(parts, end).await).await
+
+        observer.begin_group(group, commit).await;
+        let result = apply_up_to(parts, commit).await;
+        observer.end_group(result).await
     }
 }
 
@@ -101,9 +116,15 @@ impl Rehearsal {
 async fn apply_up_to(parts: Parts, end: u64) -> Result<(), RehearsalError> {
     let raft = Raft::start(parts).await?;
     let applied = raft.wait_until(Duration::MAX, |status| status.applied >= end).await;
-    let reason = raft.status().stop_reason.filter(|_| applied.is_err());
-    let ended = raft.shutdown().await;
-    Ok(reason.map_or(ended, Err)?)
+    let stop_reason = raft.status().stop_reason;
+    let shutdown = raft.shutdown().await;
+
+    if applied.is_err()
+        && let Some(reason) = stop_reason
+    {
+        return Err(reason.into());
+    }
+    Ok(shutdown?)
 }
 
 fn copy_files(from: &Path, to: &Path) -> Result<(), RehearsalError> {
@@ -111,16 +132,19 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), RehearsalError> {
     for entry in fs::read_dir(from).map_err(RehearsalError::file("reading", from))? {
         let entry = entry.map_err(RehearsalError::file("reading", from))?;
         let path = entry.path();
-        // Unlike `fs::copy`, this makes a writable copy of a read-only file.
-        let copy = || {
-            let mut copy = fs::File::create(to.join(entry.file_name()))?;
-            std::io::copy(&mut fs::File::open(&path)?, &mut copy)
-        };
         if !path.is_dir() {
-            copy().map_err(RehearsalError::file("copying", &path))?;
+            copy_writable(&path, &to.join(entry.file_name()))
+                .map_err(RehearsalError::file("copying", &path))?;
         }
     }
     Ok(())
+}
+
+/// Copies a file. Unlike with `fs::copy`, the copy of a read-only file is writable.
+fn copy_writable(from: &Path, to: &Path) -> std::io::Result<u64> {
+    let mut copy = fs::File::create(to)?;
+    let mut original = fs::File::open(from)?;
+    std::io::copy(&mut original, &mut copy)
 }
 
 const ADDRESS: &str = "rehearsal";

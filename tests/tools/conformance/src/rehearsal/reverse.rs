@@ -84,11 +84,13 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
     pub fn send(&self, command: impl Fn(&mut Rng) -> S::Command) -> Result<(), RehearsalError> {
         let directory = &self.directory;
         fs::create_dir_all(directory).map_err(RehearsalError::file("creating", directory))?;
-        // Otherwise, `compare` could pass with the result of an earlier run.
+
+        // Remove the result of an earlier run, with which `compare` could pass by mistake.
         let echoed = directory.join(ECHOED);
         if echoed.exists() {
             fs::remove_file(&echoed).map_err(RehearsalError::file("removing", &echoed))?;
         }
+
         let mut samples = Vec::new();
         for active in S::VERSION.saturating_sub(3).max(1)..=S::VERSION {
             let generated = self.generate(active, &command, &mut samples);
@@ -108,16 +110,21 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
         let Samples { version, mut samples } =
             read(&self.directory.join(SENT), "`send` of the new")?;
         samples.retain(|sample| sample.active == S::VERSION.min(version));
+
         for sample in &mut samples {
-            let echo = || match sample.is_state {
-                true => encode::<S>(&decode::<S, S>(&sample.sent)?),
-                false => encode::<S>(&decode::<S, S::Command>(&sample.sent)?),
+            let echo = || {
+                if sample.is_state {
+                    encode::<S>(&decode::<S, S>(&sample.sent)?)
+                } else {
+                    encode::<S>(&decode::<S, S::Command>(&sample.sent)?)
+                }
             };
             sample.echo = Some(match catch_unwind(AssertUnwindSafe(echo)) {
                 Ok(result) => result.map_err(|error| Chain(&*error).to_string()),
                 Err(panic) => Err(format!("it panicked: {}", panic_text(&*panic))),
             });
         }
+
         write(&self.directory.join(ECHOED), &Samples { version: S::VERSION, samples })
     }
 
@@ -131,14 +138,18 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
     pub fn compare(&self) -> Result<Rehearsed, RehearsalError> {
         let Samples { version: old_version, samples } =
             read(&self.directory.join(ECHOED), "`echo` of the old")?;
+
         // Commands come first, because a forgotten `needs` also changes the states.
-        let (states, commands): (Vec<_>, Vec<_>) = samples.iter().partition(|one| one.is_state);
+        let (states, commands): (Vec<_>, Vec<_>) =
+            samples.iter().partition(|sample| sample.is_state);
         if commands.is_empty() {
             return Err(RehearsalError::NoOldCommands { old_version });
         }
+
         for sample in &commands {
             if let Some(problem) = sample.problem::<S, S::Command>(of_unordered) {
-                let (command, new_version) = (excerpt(&sample.sent), S::VERSION);
+                let command = excerpt(&sample.sent);
+                let new_version = S::VERSION;
                 return Err(RehearsalError::MissingNeeds {
                     command,
                     problem,
@@ -147,7 +158,8 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
                 });
             }
         }
-        if let Some(problem) = states.iter().find_map(|one| one.problem::<S, S>(of_values)) {
+
+        if let Some(problem) = states.iter().find_map(|sample| sample.problem::<S, S>(of_values)) {
             return Err(RehearsalError::StateNotKept { problem });
         }
         Ok(Rehearsed { commands: commands.len() as u64, states: states.len() as u64, groups: 1 })
@@ -157,34 +169,50 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
     fn generate(
         &self,
         active: u32,
-        command: &impl Fn(&mut Rng) -> S::Command,
+        random_command: &impl Fn(&mut Rng) -> S::Command,
         samples: &mut Vec<Sample>,
     ) -> Result<(), BoxError> {
-        let (mut rng, mut state) = (Rng::with_seed(active.into()), self.initial.clone());
-        let mut add = |is_state, sent| samples.push(Sample { active, is_state, sent, echo: None });
+        let mut rng = Rng::with_seed(active.into());
+        let mut state = self.initial.clone();
         let mut now = LogTime::ZERO;
+
         for number in 0..COMMANDS {
-            // Many small states are saturated after a few commands.
+            // Sample early states more often: many small states stop growing after a few commands.
             if number.is_power_of_two() || number % 200 == 0 {
-                add(true, encode::<S>(&state)?);
+                samples.push(Sample::state(active, encode::<S>(&state)?));
             }
+
+            // Advance the clock, and occasionally jump to the next deadline. Each round has two
+            // positions in the log: one for the expiration, and one for the command.
             now += Duration::from_secs(1);
-            if let Some(deadline) = state.next_deadline().filter(|_| number % 16 == 0) {
+            if let Some(deadline) = state.next_deadline()
+                && number % 16 == 0
+            {
                 now = now.max(deadline);
                 now.scope(|| state.expire(LogId { term: 1, index: 2 * number + 1 }, now));
             }
-            let command = command(&mut rng);
+
+            let command = random_command(&mut rng);
             if S::needs(&command) <= active {
-                add(false, encode::<S>(&command)?);
+                samples.push(Sample::command(active, encode::<S>(&command)?));
                 now.scope(|| state.apply(LogId { term: 1, index: 2 * number + 2 }, command));
             }
         }
-        add(true, encode::<S>(&state)?);
+
+        samples.push(Sample::state(active, encode::<S>(&state)?));
         Ok(())
     }
 }
 
 impl Sample {
+    fn command(active: u32, sent: Vec<u8>) -> Self {
+        Self { active, is_state: false, sent, echo: None }
+    }
+
+    fn state(active: u32, sent: Vec<u8>) -> Self {
+        Self { active, is_state: true, sent, echo: None }
+    }
+
     /// Describes what the old release has done wrong with this value.
     fn problem<S: State, T: DeserializeOwned>(
         &self,
@@ -195,7 +223,9 @@ impl Sample {
             Err(reason) => return Some(format!("cannot decode it: {reason}")),
         };
         match (decode::<S, T>(echo), decode::<S, T>(&self.sent)) {
-            (Ok(echo), Ok(sent)) => difference(&echo, &sent).map(|it| format!("changes it: {it}")),
+            (Ok(echo), Ok(sent)) => {
+                difference(&echo, &sent).map(|change| format!("changes it: {change}"))
+            }
             (Err(error), _) | (_, Err(error)) => {
                 Some(format!("returns a value that this release cannot decode: {}", Chain(&*error)))
             }
