@@ -9,51 +9,68 @@ use crate::{describe, first_difference};
 /// Describes two values that are not equal. Returns `None` if the only reason can be a NaN, which
 /// is not equal to itself.
 pub(crate) fn difference<T: Debug>(found: &T, wanted: &T) -> Option<String> {
-    let texts = (format!("{found:#?}"), format!("{wanted:#?}"));
-    let (one, two) = (fields(&texts.0), fields(&texts.1));
-    // The order of the lines does not count, because that of a `HashSet` is random.
-    let sorted = |lines: Option<&Vec<&str>>| {
-        let mut lines: Vec<String> = lines?.iter().map(|line| (*line).to_owned()).collect();
-        lines.sort();
-        Some(lines)
-    };
-    let mut paths = one.keys().chain(two.keys());
-    if let Some(path) = paths.find(|path| sorted(one.get(*path)) != sorted(two.get(*path))) {
-        return Some(describe(
-            path,
-            one.get(path).map(|it| join(it)),
-            two.get(path).map(|it| join(it)),
-        ));
+    // Look for the first field whose lines differ.
+    let found_text = format!("{found:#?}");
+    let wanted_text = format!("{wanted:#?}");
+    let found_fields = fields(&found_text);
+    let wanted_fields = fields(&wanted_text);
+    for path in found_fields.keys().chain(wanted_fields.keys()) {
+        let found_lines = found_fields.get(path).map(Vec::as_slice);
+        let wanted_lines = wanted_fields.get(path).map(Vec::as_slice);
+        // The order of the lines does not count, because a `HashSet` prints them in a random order.
+        if found_lines.map(sorted) != wanted_lines.map(sorted) {
+            return Some(describe(path, found_lines.map(join), wanted_lines.map(join)));
+        }
     }
-    let (found, wanted) = (format!("{found:?}"), format!("{wanted:?}"));
-    if found.contains("NaN") {
-        return None;
+
+    // No field explains the difference, so compare the whole texts.
+    let found_line = format!("{found:?}");
+    let wanted_line = format!("{wanted:?}");
+    if found_line.contains("NaN") {
+        None
+    } else if found_line == wanted_line {
+        Some("they are not equal, although their encodings and `Debug` texts are".to_owned())
+    } else {
+        Some(first_difference(found_line.as_bytes(), wanted_line.as_bytes()))
     }
-    Some(match found == wanted {
-        true => "they are not equal, although their encodings and `Debug` texts are".to_owned(),
-        false => first_difference(found.as_bytes(), wanted.as_bytes()),
-    })
 }
 
 /// Groups the lines of a pretty `Debug` text by the path of the innermost field that contains them.
 fn fields(text: &str) -> BTreeMap<String, Vec<&str>> {
-    let mut all: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut lines_by_path: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     // The fields around the current line, with their indentation.
-    let mut open: Vec<(usize, &str)> = Vec::new();
+    let mut enclosing: Vec<(usize, &str)> = Vec::new();
     for line in text.lines() {
         let content = line.trim_start();
         let indent = line.len() - content.len();
+
+        // Leave the fields that have ended. A closing bracket still belongs to its field.
         let is_end = content.starts_with([')', ']', '}']);
-        open.retain(|(outer, _)| *outer < indent || *outer == indent && is_end);
-        let is_name = |name: &str| name.matches('"').count().is_multiple_of(2) && !is_end;
-        let field = content.split_once(": ").filter(|(name, _)| is_name(name));
-        open.extend(field.map(|(name, _)| (indent, name.trim_matches('"'))));
-        let path = open.iter().flat_map(|(_, name)| [".", name]).collect();
-        all.entry(path).or_default().push(field.map_or(content, |(_, value)| value));
+        enclosing.retain(|(outer, _)| *outer < indent || (*outer == indent && is_end));
+
+        // `name: value` begins a field, unless the colon is inside a string.
+        let mut value = content;
+        if !is_end
+            && let Some((name, rest)) = content.split_once(": ")
+            && name.matches('"').count().is_multiple_of(2)
+        {
+            enclosing.push((indent, name.trim_matches('"')));
+            value = rest;
+        }
+
+        let path = enclosing.iter().flat_map(|(_, name)| [".", name]).collect();
+        lines_by_path.entry(path).or_default().push(value);
     }
-    all
+    lines_by_path
 }
 
+fn sorted<'a>(lines: &[&'a str]) -> Vec<&'a str> {
+    let mut lines = lines.to_vec();
+    lines.sort();
+    lines
+}
+
+/// Joins the lines of a pretty `Debug` text, without their trailing commas.
 fn join(lines: &[&str]) -> String {
     let text = lines.concat().replace(",)", ")").replace(",]", "]").replace(",}", "}");
     text.trim_end_matches(',').to_owned()

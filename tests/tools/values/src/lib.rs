@@ -22,24 +22,29 @@ where
     if found == wanted {
         return None;
     }
-    let in_trees = tree::of(found).zip(tree::of(wanted)).and_then(|(one, two)| {
+
+    if let (Some(found_tree), Some(wanted_tree)) = (tree::of(found), tree::of(wanted)) {
         // A set and a list have the same encoding. Only a set stays equal if it is reversed.
-        let original = tree::decode::<T>(&one);
-        let is_set = |at: &[usize]| {
-            original.is_some() && tree::decode(&tree::reversed(&one, at)) == original
+        let original = tree::decode::<T>(&found_tree);
+        let is_set = |places: &[usize]| {
+            original.is_some() && tree::decode(&tree::reversed(&found_tree, places)) == original
         };
-        path::difference(&one, &two, &is_set)
-    });
-    in_trees.or_else(|| debug::difference(found, wanted))
+        if let Some(difference) = path::difference(&found_tree, &wanted_tree, &is_set) {
+            return Some(difference);
+        }
+    }
+
+    // The encodings do not show the difference.
+    debug::difference(found, wanted)
 }
 
 /// Compares two values that have no `==`. The order of elements does not matter, because a set and
 /// a list have the same encoding.
 pub fn of_unordered<T: Serialize>(found: &T, wanted: &T) -> Option<String> {
-    match tree::of(found).zip(tree::of(wanted)) {
-        Some((one, two)) => path::difference(&one, &two, &|_| true),
-        None => Some("a value cannot be encoded".to_owned()),
-    }
+    let (Some(found_tree), Some(wanted_tree)) = (tree::of(found), tree::of(wanted)) else {
+        return Some("a value cannot be encoded".to_owned());
+    };
+    path::difference(&found_tree, &wanted_tree, &|_| true)
 }
 
 /// Compares encoded values. In JSON and MessagePack, the order of fields does not matter.
@@ -48,27 +53,37 @@ pub fn of_bytes(found: &[u8], wanted: &[u8]) -> Option<String> {
     if found == wanted {
         return None;
     }
-    let Some((one, two)) = tree::parse(found).zip(tree::parse(wanted)) else {
+
+    let (Some(found_tree), Some(wanted_tree)) = (tree::parse(found), tree::parse(wanted)) else {
         return Some(first_difference(found, wanted));
     };
+    if let Some(difference) = path::difference(&found_tree, &wanted_tree, &|_| false) {
+        return Some(difference);
+    }
+
     // A tree rounds very long numbers, so equal values must also consist of the same bytes.
-    let is_rounded = || visible_bytes(found) != visible_bytes(wanted);
-    path::difference(&one, &two, &|_| false)
-        .or_else(|| is_rounded().then(|| first_difference(found, wanted)))
+    if visible_bytes(found) != visible_bytes(wanted) {
+        return Some(first_difference(found, wanted));
+    }
+    None
 }
 
 /// Describes the first byte in which two encoded values differ, with the text around it.
 #[must_use]
 pub fn first_difference(found: &[u8], wanted: &[u8]) -> String {
-    let (found, wanted) = match as_json(found).zip(as_json(wanted)) {
-        Some((one, two)) if one != two => (one.into_bytes(), two.into_bytes()),
+    // Show MessagePack as JSON, unless that hides the difference.
+    let (found, wanted) = match (as_json(found), as_json(wanted)) {
+        (Some(found), Some(wanted)) if found != wanted => (found.into_bytes(), wanted.into_bytes()),
         _ => (found.to_vec(), wanted.to_vec()),
     };
-    let at = found.iter().zip(&wanted).take_while(|(one, two)| one == two).count();
+
+    let offset = found.iter().zip(&wanted).take_while(|(found, wanted)| found == wanted).count();
     let around = |bytes: &[u8]| {
-        escape(&bytes[at.saturating_sub(CONTEXT_BYTES)..bytes.len().min(at + CONTEXT_BYTES)])
+        let start = offset.saturating_sub(CONTEXT_BYTES);
+        let end = bytes.len().min(offset + CONTEXT_BYTES);
+        escape(&bytes[start..end])
     };
-    format!("around byte {at}, `{}` instead of `{}`", around(&found), around(&wanted))
+    format!("around byte {offset}, `{}` instead of `{}`", around(&found), around(&wanted))
 }
 
 /// Returns an encoded value as text. MessagePack becomes JSON. In other formats, bytes other than
@@ -81,7 +96,10 @@ pub fn readable(bytes: &[u8]) -> String {
 /// Returns the beginning of [`readable`].
 #[must_use]
 pub fn excerpt(bytes: &[u8]) -> String {
-    shorten(&as_json(bytes).unwrap_or_else(|| escape(&bytes[..bytes.len().min(EXCERPT_CHARS + 1)])))
+    // One byte more than fits lets `shorten` mark the text as incomplete.
+    let beginning = &bytes[..bytes.len().min(EXCERPT_CHARS + 1)];
+    let text = as_json(bytes).unwrap_or_else(|| escape(beginning));
+    shorten(&text)
 }
 
 /// Returns the beginning of a text.
@@ -100,8 +118,9 @@ fn as_json(bytes: &[u8]) -> Option<String> {
 
 /// Returns the message for two different parts of values. `None` is a part that does not exist.
 fn describe(path: &str, found: Option<String>, wanted: Option<String>) -> String {
-    let show = |part: Option<String>| {
-        part.map_or_else(|| "nothing".to_owned(), |text| format!("`{}`", shorten(&text)))
+    let show = |part: Option<String>| match part {
+        Some(text) => format!("`{}`", shorten(&text)),
+        None => "nothing".to_owned(),
     };
     let place = match path.strip_prefix('.').unwrap_or(path) {
         "" => String::new(),

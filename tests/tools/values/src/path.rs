@@ -20,84 +20,111 @@ struct Pair<'a> {
 }
 
 pub(crate) fn difference(found: &Value, wanted: &Value, is_set: IsSet<'_>) -> Option<String> {
-    let differs = text(found, Order::SortFields) != text(wanted, Order::SortFields);
-    differs.then(|| search("", &[], found, wanted, is_set)).flatten()
+    if text(found, Order::SortFields) == text(wanted, Order::SortFields) {
+        return None;
+    }
+    search("", &[], found, wanted, is_set)
 }
 
-/// Describes two different parts. Returns `None` if only the order of sets differs.
+/// Describes the innermost difference between two parts of the trees. Returns `None` if only the
+/// order of sets differs. `path` names the parts in the message, and `places` locates `found` in
+/// its tree, with one index for each level.
 fn search(
     path: &str,
-    at: &[usize],
+    places: &[usize],
     found: &Value,
     wanted: &Value,
     is_set: IsSet<'_>,
 ) -> Option<String> {
     let show = |part: &Value| text(part, Order::Keep);
+
+    // Pair the children of both parts, and keep the pairs that differ.
     let mut pairs = match (found, wanted) {
-        (Value::Map(one), Value::Map(two)) => fields(one, two),
-        (Value::Array(one), Value::Array(two)) if one.len() > 1 && is_set(at) => members(one, two),
-        (Value::Array(one), Value::Array(two)) => elements(one, two),
+        (Value::Map(found), Value::Map(wanted)) => pair_fields(found, wanted),
+        (Value::Array(found), Value::Array(wanted)) if found.len() > 1 && is_set(places) => {
+            pair_members(found, wanted)
+        }
+        (Value::Array(found), Value::Array(wanted)) => pair_elements(found, wanted),
         _ => return Some(describe(path, Some(show(found)), Some(show(wanted)))),
     };
     pairs.retain(|pair| pair.differs(Order::SortFields));
+
     // Parts that differ only in their order come last, because `is_set` is slow, or may not know.
     pairs.sort_by_cached_key(|pair| !pair.differs(Order::SortFieldsAndElements));
-    pairs.into_iter().find_map(|Pair { name, found, wanted }| {
-        let path = format!("{path}{name}");
-        match found.zip(wanted) {
-            Some(((place, one), two)) => search(&path, &[at, &[place]].concat(), one, two, is_set),
-            None => Some(describe(&path, found.map(|(_, one)| show(one)), wanted.map(show))),
+
+    // Descend into each pair, until one has a real difference or lacks one side.
+    for pair in pairs {
+        let child_path = format!("{path}{}", pair.name);
+        let (Some((place, found_child)), Some(wanted_child)) = (pair.found, pair.wanted) else {
+            let found_text = pair.found.map(|(_, child)| show(child));
+            return Some(describe(&child_path, found_text, pair.wanted.map(show)));
+        };
+
+        let child_places = [places, &[place]].concat();
+        let difference = search(&child_path, &child_places, found_child, wanted_child, is_set);
+        if difference.is_some() {
+            return difference;
         }
-    })
+    }
+    None
 }
 
 impl Pair<'_> {
     fn differs(&self, order: Order) -> bool {
-        self.found.map(|(_, one)| text(one, order)) != self.wanted.map(|two| text(two, order))
+        self.found.map(|(_, part)| text(part, order)) != self.wanted.map(|part| text(part, order))
     }
 }
 
-fn fields<'a>(found: &'a [(Value, Value)], wanted: &'a [(Value, Value)]) -> Vec<Pair<'a>> {
+/// Pairs the fields of two maps by name.
+fn pair_fields<'a>(found: &'a [(Value, Value)], wanted: &'a [(Value, Value)]) -> Vec<Pair<'a>> {
     let named = |(name, value): &'a (Value, Value)| (format!(".{}", key(name)), value);
-    let mut others: BTreeMap<String, &Value> = wanted.iter().map(named).collect();
-    let pair = |(place, (name, value))| {
-        let wanted = others.remove(&name);
-        Pair { name, found: Some((place, value)), wanted }
-    };
-    let mut pairs: Vec<Pair<'a>> = found.iter().map(named).enumerate().map(pair).collect();
-    pairs.extend(others.into_iter().map(|(name, two)| Pair {
-        name,
-        found: None,
-        wanted: Some(two),
-    }));
+    let mut unpaired: BTreeMap<String, &Value> = wanted.iter().map(named).collect();
+
+    let mut pairs = Vec::new();
+    for (place, (name, value)) in found.iter().map(named).enumerate() {
+        let wanted = unpaired.remove(&name);
+        pairs.push(Pair { name, found: Some((place, value)), wanted });
+    }
+    for (name, value) in unpaired {
+        pairs.push(Pair { name, found: None, wanted: Some(value) });
+    }
     pairs
 }
 
-fn elements<'a>(found: &'a [Value], wanted: &'a [Value]) -> Vec<Pair<'a>> {
-    let pair = |at| Pair {
-        name: format!("[{at}]"),
-        found: found.get(at).map(|one| (at, one)),
-        wanted: wanted.get(at),
+/// Pairs the elements of two lists by index.
+fn pair_elements<'a>(found: &'a [Value], wanted: &'a [Value]) -> Vec<Pair<'a>> {
+    let pair = |index| Pair {
+        name: format!("[{index}]"),
+        found: found.get(index).map(|element| (index, element)),
+        wanted: wanted.get(index),
     };
     (0..found.len().max(wanted.len())).map(pair).collect()
 }
 
-/// Pairs the members that only one of two sets has.
-fn members<'a>(found: &'a [Value], wanted: &'a [Value]) -> Vec<Pair<'a>> {
+/// Pairs the members of two sets, regardless of their order.
+fn pair_members<'a>(found: &'a [Value], wanted: &'a [Value]) -> Vec<Pair<'a>> {
     let sorted = |member| text(member, Order::SortFieldsAndElements);
-    let mut others: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
+    let mut unpaired: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
     for member in wanted {
-        others.entry(sorted(member)).or_default().push(member);
+        unpaired.entry(sorted(member)).or_default().push(member);
     }
+
+    // Pair the members that both sets have.
     let mut pairs = Vec::new();
     for (place, member) in found.iter().enumerate() {
-        let wanted = others.get_mut(&sorted(member)).and_then(Vec::pop);
+        let wanted = unpaired.get_mut(&sorted(member)).and_then(Vec::pop);
         pairs.push(Pair { name: "[]".to_owned(), found: Some((place, member)), wanted });
     }
-    let mut missing = others.into_values().flatten();
+
+    // Pair the remaining members with each other, as far as possible.
+    let mut missing = unpaired.into_values().flatten();
     for pair in pairs.iter_mut().filter(|pair| pair.wanted.is_none()) {
         pair.wanted = missing.next();
     }
-    pairs.extend(missing.map(|two| Pair { name: "[]".to_owned(), found: None, wanted: Some(two) }));
+    pairs.extend(missing.map(|member| Pair {
+        name: "[]".to_owned(),
+        found: None,
+        wanted: Some(member),
+    }));
     pairs
 }

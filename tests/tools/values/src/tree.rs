@@ -33,7 +33,8 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Value> {
 
 pub(crate) fn parse_message_pack(bytes: &[u8]) -> Option<Value> {
     let mut rest = bytes.strip_prefix(MESSAGE_PACK)?;
-    rmpv::decode::read_value(&mut rest).ok().filter(|_| rest.is_empty())
+    let tree = rmpv::decode::read_value(&mut rest).ok()?;
+    rest.is_empty().then_some(tree)
 }
 
 /// Returns a copy in which one array is reversed. `at` has its place at each level.
@@ -52,33 +53,41 @@ pub(crate) fn reversed(tree: &Value, at: &[usize]) -> Value {
 
 /// Returns a tree as JSON. Bytes become numbers, and all keys become strings.
 pub(crate) fn text(tree: &Value, order: Order) -> String {
-    let join = |mut parts: Vec<String>, sorts: bool| {
-        if sorts {
-            parts.sort();
-        }
-        parts.join(",")
-    };
     match tree {
         Value::Array(elements) => {
-            let elements = elements.iter().map(|element| text(element, order)).collect();
-            format!("[{}]", join(elements, order == Order::SortFieldsAndElements))
+            let mut texts: Vec<_> = elements.iter().map(|element| text(element, order)).collect();
+            if order == Order::SortFieldsAndElements {
+                texts.sort();
+            }
+            format!("[{}]", texts.join(","))
         }
         Value::Map(fields) => {
-            let field = |(name, value)| format!("{}:{}", quoted(&key(name)), text(value, order));
-            let fields = fields.iter().map(|(name, value)| field((name, value))).collect();
-            format!("{{{}}}", join(fields, order != Order::Keep))
+            let mut texts: Vec<_> = fields
+                .iter()
+                .map(|(name, value)| format!("{}:{}", quoted(&key(name)), text(value, order)))
+                .collect();
+            if order != Order::Keep {
+                texts.sort();
+            }
+            format!("{{{}}}", texts.join(","))
         }
         Value::Binary(bytes) => format!("{bytes:?}").replace(' ', ""),
         Value::F32(number) => format!("{number:?}"),
         Value::F64(number) => format!("{number:?}"),
         Value::Nil => "null".to_owned(),
-        other => other.as_str().map_or_else(|| other.to_string(), quoted),
+        scalar => match scalar.as_str() {
+            Some(string) => quoted(string),
+            None => scalar.to_string(),
+        },
     }
 }
 
 /// Returns the name of a field, or the key of a map, without quotes.
 pub(crate) fn key(key: &Value) -> String {
-    key.as_str().map_or_else(|| text(key, Order::Keep), str::to_owned)
+    match key.as_str() {
+        Some(name) => name.to_owned(),
+        None => text(key, Order::Keep),
+    }
 }
 
 fn quoted(text: &str) -> String {
