@@ -83,7 +83,8 @@ async fn directory_has_one_owner(fixture: Arc<dyn FilesFixture>) -> CaseResult {
         let wanted = Some(io::ErrorKind::WouldBlock);
         ensure!(error_kind == wanted, "locking a directory in use returned {error_kind:?}");
     }
-    make(&*first, "a", b"x").await?;
+
+    create_file(&*first, "a", b"x").await?;
     drop(first);
     second.lock().await.required("locking a directory after its owner was dropped")?;
     ensure!(read(&*second, "a").await? == b"x"[..], "the next owner reads different data");
@@ -94,8 +95,9 @@ async fn files_are_listed_by_name(fixture: Arc<dyn FilesFixture>) -> CaseResult 
     let files = locked(&*fixture).await?;
     let listed = files.list().await.required("listing an empty directory")?;
     ensure!(listed.is_empty(), "an empty directory contains {listed:?}");
+
     for (name, len) in [("b-2", 5), ("a.seg", 0), ("B", 70_000), ("c_3", 1)] {
-        make(&*files, name, &vec![7; len]).await?;
+        create_file(&*files, name, &vec![7; len]).await?;
     }
     let listed = files.list().await.required("listing")?;
     let wanted = [("B", 70_000), ("a.seg", 0), ("b-2", 5), ("c_3", 1)];
@@ -111,10 +113,12 @@ async fn open_modes_are_respected(fixture: Arc<dyn FilesFixture>) -> CaseResult 
         let wanted = Some(io::ErrorKind::NotFound);
         ensure!(error_kind == wanted, "{mode:?} of a missing file returned {error_kind:?}");
     }
-    make(&*files, "a", b"content").await?;
+
+    create_file(&*files, "a", b"content").await?;
     let writing = files.open("a", OpenMode::Write).await.required("opening a file with `Write`")?;
     files.run(vec![write(writing, 0, b"C")]).await.required("a write")?;
     ensure!(read(&*files, "a").await? == b"Content"[..], "`Write` discards existing content");
+
     files.open("a", OpenMode::Create).await.required("creating an existing file")?;
     ensure!(read(&*files, "a").await?.is_empty(), "`Create` keeps existing content");
     PASSED
@@ -125,6 +129,7 @@ async fn written_data_can_be_read(fixture: Arc<dyn FilesFixture>) -> CaseResult 
     let file = files.open("a", OpenMode::Create).await.required("creating a file")?;
     let ops = vec![write(file, 0, b"start"), write(file, 100_000, b"end"), write(file, 2, b"AR")];
     files.run(ops).await.required("three writes")?;
+
     for (at, len, wanted) in [
         (0, 5, &b"stARt"[..]),
         (3, 4, b"Rt\0\0"),
@@ -155,7 +160,7 @@ async fn write_parts_are_contiguous(fixture: Arc<dyn FilesFixture>) -> CaseResul
 
 async fn set_len_truncates_and_extends(fixture: Arc<dyn FilesFixture>) -> CaseResult {
     let files = locked(&*fixture).await?;
-    make(&*files, "a", b"abcdef").await?;
+    create_file(&*files, "a", b"abcdef").await?;
     let file = files.open("a", OpenMode::Write).await.required("opening a file with `Write`")?;
     let set = |len| FileOp::SetLen { file, len };
     files.run(vec![set(3), set(5)]).await.required("truncating and extending a file")?;
@@ -166,14 +171,16 @@ async fn set_len_truncates_and_extends(fixture: Arc<dyn FilesFixture>) -> CaseRe
 
 async fn rename_replaces_its_target(fixture: Arc<dyn FilesFixture>) -> CaseResult {
     let files = locked(&*fixture).await?;
-    make(&*files, "a", b"new").await?;
-    make(&*files, "b", b"old").await?;
+    create_file(&*files, "a", b"new").await?;
+    create_file(&*files, "b", b"old").await?;
     let open = files.open("b", OpenMode::Read).await.required("opening a file with `Read`")?;
+
     let rename = FileOp::Rename { from: "a".into(), to: "b".into() };
     files.run(vec![rename, FileOp::SyncDir]).await.required("a rename")?;
     ensure!(read(&*files, "b").await? == b"new"[..], "the new name has different content");
     let is_gone = files.open("a", OpenMode::Read).await.is_err();
     ensure!(is_gone, "the old name still exists");
+
     let found = files.read(open, 0, 10).await.required("reading a replaced file")?;
     ensure!(found == b"old"[..], "an open file changed when it was replaced");
     PASSED
@@ -181,14 +188,17 @@ async fn rename_replaces_its_target(fixture: Arc<dyn FilesFixture>) -> CaseResul
 
 async fn remove_leaves_open_files_readable(fixture: Arc<dyn FilesFixture>) -> CaseResult {
     let files = locked(&*fixture).await?;
-    make(&*files, "a", b"bytes").await?;
+    create_file(&*files, "a", b"bytes").await?;
     let open = files.open("a", OpenMode::Read).await.required("opening a file with `Read`")?;
+
     let remove = || FileOp::Remove { name: "a".into() };
     files.run(vec![remove()]).await.required("a removal")?;
     let listed = files.list().await.required("listing")?;
     ensure!(listed.is_empty(), "after `Remove`, `list` returned {listed:?}");
+
     let found = files.read(open, 0, 10).await.required("reading a removed file")?;
     ensure!(found == b"bytes"[..], "an open file changed when it was removed");
+
     let again = files.run(vec![remove()]).await.err().map(|error| error.kind());
     let wanted = Some(io::ErrorKind::NotFound);
     ensure!(again == wanted, "removing a missing file returned {again:?}");
@@ -198,17 +208,16 @@ async fn remove_leaves_open_files_readable(fixture: Arc<dyn FilesFixture>) -> Ca
 async fn run_stops_at_first_error(fixture: Arc<dyn FilesFixture>) -> CaseResult {
     let files = locked(&*fixture).await?;
     let file = files.open("a", OpenMode::Create).await.required("creating a file")?;
+
     let failing = FileOp::Rename { from: "nothing".into(), to: "b".into() };
     let ops = vec![write(file, 0, b"before"), failing, write(file, 0, b"after!")];
     let done = files.run(ops).await;
     ensure!(done.is_err(), "`run` succeeded although one operation failed");
     let found = read(&*files, "a").await?;
     ensure!(found == b"before"[..], "after `run` failed, the content is {found:?}");
-    files
-        .run(vec![write(file, 0, b"after ")])
-        .await
-        .required("`run` after a failure")
-        .map(|()| super::Outcome::Passed)
+
+    files.run(vec![write(file, 0, b"after ")]).await.required("`run` after a failure")?;
+    PASSED
 }
 
 async fn runs_are_sequential(fixture: Arc<dyn FilesFixture>) -> CaseResult {
@@ -235,6 +244,7 @@ async fn cancelled_run_keeps_its_effects(fixture: Arc<dyn FilesFixture>) -> Case
         // Start the run, then drop its future.
         poll_fn(|cx| Poll::Ready(run.poll_unpin(cx).is_ready())).await;
         drop(run);
+
         files.run(vec![write(file, 2, b"2222")]).await.required("`run` after a cancelled one")?;
         let found = read(&*files, "a").await?;
         ensure!(found == b"112222"[..], "a cancelled run and the next one wrote {found:?}");
@@ -246,12 +256,15 @@ async fn cancelled_run_keeps_its_effects(fixture: Arc<dyn FilesFixture>) -> Case
 async fn last_write_follows_successful_operations(fixture: Arc<dyn FilesFixture>) -> CaseResult {
     let files = locked(&*fixture).await?;
     let file = files.open("a", OpenMode::Create).await.required("creating a file")?;
+
     let first = vec![write(file, 0, b"first"), FileOp::SyncData { file }];
     let done = files.run_then_write(first, file, Bytes::from_static(b"LAST")).await;
     done.required("`run_then_write`")?;
+
     let failing = vec![FileOp::Rename { from: "nothing".into(), to: "b".into() }];
     let done = files.run_then_write(failing, file, Bytes::from_static(b"lost")).await;
     ensure!(done.is_err(), "`run_then_write` succeeded although one operation failed");
+
     files.run(vec![write(file, 3, b"!")]).await.required("`run` after `run_then_write`")?;
     let found = read(&*files, "a").await?;
     ensure!(found == b"LAS!t"[..], "`run_then_write` and the next `run` wrote {found:?}");
@@ -260,10 +273,12 @@ async fn last_write_follows_successful_operations(fixture: Arc<dyn FilesFixture>
 
 async fn file_ids_are_checked(fixture: Arc<dyn FilesFixture>) -> CaseResult {
     let files = locked(&*fixture).await?;
-    make(&*files, "a", b"bytes").await?;
+    create_file(&*files, "a", b"bytes").await?;
+
     let reading = files.open("a", OpenMode::Read).await.required("opening a file with `Read`")?;
     let written = files.run(vec![write(reading, 0, b"B")]).await;
     ensure!(written.is_err(), "a file opened with `Read` was written");
+
     files.close(reading);
     for id in [reading, FileId(u64::MAX)] {
         let kinds = [
@@ -278,7 +293,7 @@ async fn file_ids_are_checked(fixture: Arc<dyn FilesFixture>) -> CaseResult {
     PASSED
 }
 
-async fn make(files: &dyn Files, name: &str, bytes: &[u8]) -> Result<(), Violation> {
+async fn create_file(files: &dyn Files, name: &str, bytes: &[u8]) -> Result<(), Violation> {
     let file = files.open(name, OpenMode::Create).await.required("creating a file")?;
     let ops = vec![write(file, 0, bytes), FileOp::SyncData { file }, FileOp::SyncDir];
     files.run(ops).await.required("writing and syncing a file")?;

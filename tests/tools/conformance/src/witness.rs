@@ -1,4 +1,4 @@
-//! Tests for [`Witness`]: the store of the third vote of two servers.
+//! Tests for [`Witness`]: the store of the tiebreaker between two servers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,50 +44,79 @@ async fn execute(
     case.await
 }
 
+/// Returns the content and the tag of an object that must exist.
 async fn read(store: &dyn Witness, name: &str) -> Result<(Bytes, String), Violation> {
     store.read(name).await.required("`read`")?.required("an object is missing")
 }
 
+async fn read_content(store: &dyn Witness, name: &str) -> Result<Bytes, Violation> {
+    let (content, _) = read(store, name).await?;
+    Ok(content)
+}
+
+/// Creates or replaces an object, and returns its new tag.
 async fn write(store: &dyn Witness, name: &str, content: &[u8]) -> Result<String, Violation> {
     let tag = store.read(name).await.required("`read`")?.map(|(_, tag)| tag);
     let written = store.replace(name, tag.as_deref(), Bytes::copy_from_slice(content)).await;
     ensure!(written.required("`replace`")?, "`replace` has rejected the current tag");
-    Ok(read(store, name).await?.1)
+
+    let (_, new_tag) = read(store, name).await?;
+    Ok(new_tag)
 }
 
 async fn objects_are_shared_and_separate(fixture: Arc<dyn WitnessFixture>) -> CaseResult {
-    let (one, other) = (fixture.witness(), fixture.witness());
-    let (long, binary) = ("f".repeat(64), Vec::from_iter(0..=255));
-    ensure!(one.read("a").await.required("`read`")?.is_none(), "a missing object was read");
-    let contents = [("a", &b"first"[..]), ("a-1", b"other"), (&long, &binary), ("a", b"second")];
+    let writer = fixture.witness();
+    let reader = fixture.witness();
+    let long_name = "f".repeat(64);
+    let binary = Vec::from_iter(0..=255);
+    ensure!(writer.read("a").await.required("`read`")?.is_none(), "a missing object was read");
+
+    let contents =
+        [("a", &b"first"[..]), ("a-1", b"other"), (&long_name, &binary), ("a", b"second")];
     for (name, content) in contents {
-        write(&*one, name, content).await?;
+        write(&*writer, name, content).await?;
     }
+
+    // The first content was overwritten.
     for (name, content) in &contents[1..] {
-        ensure!(read(&*other, name).await?.0 == content, "object {name} has another content");
+        ensure!(
+            read_content(&*reader, name).await? == content,
+            "object {name} has another content"
+        );
     }
     PASSED
 }
 
 async fn existing_object_is_not_created(fixture: Arc<dyn WitnessFixture>) -> CaseResult {
-    let (one, other) = (fixture.witness(), fixture.witness());
-    write(&*one, "a", b"first").await?;
-    let created = other.replace("a", None, "second".into()).await.required("`replace`")?;
-    ensure!(!created && read(&*one, "a").await?.0 == "first", "an object was created again");
+    let creator = fixture.witness();
+    let rival = fixture.witness();
+    write(&*creator, "a", b"first").await?;
+
+    let created = rival.replace("a", None, "second".into()).await.required("`replace`")?;
+    ensure!(
+        !created && read_content(&*creator, "a").await? == "first",
+        "an object was created again"
+    );
     PASSED
 }
 
 async fn wrong_tag_changes_nothing(fixture: Arc<dyn WitnessFixture>) -> CaseResult {
     let store = fixture.witness();
-    let (first, second) = (write(&*store, "a", b"1").await?, write(&*store, "a", b"2").await?);
+    let first = write(&*store, "a", b"1").await?;
+    let second = write(&*store, "a", b"2").await?;
     write(&*store, "a", b"3").await?;
+
     for (name, tag) in [("a", &*first), ("a", &second), ("a", "99"), ("a", "\"99\""), ("b", &first)]
     {
         // A store may also reject a tag with an error.
         let is_replaced = store.replace(name, Some(tag), "2".into()).await.unwrap_or(false);
         ensure!(!is_replaced, "object {name} was replaced with the tag {tag}");
     }
-    ensure!(read(&*store, "a").await?.0 == "3", "a rejected replacement has changed the object");
+
+    ensure!(
+        read_content(&*store, "a").await? == "3",
+        "a rejected replacement has changed the object"
+    );
     ensure!(store.read("b").await.required("`read`")?.is_none(), "a tag has created an object");
     PASSED
 }
@@ -108,7 +137,8 @@ async fn replace_often(store: Arc<dyn Witness>, writer: u8) -> Result<Vec<Bytes>
     for round in 0..25 {
         let (old, tag) = read(&*store, "a").await?;
         let new = Bytes::from(vec![writer, round]);
-        if store.replace("a", Some(&tag), new).await.required("`replace`")? {
+        let is_replaced = store.replace("a", Some(&tag), new).await.required("`replace`")?;
+        if is_replaced {
             replaced.push(old);
         }
     }

@@ -33,9 +33,11 @@ struct State {
     /// The durable content at the start of the trace.
     first: Image,
     trace: Vec<Step>,
-    now: Image,
-    open: BTreeMap<u64, (u64, bool)>,
-    count: u64,
+    /// The current content, including data that was not synced.
+    current: Image,
+    open: BTreeMap<u64, OpenFile>,
+    /// The last number that was assigned to a `Files`, a node or an open file.
+    last_number: u64,
     /// The number of the `Files` that locked the directory.
     locked: Option<u64>,
     /// Incremented by each crash. `Files` of an earlier generation return errors.
@@ -44,6 +46,11 @@ struct State {
     fail_at: Option<usize>,
     blocks_syncs: bool,
     blocked_runs: VecDeque<(VecDeque<FileOp>, oneshot::Sender<io::Result<()>>)>,
+}
+
+struct OpenFile {
+    node: u64,
+    is_writable: bool,
 }
 
 impl Disk {
@@ -58,8 +65,9 @@ impl Disk {
     #[must_use]
     pub fn files(&self) -> Arc<dyn Files> {
         let mut state = self.lock();
-        state.count += 1;
-        let (number, generation) = (state.count, state.generation);
+        state.last_number += 1;
+        let number = state.last_number;
+        let generation = state.generation;
         drop(state);
         Arc::new(DiskFiles { disk: self.clone(), number, generation })
     }
@@ -78,21 +86,26 @@ impl Disk {
     pub(crate) fn crash_with_seed(&self, seed: u64) {
         let (first, trace) = self.trace();
         let mut replay = Replay::new(first);
-        trace.iter().for_each(|step| replay.apply(step));
+        for step in &trace {
+            replay.apply(step);
+        }
         self.insert(replay.crash(Unsynced::Random(seed)));
     }
 
     /// Replaces the content of the disk, as after a crash. Earlier `Files` return errors.
     pub(crate) fn insert(&self, image: Image) {
         let mut state = self.lock();
-        let (generation, count, crashes) = (state.generation + 1, state.count, state.crashes);
+        let generation = state.generation + 1;
+        let last_number = state.last_number;
+        let crashes = state.crashes;
         let first = image.clone();
-        *state = State { first, now: image, generation, count, crashes, ..State::default() };
+        *state =
+            State { first, current: image, generation, last_number, crashes, ..State::default() };
     }
 
     /// Returns the current content, including data that was not synced.
     pub(crate) fn image(&self) -> Image {
-        self.lock().now.clone()
+        self.lock().current.clone()
     }
 
     /// Returns all points of the trace at which a crash is possible: before each step and after the
@@ -152,30 +165,50 @@ impl fmt::Debug for Disk {
 }
 
 impl State {
+    /// Executes operations in order. If one must wait for a blocked fsync, queues the remaining
+    /// operations, and returns a receiver for their result.
+    fn run_or_block(
+        &mut self,
+        mut ops: VecDeque<FileOp>,
+    ) -> io::Result<Option<oneshot::Receiver<io::Result<()>>>> {
+        while let Some(op) = ops.pop_front() {
+            let is_sync = matches!(op, FileOp::SyncData { .. } | FileOp::SyncDir);
+            if !self.blocked_runs.is_empty() || (self.blocks_syncs && is_sync) {
+                ops.push_front(op);
+                let (sender, receiver) = oneshot::channel();
+                self.blocked_runs.push_back((ops, sender));
+                return Ok(Some(receiver));
+            }
+            self.run(op)?;
+        }
+        Ok(None)
+    }
+
     fn run(&mut self, op: FileOp) -> io::Result<()> {
         let step = match op {
             FileOp::Remove { name } => {
-                self.now.names.get(&name).ok_or(io::ErrorKind::NotFound)?;
+                self.current.names.get(&name).ok_or(io::ErrorKind::NotFound)?;
                 Step::Remove { name }
             }
             FileOp::Rename { from, to } => {
-                self.now.names.get(&from).ok_or(io::ErrorKind::NotFound)?;
+                self.current.names.get(&from).ok_or(io::ErrorKind::NotFound)?;
                 Step::Rename { from, to }
             }
             FileOp::SetLen { file, len } => {
                 let len = usize::try_from(len).map_err(io::Error::other)?;
-                Step::SetLen { node: self.opened(file, true)?, len }
+                Step::SetLen { node: self.writable_node(file)?, len }
             }
-            FileOp::SyncData { file } => Step::Sync { node: self.opened(file, false)? },
+            FileOp::SyncData { file } => Step::Sync { node: self.opened(file)?.node },
             FileOp::SyncDir => Step::SyncNames,
             FileOp::Write { file, at, parts } => {
                 let at = usize::try_from(at).map_err(io::Error::other)?;
-                Step::Write { node: self.opened(file, true)?, at, bytes: parts.concat().into() }
+                Step::Write { node: self.writable_node(file)?, at, bytes: parts.concat().into() }
             }
         };
         self.step(step)
     }
 
+    /// Executes a step and adds it to the trace, unless the injected failure is due.
     fn step(&mut self, step: Step) -> io::Result<()> {
         if self.fail_at == Some(self.trace.len()) {
             self.fail_at = None;
@@ -184,37 +217,43 @@ impl State {
             }
             return Err(io::Error::other("injected disk failure"));
         }
-        self.now.apply(&step);
+
+        self.current.apply(&step);
         self.trace.push(step);
         Ok(())
     }
 
-    fn opened(&self, file: FileId, writing: bool) -> io::Result<u64> {
-        let (node, writable) = *self.open.get(&file.0).ok_or(io::ErrorKind::InvalidInput)?;
-        if writing && !writable {
+    fn opened(&self, file: FileId) -> io::Result<&OpenFile> {
+        Ok(self.open.get(&file.0).ok_or(io::ErrorKind::InvalidInput)?)
+    }
+
+    fn writable_node(&self, file: FileId) -> io::Result<u64> {
+        let opened = self.opened(file)?;
+        if !opened.is_writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        Ok(node)
+        Ok(opened.node)
     }
 
     fn open(&mut self, name: &str, mode: OpenMode) -> io::Result<FileId> {
-        let node = match (self.now.names.get(name).copied(), mode) {
+        let node = match (self.current.names.get(name).copied(), mode) {
             (Some(node), OpenMode::Create) => {
                 self.step(Step::Empty { node })?;
                 node
             }
             (Some(node), _) => node,
             (None, OpenMode::Create) => {
-                self.count += 1;
-                let node = self.count;
+                self.last_number += 1;
+                let node = self.last_number;
                 self.step(Step::Create { name: name.to_owned(), node })?;
                 node
             }
             (None, _) => return Err(io::ErrorKind::NotFound.into()),
         };
-        self.count += 1;
-        self.open.insert(self.count, (node, mode != OpenMode::Read));
-        Ok(FileId(self.count))
+
+        self.last_number += 1;
+        self.open.insert(self.last_number, OpenFile { node, is_writable: mode != OpenMode::Read });
+        Ok(FileId(self.last_number))
     }
 }
 
@@ -247,7 +286,7 @@ impl Files for DiskFiles {
     }
 
     async fn list(&self) -> io::Result<Vec<(String, u64)>> {
-        let listed = self.with(|state| Ok(state.now.list()))?;
+        let listed = self.with(|state| Ok(state.current.list()))?;
         Ok(listed.into_iter().map(|(name, len)| (name, len as u64)).collect())
     }
 
@@ -256,31 +295,17 @@ impl Files for DiskFiles {
     }
 
     async fn run(&self, ops: Vec<FileOp>) -> io::Result<()> {
-        let blocked = self.with(|state| {
-            let mut ops = VecDeque::from(ops);
-            while let Some(op) = ops.front() {
-                let sync = matches!(op, FileOp::SyncData { .. } | FileOp::SyncDir);
-                if !state.blocked_runs.is_empty() || (state.blocks_syncs && sync) {
-                    let (sender, receiver) = oneshot::channel();
-                    state.blocked_runs.push_back((ops, sender));
-                    return Ok(Some(receiver));
-                }
-                ops.pop_front().into_iter().try_for_each(|op| state.run(op))?;
-            }
-            Ok(None)
-        })?;
-        match blocked {
-            None => Ok(()),
-            Some(receiver) => receiver.await.unwrap_or_else(|_| {
-                Err(io::Error::other("the disk crashed before the operation completed"))
-            }),
-        }
+        let blocked = self.with(|state| state.run_or_block(ops.into()))?;
+        let Some(receiver) = blocked else { return Ok(()) };
+        receiver.await.unwrap_or_else(|_| {
+            Err(io::Error::other("the disk crashed before the operation completed"))
+        })
     }
 
     async fn read(&self, file: FileId, at: u64, len: usize) -> io::Result<Bytes> {
         self.with(|state| {
-            let node = state.opened(file, false)?;
-            let data = state.now.nodes.get(&node).ok_or(io::ErrorKind::NotFound)?;
+            let node = state.opened(file)?.node;
+            let data = state.current.nodes.get(&node).ok_or(io::ErrorKind::NotFound)?;
             let start = usize::try_from(at).unwrap_or(usize::MAX).min(data.len());
             let end = start.saturating_add(len).min(data.len());
             Ok(Bytes::copy_from_slice(&data[start..end]))
@@ -297,7 +322,9 @@ impl Drop for DiskFiles {
     fn drop(&mut self) {
         let number = self.number;
         let _ = self.with(|state| {
-            state.locked = state.locked.filter(|holder| *holder != number);
+            if state.locked == Some(number) {
+                state.locked = None;
+            }
             Ok(())
         });
     }

@@ -98,7 +98,9 @@ impl Image {
                 self.nodes.insert(*node, Arc::default());
                 self.names.insert(name.clone(), *node);
             }
-            Step::Remove { name } => drop(self.names.remove(name)),
+            Step::Remove { name } => {
+                self.names.remove(name);
+            }
             Step::Rename { from, to } => {
                 if let Some(node) = self.names.remove(from) {
                     self.names.insert(to.clone(), node);
@@ -107,7 +109,8 @@ impl Image {
             Step::Empty { node } => self.node(*node).clear(),
             Step::SetLen { node, len } => set_len(self.node(*node), *len),
             Step::Write { node, at, bytes } => {
-                let (end, file) = (at + bytes.len(), self.node(*node));
+                let end = at + bytes.len();
+                let file = self.node(*node);
                 set_len(file, file.len().max(end));
                 file[*at..end].copy_from_slice(bytes);
             }
@@ -135,22 +138,22 @@ impl Crashes {
     /// Returns the number of the next step and the state before it, from which a crash can be
     /// computed. The last result is the state after all steps.
     pub(crate) fn next(&mut self) -> Option<(usize, &Replay)> {
-        let at = self.at;
-        if at > self.trace.len() {
+        let step = self.at;
+        if step > self.trace.len() {
             return None;
         }
-        if let Some(before) = at.checked_sub(1).and_then(|before| self.trace.get(before)) {
-            self.replay.apply(before);
+        if step > 0 {
+            self.replay.apply(&self.trace[step - 1]);
         }
         self.at += 1;
-        Some((at, &self.replay))
+        Some((step, &self.replay))
     }
 }
 
 /// The durable and the volatile state of a disk at one point of its trace.
 pub(crate) struct Replay {
     durable: Image,
-    now: Image,
+    current: Image,
     /// Changes of names since the last sync of the directory.
     names: Vec<Step>,
     /// Changes of each file since its last sync.
@@ -179,94 +182,144 @@ impl Dirty {
 
 impl Replay {
     pub(super) fn new(first: Image) -> Self {
-        let (names, dirty) = (Vec::new(), BTreeMap::new());
-        Self { durable: first.clone(), now: first, names, dirty }
+        let names = Vec::new();
+        let dirty = BTreeMap::new();
+        Self { durable: first.clone(), current: first, names, dirty }
     }
 
+    /// Executes a step, and tracks which of its effects a crash could still undo.
     pub(super) fn apply(&mut self, step: &Step) {
         match step {
+            // Changes of names stay volatile until the directory is synced.
             Step::Create { node, .. } => {
                 self.durable.nodes.entry(*node).or_default();
                 self.names.push(step.clone());
             }
             Step::Remove { .. } | Step::Rename { .. } => self.names.push(step.clone()),
+
+            // Changes of a file stay volatile until that file is synced.
             Step::Empty { node } => self.dirty.entry(*node).or_default().cut(0),
             Step::SetLen { node, len } => self.dirty.entry(*node).or_default().cut(*len),
             Step::Write { node, at, bytes } if !bytes.is_empty() => {
-                let (len, end) = (self.now.node(*node).len(), at + bytes.len());
+                let len = self.current.node(*node).len();
+                let end = at + bytes.len();
                 let dirty = self.dirty.entry(*node).or_default();
-                dirty.sectors.extend(at / SECTOR..=(end - 1) / SECTOR);
-                dirty.resized |= end > len;
+                let first_sector = at / SECTOR;
+                let last_sector = (end - 1) / SECTOR;
+                dirty.sectors.extend(first_sector..=last_sector);
+                if end > len {
+                    dirty.resized = true;
+                }
             }
             Step::Write { .. } => {}
+
             Step::Sync { node } => self.make_durable(*node),
-            Step::SyncFailed { node } => drop(self.dirty.remove(node)),
+            Step::SyncFailed { node } => {
+                self.dirty.remove(node);
+            }
             Step::SyncNames => {
                 for step in std::mem::take(&mut self.names) {
-                    self.durable.name(&step);
+                    self.durable.apply_name_change(&step);
                 }
             }
         }
-        self.now.apply(step);
+
+        self.current.apply(step);
     }
 
     /// Makes the changes of a file durable, except those discarded by a failed sync.
     fn make_durable(&mut self, node: u64) {
         let Some(dirty) = self.dirty.remove(&node) else { return };
-        let (now, durable) = (self.now.node(node), self.durable.node(node));
+        let current = self.current.node(node);
+        let durable = self.durable.node(node);
         if dirty.resized {
-            dirty.resize(durable, now.len());
+            dirty.resize(durable, current.len());
         }
+
         for sector in dirty.sectors {
-            let range = sector * SECTOR..((sector + 1) * SECTOR).min(now.len()).min(durable.len());
-            if range.start < range.end {
-                durable[range.clone()].copy_from_slice(&now[range]);
+            let start = sector * SECTOR;
+            let end = (start + SECTOR).min(current.len()).min(durable.len());
+            if start < end {
+                durable[start..end].copy_from_slice(&current[start..end]);
             }
         }
     }
 
     /// Returns the content of the disk after a crash at this point.
     pub(crate) fn crash(&self, unsynced: Unsynced) -> Image {
-        let mut after = self.durable.clone();
-        let mut rng = match unsynced {
-            Unsynced::Lost => return after.without_unnamed_files(),
-            Unsynced::Kept => None,
-            Unsynced::Random(seed) => Some(fastrand::Rng::with_seed(seed)),
+        let mut image = self.durable.clone();
+        let mut survival = match unsynced {
+            Unsynced::Lost => return image.without_unnamed_files(),
+            Unsynced::Kept => Survival::All,
+            Unsynced::Random(seed) => Survival::Random(fastrand::Rng::with_seed(seed)),
         };
-        let kept = rng.as_mut().map_or(self.names.len(), |rng| rng.usize(..=self.names.len()));
-        self.names[..kept].iter().for_each(|step| after.name(step));
+
+        // Changes of names reach the disk in order, so only the last ones can be lost.
+        let kept_changes = survival.kept_name_changes(self.names.len());
+        for step in &self.names[..kept_changes] {
+            image.apply_name_change(step);
+        }
+
+        // The new length of a file and each of its changed sectors survive independently.
         for (node, dirty) in &self.dirty {
-            let Some(now) = self.now.nodes.get(node) else { continue };
-            let file = after.node(*node);
-            if dirty.resized && rng.as_mut().is_none_or(fastrand::Rng::bool) {
-                dirty.resize(file, now.len());
+            let Some(current) = self.current.nodes.get(node) else { continue };
+            let file = image.node(*node);
+            if dirty.resized && survival.keeps_length() {
+                dirty.resize(file, current.len());
             }
+
             for sector in &dirty.sectors {
                 let start = sector * SECTOR;
-                let end = (start + SECTOR).min(now.len()).min(file.len());
-                if start >= end {
-                    continue;
+                let end = (start + SECTOR).min(current.len()).min(file.len());
+                if start < end {
+                    let kept_end = start + survival.kept_sector_bytes(end - start);
+                    file[start..kept_end].copy_from_slice(&current[start..kept_end]);
                 }
-                let written = match &mut rng {
-                    None => end - start,
-                    Some(rng) => match rng.u8(..3) {
-                        0 => 0,
-                        1 => end - start,
-                        _ => rng.usize(..=end - start),
-                    },
-                };
-                file[start..start + written].copy_from_slice(&now[start..start + written]);
             }
         }
-        after.without_unnamed_files()
+        image.without_unnamed_files()
+    }
+}
+
+/// Decides which unsynced changes survive a crash.
+enum Survival {
+    All,
+    Random(fastrand::Rng),
+}
+
+impl Survival {
+    fn kept_name_changes(&mut self, changes: usize) -> usize {
+        match self {
+            Self::All => changes,
+            Self::Random(rng) => rng.usize(..=changes),
+        }
+    }
+
+    fn keeps_length(&mut self) -> bool {
+        match self {
+            Self::All => true,
+            Self::Random(rng) => rng.bool(),
+        }
+    }
+
+    /// Returns how many of the `len` bytes of a sector were written: none, all, or a torn part.
+    fn kept_sector_bytes(&mut self, len: usize) -> usize {
+        let Self::Random(rng) = self else { return len };
+        match rng.u8(..3) {
+            0 => 0,
+            1 => len,
+            _ => rng.usize(..=len),
+        }
     }
 }
 
 impl Image {
     /// Applies a change of names, without changing files.
-    fn name(&mut self, step: &Step) {
+    fn apply_name_change(&mut self, step: &Step) {
         match step {
-            Step::Create { name, node } => drop(self.names.insert(name.clone(), *node)),
+            Step::Create { name, node } => {
+                self.names.insert(name.clone(), *node);
+            }
             step => self.apply(step),
         }
     }

@@ -55,9 +55,11 @@ pub(super) async fn all_data_is_recovered(fixture: Fixture) -> CaseResult {
     };
     log.write(first).await?;
     log = log.reopen("one batch with all fields").await?;
+
     log.write(entries(4, 6..=6)).await?;
     log.write(entries(4, 7..=9)).await?;
     log = log.reopen("three batches").await?;
+
     log.write(entries(5, 10..=10)).await?;
     log.reopen("a batch that follows a restart").await?;
     PASSED
@@ -65,15 +67,15 @@ pub(super) async fn all_data_is_recovered(fixture: Fixture) -> CaseResult {
 
 pub(super) async fn entries_are_preserved_exactly(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
-    let mut all = Vec::new();
     for (index, len) in (1..).zip([0, 1, 2, 7, 8, 9, 255, 4_095, 4_096, 65_536, 1 << 20]) {
         let log_id = at(u64::MAX - 1, index);
-        let one = if index % 3 == 0 { change(log_id, len) } else { entry(log_id, len) };
-        all.push(one.clone());
-        let batch = WriteBatch { entries: vec![one], sync: true, ..WriteBatch::default() };
+        let written = if index % 3 == 0 { change(log_id, len) } else { entry(log_id, len) };
+        let batch =
+            WriteBatch { entries: vec![written.clone()], sync: true, ..WriteBatch::default() };
         log.write(batch).await?;
+
         let read = read(&*log.store.reader(), index, index + 1).await?;
-        ensure!(read == all[all.len() - 1..], "an entry of {len} bytes was returned changed");
+        ensure!(read == [written], "an entry of {len} bytes was returned changed");
     }
     log.reopen("entries of many lengths").await?;
     PASSED
@@ -102,6 +104,7 @@ pub(super) async fn identity_is_kept(fixture: Fixture) -> CaseResult {
         |identity| WriteBatch { identity: Some(identity), sync: true, ..WriteBatch::default() };
     log.write(identified(uninitialized)).await?;
     log = log.reopen("writing the identity of an uninitialized server").await?;
+
     log.write(identified(Identity { cluster: ClusterId::from_random(8, 8), ..uninitialized }))
         .await?;
     log.write(entries(1, 1..=3)).await?;
@@ -133,11 +136,13 @@ pub(super) async fn compaction_removes_older_entries(fixture: Fixture) -> CaseRe
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=10)).await?;
     log.write(entries(2, 11..=20)).await?;
+
     for (term, index) in [(1, 1), (1, 7), (2, 11), (2, 19), (2, 20)] {
         let compact_to = Some(base(at(term, index), &format!("membership at {index}")));
         log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
         log = log.reopen(&format!("compaction to {index}")).await?;
     }
+
     log.write(entries(2, 21..=30)).await?;
     let large = "x".repeat(100_000);
     let compact_to = Some(base(at(2, 25), &large));
@@ -155,15 +160,19 @@ pub(super) async fn reset_starts_a_new_log(fixture: Fixture) -> CaseResult {
     };
     log.write(reset(2, 1_000)).await?;
     log = log.reopen("a reset of an empty store").await?;
+
     log.write(entries(3, 1_001..=1_010)).await?;
     log.write(reset(5, 5_000)).await?;
     log = log.reopen("a reset far beyond the log").await?;
+
     log.write(entries(5, 5_001..=5_003)).await?;
     log.write(reset(6, 5_002)).await?;
     log = log.reopen("a reset into the middle of the log").await?;
+
     log.write(entries(6, 5_003..=5_004)).await?;
     log.write(reset(7, 10)).await?;
     log = log.reopen("a reset to an index before the log").await?;
+
     log.write(entries(7, 11..=12)).await?;
     log.reopen("entries after the last reset").await?;
     PASSED
@@ -172,7 +181,8 @@ pub(super) async fn reset_starts_a_new_log(fixture: Fixture) -> CaseResult {
 pub(super) async fn batch_fields_apply_in_order(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=9)).await?;
-    let all = WriteBatch {
+
+    let with_reset = WriteBatch {
         identity: Some(identity()),
         reset_to: Some(base(at(4, 100), "reset")),
         compact_to: None,
@@ -180,20 +190,22 @@ pub(super) async fn batch_fields_apply_in_order(fixture: Fixture) -> CaseResult 
         hard_state: Some(HardState::new(5, None, 103)),
         sync: true,
     };
-    log.write(all).await?;
+    log.write(with_reset).await?;
     log = log.reopen("a batch with a reset, entries and a hard state").await?;
+
     // The compaction affects existing entries, and the new entries replace the tail.
-    let both =
+    let with_compaction =
         WriteBatch { compact_to: Some(base(at(5, 102), "compacted")), ..entries(6, 104..=110) };
-    log.write(both).await?;
+    log.write(with_compaction).await?;
     log = log.reopen("a batch that compacts entries and replaces the tail").await?;
+
     // If the compaction came first, the log would start after 200 and the entries leave a gap.
-    let forward = WriteBatch {
+    let with_both = WriteBatch {
         reset_to: Some(base(at(6, 200), "reset")),
         compact_to: Some(base(at(6, 201), "compacted")),
         ..entries(7, 202..=205)
     };
-    log.write(forward).await?;
+    log.write(with_both).await?;
     log.reopen("a batch with a reset, a compaction and entries").await?;
     PASSED
 }
@@ -212,8 +224,10 @@ pub(super) async fn membership_changes_are_reported(fixture: Fixture) -> CaseRes
     };
     log.write(mixed(1, 1..=21)).await?;
     log = log.reopen("five membership changes").await?;
+
     log.write(entries(2, 16..=17)).await?;
     log = log.reopen("two membership changes were replaced").await?;
+
     log.write(mixed(3, 18..=24)).await?;
     let compact_to = Some(base(at(1, 8), "contains the second change"));
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
@@ -229,8 +243,10 @@ pub(super) async fn term_starts_are_reported(fixture: Fixture) -> CaseResult {
         first += count;
     }
     log = log.reopen("five terms").await?;
+
     log.write(entries(10, 7..=8)).await?;
     log = log.reopen("replacing the end of a term").await?;
+
     let compact_to = Some(base(at(5, 5), ""));
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
     log.reopen("compaction within a term").await?;
@@ -241,16 +257,25 @@ pub(super) async fn read_respects_its_limits(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=9)).await?;
     let reader = log.store.reader();
-    let one = (Entry::HEAD_LEN + 20) as u64;
-    let limits = [(0, 1), (1, 1), (one, 1), (2 * one - 1, 1), (2 * one, 2), (100 * one, 5)];
+
+    let entry_bytes = (Entry::HEAD_LEN + 20) as u64;
+    let limits = [
+        (0, 1),
+        (1, 1),
+        (entry_bytes, 1),
+        (2 * entry_bytes - 1, 1),
+        (2 * entry_bytes, 2),
+        (100 * entry_bytes, 5),
+    ];
     for (max_bytes, expected) in limits {
         let read = reader.read(3..8, max_bytes).await.required("a read")?;
-        let places: Vec<u64> = read.iter().map(|entry| entry.log_id().index).collect();
+        let indexes: Vec<u64> = read.iter().map(|entry| entry.log_id().index).collect();
         ensure!(
-            places == (3..3 + expected).collect::<Vec<_>>(),
-            "reading 3 to 7, {one} bytes each, up to {max_bytes} bytes returned {places:?}"
+            indexes == (3..3 + expected).collect::<Vec<_>>(),
+            "reading 3 to 7, {entry_bytes} bytes each, up to {max_bytes} bytes returned {indexes:?}"
         );
     }
+
     let read = reader.read(9..10, u64::MAX).await.required("a read")?;
     ensure!(read.len() == 1, "a read of the last entry returned {} entries", read.len());
     PASSED
@@ -258,24 +283,32 @@ pub(super) async fn read_respects_its_limits(fixture: Fixture) -> CaseResult {
 
 pub(super) async fn reader_sees_later_writes(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
-    let (reader, second) = (log.store.reader(), log.store.reader());
+    let reader = log.store.reader();
+    let concurrent_reader = log.store.reader();
     for index in 1..=50 {
         log.write(entries(1, index..=index)).await?;
         let read = read(&*reader, index, index + 1).await?;
         ensure!(read == [entry(at(1, index), 20)], "a reader did not return a new entry");
     }
+
     // While the tail is being replaced, each entry may be the old or the new one.
     let writing = log.store.write(entries(2, 30..=60));
-    let (written, concurrent) = join(writing, second.read(25..51, u64::MAX)).await;
+    let (written, concurrent) = join(writing, concurrent_reader.read(25..51, u64::MAX)).await;
     written.required("a write during a read")?;
     for found in concurrent.required("a read during a write")? {
         let log_id = found.log_id();
-        let known = (log_id.term == 1 || log_id.index >= 30) && found == entry(log_id, 20);
-        ensure!(known, "a read during a write returned entry {log_id}, which was not written");
+        let is_known_position = log_id.term == 1 || log_id.index >= 30;
+        let was_written = is_known_position && found == entry(log_id, 20);
+        ensure!(
+            was_written,
+            "a read during a write returned entry {log_id}, which was not written"
+        );
     }
+
+    // After the write, an old reader must return the new tail.
     let read = read(&*reader, 25, 61).await?;
     let terms: Vec<u64> = read.iter().map(|entry| entry.log_id().term).collect();
-    let expected: Vec<u64> = (25..61).map(|index| 1 + u64::from(index >= 30)).collect();
+    let expected: Vec<u64> = (25..61).map(|index| if index < 30 { 1 } else { 2 }).collect();
     ensure!(terms == expected, "an old reader returned replaced entries");
     PASSED
 }
@@ -288,10 +321,12 @@ pub(super) async fn reading_compacted_entries_fails(fixture: Fixture) -> CaseRes
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
     check_compacted(reader, "with an old reader").await?;
     log = log.reopen("compaction").await?;
+
     check_compacted(log.store.reader(), "after a restart").await?;
     PASSED
 }
 
+/// Checks a reader of a log with 20 entries that was compacted up to entry 12.
 async fn check_compacted(reader: Arc<dyn LogReader>, when: &str) -> Result<(), Violation> {
     for first in [1, 12] {
         let what = match reader.read(first..15, u64::MAX).await {
@@ -303,6 +338,7 @@ async fn check_compacted(reader: Arc<dyn LogReader>, when: &str) -> Result<(), V
             "{when}, reading entries {first} to 14 of a log compacted to 12 {what}"
         )));
     }
+
     let read = read(&*reader, 13, 21).await?;
     ensure!(read.len() == 8, "{} of 8 entries after a compaction were returned", read.len());
     Ok(())
@@ -319,20 +355,23 @@ pub(super) async fn large_batches_are_accepted(fixture: Fixture) -> CaseResult {
 }
 
 pub(super) async fn invalid_batch_is_rejected(fixture: Fixture) -> CaseResult {
+    // Begin with a log that has the entries 11 to 20.
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=20)).await?;
     let compact_to = Some(base(at(1, 10), ""));
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
+
     let mut gap = entries(2, 21..=25);
     gap.entries.remove(2);
-    let back = WriteBatch { compact_to: Some(base(at(1, 4), "")), ..entries(2, 21..=21) };
+    let earlier_base = WriteBatch { compact_to: Some(base(at(1, 4), "")), ..entries(2, 21..=21) };
     let gap_after_reset = WriteBatch { reset_to: Some(base(at(2, 50), "")), ..entries(2, 52..=53) };
     let compacted = WriteBatch { compact_to: Some(base(at(1, 15), "")), ..entries(2, 14..=16) };
+
     for (batch, what) in [
         (entries(2, 22..=23), "that leaves a gap after the log"),
         (gap, "with a gap between its entries"),
         (entries(2, 9..=12), "that restores compacted entries"),
-        (back, "that moves the base backwards"),
+        (earlier_base, "that moves the base backwards"),
         (gap_after_reset, "that leaves a gap after its own reset"),
         (compacted, "that restores entries it compacts"),
     ] {
@@ -341,6 +380,7 @@ pub(super) async fn invalid_batch_is_rejected(fixture: Fixture) -> CaseResult {
         // The store may reject later writes, but the batch must have no effect.
         log = log.reopen(&format!("rejecting a batch {what}")).await?;
     }
+
     log.write(entries(2, 21..=22)).await?;
     log.reopen("a valid batch").await?;
     PASSED
@@ -349,19 +389,16 @@ pub(super) async fn invalid_batch_is_rejected(fixture: Fixture) -> CaseResult {
 pub(super) async fn only_one_opener_can_write(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=3)).await?;
-    let second = match open_and_read(&*log.fixture).await {
-        // The second store was rejected, so the first one continues.
-        Err(_) => None,
-        Ok((store, _)) => Some(store),
-    };
-    let first = log.store.write(entries(2, 4..=4)).await;
-    match second {
-        None => first.required("a write of the first store after the second `open` failed")?,
-        Some(_) => {
-            ensure!(first.is_err(), "a second store was opened, and the first can still write");
-            return PASSED;
-        }
+
+    let second_store = open_and_read(&*log.fixture).await;
+    let written = log.store.write(entries(2, 4..=4)).await;
+    if second_store.is_ok() {
+        ensure!(written.is_err(), "a second store was opened, and the first can still write");
+        return PASSED;
     }
+
+    // The second store was rejected, so the first one continues.
+    written.required("a write of the first store after the second `open` failed")?;
     log.model.write(&entries(2, 4..=4));
     log.reopen("a rejected second `open`").await?;
     PASSED
@@ -373,11 +410,12 @@ async fn read(reader: &dyn LogReader, first: u64, end: u64) -> Result<Vec<Entry>
 
 async fn read_all(reader: Arc<dyn LogReader>, model: &Model) -> Result<Vec<Entry>, Violation> {
     let contents = model.contents();
-    let (first, last) = (contents.base.log_id.index + 1, contents.last.index);
-    let mut all = read(&*reader, first, last + 1).await?;
+    let first = contents.base.log_id.index + 1;
+    let last = contents.last.index;
+    let mut entries = read(&*reader, first, last + 1).await?;
     // Also detect entries that remain after the end of the log.
     if let Ok(more) = reader.read(last + 1..last + 30, u64::MAX).await {
-        all.extend(more);
+        entries.extend(more);
     }
-    Ok(all)
+    Ok(entries)
 }

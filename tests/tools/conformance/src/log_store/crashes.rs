@@ -22,6 +22,7 @@ pub(super) async fn synced_batches_survive_a_crash(fixture: Fixture) -> CaseResu
             model.write(&batch);
             store.write(batch).await.required("a write")?;
         }
+
         drop(store);
         fixture.crash().await;
     }
@@ -30,7 +31,8 @@ pub(super) async fn synced_batches_survive_a_crash(fixture: Fixture) -> CaseResu
 }
 
 pub(super) async fn crash_leaves_whole_batches(fixture: Fixture) -> CaseResult {
-    let (mut generator, mut model) = (BatchGenerator::new(1, false), Model::default());
+    let mut generator = BatchGenerator::new(1);
+    let mut model = Model::default();
     for round in 0..30 {
         let mut store = expect(&*fixture, &model, "after a crash and a restart").await?;
         generator.continue_from(model.clone());
@@ -40,10 +42,13 @@ pub(super) async fn crash_leaves_whole_batches(fixture: Fixture) -> CaseResult {
             history.write(&batch);
             store.write(batch).await.required("a write")?;
         }
+
         drop(store);
         fixture.crash().await;
         let (store, found) = open_and_read(&*fixture).await?;
         drop(store);
+
+        // Continue from the batches that have survived.
         let batches = history.find(&found, history.synced, history.models.len() - 1);
         let batches =
             batches.map_err(|why| Violation::new(format!("after crash {round}, {why}")))?;
@@ -56,19 +61,23 @@ pub(super) async fn crash_at_any_step_keeps_synced_batches(fixture: Fixture) -> 
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     for seed in 0..2 {
         let written = Written::new(&fixture, &disk, seed, 25).await?;
+
+        // Crash before each disk operation of these writes, in several ways.
         let mut crashes = disk.crashes();
         while let Some((step, crash_point)) = crashes.next() {
-            let (least, most) = written.range(step);
+            let (least, most) = written.surviving_batches(step);
             for (unsynced, how) in crash_variants(step) {
                 disk.insert(crash_point.crash(unsynced));
                 let found = try_open_and_read(&*fixture).await;
                 let (_, found) = found.required(&format!("opening after a crash that {how}"))?;
-                let batches = written.history.find(&found, least, most);
-                let describe =
-                    |why| format!("after a crash before disk operation {step} that {how}, {why}");
-                batches.map_err(|why| Violation::new(describe(why)))?;
+                if let Err(why) = written.history.find(&found, least, most) {
+                    return Err(Violation::new(format!(
+                        "after a crash before disk operation {step} that {how}, {why}"
+                    )));
+                }
             }
         }
+
         disk.insert(Image::default());
     }
     PASSED
@@ -77,24 +86,29 @@ pub(super) async fn crash_at_any_step_keeps_synced_batches(fixture: Fixture) -> 
 pub(super) async fn crash_during_recovery_is_harmless(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let written = Written::new(&fixture, &disk, 9, 30).await?;
+
     let mut crashes = disk.crashes();
     while let Some((step, crash_point)) = crashes.next() {
         if step % 5 != 0 {
             continue;
         }
-        let (least, most) = written.range(step);
+
+        // Crash once, and let the disk record the operations of the recovery.
+        let (least, most) = written.surviving_batches(step);
         disk.insert(crash_point.crash(Unsynced::Random(step as u64)));
         drop(open_and_read(&*fixture).await?);
-        let mut again = disk.crashes();
-        while let Some((second, crash_point)) = again.next() {
-            for (unsynced, how) in crash_variants(second) {
+
+        // Crash again before each of these operations.
+        let mut recovery_crashes = disk.crashes();
+        while let Some((recovery_step, crash_point)) = recovery_crashes.next() {
+            for (unsynced, how) in crash_variants(recovery_step) {
                 disk.insert(crash_point.crash(unsynced));
                 let (_, found) = open_and_read(&*fixture).await?;
-                let batches = written.history.find(&found, least, most);
-                let describe = |why| {
-                    format!("after a crash before operation {step} and another that {how}, {why}")
-                };
-                batches.map_err(|why| Violation::new(describe(why)))?;
+                if let Err(why) = written.history.find(&found, least, most) {
+                    return Err(Violation::new(format!(
+                        "after a crash before operation {step} and another that {how}, {why}"
+                    )));
+                }
             }
         }
     }
@@ -117,10 +131,12 @@ impl Written {
         seed: u64,
         batches: usize,
     ) -> Result<Self, Violation> {
-        let mut generator = BatchGenerator::new(seed, false);
+        let mut generator = BatchGenerator::new(seed);
         let mut history = History::new(Model::default());
         let mut store = expect(&**fixture, &Model::default(), "initially").await?;
-        let (mut acknowledged, mut synced) = (Vec::new(), Vec::new());
+
+        let mut acknowledged = Vec::new();
+        let mut synced = Vec::new();
         for _ in 0..batches {
             let batch = generator.batch();
             history.write(&batch);
@@ -132,10 +148,12 @@ impl Written {
     }
 
     /// Returns the minimum and maximum number of batches after a crash before this disk operation.
-    fn range(&self, step: usize) -> (usize, usize) {
-        let count = self.acknowledged.partition_point(|&at| at <= step);
-        let least = count.checked_sub(1).map_or(0, |last| self.synced[last]);
-        (least, (count + 1).min(self.acknowledged.len()))
+    fn surviving_batches(&self, step: usize) -> (usize, usize) {
+        let acknowledged = self.acknowledged.partition_point(|&steps| steps <= step);
+        let least = if acknowledged == 0 { 0 } else { self.synced[acknowledged - 1] };
+        // The batch that was being written may also be complete.
+        let most = (acknowledged + 1).min(self.acknowledged.len());
+        (least, most)
     }
 }
 
@@ -169,11 +187,12 @@ impl History {
         most: usize,
     ) -> Result<usize, String> {
         // Some batches have no effect, so prefer the highest number.
-        let is = |count: &usize| self.models[*count].contents() == *found;
-        if let Some(count) = (least..=most).rev().find(is) {
+        let explains_content = |count: &usize| self.models[*count].contents() == *found;
+        if let Some(count) = (least..=most).rev().find(explains_content) {
             return Ok(count);
         }
-        if let Some(count) = (0..least).rev().find(is) {
+
+        if let Some(count) = (0..least).rev().find(explains_content) {
             let lost = least - count;
             return Err(format!("{lost} of {least} acknowledged batches are lost"));
         }
@@ -182,31 +201,33 @@ impl History {
             "the log does not consist of whole batches: after {most} batches, it has {difference}"
         ))
     }
-}
 
-impl History {
     /// Describes data in a log that was never written.
     pub(super) fn find_unwritten_data(&self, found: &Contents) -> Option<String> {
-        let all: Vec<Contents> = self.models.iter().map(Model::contents).collect();
-        let was_written = |is: &dyn Fn(&Contents) -> bool| all.iter().any(is);
-        if !was_written(&|then| then.base == found.base) {
+        let versions: Vec<Contents> = self.models.iter().map(Model::contents).collect();
+        if !versions.iter().any(|version| version.base == found.base) {
             return Some(format!("a base that was never written: {:?}", found.base));
         }
-        if !was_written(&|then| then.hard_state == found.hard_state) {
+        if !versions.iter().any(|version| version.hard_state == found.hard_state) {
             return Some(format!("a hard state that was never written: {:?}", found.hard_state));
         }
-        if !was_written(&|then| then.identity == found.identity) {
+        if !versions.iter().any(|version| version.identity == found.identity) {
             return Some(format!("an identity that was never written: {:?}", found.identity));
         }
+
+        // The entries must be contiguous from the base to the last one.
         let mut next = found.base.log_id.index + 1;
         for entry in &found.entries {
-            if entry.log_id().index != next || !was_written(&|then| then.entries.contains(entry)) {
+            let was_written = versions.iter().any(|version| version.entries.contains(entry));
+            if entry.log_id().index != next || !was_written {
                 return Some(format!("entry {} at index {next}", entry.log_id()));
             }
             next += 1;
         }
-        (found.last.index + 1 != next)
-            .then(|| format!("a last entry {} that does not exist", found.last))
+        if found.last.index + 1 != next {
+            return Some(format!("a last entry {} that does not exist", found.last));
+        }
+        None
     }
 }
 

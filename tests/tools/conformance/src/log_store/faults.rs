@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use kontiki::storage::StorageError;
 
 use super::crashes::{History, NO_DISK, Written};
-use super::model::{BatchGenerator, Model, at, entries, entry};
+use super::model::{BatchGenerator, Contents, Model, at, entries, entry};
 use super::{LogStoreFixture, expect, open_and_read, try_open_and_read};
 use crate::disk::{Disk, Image};
 use crate::{CaseResult, PASSED, Required as _, Violation, not_applicable};
@@ -16,6 +16,8 @@ type Fixture = Arc<dyn LogStoreFixture>;
 
 pub(super) async fn disk_failure_keeps_acknowledged_batches(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
+
+    // Let each disk operation fail in turn, until the writes end before the failure.
     let mut step = 0;
     loop {
         disk.insert(Image::default());
@@ -24,12 +26,15 @@ pub(super) async fn disk_failure_keeps_acknowledged_batches(fixture: Fixture) ->
         if !disk.has_failed() {
             return PASSED;
         }
+
         disk.crash_with_seed(step as u64);
         let found = try_open_and_read(&*fixture).await;
         let (_, found) = found.required(&format!("opening after disk operation {step} failed"))?;
-        let batches = history.find(&found, acknowledged, history.models.len() - 1);
-        let describe = |why| format!("after disk operation {step} failed and a crash, {why}");
-        batches.map_err(|why| Violation::new(describe(why)))?;
+        if let Err(why) = history.find(&found, acknowledged, history.models.len() - 1) {
+            return Err(Violation::new(format!(
+                "after disk operation {step} failed and a crash, {why}"
+            )));
+        }
         step += 1;
     }
 }
@@ -37,7 +42,7 @@ pub(super) async fn disk_failure_keeps_acknowledged_batches(fixture: Fixture) ->
 /// Returns all attempted batches, and how many of them were acknowledged.
 async fn write_until_it_fails(fixture: &Fixture) -> (History, usize) {
     let mut history = History::new(Model::default());
-    let mut generator = BatchGenerator::new(4, true);
+    let mut generator = BatchGenerator::always_syncing(4);
     let Ok((mut store, _)) = try_open_and_read(&**fixture).await else { return (history, 0) };
     for count in 0..25 {
         let batch = generator.batch();
@@ -56,13 +61,14 @@ pub(super) async fn failed_write_is_final(fixture: Fixture) -> CaseResult {
         disk.insert(Image::default());
         let Ok((mut store, _)) = try_open_and_read(&*fixture).await else { continue };
         disk.fail_at(disk.steps() + step);
+
         for index in 1..=20 {
             if store.write(entries(1, index..=index)).await.is_err() {
                 failed += 1;
                 let again = store.write(entries(1, index..=index)).await;
                 ensure!(again.is_err(), "a write succeeded after a failed one");
-                let other = store.write(entries(1, index + 1..=index + 1)).await;
-                ensure!(other.is_err(), "the second write after a failed one succeeded");
+                let next = store.write(entries(1, index + 1..=index + 1)).await;
+                ensure!(next.is_err(), "the second write after a failed one succeeded");
                 break;
             }
         }
@@ -71,29 +77,35 @@ pub(super) async fn failed_write_is_final(fixture: Fixture) -> CaseResult {
     PASSED
 }
 
+/// Checks that a write whose future is dropped takes effect completely or not at all.
 pub(super) async fn cancelled_write_is_atomic(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let mut history = History::new(Model::default());
     let (mut store, _) = open_and_read(&*fixture).await?;
     history.write(&entries(1, 1..=5));
     store.write(entries(1, 1..=5)).await.required("a write")?;
+
+    // Cancel the second write while it waits for its fsync.
     disk.block_syncs();
-    let next = entries(2, 4..=9);
-    history.write(&next);
-    let mut writing = store.write(next);
+    let cancelled = entries(2, 4..=9);
+    history.write(&cancelled);
+    let mut writing = store.write(cancelled);
     let poll = poll_once(writing.as_mut());
     ensure!(poll.is_pending(), "a synced write was acknowledged before its sync completed");
     drop(writing);
     disk.release_syncs();
+
     let later = entries(3, 7..=7);
     // If this write succeeds, the cancelled one must have taken effect as well.
-    let done = store.write(later.clone()).await.is_ok();
-    if done {
+    let is_written = store.write(later.clone()).await.is_ok();
+    if is_written {
         history.write(&later);
     }
+
+    // The log must have all three batches, or else the first and possibly the cancelled one.
     drop(store);
     let (_, found) = open_and_read(&*fixture).await?;
-    let (least, most) = if done { (3, 3) } else { (1, 2) };
+    let (least, most) = if is_written { (3, 3) } else { (1, 2) };
     let batches = history.find(&found, least, most);
     batches.map_err(|why| Violation::new(format!("after a write was cancelled, {why}")))?;
     PASSED
@@ -104,9 +116,11 @@ pub(super) async fn reads_do_not_wait_for_writes(fixture: Fixture) -> CaseResult
     let (mut store, _) = open_and_read(&*fixture).await?;
     store.write(entries(1, 1..=5)).await.required("a write")?;
     let reader = store.reader();
+
     disk.block_syncs();
     let mut writing = store.write(entries(1, 6..=6));
     ensure!(poll_once(writing.as_mut()).is_pending(), "a write completed before its sync");
+
     // If the read waits for the write, it is never woken.
     let read = reader.read(2..4, u64::MAX).await.required("a read during a write")?;
     disk.release_syncs();
@@ -120,45 +134,50 @@ pub(super) async fn reads_do_not_wait_for_writes(fixture: Fixture) -> CaseResult
 
 pub(super) async fn flipped_bits_are_detected(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
-    let (written, whole) = closed_log(&fixture, &disk).await?;
+    let (written, intact) = closed_log(&fixture, &disk).await?;
     let count = written.history.models.len() - 1;
-    let offsets: Vec<(String, usize)> = offsets(&whole).collect();
-    for (number, (name, at)) in offsets.into_iter().enumerate() {
-        let mut image = whole.clone();
-        image.flip(&name, at, 1 << (number % 8));
+
+    let offsets: Vec<(String, usize)> = offsets(&intact).collect();
+    for (number, (name, offset)) in offsets.into_iter().enumerate() {
+        let mut image = intact.clone();
+        image.flip(&name, offset, 1 << (number % 8));
         disk.insert(image);
-        let Ok(found) = found(&fixture).await? else { continue };
-        let batches = written.history.find(&found, count - 1, count);
-        let describe =
-            |why| format!("a flipped bit in byte {at} of {name} was not detected: {why}");
-        batches.map_err(|why| Violation::new(describe(why)))?;
+
+        let Some(found) = read_corrupt_log(&fixture).await? else { continue };
+        if let Err(why) = written.history.find(&found, count - 1, count) {
+            return Err(Violation::new(format!(
+                "a flipped bit in byte {offset} of {name} was not detected: {why}"
+            )));
+        }
     }
     PASSED
 }
 
 pub(super) async fn truncated_log_returns_only_written_data(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
-    let (written, whole) = closed_log(&fixture, &disk).await?;
-    let missing = whole.list().into_iter().map(|(name, _)| (name, None));
-    let cuts = offsets(&whole).map(|(name, at)| (name, Some(at)));
+    let (written, intact) = closed_log(&fixture, &disk).await?;
+
+    // Remove each file, and truncate it at many offsets.
+    let missing = intact.list().into_iter().map(|(name, _)| (name, None));
+    let cuts = offsets(&intact).map(|(name, offset)| (name, Some(offset)));
     for (name, cut) in missing.chain(cuts).collect::<Vec<_>>() {
-        let mut image = whole.clone();
+        let mut image = intact.clone();
         match cut {
             None => image.remove(&name),
             Some(len) => image.cut(&name, len),
         }
         disk.insert(image);
-        let Ok(found) = found(&fixture).await? else { continue };
+        let Some(found) = read_corrupt_log(&fixture).await? else { continue };
+
         // The content need not match any single moment: the missing part may have recorded that
         // older parts were deleted.
-        let what =
-            cut.map_or_else(|| "missing".to_owned(), |len| format!("truncated to {len} bytes"));
-        let unwritten = written.history.find_unwritten_data(&found);
-        ensure!(
-            unwritten.is_none(),
-            "{name} is {what}, and the log has {}",
-            unwritten.unwrap_or_default()
-        );
+        if let Some(unwritten) = written.history.find_unwritten_data(&found) {
+            let what = match cut {
+                None => "missing".to_owned(),
+                Some(len) => format!("truncated to {len} bytes"),
+            };
+            return Err(Violation::new(format!("{name} is {what}, and the log has {unwritten}")));
+        }
     }
     PASSED
 }
@@ -172,16 +191,14 @@ async fn closed_log(fixture: &Fixture, disk: &Disk) -> Result<(Written, Image), 
     Ok((written, disk.image()))
 }
 
-/// Returns the content of the store, or the error with which it rejects the damage.
-async fn found(
-    fixture: &Fixture,
-) -> Result<Result<super::model::Contents, StorageError>, Violation> {
+/// Returns the content of the store, or `None` if the store rejects the corrupt data.
+async fn read_corrupt_log(fixture: &Fixture) -> Result<Option<Contents>, Violation> {
     match try_open_and_read(&**fixture).await {
-        Ok((_, found)) => Ok(Ok(found)),
+        Ok((_, found)) => Ok(Some(found)),
         Err(StorageError::Compacted { first }) => {
             Err(Violation::new(format!("damage was reported as a compaction to {first}")))
         }
-        Err(rejected) => Ok(Err(rejected)),
+        Err(_) => Ok(None),
     }
 }
 

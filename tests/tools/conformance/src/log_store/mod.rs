@@ -190,15 +190,17 @@ async fn try_open_and_read(
 ) -> Result<(Box<dyn LogStore>, Contents), StorageError> {
     let mut store = fixture.open().await?;
     let recovered = store.recover().await?;
-    let (reader, mut entries) = (store.reader(), Vec::new());
+
+    let reader = store.reader();
+    let mut entries = Vec::new();
     let mut next = recovered.base.log_id.index.saturating_add(1);
     let end = recovered.last.index.saturating_add(1);
     while next < end {
         let read = reader.read(next..end, 2_000).await?;
-        let follows = read.first().is_some_and(|first| first.log_id().index == next);
+        let is_contiguous = read.first().is_some_and(|first| first.log_id().index == next);
         next += read.len() as u64;
         entries.extend(read);
-        if !follows {
+        if !is_contiguous {
             // The comparison will report the gap. Continuing might never end.
             break;
         }

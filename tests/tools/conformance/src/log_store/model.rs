@@ -98,11 +98,11 @@ impl Contents {
             ("membership changes", places(&self.changes), places(&wanted.changes)),
             ("entries", places(&self.entries), places(&wanted.entries)),
         ];
-        let different = pairs.into_iter().find(|(_, found, wanted)| found != wanted);
-        different.map_or_else(
-            || "an entry with a different payload".to_owned(),
-            |(what, found, wanted)| format!("{what} {found} instead of {wanted}"),
-        )
+
+        match pairs.into_iter().find(|(_, found, wanted)| found != wanted) {
+            Some((what, found, wanted)) => format!("{what} {found} instead of {wanted}"),
+            None => "an entry with a different payload".to_owned(),
+        }
     }
 }
 
@@ -120,9 +120,14 @@ pub(super) struct BatchGenerator {
 }
 
 impl BatchGenerator {
-    pub(super) fn new(seed: u64, always_sync: bool) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         let rng = fastrand::Rng::with_seed(seed);
-        Self { rng, term: 1, model: Model::default(), always_sync }
+        Self { rng, term: 1, model: Model::default(), always_sync: false }
+    }
+
+    /// Creates a generator whose batches all request an fsync.
+    pub(super) fn always_syncing(seed: u64) -> Self {
+        Self { always_sync: true, ..Self::new(seed) }
     }
 
     /// Continues from the content of a log.
@@ -134,23 +139,32 @@ impl BatchGenerator {
         self.rng.usize(..below)
     }
 
+    /// Returns a random batch that is valid after the earlier ones, and applies it to the model.
     pub(super) fn batch(&mut self) -> WriteBatch {
-        let (base, last) = (self.model.base.log_id, self.model.last());
+        let base = self.model.base.log_id;
+        let last = self.model.last();
         let sync = self.always_sync || self.rng.u8(..3) > 0;
         let mut batch = WriteBatch { sync, ..WriteBatch::default() };
         if self.model.identity.is_none() {
             batch.identity = Some(identity());
         }
+
+        // Most batches append entries. A few reset the log, compact it, or leave it unchanged.
         match self.rng.u8(..20) {
-            0 => batch.reset_to = Some(base_at(self.term, last.index + self.rng.u64(..5))),
+            0 => {
+                let index = last.index + self.rng.u64(..5);
+                batch.reset_to = Some(base_at(self.term, index));
+            }
             1..=3 if last.index > base.index => {
                 let index = self.rng.u64(base.index + 1..=last.index);
-                let at = self.model.entries.iter().find(|entry| entry.log_id().index == index);
-                batch.compact_to = at.map(|entry| base_at(entry.log_id().term, index));
+                let new_base =
+                    self.model.entries.iter().find(|entry| entry.log_id().index == index);
+                batch.compact_to = new_base.map(|entry| base_at(entry.log_id().term, index));
             }
             4 => {}
             _ => self.append(&mut batch),
         }
+
         if self.rng.bool() || batch.entries.is_empty() {
             batch.hard_state = Some(HardState::new(self.term, Some(3.into()), last.index));
         }
@@ -158,19 +172,25 @@ impl BatchGenerator {
         batch
     }
 
+    /// Adds one to five random entries to a batch.
     fn append(&mut self, batch: &mut WriteBatch) {
-        let (base, last) = (self.model.base.log_id, self.model.last());
+        let base = self.model.base.log_id;
+        let last = self.model.last();
         self.term += self.rng.u64(..2);
-        let behind = (last.index - base.index).min(4);
-        let replaced = if self.rng.u8(..4) == 0 { self.rng.u64(..=behind) } else { 0 };
+
+        // Sometimes replace the last few entries.
+        let max_replaced = (last.index - base.index).min(4);
+        let replaced = if self.rng.u8(..4) == 0 { self.rng.u64(..=max_replaced) } else { 0 };
         let first = last.index - replaced + 1;
+
+        // Most entries are small commands. A few are large, or change the membership.
         let count = self.rng.u64(1..6);
         for index in first..first + count {
             let len = if self.rng.u8(..40) == 0 { 6_000 } else { self.rng.usize(..300) };
-            let at = LogId { term: self.term, index };
+            let log_id = LogId { term: self.term, index };
             batch.entries.push(match self.rng.u8(..6) {
-                0 => change(at, len),
-                _ => entry(at, len),
+                0 => change(log_id, len),
+                _ => entry(log_id, len),
             });
         }
     }

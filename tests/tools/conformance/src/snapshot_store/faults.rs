@@ -10,33 +10,40 @@ use crate::{CaseResult, PASSED, Required as _, Violation, not_applicable};
 
 type Fixture = Arc<dyn SnapshotStoreFixture>;
 
+/// Checks that a crash before any disk operation leaves all committed snapshots, and no partial
+/// one.
 pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let store = fixture.open().await.required("opening the store")?;
-    // The expected snapshots after each commit. The third one replaces the first.
-    let mut history = vec![(0, Vec::new())];
+
+    // Record the expected content after each commit. The third snapshot replaces the first.
+    let mut history = vec![Committed { disk_steps: 0, snapshots: Vec::new() }];
     for (index, seed, len) in [(1, 1, 150_000), (2, 2, 3_000), (1, 3, 70_000)] {
         let bytes = pattern(seed, len);
         let meta = commit(&*store, meta(1, index), &bytes).await?;
-        let mut now: Vec<(SnapshotMeta, Vec<u8>)> = history[history.len() - 1].1.clone();
-        now.retain(|(old, _)| old.log_id != meta.log_id);
-        now.push((meta, bytes));
-        now.sort_by_key(|(meta, _)| std::cmp::Reverse(meta.log_id));
-        history.push((disk.steps(), now));
+
+        let mut snapshots = history[history.len() - 1].snapshots.clone();
+        snapshots.retain(|(old, _)| old.log_id != meta.log_id);
+        snapshots.push((meta, bytes));
+        snapshots.sort_by_key(|(meta, _)| std::cmp::Reverse(meta.log_id));
+        history.push(Committed { disk_steps: disk.steps(), snapshots });
     }
     drop(store);
+
     let mut crashes = disk.crashes();
     while let Some((step, crash_point)) = crashes.next() {
-        let certain = history.iter().rposition(|(at, _)| *at <= step).unwrap_or(0);
-        let random = (0..4).map(|n| Unsynced::Random(4 * step as u64 + n));
-        for unsynced in [Unsynced::Lost, Unsynced::Kept].into_iter().chain(random) {
+        let last_commit = history.iter().rposition(|commit| commit.disk_steps <= step).unwrap_or(0);
+        let random_losses = (0..4).map(|n| Unsynced::Random(4 * step as u64 + n));
+        for unsynced in [Unsynced::Lost, Unsynced::Kept].into_iter().chain(random_losses) {
             disk.insert(crash_point.crash(unsynced));
-            let found = everything(&fixture).await?;
-            let states = history[certain..].iter().take(2);
-            let known = states.into_iter().any(|(_, state)| *state == found);
-            let snapshots: Vec<_> = found.iter().map(|(meta, _)| meta).collect();
+            let recovered = read_all_snapshots(&fixture).await?;
+
+            // The last completed commit must have survived, and the next one may have.
+            let mut permitted = history[last_commit..].iter().take(2);
+            let is_permitted = permitted.any(|commit| commit.snapshots == recovered);
+            let snapshots: Vec<_> = recovered.iter().map(|(meta, _)| meta).collect();
             ensure!(
-                known,
+                is_permitted,
                 "after a crash before disk operation {step}, the store contains {snapshots:?}"
             );
         }
@@ -44,26 +51,40 @@ pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -
     PASSED
 }
 
-/// Returns all snapshots with their data.
-async fn everything(fixture: &Fixture) -> Result<Vec<(SnapshotMeta, Vec<u8>)>, Violation> {
-    let store = fixture.open().await.required("opening the store after a crash")?;
-    let mut all = Vec::new();
-    for meta in list(&*store).await? {
-        let bytes = read(&*store, &meta, 0).await?;
-        all.push((meta, bytes));
-    }
-    Ok(all)
+/// The content of a store after a commit.
+struct Committed {
+    /// The number of disk operations when the commit returned.
+    disk_steps: usize,
+    /// The snapshots with their data, newest first.
+    snapshots: Vec<(SnapshotMeta, Vec<u8>)>,
 }
 
+/// Returns all snapshots with their data.
+async fn read_all_snapshots(fixture: &Fixture) -> Result<Vec<(SnapshotMeta, Vec<u8>)>, Violation> {
+    let store = fixture.open().await.required("opening the store after a crash")?;
+    let mut snapshots = Vec::new();
+    for meta in list(&*store).await? {
+        let bytes = read(&*store, &meta, 0).await?;
+        snapshots.push((meta, bytes));
+    }
+    Ok(snapshots)
+}
+
+/// Checks that a failed disk operation neither loses nor corrupts a committed snapshot.
 pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
+
+    // Prepare a disk with one snapshot.
     let store = fixture.open().await.required("opening the store")?;
-    let (old, new) = (pattern(1, 100_000), pattern(2, 150_000));
+    let old = pattern(1, 100_000);
+    let new = pattern(2, 150_000);
     commit(&*store, meta(1, 1), &old).await?;
     drop(store);
-    let whole = disk.image();
+    let with_old_snapshot = disk.image();
+
+    // Write a second snapshot, and let each of its disk operations fail in turn.
     for step in 0.. {
-        disk.insert(whole.clone());
+        disk.insert(with_old_snapshot.clone());
         let store = fixture.open().await.required("opening the store")?;
         disk.fail_at(disk.steps() + step);
         let committed = match begin(&*store, meta(1, 2), &new).await {
@@ -72,18 +93,22 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
         };
         drop(store);
         let failed = disk.has_failed();
+
+        // After a crash, the old snapshot must exist, and the new one if it was committed.
         disk.crash_with_seed(step as u64);
-        let found = everything(&fixture).await?;
+        let recovered = read_all_snapshots(&fixture).await?;
         let wanted = |meta: &SnapshotMeta| if meta.log_id.index == 1 { &old } else { &new };
-        let is_correct = found.iter().all(|(meta, bytes)| bytes == wanted(meta));
+        let is_correct = recovered.iter().all(|(meta, bytes)| bytes == wanted(meta));
         ensure!(is_correct, "after disk operation {step} failed, a snapshot has different data");
-        let remains = found.iter().any(|(meta, _)| meta.log_id.index == 1);
+        let remains = recovered.iter().any(|(meta, _)| meta.log_id.index == 1);
         ensure!(remains, "after disk operation {step} failed, another snapshot is missing");
-        let is_durable = found.len() == 2 || !committed;
+        let is_durable = recovered.len() == 2 || !committed;
         ensure!(
             is_durable,
             "disk operation {step} failed, and a snapshot is missing although `commit` succeeded"
         );
+
+        // If the writes ended before the failure, all their operations have been tested.
         if !failed {
             break;
         }
@@ -91,30 +116,37 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
     PASSED
 }
 
+/// Checks that a truncated file or a flipped bit never makes the store return wrong data.
 pub(super) async fn damage_is_detected(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let store = fixture.open().await.required("opening the store")?;
     let bytes = pattern(1, 150_000);
     let committed = commit(&*store, meta(1, 1), &bytes).await?;
     drop(store);
-    let whole = disk.image();
-    for (name, len) in whole.list() {
-        let offsets =
-            (0..len.min(300)).chain((300..len).step_by(997)).chain(len.max(300) - 300..len);
-        for at in offsets {
-            for cut in [false, true] {
-                let mut image = whole.clone();
-                match cut {
-                    true => image.cut(&name, at),
-                    false => image.flip(&name, at, 1 << (at % 8)),
+    let intact = disk.image();
+
+    for (name, len) in intact.list() {
+        // Try each byte near both ends of the file, and a sample of the other bytes.
+        let head = 0..len.min(300);
+        let sample = (300..len).step_by(997);
+        let tail = len.saturating_sub(300)..len;
+        for offset in head.chain(sample).chain(tail) {
+            for truncates in [false, true] {
+                let mut image = intact.clone();
+                if truncates {
+                    image.cut(&name, offset);
+                } else {
+                    image.flip(&name, offset, 1 << (offset % 8));
                 }
                 disk.insert(image);
-                let found = damaged(&fixture, &committed).await;
-                let what = if cut { "truncated" } else { "damaged" };
-                let wrong = found.is_some_and(|found| found != bytes);
+
+                // The store may report an error, but must not return wrong data.
+                let data = read_corrupt_snapshot(&fixture, &committed).await;
+                let what = if truncates { "truncated" } else { "damaged" };
+                let is_wrong = data.is_some_and(|data| data != bytes);
                 ensure!(
-                    !wrong,
-                    "{name} is {what} at byte {at}, and reading returned different data"
+                    !is_wrong,
+                    "{name} is {what} at byte {offset}, and reading returned different data"
                 );
             }
         }
@@ -123,14 +155,16 @@ pub(super) async fn damage_is_detected(fixture: Fixture) -> CaseResult {
 }
 
 /// Reads a snapshot that may be damaged. Returns `None` if the store reports an error.
-async fn damaged(fixture: &Fixture, committed: &SnapshotMeta) -> Option<Vec<u8>> {
+async fn read_corrupt_snapshot(fixture: &Fixture, committed: &SnapshotMeta) -> Option<Vec<u8>> {
     let store = fixture.open().await.ok()?;
     let listed = store.list().await.ok()?;
+
     // Not listing the snapshot is correct. Listing different metadata is a violation.
     let found = listed.first()?;
     if found != committed {
         return Some(b"different metadata".to_vec());
     }
+
     let mut reader = store.open(found, 0).await.ok()?;
     let mut bytes = Vec::new();
     crate::read_all(&mut reader, &mut bytes).await.ok()?;
@@ -141,6 +175,7 @@ pub(super) async fn uncommitted_data_is_deleted(fixture: Fixture) -> CaseResult 
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let store = fixture.open().await.required("opening the store")?;
     commit(&*store, meta(1, 1), &pattern(1, 10_000)).await?;
+
     for index in 2..12 {
         drop(begin(&*store, meta(1, index), &pattern(index, 300_000)).await?);
     }
@@ -150,6 +185,7 @@ pub(super) async fn uncommitted_data_is_deleted(fixture: Fixture) -> CaseResult 
         used < 400_000,
         "{used} bytes are in use after 10 snapshots of 300,000 bytes were dropped"
     );
+
     let unfinished = begin(&*store, meta(1, 20), &pattern(20, 300_000)).await?;
     drop((unfinished, store));
     disk.insert(disk.image());
