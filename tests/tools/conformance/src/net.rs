@@ -115,6 +115,7 @@ async fn transfer(from: &mut BoxStream, to: &mut BoxStream, len: usize) -> Resul
 async fn both_directions_work_concurrently(fixture: Arc<dyn NetFixture>) -> CaseResult {
     let stream = dial(&fixture, &echo_server(&fixture).await?).await?;
     let (mut reading, mut writing) = stream.split();
+
     // The data does not fit in the socket buffers, so the test must read and write concurrently.
     let sent = pattern(1, 4 << 20);
     let mut received = vec![0; sent.len()];
@@ -127,6 +128,7 @@ async fn both_directions_work_concurrently(fixture: Arc<dyn NetFixture>) -> Case
         reading.read(&mut [0]).await
     };
     let (written, read) = join(write, read).await;
+
     written.required("writing while reading")?;
     let more = read.required("reading while writing")?;
     ensure!(more == 0, "more data was received than sent");
@@ -171,16 +173,19 @@ async fn each_half_wakes_its_own_task(fixture: Arc<dyn NetFixture>) -> CaseResul
             let writer = waiting_writer(runtime, writing).await;
             (waiting_reader(runtime, reading).await, writer)
         };
-        with_timeout(runtime, CASE_TIMEOUT / 3, WRITE, read_until(&mut far, writer)).await??;
+
+        // Unblock the writer, and then the reader.
+        with_timeout(runtime, CASE_TIMEOUT / 3, PENDING_WRITE, read_until(&mut far, writer))
+            .await??;
         send(&mut far, b"x").await.required("a write")?;
-        let read = with_timeout(runtime, CASE_TIMEOUT / 3, READ, reader).await?;
+        let read = with_timeout(runtime, CASE_TIMEOUT / 3, PENDING_READ, reader).await?;
         read.required("waiting for a reading task")?.required("a read")?;
     }
     PASSED
 }
 
-const WRITE: &str = "a pending write while another task waits to read";
-const READ: &str = "a pending read while another task waits to write";
+const PENDING_WRITE: &str = "a pending write while another task waits to read";
+const PENDING_READ: &str = "a pending read while another task waits to write";
 
 /// Reads until the pending write of the other end completes.
 async fn read_until(
@@ -204,19 +209,26 @@ async fn waiting_reader(
     runtime: &dyn Runtime,
     mut reading: ReadHalf<BoxStream>,
 ) -> oneshot::Receiver<io::Result<usize>> {
-    let ((pending, is_pending), (sender, read)) = (oneshot::channel(), oneshot::channel());
+    let (pending_signal, became_pending) = oneshot::channel();
+    let (result_sender, read) = oneshot::channel();
+
     runtime.spawn(Box::pin(async move {
-        let mut pending = Some(pending);
+        let mut pending_signal = Some(pending_signal);
         let read = poll_fn(|cx| {
             let polled = Pin::new(&mut reading).poll_read(cx, &mut [0]);
             // The caller polls the other half only after this signal.
-            pending.take_if(|_| polled.is_pending()).map(|pending| pending.send(()));
+            if polled.is_pending()
+                && let Some(signal) = pending_signal.take()
+            {
+                let _ = signal.send(());
+            }
             polled
         });
-        let _ = sender.send(read.await);
+        let _ = result_sender.send(read.await);
     }));
+
     // If the read completed instead, its result shows the error.
-    let _ = is_pending.await;
+    let _ = became_pending.await;
     read
 }
 
@@ -225,26 +237,34 @@ async fn waiting_writer(
     runtime: &dyn Runtime,
     mut writing: WriteHalf<BoxStream>,
 ) -> oneshot::Receiver<io::Result<usize>> {
-    let ((pending, is_pending), (sender, wrote)) = (oneshot::channel(), oneshot::channel());
+    let (pending_signal, became_pending) = oneshot::channel();
+    let (result_sender, result) = oneshot::channel();
+
     runtime.spawn(Box::pin(async move {
-        let (mut pending, chunk) = (Some(pending), vec![1; 64 << 10]);
-        let mut last = Ok(0);
-        // Another case tests that writes become pending at all.
+        let mut pending_signal = Some(pending_signal);
+        let chunk = vec![1; 64 << 10];
+        let mut last_write = Ok(0);
+        // Give up after 256 MiB. Another case tests that writes become pending at all.
         for _ in 0..4_096 {
-            last = poll_fn(|cx| {
+            last_write = poll_fn(|cx| {
                 let polled = Pin::new(&mut writing).poll_write(cx, &chunk);
-                pending.take_if(|_| polled.is_pending()).map(|pending| pending.send(()));
+                if polled.is_pending()
+                    && let Some(signal) = pending_signal.take()
+                {
+                    let _ = signal.send(());
+                }
                 polled
             })
             .await;
-            if pending.is_none() || last.is_err() {
+            if pending_signal.is_none() || last_write.is_err() {
                 break;
             }
         }
-        let _ = sender.send(last);
+        let _ = result_sender.send(last_write);
     }));
-    let _ = is_pending.await;
-    wrote
+
+    let _ = became_pending.await;
+    result
 }
 
 async fn vectored_write_keeps_order(fixture: Arc<dyn NetFixture>) -> CaseResult {
@@ -258,12 +278,13 @@ async fn vectored_write_keeps_order(fixture: Arc<dyn NetFixture>) -> CaseResult 
             let pieces = [io::IoSlice::new(first), io::IoSlice::new(&[]), io::IoSlice::new(second)];
             match near.write_vectored(&pieces).await {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(some) => written += some,
+                Ok(len) => written += len,
                 Err(error) => return Err(error),
             }
         }
         near.close().await
     };
+
     let mut received = Vec::new();
     let (written, read) = join(writing, far.read_to_end(&mut received)).await;
     written.required("a vectored write")?;
@@ -278,6 +299,7 @@ async fn close_ends_only_the_write_half(fixture: Arc<dyn NetFixture>) -> CaseRes
     near.close().await.required("a close")?;
     let text = read_to_end(&mut far).await?;
     ensure!(text == b"request", "{text:?} arrived instead of the request");
+
     send(&mut far, b"response").await.required("a response after the end of the request")?;
     drop(far);
     let text = read_to_end(&mut near).await?;
@@ -290,8 +312,10 @@ async fn drop_closes_both_halves(fixture: Arc<dyn NetFixture>) -> CaseResult {
         let (near, far) = pair(&fixture).await?;
         let (dropped, mut open) = if drop_dialer { (near, far) } else { (far, near) };
         drop(dropped);
+
         let read = open.read(&mut [0]).await;
         ensure!(!matches!(read, Ok(1..)), "data arrived from a dropped connection");
+
         // The first writes may succeed, because the system buffers them.
         let mut written = 0;
         while send(&mut open, &[0; 4_096]).await.is_ok() {
@@ -305,13 +329,16 @@ async fn drop_closes_both_halves(fixture: Arc<dyn NetFixture>) -> CaseResult {
     PASSED
 }
 
+/// Checks that writes wait while the peer does not read, and continue without loss when it does.
 async fn unread_data_causes_backpressure(fixture: Arc<dyn NetFixture>) -> CaseResult {
     let (mut near, mut far) = pair(&fixture).await?;
     let chunk = pattern(1, 64 << 10);
+
+    // Repeat the chunk, without a reader, until a write is pending.
     let mut written = 0_usize;
     let became_pending = loop {
-        let at = written % chunk.len();
-        let poll = poll_fn(|cx| Poll::Ready(near.write(&chunk[at..]).poll_unpin(cx))).await;
+        let offset = written % chunk.len();
+        let poll = poll_fn(|cx| Poll::Ready(near.write(&chunk[offset..]).poll_unpin(cx))).await;
         match poll {
             Poll::Pending => break true,
             Poll::Ready(wrote) => written += wrote.required("a write")?,
@@ -321,6 +348,8 @@ async fn unread_data_causes_backpressure(fixture: Arc<dyn NetFixture>) -> CaseRe
         }
     };
     ensure!(became_pending, "writes never became pending although the peer did not read");
+
+    // Complete the current chunk while the peer reads. All data must arrive.
     let total = written + chunk.len() - written % chunk.len();
     let writing = async {
         near.write_all(&chunk[written % chunk.len()..]).await?;
@@ -343,9 +372,11 @@ async fn port_0_selects_a_free_port(fixture: Arc<dyn NetFixture>) -> CaseResult 
             address != fixture.listen_address(),
             "`local_address` does not return the selected port"
         );
-        ensure!(addresses.insert(address.clone()), "two listeners have the address {address}");
+        let is_new = addresses.insert(address.clone());
+        ensure!(is_new, "two listeners have the address {address}");
         listeners.push((listener, address));
     }
+
     for (mut listener, address) in listeners {
         let (dialed, accepted) = join(dial(&fixture, &address), accept(&mut *listener)).await;
         dialed.and(accepted)?;
@@ -373,7 +404,8 @@ async fn dial_without_listener_is_refused(fixture: Arc<dyn NetFixture>) -> CaseR
     match fixture.net().dial(&address).await {
         Ok(_) => Err(Violation::new("dialing an address without a listener succeeded")),
         Err(error) => {
-            let (kind, wanted) = (error.kind(), io::ErrorKind::ConnectionRefused);
+            let kind = error.kind();
+            let wanted = io::ErrorKind::ConnectionRefused;
             ensure!(kind == wanted, "the error is {kind:?} instead of ConnectionRefused");
             PASSED
         }
@@ -385,6 +417,7 @@ async fn dropped_listener_frees_its_address(fixture: Arc<dyn NetFixture>) -> Cas
     let is_pending = poll_fn(|cx| Poll::Ready(listener.accept().poll_unpin(cx).is_pending())).await;
     ensure!(is_pending, "`accept` completed without a connection");
     drop(listener);
+
     let again = fixture.net().listen(&address).await;
     let mut again = again.required("listening on the address of a dropped listener")?;
     let (dialed, accepted) = join(dial(&fixture, &address), accept(&mut *again)).await;
@@ -398,37 +431,45 @@ async fn cancelled_accept_loses_no_connection(fixture: Arc<dyn NetFixture>) -> C
         let is_pending =
             poll_fn(|cx| Poll::Ready(listener.accept().poll_unpin(cx).is_pending())).await;
         ensure!(is_pending, "`accept` completed without a connection");
+
         let (near, far) = join(dial(&fixture, &address), accept(&mut *listener)).await;
-        let (mut near, mut far) = (near?, far?);
+        let mut near = near?;
+        let mut far = far?;
         send(&mut near, b"x").await.required("a write")?;
         far.read_exact(&mut [0]).await.required("a read of the accepted connection")?;
     }
     PASSED
 }
 
-/// The test does not know the handshake, so it cannot send a part of it. It stops polling `dial`
-/// instead, at each point at which that waits.
+/// Checks that a peer which stops during its handshake does not block other connections. The test
+/// does not know the handshake, so it cannot send a part of it. Instead, it stops polling `dial` at
+/// each point at which `dial` waits.
 async fn silent_peer_does_not_block_accept(fixture: Arc<dyn NetFixture>) -> CaseResult {
-    let (address, mut silent) = (echo_server(&fixture).await?, Vec::new());
+    let address = echo_server(&fixture).await?;
+    let mut silent = Vec::new();
     let connect_all = async {
         for polls in 1..=8 {
+            // Poll a dial at most `polls` times, and then keep it open without progress.
             let mut dialing = Box::pin(dial(&fixture, &address));
-            let mut left = polls;
+            let mut polls_left = polls;
             let result = poll_fn(|cx| {
-                left -= 1;
+                polls_left -= 1;
                 match dialing.as_mut().poll(cx) {
-                    Poll::Pending if left == 0 => Poll::Ready(None),
+                    Poll::Pending if polls_left == 0 => Poll::Ready(None),
                     polled => polled.map(Some),
                 }
             });
             let connected = result.await.transpose()?;
             silent.push((dialing, connected));
+
+            // Another connection must still work.
             let mut stream = dial(&fixture, &address).await?;
             send(&mut stream, b"x").await.required("a write")?;
             stream.read_exact(&mut [0]).await.required("a read")?;
         }
         PASSED
     };
+
     let what = "a connection while another peer is silent; move the handshake from `accept` to \
                 `Listener::handshake`";
     with_timeout(&*fixture.runtime(), STEP_TIMEOUT, what, connect_all).await?
@@ -436,19 +477,21 @@ async fn silent_peer_does_not_block_accept(fixture: Arc<dyn NetFixture>) -> Case
 
 async fn connections_are_isolated(fixture: Arc<dyn NetFixture>) -> CaseResult {
     let address = echo_server(&fixture).await?;
-    let mut all = Vec::new();
+    let mut streams = Vec::new();
     for _ in 0..100 {
-        all.push(dial(&fixture, &address).await?);
+        streams.push(dial(&fixture, &address).await?);
     }
+
     for round in 0..3_u32 {
-        for (number, stream) in (0_u32..).zip(&mut all) {
+        for (number, stream) in (0_u32..).zip(&mut streams) {
             let sent = (1_000 * round + number).to_le_bytes();
             send(stream, &sent).await.required("a write")?;
         }
-        for (number, stream) in (0_u32..).zip(&mut all) {
+        for (number, stream) in (0_u32..).zip(&mut streams) {
             let mut received = [0; 4];
             stream.read_exact(&mut received).await.required("a read")?;
-            let (sent, received) = (1_000 * round + number, u32::from_le_bytes(received));
+            let sent = 1_000 * round + number;
+            let received = u32::from_le_bytes(received);
             ensure!(received == sent, "a connection returned {received} instead of {sent}");
         }
     }

@@ -123,7 +123,8 @@ impl TransportFixture for Sockets {
             snapshot_ack_timeout: Duration::from_secs(5),
             ..TcpConfig::default()
         };
-        let (runtime, address) = (Arc::new(self.runtime.clone()), self.address(0));
+        let runtime = Arc::new(self.runtime.clone());
+        let address = self.address(0);
         let transport = TcpTransport::bind(runtime.clone(), runtime, &address, config).await;
         let transport = transport.expect("the sockets can listen on a new address");
         Server { address: transport.local_address().to_owned(), transport }

@@ -22,66 +22,88 @@ async fn detach(server: &TestServer) -> Result<(), Violation> {
 }
 
 pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
-    let (one, two) = (TestServer::new(&fixture, 1).await, TestServer::new(&fixture, 2).await);
-    let other = two.in_group(GroupId(7));
-    let marker = one.in_group(GroupId(7));
-    for (from, to) in [(&one, &two), (&two, &one)] {
+    let server_1 = TestServer::new(&fixture, 1).await;
+    let server_2 = TestServer::new(&fixture, 2).await;
+    let marker_receiver = server_2.in_group(GroupId(7));
+    let marker_sender = server_1.in_group(GroupId(7));
+    for (from, to) in [(&server_1, &server_2), (&server_2, &server_1)] {
         from.send_until_received(&to.peer(), &to.inbox, "before").await?;
     }
+
     // Some messages are in flight during `detach`.
     for _ in 0..100 {
-        let _ = one.send(&two.peer(), "in flight");
-        let _ = two.send(&one.peer(), "in flight");
+        let _ = server_1.send(&server_2.peer(), "in flight");
+        let _ = server_2.send(&server_1.peer(), "in flight");
     }
-    detach(&two).await?;
-    let delivered = two.inbox.with(|got| got.messages.len());
+    detach(&server_2).await?;
+
+    // Send more messages. A marker in another group gives them time to arrive.
+    let delivered = server_2.inbox.with(|received| received.messages.len());
     for _ in 0..20 {
-        let _ = one.send(&two.peer(), "too late");
+        let _ = server_1.send(&server_2.peer(), "too late");
     }
-    marker.send_until_received(&other.peer(), &other.inbox, "marker").await?;
-    let more = two.inbox.with(|got| got.messages.len()) - delivered;
+    marker_sender
+        .send_until_received(&marker_receiver.peer(), &marker_receiver.inbox, "marker")
+        .await?;
+    let more = server_2.inbox.with(|received| received.messages.len()) - delivered;
     ensure!(more == 0, "{more} messages were delivered after `detach`");
+
     // Detaching again, or detaching an unknown group, has no effect.
-    detach(&two).await?;
-    two.transport.detach(GroupId(99)).await;
+    detach(&server_2).await?;
+    server_2.transport.detach(GroupId(99)).await;
     PASSED
 }
 
 pub(super) async fn detach_does_not_affect_other_groups(fixture: Fixture) -> CaseResult {
-    let (one, two) = (TestServer::new(&fixture, 1).await, TestServer::new(&fixture, 2).await);
-    let (other_one, other_two) = (one.in_group(GroupId(7)), two.in_group(GroupId(7)));
-    for (from, to) in [(&one, &two), (&other_one, &other_two), (&other_two, &other_one)] {
+    let server_1 = TestServer::new(&fixture, 1).await;
+    let server_2 = TestServer::new(&fixture, 2).await;
+    let other_group_1 = server_1.in_group(GroupId(7));
+    let other_group_2 = server_2.in_group(GroupId(7));
+    for (from, to) in
+        [(&server_1, &server_2), (&other_group_1, &other_group_2), (&other_group_2, &other_group_1)]
+    {
         from.send_until_received(&to.peer(), &to.inbox, "before").await?;
     }
-    other_two.inbox.set_stream_policy(StreamPolicy::Wait);
+
+    // Detach the default group on both servers, while a stream of the other group is open.
+    other_group_2.inbox.set_stream_policy(StreamPolicy::Wait);
     let source = Source::new(1, 1 << 20, End::Normal);
-    let to = other_two.peer();
-    let sending = send(&other_one, &to, &source);
+    let to = other_group_2.peer();
+    let sending = send(&other_group_1, &to, &source);
     let detaching = async {
-        let started = other_one.until(&other_two.inbox, "a stream", |got| got.open == 1).await;
-        let detached = join(detach(&one), detach(&two)).await;
-        other_two.inbox.set_stream_policy(StreamPolicy::Accept);
-        started.and(detached.0).and(detached.1)
+        let started = other_group_1
+            .until(&other_group_2.inbox, "a stream", |received| received.open == 1)
+            .await;
+        let (first_detached, second_detached) = join(detach(&server_1), detach(&server_2)).await;
+        other_group_2.inbox.set_stream_policy(StreamPolicy::Accept);
+        started.and(first_detached).and(second_detached)
     };
     let (sent, detached) = join(sending, detaching).await;
     detached?;
     let sent = sent?.is_ok();
     ensure!(sent, "`detach` of one group ended a stream of another");
-    for (from, to) in [(&other_one, &other_two), (&other_two, &other_one)] {
+
+    // The other group must still exchange messages.
+    for (from, to) in [(&other_group_1, &other_group_2), (&other_group_2, &other_group_1)] {
         from.send_until_received(&to.peer(), &to.inbox, "after").await?;
     }
     PASSED
 }
 
+/// Checks that `detach` on either side ends a stalled stream with an error.
 pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
     for detach_receiver in [true, false] {
-        let (one, two) = (TestServer::new(&fixture, 1).await, TestServer::new(&fixture, 2).await);
-        two.inbox.set_stream_policy(StreamPolicy::Wait);
+        let sender = TestServer::new(&fixture, 1).await;
+        let receiver = TestServer::new(&fixture, 2).await;
+
+        // Start a stream that the receiver does not read, and wait until it is open.
+        receiver.inbox.set_stream_policy(StreamPolicy::Wait);
         let source = Source::new(1, 8 << 20, End::Never);
-        let (to, who) = (two.peer(), if detach_receiver { "receiver" } else { "sender" });
-        let sending = Box::pin(send(&one, &to, &source));
+        let to = receiver.peer();
+        let side = if detach_receiver { "receiver" } else { "sender" };
+        let sending = Box::pin(send(&sender, &to, &source));
         let waiting = Box::pin(async {
-            one.until(&two.inbox, "start of a stream", |got| got.open == 1).await
+            sender.until(&receiver.inbox, "start of a stream", |received| received.open == 1).await
         });
         let sending = match select(waiting, sending).await {
             Either::Left((started, sending)) => {
@@ -92,47 +114,55 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
                 return Err(Violation::new("a stream completed before it was accepted"));
             }
         };
+
+        // Detach one side, which must make the stream fail.
         let ending = async {
-            let group = one.local.group;
-            match detach_receiver {
-                true => detach(&two).await,
-                // Does not check the inbox, which the future of the stream still holds.
-                false => {
-                    let detaching = one.transport.detach(group);
-                    with_timeout(&*one.runtime, STEP_TIMEOUT, "completion of `detach`", detaching)
-                        .await
-                }
+            let group = sender.local.group;
+            if detach_receiver {
+                detach(&receiver).await
+            } else {
+                // Do not check that the inbox is released: the future of the stream still holds it.
+                let detaching = sender.transport.detach(group);
+                with_timeout(&*sender.runtime, STEP_TIMEOUT, "completion of `detach`", detaching)
+                    .await
             }
         };
         let (sent, ended) = join(sending, ending).await;
         ended?;
         let has_failed = sent?.is_err();
-        ensure!(has_failed, "a stream succeeded although its {who} was detached");
+        ensure!(has_failed, "a stream succeeded although its {side} was detached");
+
         // A receiver that continues to read gets an error.
-        two.inbox.set_stream_policy(StreamPolicy::Accept);
-        one.until(&two.inbox, "end of a stream", |got| got.open == 0).await?;
-        let accepted = two.inbox.with(|got| got.streams.len());
-        ensure!(accepted == 0, "a stream was accepted although its {who} was detached");
+        receiver.inbox.set_stream_policy(StreamPolicy::Accept);
+        sender.until(&receiver.inbox, "end of a stream", |received| received.open == 0).await?;
+        let accepted = receiver.inbox.with(|received| received.streams.len());
+        ensure!(accepted == 0, "a stream was accepted although its {side} was detached");
     }
     PASSED
 }
 
 pub(super) async fn group_can_be_attached_again(fixture: Fixture) -> CaseResult {
-    let (one, two) = (TestServer::new(&fixture, 1).await, TestServer::new(&fixture, 2).await);
-    one.send_until_received(&two.peer(), &two.inbox, "first attachment").await?;
+    let server_1 = TestServer::new(&fixture, 1).await;
+    let server_2 = TestServer::new(&fixture, 2).await;
+
+    server_1.send_until_received(&server_2.peer(), &server_2.inbox, "first attachment").await?;
     for payload in ["second attachment", "third attachment"] {
-        detach(&two).await?;
-        let TestServer { runtime, transport, address, local, .. } = &two;
-        let again = TestServer::at(
+        detach(&server_2).await?;
+        let TestServer { runtime, transport, address, local, .. } = &server_2;
+        let reattached = TestServer::attach(
             Arc::clone(runtime),
             Arc::clone(transport),
             address.clone(),
             local.clone(),
         );
-        one.send_until_received(&again.peer(), &again.inbox, payload).await?;
-        again.send_until_received(&one.peer(), &one.inbox, payload).await?;
-        detach(&again).await?;
-        let late = two.inbox.with(|got| got.payloads().any(|found| found == payload));
+
+        server_1.send_until_received(&reattached.peer(), &reattached.inbox, payload).await?;
+        reattached.send_until_received(&server_1.peer(), &server_1.inbox, payload).await?;
+        detach(&reattached).await?;
+
+        let late = server_2
+            .inbox
+            .with(|received| received.payloads().any(|delivered| delivered == payload));
         ensure!(!late, "a message was delivered to the inbox of an earlier attachment");
     }
     PASSED

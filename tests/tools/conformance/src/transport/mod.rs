@@ -190,15 +190,15 @@ struct TestServer {
 impl TestServer {
     /// Adds server `n` of the default cluster and group.
     async fn new(fixture: &Arc<dyn TransportFixture>, n: u64) -> Self {
-        Self::of(fixture, local(n)).await
+        Self::with_identity(fixture, local(n)).await
     }
 
-    async fn of(fixture: &Arc<dyn TransportFixture>, local: Local) -> Self {
+    async fn with_identity(fixture: &Arc<dyn TransportFixture>, local: Local) -> Self {
         let Server { transport, address } = fixture.server().await;
-        Self::at(fixture.runtime(), transport, address, local)
+        Self::attach(fixture.runtime(), transport, address, local)
     }
 
-    fn at(
+    fn attach(
         runtime: Arc<dyn Runtime>,
         transport: Arc<dyn Transport>,
         address: String,
@@ -212,7 +212,7 @@ impl TestServer {
     /// Returns the same server with another group attached.
     fn in_group(&self, group: GroupId) -> Self {
         let local = Local { group, ..self.local.clone() };
-        Self::at(
+        Self::attach(
             Arc::clone(&self.runtime),
             Arc::clone(&self.transport),
             self.address.clone(),
@@ -254,16 +254,19 @@ impl TestServer {
         payload: impl Into<Bytes>,
     ) -> Result<(), Violation> {
         let payload = payload.into();
-        let has_arrived = |got: &recorder::Received| got.payloads().any(|found| *found == payload);
+        let mut has_arrived =
+            |received: &recorder::Received| received.payloads().any(|found| *found == payload);
         let what = format!("arrival of a message of {} bytes", payload.len());
+
         with_timeout(&*self.runtime, STEP_TIMEOUT, &what, async {
-            // Copies of a long message would only delay the first one.
+            // Wait 1 ms more for each 64 KiB: copies of a large message only delay the first one.
             let mut pause = MIN_PAUSE + Duration::from_millis(payload.len() as u64 >> 16);
             loop {
                 // A rejected message is sent again.
                 let _ = self.send(to, payload.clone());
-                let (mut holds, timer) = (has_arrived, self.sleep(pause));
-                if let Either::Left(_) = select(pin!(inbox.until(&mut holds)), timer).await {
+
+                let timer = self.sleep(pause);
+                if let Either::Left(_) = select(pin!(inbox.until(&mut has_arrived)), timer).await {
                     // Callers check next that earlier messages were not delivered, so these need
                     // time to arrive.
                     return self.sleep(MIN_PAUSE).await;
@@ -305,7 +308,7 @@ impl TestServer {
         let id = to.id.unwrap_or_else(any_node);
         self.repeat(&format!("report that {what}"), || {
             let sent = self.send(to, "test message");
-            let reported = self.inbox.with(|got| got.unreachable.contains(&id));
+            let reported = self.inbox.with(|received| received.unreachable.contains(&id));
             reported || matches!(sent, Err(TransportError::Unreachable { .. }))
         })
         .await
@@ -326,9 +329,9 @@ fn any_node() -> NodeId {
 }
 
 /// Fails if a message was delivered twice or was never sent.
-fn check_delivered(got: &recorder::Received, sent: &BTreeSet<Bytes>) -> Result<(), Violation> {
+fn check_delivered(received: &recorder::Received, sent: &BTreeSet<Bytes>) -> Result<(), Violation> {
     let mut seen = BTreeSet::new();
-    for payload in got.payloads() {
+    for payload in received.payloads() {
         ensure!(sent.contains(payload), "a message was delivered that was never sent");
         ensure!(seen.insert(payload.clone()), "a message was delivered twice");
     }

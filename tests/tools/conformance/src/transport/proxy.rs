@@ -42,6 +42,7 @@ pub(super) enum Fault {
 }
 
 impl Proxy {
+    /// Starts a proxy that forwards its connections to the address `upstream`.
     pub(super) async fn new(
         fixture: &Arc<dyn TransportFixture>,
         net: Arc<dyn Net>,
@@ -56,6 +57,7 @@ impl Proxy {
             connections: 0,
             open: Vec::new(),
         }));
+
         let (accepting, registration) = AbortHandle::new_pair();
         let runtime = fixture.runtime();
         let task = accept(Arc::clone(&runtime), net, listener, Arc::clone(&state));
@@ -78,7 +80,9 @@ impl Proxy {
 
     /// Closes all connections.
     pub(super) fn close_all(&self) {
-        lock(&self.state).open.drain(..).for_each(|connection| connection.abort());
+        for connection in lock(&self.state).open.drain(..) {
+            connection.abort();
+        }
     }
 
     pub(super) fn connections(&self) -> usize {
@@ -93,6 +97,7 @@ impl Drop for Proxy {
     }
 }
 
+/// Accepts connections, and spawns a task for each that forwards it with the current fault.
 async fn accept(
     runtime: Arc<dyn Runtime>,
     net: Arc<dyn Net>,
@@ -107,7 +112,9 @@ async fn accept(
             state.open.push(connection);
             (state.upstream.clone(), state.fault)
         };
-        let (net, near) = (Arc::clone(&net), listener.handshake(near));
+
+        let net = Arc::clone(&net);
+        let near = listener.handshake(near);
         let task = async move {
             // Closes the connection if the server is unreachable.
             if let (Ok(near), Ok(far)) = join(near, net.dial(&upstream)).await {
@@ -125,30 +132,37 @@ async fn forward_connection(near: BoxStream, far: BoxStream, fault: Fault) {
     let stopped = Mutex::new(false);
     let (near_reads, near_writes) = near.split();
     let (far_reads, far_writes) = far.split();
-    let there = forward(near_reads, far_writes, fault, &stopped);
+
+    let to_server = forward(near_reads, far_writes, fault, &stopped);
     let fault_back = match fault {
         Fault::FlipBack(position, bit) => Fault::Flip(position, bit),
         _ => Fault::None,
     };
-    let back = forward(far_reads, near_writes, fault_back, &stopped);
+    let to_dialer = forward(far_reads, near_writes, fault_back, &stopped);
+
     match fault {
         // The end of one direction closes both.
-        Fault::Cut(_) => drop(futures::future::select(Box::pin(there), Box::pin(back)).await),
-        _ => drop(join(there, back).await),
+        Fault::Cut(_) => {
+            drop(futures::future::select(Box::pin(to_server), Box::pin(to_dialer)).await)
+        }
+        _ => drop(join(to_server, to_dialer).await),
     }
 }
 
-/// Forwards one direction until it ends.
+/// Forwards one direction of a connection until it ends, and injects `fault`. Both directions share
+/// `stopped`, so that they stall together.
 async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     fault: Fault,
     stopped: &Mutex<bool>,
 ) {
-    let (mut at, mut chunk) = (0, vec![0; 16 << 10]);
+    let mut forwarded = 0;
+    let mut chunk = vec![0; 16 << 10];
     loop {
+        // Never read beyond the position at which the connection is cut or stalls.
         let len = match fault {
-            Fault::Cut(position) | Fault::Stop(position) => (position - at).min(chunk.len()),
+            Fault::Cut(position) | Fault::Stop(position) => (position - forwarded).min(chunk.len()),
             _ => chunk.len(),
         };
         if len == 0 {
@@ -158,6 +172,7 @@ async fn forward(
             }
             return;
         }
+
         let read = match from.read(&mut chunk[..len]).await {
             Ok(0) | Err(_) => break,
             Ok(read) => read,
@@ -165,16 +180,18 @@ async fn forward(
         if *lock(stopped) {
             std::future::pending::<()>().await;
         }
+
         if let Fault::Flip(position, bit) = fault
-            && (at..at + read).contains(&position)
+            && (forwarded..forwarded + read).contains(&position)
         {
-            chunk[position - at] ^= 1 << bit;
+            chunk[position - forwarded] ^= 1 << bit;
         }
-        at += read;
+        forwarded += read;
         if to.write_all(&chunk[..read]).await.is_err() || to.flush().await.is_err() {
             break;
         }
     }
+
     // Also forward the end of the data. An error means that the receiver has closed the connection.
     let _ = to.close().await;
 }

@@ -24,7 +24,7 @@ pub(super) struct Recorder {
 
 struct State {
     local: Local,
-    got: Received,
+    received: Received,
     stream_policy: StreamPolicy,
     /// A server that was removed from the cluster.
     removed: Option<(NodeId, Removed)>,
@@ -68,22 +68,23 @@ impl Received {
 
 impl Recorder {
     pub(super) fn new(local: Local) -> Arc<Self> {
-        let (got, wakers) = (Received::default(), Vec::new());
+        let received = Received::default();
+        let wakers = Vec::new();
         let state =
-            State { local, got, stream_policy: StreamPolicy::Accept, removed: None, wakers };
+            State { local, received, stream_policy: StreamPolicy::Accept, removed: None, wakers };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
     /// Inspects what was received so far.
     pub(super) fn with<T>(&self, inspect: impl FnOnce(&Received) -> T) -> T {
-        inspect(&self.lock().got)
+        inspect(&self.lock().received)
     }
 
     /// Waits until the received data meets a condition.
     pub(super) async fn until(&self, holds: &mut impl FnMut(&Received) -> bool) {
         poll_fn(|cx| {
             let mut state = self.lock();
-            if holds(&state.got) {
+            if holds(&state.received) {
                 return Poll::Ready(());
             }
             state.wakers.push(cx.waker().clone());
@@ -111,7 +112,10 @@ impl Recorder {
         let changed = change(&mut state);
         let wakers = std::mem::take(&mut state.wakers);
         drop(state);
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
         changed
     }
 
@@ -142,11 +146,11 @@ impl Inbox for Recorder {
     }
 
     fn deliver(&self, message: Message) {
-        self.change(|state| state.got.messages.push(message));
+        self.change(|state| state.received.messages.push(message));
     }
 
     fn unreachable(&self, peer: NodeId) {
-        self.change(|state| state.got.unreachable.push(peer));
+        self.change(|state| state.received.unreachable.push(peer));
     }
 
     async fn receive_stream(
@@ -155,6 +159,7 @@ impl Inbox for Recorder {
         mut body: ByteReader,
     ) -> Result<(), StreamRejected> {
         let _open = Open::new(self);
+
         let mut bytes = Vec::new();
         let read = match self.stream_policy().await {
             StreamPolicy::Reject(len, reason) => {
@@ -171,27 +176,32 @@ impl Inbox for Recorder {
         if let Err(error) = read {
             return Err(StreamRejected::Failed(error.to_string()));
         }
+
         let head = head.probe_payload().cloned().unwrap_or_default();
-        self.change(|state| state.got.streams.push((head, bytes)));
+        self.change(|state| state.received.streams.push((head, bytes)));
         Ok(())
     }
 
     fn accepts(&self, cluster: ClusterId, node: NodeId) -> Admission {
-        let (local, removed) = (self.local(), self.lock().removed);
+        let local = self.local();
+        let removed = self.lock().removed;
         let is_uninitialized = cluster.is_nil() || local.cluster.is_nil();
-        match removed {
-            _ if node == local.node || !is_uninitialized && cluster != local.cluster => {
-                Admission::Rejected
-            }
-            Some((removed_node, removed)) if removed_node == node && !is_uninitialized => {
-                Admission::Removed(removed)
-            }
-            _ => Admission::Accepted,
+        let is_other_cluster = !is_uninitialized && cluster != local.cluster;
+        if node == local.node || is_other_cluster {
+            return Admission::Rejected;
         }
+
+        if !is_uninitialized
+            && let Some((removed_node, removal)) = removed
+            && removed_node == node
+        {
+            return Admission::Removed(removal);
+        }
+        Admission::Accepted
     }
 
     fn removed(&self, by: NodeId, removed: Removed) {
-        self.change(|state| state.got.removed.push((by, removed)));
+        self.change(|state| state.received.removed.push((by, removed)));
     }
 }
 
@@ -201,8 +211,8 @@ struct Open<'a>(&'a Recorder);
 impl<'a> Open<'a> {
     fn new(recorder: &'a Recorder) -> Self {
         recorder.change(|state| {
-            state.got.open += 1;
-            state.got.started += 1;
+            state.received.open += 1;
+            state.received.started += 1;
         });
         Self(recorder)
     }
@@ -210,7 +220,7 @@ impl<'a> Open<'a> {
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        self.0.change(|state| state.got.open -= 1);
+        self.0.change(|state| state.received.open -= 1);
     }
 }
 
@@ -221,24 +231,27 @@ async fn read_with_limit(
     source: &Source,
     max_ahead: usize,
 ) -> io::Result<()> {
-    let (mut at, mut chunk) = (0, vec![0; 64 << 10]);
+    let mut offset = 0;
+    let mut chunk = vec![0; 64 << 10];
     loop {
         let read = body.read(&mut chunk).await?;
         if read == 0 {
             break;
         }
-        if !source.is_at(at, &chunk[..read]) {
-            return Err(io::Error::other(format!("different data at byte {at}")));
+        if !source.matches_at(offset, &chunk[..read]) {
+            return Err(io::Error::other(format!("different data at byte {offset}")));
         }
-        at += read;
-        let ahead = source.bytes_read().saturating_sub(at);
+        offset += read;
+
+        let ahead = source.bytes_read().saturating_sub(offset);
         if ahead > max_ahead {
             return Err(io::Error::other(format!("the transport read {ahead} bytes ahead")));
         }
     }
-    if at != source.len {
+
+    if offset != source.len {
         return Err(io::Error::other(format!(
-            "the stream ended after {at} of {} bytes",
+            "the stream ended after {offset} of {} bytes",
             source.len
         )));
     }
@@ -292,7 +305,7 @@ impl Source {
         }
     }
 
-    fn is_at(&self, at: usize, bytes: &[u8]) -> bool {
+    fn matches_at(&self, at: usize, bytes: &[u8]) -> bool {
         let mut wanted = vec![0; bytes.len()];
         self.fill(at, &mut wanted);
         wanted == bytes
