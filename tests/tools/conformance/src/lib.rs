@@ -202,8 +202,11 @@ impl<F: Fixture + ?Sized> Case<F> {
             // The receiver still exists, because this function owns it.
             let _ = sender.send(case.await);
         }))?;
-        let result = receiver.try_recv().ok().flatten();
-        result.unwrap_or_else(|| Err(Violation::new("the fixture dropped the case before its end")))
+
+        match receiver.try_recv() {
+            Ok(Some(result)) => result,
+            Ok(None) | Err(_) => Err(Violation::new("the fixture dropped the case before its end")),
+        }
     }
 }
 
@@ -269,6 +272,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> Result<T, Violation> {
     block_on_with_timeout(BLOCK_ON_TIMEOUT, future)
 }
 
+/// Like [`block_on`], but fails if the future is not woken for `timeout`.
 fn block_on_with_timeout<T>(
     timeout: Duration,
     future: impl Future<Output = T>,
@@ -277,10 +281,13 @@ fn block_on_with_timeout<T>(
     let thread_waker = Arc::new(ThreadWaker::default());
     let waker = Waker::from(Arc::clone(&thread_waker));
     let mut cx = Context::from_waker(&waker);
+
     loop {
         if let Poll::Ready(value) = future.as_mut().poll(&mut cx) {
             return Ok(value);
         }
+
+        // Sleep until the future is woken.
         let woken = lock(&thread_waker.woken);
         let waited = thread_waker.condvar.wait_timeout_while(woken, timeout, |woken| !*woken);
         let (mut woken, result) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -323,8 +330,9 @@ async fn with_timeout<T>(
             PENDING_STEP.take();
             return Poll::Ready(Ok(value));
         }
-        let late = |()| Err(Violation::new(format!("timeout after {timeout:?}: {step}")));
-        timer.as_mut().poll(cx).map(late)
+
+        let timed_out = |()| Err(Violation::new(format!("timeout after {timeout:?}: {step}")));
+        timer.as_mut().poll(cx).map(timed_out)
     })
     .await
 }

@@ -96,6 +96,7 @@ async fn check_spawn(runtime: &dyn Runtime) -> CaseResult {
         // The receiver still exists, because the case owns it.
         let _ = sender.send(7);
     }));
+
     let received = receiver.await;
     ensure!(received == Ok(7), "the task was dropped before it ran");
     // Completes when the task is dropped.
@@ -117,23 +118,28 @@ async fn spawn_does_not_run_the_task(fixture: Arc<dyn RuntimeFixture>) -> CaseRe
     PASSED
 }
 
+/// Checks that tasks, timers and blocking work can be created on any thread.
 async fn methods_work_on_foreign_threads(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
-    let there = Arc::clone(&runtime);
-    let (sender, receiver) = oneshot::channel();
-    let (worked, work) = oneshot::channel();
+    let foreign_handle = Arc::clone(&runtime);
+    let (task_sender, task_done) = oneshot::channel();
+    let (work_sender, work_done) = oneshot::channel();
+
+    // Call the methods on a thread that does not belong to the runtime.
     let before = runtime.now();
     let (now, timer, blocking) = on_a_foreign_thread(move || {
-        there.spawn(Box::pin(async move {
-            let _ = sender.send(());
+        foreign_handle.spawn(Box::pin(async move {
+            let _ = task_sender.send(());
         }));
-        let blocking = there.spawn_blocking(Box::new(move || {
-            let _ = worked.send(());
+        let blocking = foreign_handle.spawn_blocking(Box::new(move || {
+            let _ = work_sender.send(());
         }));
-        let _ = (there.random(), there.wall_clock());
-        let now = there.now();
-        (now, there.timer(now + Duration::from_millis(2)), blocking)
+        let _ = (foreign_handle.random(), foreign_handle.wall_clock());
+        let now = foreign_handle.now();
+        (now, foreign_handle.timer(now + Duration::from_millis(2)), blocking)
     })?;
+
+    // The results must work on this thread.
     ensure!(now >= before, "the clock of the foreign thread is {:?} behind", before - now);
     timer.await;
     ensure!(
@@ -141,32 +147,39 @@ async fn methods_work_on_foreign_threads(fixture: Arc<dyn RuntimeFixture>) -> Ca
         "a timer of a foreign thread completed early"
     );
     blocking.await;
-    ensure!(work.await.is_ok(), "blocking work of a foreign thread did not run");
-    ensure!(receiver.await.is_ok(), "a task spawned on a foreign thread was dropped");
+    ensure!(work_done.await.is_ok(), "blocking work of a foreign thread did not run");
+    ensure!(task_done.await.is_ok(), "a task spawned on a foreign thread was dropped");
     PASSED
 }
 
+/// Checks that a task is polled again after each of 1,000 wakeups, by itself or by another thread.
 async fn wakeups_are_not_lost(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
     let (sender, receiver) = oneshot::channel();
-    let mut left = 1_000;
-    let (passed, mut parked) = futures::channel::mpsc::unbounded::<Waker>();
+    let mut wakeups_left = 1_000;
+    let (waker_sender, mut wakers) = futures::channel::mpsc::unbounded::<Waker>();
+
     runtime.spawn(Box::pin(
         poll_fn(move |cx| {
-            if left == 0 {
+            if wakeups_left == 0 {
                 return Poll::Ready(());
             }
-            left -= 1;
-            match left % 10 {
-                // Another thread uses the waker, possibly while this function still runs.
-                0 if passed.unbounded_send(cx.waker().clone()).is_ok() => {}
-                _ => cx.waker().wake_by_ref(),
+            wakeups_left -= 1;
+
+            // Another thread uses every tenth waker, possibly while this function still runs.
+            if wakeups_left % 10 == 0 {
+                let sent = waker_sender.unbounded_send(cx.waker().clone());
+                if sent.is_ok() {
+                    return Poll::Pending;
+                }
             }
+            cx.waker().wake_by_ref();
             Poll::Pending
         })
         .map(move |()| sender.send(()).unwrap_or(())),
     ));
-    while let Some(waker) = futures::StreamExt::next(&mut parked).await {
+
+    while let Some(waker) = futures::StreamExt::next(&mut wakers).await {
         on_a_foreign_thread(move || waker.wake())?;
     }
     ensure!(receiver.await.is_ok(), "a pending task was dropped");
@@ -178,41 +191,51 @@ async fn many_tasks_run_concurrently(fixture: Arc<dyn RuntimeFixture>) -> CaseRe
     let (first, mut last) = oneshot::channel();
     for _ in 0..1_000 {
         let (sender, receiver) = oneshot::channel();
-        let before = std::mem::replace(&mut last, receiver);
+        let previous = std::mem::replace(&mut last, receiver);
         runtime.spawn(Box::pin(async move {
             // Each task waits for the previous one, so a lost task breaks the chain.
-            if let Ok(number) = before.await {
+            if let Ok(number) = previous.await {
                 let _ = sender.send(number + 1);
             }
         }));
     }
+
     let _ = first.send(0);
     let count = last.await;
     ensure!(count == Ok(1_000), "some of 1,000 tasks were dropped before their end");
     PASSED
 }
 
+/// Checks that tasks which are always ready do not prevent another task from running.
 async fn busy_tasks_do_not_starve_others(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
-    let (stop, busy) = (Arc::new(AtomicBool::new(false)), 8);
+    let stop = Arc::new(AtomicBool::new(false));
+    let busy_tasks = 8;
     let ended = Arc::new(AtomicUsize::new(0));
-    let (all, done) = oneshot::channel();
-    let all = Arc::new(Mutex::new(Some(all)));
-    for _ in 0..busy {
-        let (stop, ended, all) = (Arc::clone(&stop), Arc::clone(&ended), Arc::clone(&all));
+    let (done_sender, done) = oneshot::channel();
+    let done_sender = Arc::new(Mutex::new(Some(done_sender)));
+
+    // The busy tasks wake themselves until they are stopped. The last one to end reports it.
+    for _ in 0..busy_tasks {
+        let stop = Arc::clone(&stop);
+        let ended = Arc::clone(&ended);
+        let done_sender = Arc::clone(&done_sender);
         runtime.spawn(Box::pin(poll_fn(move |cx| {
             if !stop.load(Ordering::SeqCst) {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if ended.fetch_add(1, Ordering::SeqCst) + 1 == busy
-                && let Some(all) = lock(&all).take()
+            let ended_tasks = ended.fetch_add(1, Ordering::SeqCst) + 1;
+            if ended_tasks == busy_tasks
+                && let Some(done_sender) = lock(&done_sender).take()
             {
-                let _ = all.send(());
+                let _ = done_sender.send(());
             }
             Poll::Ready(())
         })));
     }
+
+    // Another task needs ten turns among the busy tasks before it stops them.
     let mut turns = 0;
     runtime.spawn(Box::pin(poll_fn(move |cx| {
         turns += 1;
@@ -223,6 +246,7 @@ async fn busy_tasks_do_not_starve_others(fixture: Arc<dyn RuntimeFixture>) -> Ca
         stop.store(true, Ordering::SeqCst);
         Poll::Ready(())
     })));
+
     ensure!(done.await.is_ok(), "a task was dropped before its end");
     PASSED
 }
@@ -232,13 +256,16 @@ async fn clock_is_monotonic(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let latest = Arc::new(Mutex::new(runtime.now()));
     let mut handles = Vec::new();
     for _ in 0..4 {
-        let (there, latest) = (Arc::clone(&runtime), Arc::clone(&latest));
-        handles.push(spawn_foreign_thread(move || check_clock(&*there, &latest)));
+        let runtime = Arc::clone(&runtime);
+        let latest = Arc::clone(&latest);
+        handles.push(spawn_foreign_thread(move || check_clock(&*runtime, &latest)));
     }
     for handle in handles {
-        let back = handle.join().ok().required("`now` panicked on a foreign thread")?;
-        ensure!(back.is_zero(), "the clock went backwards by {back:?}");
+        let backward_step = handle.join().ok().required("`now` panicked on a foreign thread")?;
+        ensure!(backward_step.is_zero(), "the clock went backwards by {backward_step:?}");
     }
+
+    // The clock must also advance.
     let before = runtime.now();
     runtime.timer(before + Duration::from_millis(5)).await;
     let passed = runtime.now().saturating_duration_since(before);
@@ -278,6 +305,7 @@ async fn expired_timer_completes_immediately(fixture: Arc<dyn RuntimeFixture>) -
     let past = runtime.now();
     runtime.timer(past).await;
     runtime.timer(past + Duration::from_millis(1)).await;
+
     let began = runtime.now();
     runtime.timer(past).await;
     let mut moved = runtime.timer(began + DAY);
@@ -304,13 +332,15 @@ async fn timer_wakes_its_task(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let mut ends = Vec::new();
     for millis in [3, 1, 2, 0, 3] {
         let (sender, receiver) = oneshot::channel();
-        let (there, deadline) = (Arc::clone(&runtime), began + Duration::from_millis(millis));
+        let task_runtime = Arc::clone(&runtime);
+        let deadline = began + Duration::from_millis(millis);
         runtime.spawn(Box::pin(async move {
-            there.timer(deadline).await;
-            let _ = sender.send(there.now() >= deadline);
+            task_runtime.timer(deadline).await;
+            let _ = sender.send(task_runtime.now() >= deadline);
         }));
         ends.push(receiver);
     }
+
     for end in ends {
         let is_on_time = end.await.required("waiting for a timer in a task")?;
         ensure!(is_on_time, "a timer in a task completed early");
@@ -322,6 +352,7 @@ async fn timer_wakes_the_last_poller(fixture: Arc<dyn RuntimeFixture>) -> CaseRe
     let runtime = fixture.runtime();
     let began = runtime.now();
     let mut wait = Duration::from_millis(50);
+
     // First polled with a waker that does nothing, then by a task.
     let timer = loop {
         let deadline = runtime.now() + wait;
@@ -333,6 +364,7 @@ async fn timer_wakes_the_last_poller(fixture: Arc<dyn RuntimeFixture>) -> CaseRe
         ensure!(runtime.now() >= deadline, "a timer of {wait:?} completed immediately");
         wait *= 2;
     };
+
     let (sender, receiver) = oneshot::channel();
     runtime.spawn(Box::pin(async move {
         timer.await;
@@ -345,7 +377,8 @@ async fn timer_wakes_the_last_poller(fixture: Arc<dyn RuntimeFixture>) -> CaseRe
 async fn pending_timer_can_be_postponed(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
     let now = runtime.now();
-    let (early, late) = (now + Duration::from_millis(1), now + Duration::from_millis(20));
+    let early = now + Duration::from_millis(1);
+    let late = now + Duration::from_millis(20);
     let mut timer = runtime.timer(early);
     // The first poll registers a waker.
     let _ = timer.as_mut().now_or_never();
@@ -361,16 +394,19 @@ async fn pending_timer_can_be_advanced(fixture: Arc<dyn RuntimeFixture>) -> Case
     let now = runtime.now();
     let early = now + Duration::from_millis(1);
     let mut timer = runtime.timer(now + DAY);
+
     let mut is_reset = false;
     poll_fn(|cx| {
         let poll = timer.as_mut().poll(cx);
         // The timer must use the waker of this poll after the reset.
-        if !std::mem::replace(&mut is_reset, true) {
+        if !is_reset {
+            is_reset = true;
             timer.as_mut().reset(early);
         }
         poll
     })
     .await;
+
     let left = early.saturating_duration_since(runtime.now());
     ensure!(left.is_zero(), "a timer reset to 1 ms completed {left:?} too early");
     check_prompt(&*runtime, now, "a timer that was reset from one day to 1 ms")
@@ -438,9 +474,11 @@ async fn blocking_panic_is_isolated(fixture: Arc<dyn RuntimeFixture>) -> CaseRes
 async fn random_numbers_differ(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
     let mut numbers: Vec<u64> = (0..256).map(|_| runtime.random()).collect();
-    let (ever, always) = numbers.iter().fold((0, u64::MAX), |(or, and), n| (or | n, and & n));
-    ensure!(ever == u64::MAX, "bits {:#x} are not set in any of 256 numbers", !ever);
-    ensure!(always == 0, "bits {always:#x} are set in all of 256 numbers");
+    let ever_set = numbers.iter().fold(0, |bits, number| bits | number);
+    let always_set = numbers.iter().fold(u64::MAX, |bits, number| bits & number);
+    ensure!(ever_set == u64::MAX, "bits {:#x} are not set in any of 256 numbers", !ever_set);
+    ensure!(always_set == 0, "bits {always_set:#x} are set in all of 256 numbers");
+
     numbers.sort_unstable();
     numbers.dedup();
     ensure!(numbers.len() == 256, "only {} of 256 numbers are distinct", numbers.len());

@@ -17,7 +17,8 @@ pub(super) struct Clock {
     /// Provides the real time.
     real: Arc<dyn Runtime>,
     pub(super) speed: Speed,
-    start: (Instant, SystemTime),
+    started_at: Instant,
+    wall_clock_at_start: SystemTime,
     state: Mutex<State>,
 }
 
@@ -39,9 +40,16 @@ struct State {
     /// The number of existing [`Running`] values.
     tests: usize,
     /// The pending timers, by deadline and id.
-    timers: BTreeMap<(Instant, u64), Waker>,
+    timers: BTreeMap<TimerKey, Waker>,
     tasks: BTreeMap<u64, Arc<Task>>,
     last_id: u64,
+}
+
+/// Orders timers by deadline, and then by the order of their creation.
+#[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
+struct TimerKey {
+    deadline: Instant,
+    id: u64,
 }
 
 impl Clock {
@@ -57,7 +65,13 @@ impl Clock {
             tasks: BTreeMap::new(),
             last_id: 0,
         };
-        Arc::new(Self { start: (now, real.wall_clock()), real, speed, state: Mutex::new(state) })
+        Arc::new(Self {
+            started_at: now,
+            wall_clock_at_start: real.wall_clock(),
+            real,
+            speed,
+            state: Mutex::new(state),
+        })
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -65,11 +79,12 @@ impl Clock {
     }
 
     pub(super) fn wall_clock(&self) -> SystemTime {
-        self.start.1 + (self.now() - self.start.0)
+        self.wall_clock_at_start + (self.now() - self.started_at)
     }
 
     pub(super) fn timer(self: &Arc<Self>, deadline: Instant) -> ClockTimer {
-        ClockTimer { clock: Arc::clone(self), key: (deadline, lock(&self.state).new_id()) }
+        let id = lock(&self.state).new_id();
+        ClockTimer { clock: Arc::clone(self), key: TimerKey { deadline, id } }
     }
 
     /// Pauses the clock until the result is dropped.
@@ -104,9 +119,11 @@ impl Clock {
         if self.speed == Speed::FastForward {
             return;
         }
+
         loop {
             let end = poll_fn(|cx| lock(&self.state).poll_end_of_step(cx)).await;
             self.real.timer(end).await;
+
             let real_now = self.real.now();
             let state = lock(&self.state);
             let step = state.next_step();
@@ -122,11 +139,13 @@ impl Clock {
         loop {
             let before = self.now();
             self.real.timer(self.real.now() + CHECK_INTERVAL).await;
+
             let state = lock(&self.state);
             if state.now != before {
                 stuck_for = Duration::ZERO;
                 continue;
             }
+
             stuck_for += CHECK_INTERVAL;
             let slowdown = if stuck_for < MAX_STANDSTILL { MAX_SLOWDOWN } else { 1 };
             self.advance(state, CHECK_INTERVAL / slowdown);
@@ -136,10 +155,14 @@ impl Clock {
     fn advance(&self, mut state: MutexGuard<'_, State>, step: Duration) {
         let due = state.advance(step);
         drop(state);
-        due.into_iter().for_each(Waker::wake);
+        for waker in due {
+            waker.wake();
+        }
         self.end_pause();
     }
 
+    /// Ends one pause. After the last pause, a fast-forward clock jumps to the next timer, and a
+    /// clock at real speed wakes the driver that advances it.
     fn end_pause(&self) {
         loop {
             let real_now = self.real.now();
@@ -148,16 +171,25 @@ impl Clock {
             if state.pauses > 0 {
                 return;
             }
+
             let jumps = self.speed == Speed::FastForward && state.tests > 0;
-            let Some(step) = state.until_next_timer().filter(|_| jumps) else {
-                state.idle_since = real_now;
-                let driver = state.driver.take();
+            if jumps && let Some(step) = state.until_next_timer() {
+                // `advance` begins another pause, which the next iteration ends.
+                let due = state.advance(step);
                 drop(state);
-                return driver.into_iter().for_each(Waker::wake);
-            };
-            let due = state.advance(step);
+                for waker in due {
+                    waker.wake();
+                }
+                continue;
+            }
+
+            state.idle_since = real_now;
+            let driver = state.driver.take();
             drop(state);
-            due.into_iter().for_each(Waker::wake);
+            if let Some(driver) = driver {
+                driver.wake();
+            }
+            return;
         }
     }
 }
@@ -169,7 +201,8 @@ impl State {
         self.now += step;
         self.pauses += 1;
         let mut due = Vec::new();
-        while let Some(timer) = self.timers.first_entry().filter(|timer| timer.key().0 <= self.now)
+        while let Some(timer) = self.timers.first_entry()
+            && timer.key().deadline <= self.now
         {
             due.push(timer.remove());
         }
@@ -195,8 +228,8 @@ impl State {
     }
 
     fn until_next_timer(&self) -> Option<Duration> {
-        let ((deadline, _), _) = self.timers.first_key_value()?;
-        Some(deadline.saturating_duration_since(self.now))
+        let (next, _) = self.timers.first_key_value()?;
+        Some(next.deadline.saturating_duration_since(self.now))
     }
 }
 
@@ -219,15 +252,16 @@ impl Drop for Running<'_> {
         if state.tests == 0 {
             let tasks = std::mem::take(&mut state.tasks);
             drop(state);
-            tasks.into_values().for_each(Task::cancel);
+            for task in tasks.into_values() {
+                task.cancel();
+            }
         }
     }
 }
 
 pub(super) struct ClockTimer {
     clock: Arc<Clock>,
-    /// The deadline and the id.
-    key: (Instant, u64),
+    key: TimerKey,
 }
 
 impl ClockTimer {
@@ -239,7 +273,7 @@ impl ClockTimer {
 impl Timer for ClockTimer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
         let waker = self.unregister();
-        self.key.0 = deadline;
+        self.key.deadline = deadline;
         // The task that has polled the timer may not poll it again until it is woken.
         if let Some(waker) = waker
             && self.poll(&mut Context::from_waker(&waker)).is_ready()
@@ -254,7 +288,7 @@ impl Future for ClockTimer {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = lock(&self.clock.state);
-        if self.key.0 <= state.now {
+        if self.key.deadline <= state.now {
             return Poll::Ready(());
         }
         let replaced = state.timers.insert(self.key, cx.waker().clone());

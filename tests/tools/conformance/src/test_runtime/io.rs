@@ -127,6 +127,7 @@ impl<T: ?Sized> Pausing<T> {
         Self { clock: Arc::clone(clock), inner }
     }
 
+    /// Awaits a file operation. The clock is paused from each poll until the next wakeup.
     async fn paused<O>(&self, operation: impl Future<Output = O>) -> O {
         let mut operation = pin!(operation);
         let mut pending = None;

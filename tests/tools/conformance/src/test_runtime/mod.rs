@@ -92,6 +92,7 @@ impl TestRuntime {
         let _running = self.clock.start();
         let mut test = Tracked::new(&self.clock, Box::pin(test));
         drop(pause);
+
         let mut driver = pin!(join(self.clock.follow_real_time(), self.clock.prevent_standstill()));
         let output = poll_fn(|cx| {
             // The driver never completes.

@@ -60,10 +60,12 @@ impl<F: Future + ?Sized> Future for Tracked<F> {
             return Poll::Ready(None);
         }
         state.waker = Some(cx.waker().clone());
+
         // The driver of the clock shares its waker with the test. If each of its wakeups polled the
         // test, the clock would never be idle.
         let Some(_pause) = state.woken.take() else { return Poll::Pending };
         drop(state);
+
         let _work = DeferredWork::begin();
         let waker = Waker::from(task);
         let poll = self.future.as_mut().poll(&mut Context::from_waker(&waker));
@@ -84,7 +86,10 @@ impl Drop for Registration {
 
 impl Task {
     pub(super) fn cancel(self: Arc<Self>) {
-        self.end().waker.into_iter().for_each(Waker::wake);
+        let previous = self.end();
+        if let Some(waker) = previous.waker {
+            waker.wake();
+        }
     }
 
     /// Returns the previous state, which must be dropped without the lock.
@@ -100,24 +105,31 @@ impl Wake for Task {
         if state.has_ended || state.woken.is_some() {
             return;
         }
+
         state.woken = Some(clock.pause());
         let waker = state.waker.take();
         drop(state);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }
 
+/// Starts blocking work, and pauses the clock until it has run.
 pub(super) fn spawn_blocking(
     clock: &Arc<Clock>,
     executor: &dyn Runtime,
     work: Work,
 ) -> BoxFuture<'static> {
-    let (pause, (sender, ended)) = (clock.pause(), oneshot::channel::<()>());
+    let pause = clock.pause();
+    let (sender, ended) = oneshot::channel::<()>();
     let work: Work = Box::new(move || {
         // Even after a panic, the waiting task is woken before the pause ends.
-        let (_pause, _sender) = (pause, sender);
+        let _pause = pause;
+        let _sender = sender;
         work();
     });
+
     let work = match clock.speed {
         Speed::FastForward => DeferredWork::push(work),
         Speed::Real => Some(work),
@@ -125,6 +137,7 @@ pub(super) fn spawn_blocking(
     if let Some(work) = work {
         drop(executor.spawn_blocking(work));
     }
+
     Box::pin(async move {
         let _ = ended.await;
     })
@@ -158,7 +171,8 @@ impl DeferredWork {
 
 impl Drop for DeferredWork {
     fn drop(&mut self) {
-        for work in DEFERRED.replace(self.outer.take()).into_iter().flatten() {
+        let deferred = DEFERRED.replace(self.outer.take());
+        for work in deferred.unwrap_or_default() {
             // A panic must not end the task that has started the work.
             let _ = catch_unwind(AssertUnwindSafe(work));
         }
