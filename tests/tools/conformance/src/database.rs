@@ -79,7 +79,8 @@ impl Databases {
         command: impl Fn(u64) -> Bytes + Send + Sync + 'static,
     ) -> Self {
         let root: fn() -> _ = || tempfile::tempdir().expect("the temporary directory is writable");
-        let (open, command) = (Arc::new(open), Arc::new(command));
+        let open = Arc::new(open);
+        let command = Arc::new(command);
         Self { open, command, root: LazyLock::new(root), count: AtomicU64::new(0) }
     }
 
@@ -101,14 +102,15 @@ impl Databases {
         F: Future<Output = Result<(), Violation>> + Send + 'static,
     {
         let sim = Sim::new(1);
-        let (network, directories) =
-            (Network::new(sim.process(0)), [(); 2].map(|()| self.directory()));
+        let network = Network::new(sim.process(0));
+        let directories = [(); 2].map(|()| self.new_directory());
         let cluster = Cluster { sim: sim.clone(), network, directories, databases: self };
         sim.run_until(10 * TIMEOUT, test(cluster)).required("the simulation")?
     }
 
-    fn directory(&self) -> PathBuf {
-        let path = self.root.path().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
+    fn new_directory(&self) -> PathBuf {
+        let number = self.count.fetch_add(1, Ordering::Relaxed);
+        let path = self.root.path().join(number.to_string());
         std::fs::create_dir(&path).expect("the temporary directory is writable");
         path
     }
@@ -118,7 +120,7 @@ impl Fixture for Databases {}
 
 impl StateMachineFixture for Databases {
     fn new_state_machine(&self) -> Box<dyn StateMachine> {
-        (self.open)(&self.directory())
+        (self.open)(&self.new_directory())
     }
 
     fn command(&self, number: u64) -> Bytes {
@@ -126,7 +128,8 @@ impl StateMachineFixture for Databases {
     }
 
     fn durable(&self) -> Option<OpenStateMachine> {
-        let (open, directory) = (Arc::clone(&self.open), self.directory());
+        let open = Arc::clone(&self.open);
+        let directory = self.new_directory();
         Some(Box::new(move || open(&directory)))
     }
 
@@ -150,48 +153,69 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// Checks that data from before kontiki is protected, and reaches a server that joins.
     async fn replicate_existing_data(&self) -> Result<(), Violation> {
-        let mut old = self.open(0);
-        required(old.claim(1.into()).await, "`claim`")?;
-        let found = required(old.has_existing_data().await, "`has_existing_data`")?;
+        let mut database = self.open(0);
+        required(database.claim(1.into()).await, "`claim`")?;
+        let found = required(database.has_existing_data().await, "`has_existing_data`")?;
         ensure!(found == Some(false), "`has_existing_data` returned {found:?} for an empty store");
-        // The result has data, but no position and no owner.
+
+        // Simulate a database from before kontiki: it has data, but no position and no owner.
         let data = Cursor::new(capture(&mut apply_all(&self.databases).await?).await?);
-        required(old.restore(&SnapshotMeta::default(), Box::pin(data)).await, "`restore`")?;
-        drop(old);
+        required(database.restore(&SnapshotMeta::default(), Box::pin(data)).await, "`restore`")?;
+        drop(database);
+
+        // Its server must refuse to form a cluster with others.
         let started = self.builder(0).cluster(ADDRESSES).start().await;
         ensure!(
             matches!(started, Err(StartError::Database(DatabaseMismatch::NotEmpty))),
             "a server with data but no position would form a cluster with empty ones; \
              `has_existing_data` must return `Some(true)` if the store has any data"
         );
+
+        // It can form a cluster alone, and a server that joins must receive the data.
         let first = ready(self.builder(0).single_server()).await?;
-        stop(ready(self.builder(1).cluster(ADDRESSES)).await?).await?;
+        let second = ready(self.builder(1).cluster(ADDRESSES)).await?;
+        stop(second).await?;
         stop(first).await?;
-        let (mut joined, mut original) = (self.open(1), self.open(0));
+        let mut joined = self.open(1);
+        let mut original = self.open(0);
         compare_state(&self.databases, &mut joined, &mut original, "a server that joined").await
     }
 
+    /// Checks that a backup completely replaces a used database when it starts a new cluster.
     async fn restore_backup(&self) -> Result<(), Violation> {
-        let (old, mut backup) = (ready(self.builder(0).single_server()).await?, Vec::new());
+        // Take a backup halfway through the commands.
+        let original = ready(self.builder(0).single_server()).await?;
+        let mut backup = Vec::new();
         for number in 1..=2 * COMMANDS {
-            old.propose(self.databases.command(number)).await.required("a command")?;
+            original.propose(self.databases.command(number)).await.required("a command")?;
             if number == COMMANDS {
-                old.backup(&mut backup).await.required("a backup")?;
+                original.backup(&mut backup).await.required("a backup")?;
             }
         }
-        stop(old).await?;
+        stop(original).await?;
+
+        // Restore the backup on two separate servers.
         // The first database is ahead of the backup, and has an owner. The second one is empty.
-        for n in 0..2 {
-            let (log, snapshots) = (MemoryLogStore::new(), Arc::new(MemorySnapshotStore::new()));
-            let (backup, process) = (Box::pin(Cursor::new(backup.clone())), self.sim.process(0));
+        for server in 0..2 {
+            let log = MemoryLogStore::new();
+            let snapshots = Arc::new(MemorySnapshotStore::new());
+            let backup = Box::pin(Cursor::new(backup.clone()));
+            let process = self.sim.process(0);
             let restored =
                 recovery::restore(backup, &*process, Box::new(log.clone()), snapshots.clone());
             restored.await.required("restoring the backup")?;
-            stop(ready(self.builder(n).log_store(Box::new(log)).snapshot_store(snapshots)).await?)
-                .await?;
+
+            // The server loads the backup into its database when it starts.
+            let builder = self.builder(server).log_store(Box::new(log)).snapshot_store(snapshots);
+            let raft = ready(builder).await?;
+            stop(raft).await?;
         }
-        let (mut replaced, mut new) = (self.open(0), self.open(1));
+
+        // Both databases must now have the same state.
+        let mut replaced = self.open(0);
+        let mut new = self.open(1);
         let synced = required(new.sync().await, "`sync`")?;
         ensure!(
             synced.index > 0,
@@ -200,14 +224,14 @@ impl Cluster {
         compare_state(&self.databases, &mut replaced, &mut new, "a restored server").await
     }
 
-    fn open(&self, n: usize) -> Box<dyn StateMachine> {
-        (self.databases.open)(&self.directories[n])
+    fn open(&self, server: usize) -> Box<dyn StateMachine> {
+        (self.databases.open)(&self.directories[server])
     }
 
-    fn builder(&self, n: usize) -> Builder<Raft> {
-        let machine = wrapper::machine(WithoutDeadlines, self.open(n));
-        let transport = Bound::new(self.network.endpoint(ADDRESSES[n]), ADDRESSES[n]);
-        Raft::builder(self.sim.process(n as u64 + 1), machine).in_memory().transport(transport)
+    fn builder(&self, server: usize) -> Builder<Raft> {
+        let machine = wrapper::machine(WithoutDeadlines, self.open(server));
+        let transport = Bound::new(self.network.endpoint(ADDRESSES[server]), ADDRESSES[server]);
+        Raft::builder(self.sim.process(server as u64 + 1), machine).in_memory().transport(transport)
     }
 }
 

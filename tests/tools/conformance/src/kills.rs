@@ -49,10 +49,29 @@ type BeforeStart = dyn FnMut(&Path, &mut process::Command);
 /// What the process has reported before it was killed.
 #[derive(Default)]
 struct Reported {
+    /// The position that `sync` has returned last.
     synced: u64,
-    /// It has synced its owner, and restored nothing since.
+    /// Whether the process has made its owner durable, and restored nothing since.
     is_owner: bool,
     steps: u64,
+    failure: Option<Violation>,
+}
+
+impl Reported {
+    /// Records a line that the process has written with [`report`].
+    fn add_step(&mut self, line: &str) {
+        match line.split_once(' ') {
+            Some(("failed", reason)) => self.failure = Some(Violation::new(reason)),
+            Some(("restoring", _)) => self.is_owner = false,
+            Some(("synced", index)) => self.synced = index.parse().unwrap_or_default(),
+            Some(("owned", index)) => {
+                self.synced = index.parse().unwrap_or_default();
+                self.is_owner = true;
+            }
+            _ => {}
+        }
+        self.steps += 1;
+    }
 }
 
 impl KillTest {
@@ -65,11 +84,15 @@ impl KillTest {
         open: impl Fn(&Path) -> Box<dyn StateMachine> + 'static,
         command: impl Fn(u64) -> Bytes + 'static,
     ) -> Self {
-        let (open, command) = (Box::new(open), Box::new(command));
-        let (before_start, after_kill) =
-            (Box::new(|_: &Path, _: &mut _| {}), Box::new(|_: &Path| {}));
-        let (compared_commands, parent) = (u64::MAX, std::env::temp_dir());
-        Self { open, command, kills: 100, compared_commands, parent, before_start, after_kill }
+        Self {
+            open: Box::new(open),
+            command: Box::new(command),
+            kills: 100,
+            compared_commands: u64::MAX,
+            parent: std::env::temp_dir(),
+            before_start: Box::new(|_, _| {}),
+            after_kill: Box::new(|_| {}),
+        }
     }
 
     /// Sets the number of kills.
@@ -110,25 +133,31 @@ impl KillTest {
     ///
     /// Returns the first violation.
     pub fn run(mut self) -> Result<(), Violation> {
-        if let Some(directory) = std::env::var_os(DIRECTORY) {
+        // The child process runs the same test, and works on the database until it is killed.
+        if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
             if let Err(violation) = block_on(self.work(&PathBuf::from(directory)))? {
                 report(&format!("failed {violation}"));
             }
             process::exit(0);
         }
+
         let root = tempfile::tempdir_in(&self.parent).required("creating a directory")?;
         let responses = block_on(self.write_snapshots(root.path()))??;
+
         let mut steps = 0;
         for round in 0..self.kills {
             let directory = root.path().join(round.to_string());
             fs::create_dir(&directory).required("creating a directory")?;
             let reported = self.kill(&directory, &mut Rng::with_seed(round))?;
             (self.after_kill)(&directory);
+
             let checked = block_on(self.check(&directory, &reported, &responses))?;
-            checked.map_err(|found| Violation::new(format!("after kill {round}: {found}")))?;
+            checked
+                .map_err(|violation| Violation::new(format!("after kill {round}: {violation}")))?;
             fs::remove_dir_all(&directory).required("removing a directory")?;
             steps += reported.steps;
         }
+
         ensure!(steps > 0, "no process has used the database; call `run` in a `#[test]` function");
         Ok(())
     }
@@ -137,12 +166,17 @@ impl KillTest {
     async fn write_snapshots(&self, root: &Path) -> Result<Vec<Bytes>, Violation> {
         let directory = root.join("sender");
         fs::create_dir(&directory).required("creating a directory")?;
-        let (mut machine, mut responses) = ((self.open)(&directory), Vec::new());
-        required(machine.claim(OTHER.into()).await, "`claim`")?;
-        for last in (1..=LAST / SNAPSHOT_EVERY + 1).map(|count| count * SNAPSHOT_EVERY) {
-            responses.extend(self.apply(&mut *machine, last + 1 - SNAPSHOT_EVERY..=last).await?);
-            let (state, mut bytes) =
-                (required(machine.snapshot().await, "`snapshot`")?, Vec::new());
+        let mut machine = (self.open)(&directory);
+        let mut responses = Vec::new();
+        required(machine.claim(OTHER_ID.into()).await, "`claim`")?;
+
+        for last in (1..=LAST_COMMAND / SNAPSHOT_EVERY + 1).map(|count| count * SNAPSHOT_EVERY) {
+            let first = last + 1 - SNAPSHOT_EVERY;
+            let new_responses = self.apply(&mut *machine, first..=last).await?;
+            responses.extend(new_responses);
+
+            let state = required(machine.snapshot().await, "`snapshot`")?;
+            let mut bytes = Vec::new();
             required(state.write_to(&mut bytes).await, "writing a snapshot")?;
             fs::write(root.join(format!("snapshot-{last}")), bytes)
                 .required("storing a snapshot")?;
@@ -152,72 +186,89 @@ impl KillTest {
 
     /// Starts a process, and kills it soon after one of its steps has begun.
     fn kill(&mut self, directory: &Path, rng: &mut Rng) -> Result<Reported, Violation> {
+        // Run the current test again. The test harness names each thread after its test.
         let test = std::thread::current().name().unwrap_or_default().to_owned();
         let mut command =
             process::Command::new(std::env::current_exe().required("finding the test")?);
-        command.args(["--exact", &test, "--nocapture"]).env(DIRECTORY, directory);
+        command.args(["--exact", &test, "--nocapture"]).env(DIRECTORY_VARIABLE, directory);
         (self.before_start)(directory, &mut command);
         let mut child = command.stdout(Stdio::piped()).spawn().required("starting a process")?;
         let lines = BufReader::new(child.stdout.take().required("the output is missing")?).lines();
-        let (last_step, mut reported, mut failure) = (rng.u64(1..30), Reported::default(), None);
+
+        // Follow the reports of the process, including those still in the pipe after the kill.
+        let last_step = rng.u64(1..30);
+        let mut reported = Reported::default();
         for line in lines.map_while(Result::ok) {
             let Some(line) = line.strip_prefix(PREFIX) else { continue };
-            match line.split_once(' ') {
-                Some(("failed", reason)) => failure = Some(Violation::new(reason)),
-                Some(("restoring", _)) => reported.is_owner = false,
-                Some((word @ ("owned" | "synced"), at)) => {
-                    reported.synced = at.parse().unwrap_or_default();
-                    reported.is_owner |= word == "owned";
-                }
-                _ => {}
-            }
-            reported.steps += 1;
+            reported.add_step(line);
             if reported.steps == last_step {
-                (0..1_u32 << rng.u32(..18)).for_each(|_| std::hint::spin_loop());
-                // It may have ended already.
+                // A random delay lets the kill hit different parts of the step.
+                let spins = 1_u32 << rng.u32(..18);
+                for _ in 0..spins {
+                    std::hint::spin_loop();
+                }
+                // The process may have ended already.
                 let _ = child.kill();
             }
         }
+
         child.wait().required("waiting for a process")?;
-        failure.map_or(Ok(reported), Err)
+        match reported.failure {
+            Some(violation) => Err(violation),
+            None => Ok(reported),
+        }
     }
 
-    /// The work of the process that is killed.
+    /// Runs in the process that is killed. Restores snapshots, fsyncs and applies commands in a
+    /// random order, and reports each step to the parent process.
     async fn work(&self, directory: &Path) -> Result<(), Violation> {
+        // The directory is named after the round, which determines the steps.
         let round = directory.file_name().and_then(|name| name.to_str()?.parse().ok());
         let mut rng = Rng::with_seed(!round.unwrap_or(0_u64));
+
         report("opening the database");
-        let (mut machine, mut at, mut restored) = ((self.open)(directory), 0, 0);
-        required(machine.claim(OWN.into()).await, "`claim`")?;
-        while at < LAST {
+        let mut machine = (self.open)(directory);
+        let mut applied = 0;
+        let mut restored = 0;
+        required(machine.claim(OWN_ID.into()).await, "`claim`")?;
+
+        while applied < LAST_COMMAND {
             match rng.u8(..5) {
+                // Skip ahead to the next snapshot. This removes the owner, so claim it again.
                 0 => {
-                    at = (at + 1).next_multiple_of(SNAPSHOT_EVERY);
-                    report(&format!("restoring {at}"));
-                    let bytes = fs::read(directory.with_file_name(format!("snapshot-{at}")));
+                    applied = (applied + 1).next_multiple_of(SNAPSHOT_EVERY);
+                    report(&format!("restoring {applied}"));
+                    let bytes = fs::read(directory.with_file_name(format!("snapshot-{applied}")));
                     let state = Box::pin(Cursor::new(bytes.required("reading a snapshot")?));
-                    let meta = SnapshotMeta { log_id: position(at), ..SnapshotMeta::default() };
+                    let meta =
+                        SnapshotMeta { log_id: position(applied), ..SnapshotMeta::default() };
                     required(machine.restore(&meta, state).await, "`restore`")?;
-                    required(machine.claim(OWN.into()).await, "`claim`")?;
-                    restored = at;
+                    required(machine.claim(OWN_ID.into()).await, "`claim`")?;
+                    restored = applied;
                 }
+
+                // Make the state durable.
                 1 => {
                     let synced = required(machine.sync().await, "`sync`")?.index;
-                    // A command after the claim has surely made it durable, too.
-                    let owner = if synced > restored { "owned" } else { "synced" };
-                    report(&format!("{owner} {synced}"));
+                    // If a command after the last claim is durable, the owner is durable too.
+                    let step = if synced > restored { "owned" } else { "synced" };
+                    report(&format!("{step} {synced}"));
                 }
+
+                // Apply a few commands.
                 _ => {
-                    let last = LAST.min(at + rng.u64(1..10));
+                    let last = LAST_COMMAND.min(applied + rng.u64(1..10));
                     report(&format!("applying {last}"));
-                    self.apply(&mut *machine, at + 1..=last).await?;
-                    at = last;
+                    self.apply(&mut *machine, applied + 1..=last).await?;
+                    applied = last;
                 }
             }
         }
         Ok(())
     }
 
+    /// Checks the position, the owner and the state of a database after a kill. `wanted` has the
+    /// responses to all commands, from the first one on.
     async fn check(
         &self,
         directory: &Path,
@@ -225,25 +276,35 @@ impl KillTest {
         wanted: &[Bytes],
     ) -> Result<(), Violation> {
         let mut machine = (self.open)(directory);
-        let (at, synced) = (required(machine.applied().await, "`applied`")?.index, reported.synced);
+
+        // The database must not have lost a durable command.
+        let applied = required(machine.applied().await, "`applied`")?.index;
+        let synced = reported.synced;
         ensure!(
-            (synced..=LAST).contains(&at),
-            "`applied` returned {at}, but `sync` had returned {synced}"
+            (synced..=LAST_COMMAND).contains(&applied),
+            "`applied` returned {applied}, but `sync` had returned {synced}"
         );
-        let (own, other) = (NodeId::from(OWN), NodeId::from(OTHER));
-        let claimed = if reported.is_owner { other } else { own };
+
+        // A durable owner must withstand the claim of another server. Without a durable owner, the
+        // claim of this server must succeed.
+        let own_id = NodeId::from(OWN_ID);
+        let other_id = NodeId::from(OTHER_ID);
+        let claimed = if reported.is_owner { other_id } else { own_id };
         let owner = required(machine.claim(claimed).await, "`claim`")?;
         ensure!(
-            owner == own,
-            "`claim` returned {owner} instead of {own}: it must store the first owner, and \
+            owner == own_id,
+            "`claim` returned {owner} instead of {own_id}: it must store the first owner, and \
              `restore` must remove that of the snapshot"
         );
-        let last = at.saturating_add(self.compared_commands).min(LAST + SNAPSHOT_EVERY);
-        let found = self.apply(&mut *machine, at + 1..=last).await?;
-        let wanted = (1..=last).zip(wanted).filter(|(number, _)| *number > at);
+
+        // The state matches its position if the next commands have the wanted responses.
+        let last =
+            applied.saturating_add(self.compared_commands).min(LAST_COMMAND + SNAPSHOT_EVERY);
+        let responses = self.apply(&mut *machine, applied + 1..=last).await?;
+        let wanted = (1..=last).zip(wanted).filter(|(number, _)| *number > applied);
         ensure!(
-            found.iter().eq(wanted.map(|(_, response)| response)),
-            "the state is not that of its position {at}: later commands have other responses"
+            responses.iter().eq(wanted.map(|(_, response)| response)),
+            "the state is not that of its position {applied}: later commands have other responses"
         );
         Ok(())
     }
@@ -275,11 +336,12 @@ fn report(line: &str) {
 }
 
 /// Set in the process that is killed.
-const DIRECTORY: &str = "KONTIKI_KILL_TEST";
+const DIRECTORY_VARIABLE: &str = "KONTIKI_KILL_TEST";
 const PREFIX: &str = "kontiki: ";
-/// The last command of this process.
-const LAST: u64 = 300;
+/// The last command of the process that is killed.
+const LAST_COMMAND: u64 = 300;
 const SNAPSHOT_EVERY: u64 = 30;
-/// The ids of its server, and of the one that has written the snapshots.
-const OWN: u64 = 1;
-const OTHER: u64 = 2;
+/// The id of the server that is killed.
+const OWN_ID: u64 = 1;
+/// The id of the server that has written the snapshots.
+const OTHER_ID: u64 = 2;

@@ -100,8 +100,10 @@ pub trait StateMachineFixture: Fixture {
 
 /// Describes two encoded values unless they have the same bytes.
 pub(crate) fn byte_difference(found: &[u8], wanted: &[u8]) -> Option<String> {
-    (found != wanted)
-        .then(|| of_bytes(found, wanted).unwrap_or_else(|| first_difference(found, wanted)))
+    if found == wanted {
+        return None;
+    }
+    Some(of_bytes(found, wanted).unwrap_or_else(|| first_difference(found, wanted)))
 }
 
 /// Opens a durable state machine.
@@ -187,11 +189,12 @@ async fn new_commands_need_the_new_version(fixture: Arc<dyn StateMachineFixture>
 
 async fn every_command_has_one_response(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let mut machine = fixture.new_state_machine();
-    let at = required(machine.applied().await, "`applied`")?;
-    ensure!(at == LogId::default(), "`applied` of a new state machine returned {at}");
+    let applied = required(machine.applied().await, "`applied`")?;
+    ensure!(applied == LogId::default(), "`applied` of a new state machine returned {applied}");
+
     for count in [0, 1, 2, 100, 0, 3] {
-        let responses =
-            required(with_time(machine.apply(commands(&*fixture, 1, count))).await, "`apply`")?;
+        let batch = commands(&*fixture, 1, count);
+        let responses = required(with_time(machine.apply(batch)).await, "`apply`")?;
         let found = responses.len() as u64;
         ensure!(found == count, "`apply` returned {found} responses for {count} commands");
     }
@@ -199,11 +202,12 @@ async fn every_command_has_one_response(fixture: Arc<dyn StateMachineFixture>) -
 }
 
 async fn replicas_return_same_responses(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
-    let mut one = fixture.new_state_machine();
-    let wanted = apply_commands(&*fixture, &mut one, 1..=COMMANDS, 50).await?;
+    let mut reference = fixture.new_state_machine();
+    let wanted = apply_commands(&*fixture, &mut reference, 1..=COMMANDS, 50).await?;
+
     for replica in 2..=5 {
-        let mut other = fixture.new_state_machine();
-        let responses = apply_commands(&*fixture, &mut other, 1..=COMMANDS, 50).await?;
+        let mut machine = fixture.new_state_machine();
+        let responses = apply_commands(&*fixture, &mut machine, 1..=COMMANDS, 50).await?;
         compare_responses(&*fixture, &responses, &wanted, 1, &format!("replica {replica}"))?;
     }
     PASSED
@@ -213,19 +217,23 @@ async fn replicas_write_same_snapshot(fixture: Arc<dyn StateMachineFixture>) -> 
     if !fixture.has_deterministic_snapshots() {
         return not_applicable("snapshots of equal states may differ");
     }
+
     let mut snapshots = Vec::new();
     for _ in 0..5 {
         let mut machine = fixture.new_state_machine();
         apply_commands(&*fixture, &mut machine, 1..=COMMANDS, 50).await?;
         snapshots.push(capture(&mut machine).await?);
     }
+
     let first = &snapshots[0];
-    if let Some(difference) = snapshots.iter().find_map(|one| fixture.state_difference(one, first))
+    if let Some(difference) =
+        snapshots.iter().find_map(|snapshot| fixture.state_difference(snapshot, first))
     {
         let problem = "replicas that applied the same commands wrote different snapshots";
         return Err(Violation::new(format!("{problem}: {difference}; {USUAL_REASONS}")));
     }
-    if snapshots.iter().any(|one| one != first) {
+
+    if snapshots.iter().any(|snapshot| snapshot != first) {
         return not_applicable(
             "the states are equal, but their snapshots have different bytes, as with a `HashMap`; \
              do not enable `Config::compare_states_every`",
@@ -235,14 +243,16 @@ async fn replicas_write_same_snapshot(fixture: Arc<dyn StateMachineFixture>) -> 
 }
 
 async fn batch_size_does_not_matter(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
-    let mut all = fixture.new_state_machine();
-    let wanted = apply_commands(&*fixture, &mut all, 1..=COMMANDS, COMMANDS).await?;
+    let mut with_one_batch = fixture.new_state_machine();
+    let wanted = apply_commands(&*fixture, &mut with_one_batch, 1..=COMMANDS, COMMANDS).await?;
+
     for batch in [1, 2, 7, 64] {
         let mut machine = fixture.new_state_machine();
         let responses = apply_commands(&*fixture, &mut machine, 1..=COMMANDS, batch).await?;
         let what = format!("a replica with batches of {batch}");
         compare_responses(&*fixture, &responses, &wanted, 1, &what)?;
-        compare_state(&*fixture, &mut machine, &mut apply_all(&*fixture).await?, &what).await?;
+        let mut reference = apply_all(&*fixture).await?;
+        compare_state(&*fixture, &mut machine, &mut reference, &what).await?;
     }
     PASSED
 }
@@ -254,11 +264,14 @@ async fn state_is_the_same_without_responses(fixture: Arc<dyn StateMachineFixtur
             with_time(machine.apply_without_responses(commands(&*fixture, first, 50))).await;
         required(applied, "`apply_without_responses`")?;
     }
+
     let what = "a replica that returned no responses";
-    compare_state(&*fixture, &mut machine, &mut apply_all(&*fixture).await?, what).await?;
+    let mut reference = apply_all(&*fixture).await?;
+    compare_state(&*fixture, &mut machine, &mut reference, what).await?;
     PASSED
 }
 
+/// Returns a new state machine that has applied the first [`COMMANDS`] commands.
 pub(super) async fn apply_all(fixture: &dyn StateMachineFixture) -> Result<Machine, Violation> {
     let mut machine = fixture.new_state_machine();
     apply_commands(fixture, &mut machine, 1..=COMMANDS, COMMANDS).await?;
@@ -268,7 +281,7 @@ pub(super) async fn apply_all(fixture: &dyn StateMachineFixture) -> Result<Machi
 async fn restored_state_equals_captured_state(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let mut machine = apply_all(&*fixture).await?;
     let snapshot = capture(&mut machine).await?;
-    for chunk_bytes in [usize::MAX, 1_000, 1] {
+    for chunk_bytes in [ONE_CHUNK, 1_000, 1] {
         let mut restored = fixture.new_state_machine();
         restore(&mut restored, &snapshot, chunk_bytes).await?;
         let mut wanted = apply_all(&*fixture).await?;
@@ -280,13 +293,17 @@ async fn restored_state_equals_captured_state(fixture: Arc<dyn StateMachineFixtu
 async fn snapshot_contains_state_at_capture(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let mut machine = apply_all(&*fixture).await?;
     let captured = required(machine.snapshot().await, "`snapshot`")?;
+
+    // Change the state before the snapshot is written.
     apply_commands(&*fixture, &mut machine, COMMANDS + 1..=2 * COMMANDS, 10).await?;
     let mut sink = Sink::default();
     required(captured.write_to(&mut sink).await, "writing a snapshot")?;
+
     let mut restored = fixture.new_state_machine();
-    restore(&mut restored, &sink.bytes, usize::MAX).await?;
+    restore(&mut restored, &sink.bytes, ONE_CHUNK).await?;
     let what = "a replica restored from a snapshot that was written after more commands";
-    compare_state(&*fixture, &mut restored, &mut apply_all(&*fixture).await?, what).await?;
+    let mut reference = apply_all(&*fixture).await?;
+    compare_state(&*fixture, &mut restored, &mut reference, what).await?;
     PASSED
 }
 
@@ -298,6 +315,7 @@ async fn snapshot_does_not_change_state(fixture: Arc<dyn StateMachineFixture>) -
         // Also take a snapshot that is never written.
         drop(required(machine.snapshot().await, "`snapshot`")?);
     }
+
     let mut wanted = apply_all(&*fixture).await?;
     compare_state(&*fixture, &mut machine, &mut wanted, "a replica that took snapshots").await?;
     PASSED
@@ -305,18 +323,24 @@ async fn snapshot_does_not_change_state(fixture: Arc<dyn StateMachineFixture>) -
 
 async fn restore_replaces_all_state(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let snapshot = capture(&mut apply_all(&*fixture).await?).await?;
+
+    // Replace an unrelated state with `restore`.
     let mut machine = fixture.new_state_machine();
     apply_commands(&*fixture, &mut machine, 5_000..=5_200, 9).await?;
-    restore(&mut machine, &snapshot, usize::MAX).await?;
+    restore(&mut machine, &snapshot, ONE_CHUNK).await?;
     let what = "a restored replica with previous state";
-    compare_state(&*fixture, &mut machine, &mut apply_all(&*fixture).await?, what).await?;
+    let mut reference = apply_all(&*fixture).await?;
+    compare_state(&*fixture, &mut machine, &mut reference, what).await?;
 
+    // Do the same with `restore_checked`, if the state machine implements it.
     let mut machine = fixture.new_state_machine();
     apply_commands(&*fixture, &mut machine, 5_000..=5_200, 9).await?;
     required(machine.check(Box::pin(Cursor::new(snapshot))).await, "`check`")?;
-    if required(machine.restore_checked(&meta()).await, "`restore_checked`")? {
+    let is_restored = required(machine.restore_checked(&meta()).await, "`restore_checked`")?;
+    if is_restored {
         let what = "a replica that replaced its state by a checked one";
-        compare_state(&*fixture, &mut machine, &mut apply_all(&*fixture).await?, what).await?;
+        let mut reference = apply_all(&*fixture).await?;
+        compare_state(&*fixture, &mut machine, &mut reference, what).await?;
     }
     PASSED
 }
@@ -324,7 +348,7 @@ async fn restore_replaces_all_state(fixture: Arc<dyn StateMachineFixture>) -> Ca
 async fn empty_state_can_be_restored(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let snapshot = capture(&mut fixture.new_state_machine()).await?;
     let mut machine = apply_all(&*fixture).await?;
-    restore(&mut machine, &snapshot, usize::MAX).await?;
+    restore(&mut machine, &snapshot, ONE_CHUNK).await?;
     let mut wanted = fixture.new_state_machine();
     compare_state(&*fixture, &mut machine, &mut wanted, "a replica restored to the initial state")
         .await?;
@@ -349,10 +373,11 @@ async fn unreadable_snapshot_is_an_error(fixture: Arc<dyn StateMachineFixture>) 
 async fn failing_sink_is_an_error(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let mut machine = apply_all(&*fixture).await?;
     let whole = capture(&mut machine).await?;
+    if whole.is_empty() {
+        return not_applicable("the snapshots are empty");
+    }
+
     for capacity in [0, whole.len() / 2, whole.len().saturating_sub(1)] {
-        if whole.is_empty() {
-            return not_applicable("the snapshots are empty");
-        }
         let captured = required(machine.snapshot().await, "`snapshot`")?;
         let mut sink = Sink { bytes: Vec::new(), capacity: Some(capacity) };
         let written = captured.write_to(&mut sink).await;
@@ -369,24 +394,28 @@ async fn reopened_state_continues_where_it_ended(
     fixture: Arc<dyn StateMachineFixture>,
 ) -> CaseResult {
     let Some(open) = fixture.durable() else { return not_applicable("the state is in memory") };
+
     let mut next = 1;
     while next <= COMMANDS {
-        // The next commands are lost if the state machine has not stored them when it is closed.
+        // Commands of the last round are lost if the state machine was closed before storing them.
         // The node applies them again.
         let mut machine = open();
         let applied = required(machine.applied().await, "`applied`")?.index;
         ensure!(applied < next, "`applied` returned {applied} before that command was applied");
-        next = (applied + 37).min(COMMANDS);
-        apply_commands(&*fixture, &mut machine, applied + 1..=next, 10).await?;
+
+        let last = (applied + 37).min(COMMANDS);
+        apply_commands(&*fixture, &mut machine, applied + 1..=last, 10).await?;
         let applied = required(machine.applied().await, "`applied`")?.index;
-        ensure!(applied == next, "`applied` returned {applied} after command {next} was applied");
-        next += 1;
+        ensure!(applied == last, "`applied` returned {applied} after command {last} was applied");
+        next = last + 1;
     }
+
     let mut machine = open();
     let applied = required(machine.applied().await, "`applied`")?.index;
     apply_commands(&*fixture, &mut machine, applied + 1..=COMMANDS, 10).await?;
     let what = "a state machine that was opened several times";
-    compare_state(&*fixture, &mut machine, &mut apply_all(&*fixture).await?, what).await?;
+    let mut reference = apply_all(&*fixture).await?;
+    compare_state(&*fixture, &mut machine, &mut reference, what).await?;
     PASSED
 }
 
@@ -395,7 +424,8 @@ async fn restored_position_survives_reopening(fixture: Arc<dyn StateMachineFixtu
     let snapshot = capture(&mut apply_all(&*fixture).await?).await?;
     let mut machine = open();
     apply_commands(&*fixture, &mut machine, 1..=20, 20).await?;
-    restore(&mut machine, &snapshot, usize::MAX).await?;
+    restore(&mut machine, &snapshot, ONE_CHUNK).await?;
+
     for when in ["after `restore`", "after the state machine was opened again"] {
         let found = required(machine.applied().await, "`applied`")?;
         let wanted = meta().log_id;
@@ -403,8 +433,10 @@ async fn restored_position_survives_reopening(fixture: Arc<dyn StateMachineFixtu
         drop(machine);
         machine = open();
     }
+
     let what = "a restored state machine that was opened again";
-    compare_state(&*fixture, &mut machine, &mut apply_all(&*fixture).await?, what).await?;
+    let mut reference = apply_all(&*fixture).await?;
+    compare_state(&*fixture, &mut machine, &mut reference, what).await?;
     PASSED
 }
 
@@ -413,33 +445,42 @@ async fn snapshot_has_its_size(fixture: Arc<dyn StateMachineFixture>) -> CaseRes
     let mut first = required(machine.snapshot().await, "`snapshot`")?;
     let second = required(machine.snapshot().await, "`snapshot`")?;
     apply_commands(&*fixture, &mut machine, COMMANDS + 1..=2 * COMMANDS, 10).await?;
+
     let Some(size) = required(first.size().await, "`size`")? else {
         return not_applicable("the snapshots do not tell their size");
     };
-    let (mut one, mut two) = (Sink::default(), Sink::default());
-    required(first.write_to(&mut one).await, "writing a snapshot")?;
-    required(second.write_to(&mut two).await, "writing a snapshot")?;
-    let written = one.bytes.len() as u64;
+
+    let mut first_sink = Sink::default();
+    let mut second_sink = Sink::default();
+    required(first.write_to(&mut first_sink).await, "writing a snapshot")?;
+    required(second.write_to(&mut second_sink).await, "writing a snapshot")?;
+
+    let written = first_sink.bytes.len() as u64;
     ensure!(written == size, "`size` returned {size}, but {written} bytes were written");
     ensure!(
-        one.bytes == two.bytes,
+        first_sink.bytes == second_sink.bytes,
         "two captures of one state differ: {}",
-        first_difference(&one.bytes, &two.bytes)
+        first_difference(&first_sink.bytes, &second_sink.bytes)
     );
     PASSED
 }
 
 async fn restore_removes_the_owner(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let [sender, old, new] = [1, 2, 3].map(NodeId::from);
+
+    // Take a snapshot of a state that has an owner.
     let mut machine = apply_all(&*fixture).await?;
     required(machine.claim(sender).await, "`claim`")?;
-    if required(machine.claim(old).await, "`claim`")? == old {
+    let stored_owner = required(machine.claim(old).await, "`claim`")?;
+    if stored_owner == old {
         return not_applicable("the state machine stores no owner");
     }
     let snapshot = capture(&mut machine).await?;
+
+    // Restore it over the state of another owner. Both owners must be gone afterwards.
     let mut machine = fixture.new_state_machine();
     required(machine.claim(old).await, "`claim`")?;
-    restore(&mut machine, &snapshot, usize::MAX).await?;
+    restore(&mut machine, &snapshot, ONE_CHUNK).await?;
     let owner = required(machine.claim(new).await, "`claim`")?;
     ensure!(
         owner == new,
@@ -457,20 +498,23 @@ pub(super) async fn compare_state(
     what: &str,
 ) -> Result<(), Violation> {
     if fixture.has_deterministic_snapshots() {
-        let (one, two) = (capture(found).await?, capture(wanted).await?);
-        if let Some(difference) = fixture.state_difference(&one, &two) {
+        let snapshot = capture(found).await?;
+        let wanted_snapshot = capture(wanted).await?;
+        if let Some(difference) = fixture.state_difference(&snapshot, &wanted_snapshot) {
             return Err(Violation::new(format!(
                 "{what} wrote a different snapshot than a replica that applied all commands: \
                  {difference}; {USUAL_REASONS}"
             )));
         }
     }
-    let next = 10_000..=10_000 + COMMANDS;
-    let responses = apply_commands(fixture, found, next.clone(), 30).await?;
-    let expected = apply_commands(fixture, wanted, next, 30).await?;
+
+    let later_commands = 10_000..=10_000 + COMMANDS;
+    let responses = apply_commands(fixture, found, later_commands.clone(), 30).await?;
+    let expected = apply_commands(fixture, wanted, later_commands, 30).await?;
     compare_responses(fixture, &responses, &expected, 10_000, what)
 }
 
+/// Checks that a replica has returned the wanted responses to the commands from number `first` on.
 fn compare_responses(
     fixture: &dyn StateMachineFixture,
     found: &[Bytes],
@@ -484,6 +528,7 @@ fn compare_responses(
         found.len(),
         wanted.len()
     );
+
     for (number, (found, wanted)) in (first..).zip(found.iter().zip(wanted)) {
         if let Some(difference) = fixture.response_difference(found, wanted) {
             let command = excerpt(&fixture.command(number));
@@ -501,17 +546,17 @@ async fn apply_commands(
     fixture: &dyn StateMachineFixture,
     machine: &mut Machine,
     numbers: std::ops::RangeInclusive<u64>,
-    batch: u64,
+    batch_len: u64,
 ) -> Result<Vec<Bytes>, Violation> {
     let (mut next, end) = numbers.into_inner();
-    let mut all = Vec::new();
+    let mut all_responses = Vec::new();
     while next <= end {
-        let count = batch.min(end - next + 1);
+        let count = batch_len.min(end - next + 1);
         let responses = with_time(machine.apply(commands(fixture, next, count))).await;
-        all.extend(required(responses, "`apply`")?);
+        all_responses.extend(required(responses, "`apply`")?);
         next += count;
     }
-    Ok(all)
+    Ok(all_responses)
 }
 
 /// Awaits a call in which the state machine may read the time of the log.
@@ -538,7 +583,7 @@ async fn restore(
     chunk_bytes: usize,
 ) -> Result<(), Violation> {
     let reader: ByteReader = match chunk_bytes {
-        usize::MAX => Box::pin(Cursor::new(snapshot.to_vec())),
+        ONE_CHUNK => Box::pin(Cursor::new(snapshot.to_vec())),
         chunk_bytes => {
             Box::pin(ChunkReader { bytes: snapshot.to_vec(), chunk_bytes, fails: false })
         }
@@ -547,7 +592,7 @@ async fn restore(
     required(restored, "`restore`")
 }
 
-/// The size is zero, as for a backup.
+/// Returns the metadata of a snapshot after all commands. Its size is zero, as for a backup.
 fn meta() -> SnapshotMeta {
     let log_id = LogId { term: 1, index: COMMANDS };
     SnapshotMeta { log_id, system: Bytes::new(), size_bytes: 0 }
@@ -611,6 +656,8 @@ impl AsyncWrite for Sink {
     }
 }
 
+/// The chunk size with which [`restore`] does not split a snapshot.
+const ONE_CHUNK: usize = usize::MAX;
 const COMMANDS: u64 = 300;
 const USUAL_REASONS: &str = "usual reasons are a dependence on the order of a `HashMap` or \
     `HashSet` (use `BTreeMap` or `BTreeSet`), the clock or random numbers in `apply` (put them \

@@ -19,8 +19,7 @@ use super::{Fixture, StateMachineFixture, Violation};
 /// `command` returns a command for each number. Return all variants, with extreme values of each
 /// field. In addition to the other requirements, the tests compare the commands, the responses and
 /// the state with `==` after they were encoded and decoded. Some values change silently, for
-/// example
-/// `Some(None)` in JSON, and the servers then have different states.
+/// example `Some(None)` in JSON, and the servers then have different states.
 ///
 /// States and responses of different replicas are compared with `==`, so a `HashMap` fails only if
 /// its order has an effect. The clock jumps to each deadline, and the test `deadlines_expire`
@@ -100,16 +99,47 @@ where
     /// Adding this method requires a new version, but no new command.
     fn adds_membership_changed(&self) -> bool {
         let mut state = self.initial.clone();
-        (1..=COMMANDS).any(|index| {
+        for index in 1..=COMMANDS {
             let at = LogId { term: 1, index };
             apply(&mut state, at, (self.command)(index));
+
+            // Alternate between two voters and one, so that members both join and leave.
+            let voters = 1 + index % 2;
             let member = |id: u64| Member::voter(id.into(), format!("server-{id}"));
-            let members = |version| Membership::for_test((1..=1 + index % 2).map(member), version);
-            let mut old = state.clone();
-            old.membership_changed(at, &members(S::VERSION - 1));
-            state.membership_changed(at, &members(S::VERSION));
-            of_values(&state, &old).is_some()
-        })
+            let membership = |version| Membership::for_test((1..=voters).map(member), version);
+
+            let mut old_state = state.clone();
+            old_state.membership_changed(at, &membership(S::VERSION - 1));
+            state.membership_changed(at, &membership(S::VERSION));
+            if of_values(&state, &old_state).is_some() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Checks that encoding and decoding changes no command, response or state.
+    fn check_round_trips(&self) -> Result<(), Violation> {
+        let mut state = self.initial.clone();
+        compare_decoded::<S, _>(&self.initial, "the first state")?;
+
+        for number in 1..=COMMANDS {
+            let at = LogId { term: 1, index: number };
+            let command = (self.command)(number);
+            let decoded_command = decoded::<S, _>(&command, &format!("command {number}"))?;
+
+            // Commands need not have `==`, so compare their effects on two copies of the state.
+            let mut replica = state.clone();
+            let response = apply(&mut state, at, command);
+            let replica_response = apply(&mut replica, at, decoded_command);
+            let effect = format!("command {number} has another effect after it was decoded");
+            compare(&replica, &state, &format!("{effect}: in the state,"))?;
+            compare(&replica_response, &response, &format!("{effect}: in the response,"))?;
+
+            compare_decoded::<S, _>(&response, &format!("the response to command {number}"))?;
+            compare_decoded::<S, _>(&state, &format!("the state after command {number}"))?;
+        }
+        Ok(())
     }
 }
 
@@ -140,27 +170,15 @@ where
     }
 
     fn compare_values(&self) -> Option<Result<(), Violation>> {
-        let mut state = self.initial.clone();
-        let mut check = |number| {
-            let at = LogId { term: 1, index: number };
-            let command = (self.command)(number);
-            let decoded = decoded::<S, _>(&command, &format!("command {number}"))?;
-            let mut other = state.clone();
-            let response = apply(&mut state, at, command);
-            let other_response = apply(&mut other, at, decoded);
-            let effect = format!("command {number} has another effect after it was decoded");
-            compare(&other, &state, &format!("{effect}: in the state,"))?;
-            compare(&other_response, &response, &format!("{effect}: in the response,"))?;
-            compare_decoded::<S, _>(&response, &format!("the response to command {number}"))?;
-            compare_decoded::<S, _>(&state, &format!("the state after command {number}"))
-        };
-        let first = compare_decoded::<S, _>(&self.initial, "the first state");
-        Some(first.and_then(|()| (1..=COMMANDS).try_for_each(&mut check)))
+        Some(self.check_round_trips())
     }
 
     fn state_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {
-        let bytes = || byte_difference(found, wanted).filter(|_| self.has_equal_snapshots);
-        difference::<S, S>(found, wanted).or_else(bytes)
+        let difference = difference::<S, S>(found, wanted);
+        if difference.is_none() && self.has_equal_snapshots {
+            return byte_difference(found, wanted);
+        }
+        difference
     }
 
     fn response_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {
@@ -168,25 +186,28 @@ where
     }
 
     fn check_needs(&self) -> Option<Result<(), Violation>> {
-        let (version, needs) = (S::VERSION, |number| S::needs(&(self.command)(number)));
+        let version = S::VERSION;
+        let needs = |number| S::needs(&(self.command)(number));
         let highest = (1..=10 * COMMANDS).map(needs).max()?;
-        let problem = if highest > version.max(1) {
-            format!("`needs` returns {highest}, but `VERSION` is {version}; increase `VERSION`")
-        } else if highest < version
-            && version > 1
-            && self.has_new_commands
-            && !self.adds_membership_changed()
-        {
-            format!(
+
+        if highest > version.max(1) {
+            return Some(Err(Violation::new(format!(
+                "`needs` returns {highest}, but `VERSION` is {version}; increase `VERSION`"
+            ))));
+        }
+
+        let is_version_unused = version > 1 && highest < version;
+        if is_version_unused && self.has_new_commands && !self.adds_membership_changed() {
+            return Some(Err(Violation::new(format!(
                 "`VERSION` is {version}, but `needs` returns at most {highest} for the generated \
                  commands, so old servers would receive the new ones; let `needs` return \
                  {version} for each new variant and for each command that uses a new field, and \
                  generate them; if there are none, call `without_new_commands`"
-            )
-        } else {
-            return (highest > 1).then_some(Ok(()));
-        };
-        Some(Err(Violation::new(problem)))
+            ))));
+        }
+
+        // The requirement does not apply if all commands belong to the first version.
+        if highest > 1 { Some(Ok(())) } else { None }
     }
 }
 
@@ -238,6 +259,7 @@ where
     compare(&decoded, value, &format!("{what} changes when it is decoded:"))
 }
 
+/// Encodes a value, and decodes it again. `what` names the value in an error.
 fn decoded<S: State, T>(value: &T, what: &str) -> Result<T, Violation>
 where
     T: Serialize + DeserializeOwned,

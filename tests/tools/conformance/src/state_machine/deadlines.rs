@@ -27,9 +27,10 @@ struct Replicas<'a> {
     has_position: bool,
 }
 
+/// Checks that two replicas stay equal while their deadlines expire.
 pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let machines = [(); 2].map(|()| fixture.new_state_machine());
-    let mut both = Replicas {
+    let mut replicas = Replicas {
         fixture: &*fixture,
         machines,
         index: 0,
@@ -37,65 +38,92 @@ pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> C
         expirations: 0,
         has_position: true,
     };
+
+    // Apply the commands in batches, and jump to the next deadline after every fourth batch.
     for (round, first) in (1..=COMMANDS).step_by(BATCH as usize).enumerate() {
-        both.apply(first).await?;
-        // Several deadlines pass together if the call is late.
-        if round % 4 == 3 && both.jump(Duration::from_secs(round as u64 / 4 % 2)).await? {
-            both.compare().await?;
-            both.restore_second().await?;
+        replicas.apply(first).await?;
+        if round % 4 != 3 {
+            continue;
+        }
+
+        // Every second expiration is one second late, so that several deadlines pass together.
+        let delay = Duration::from_secs((round as u64 / 4) % 2);
+        let has_expired = replicas.expire_next_deadline(delay).await?;
+        if has_expired {
+            replicas.compare().await?;
+            replicas.restore_second().await?;
         }
     }
-    // So far, short deadlines may have hidden long ones.
+
+    // So far, short deadlines may have hidden long ones. Let all remaining deadlines expire.
     let mut jumps = 0;
-    while jumps < MAX_JUMPS && both.jump(Duration::ZERO).await? {
+    while jumps < MAX_JUMPS {
+        let has_expired = replicas.expire_next_deadline(Duration::ZERO).await?;
+        if !has_expired {
+            break;
+        }
         jumps += 1;
         if jumps <= MAX_COMPARED_JUMPS || jumps.is_multiple_of(MAX_COMPARED_JUMPS) {
-            both.compare().await?;
+            replicas.compare().await?;
         }
     }
+
     if jumps == MAX_JUMPS {
-        let time = both.now.saturating_duration_since(LogTime::ZERO);
+        let time = replicas.now.saturating_duration_since(LogTime::ZERO);
         println!("deadlines_expire: a deadline is periodic, so the test ends after {time:.0?}");
     }
-    if both.expirations == 0 {
+    if replicas.expirations == 0 {
         return not_applicable("0 expirations: no command has created a deadline");
     }
-    println!("deadlines_expire: {} expirations", both.expirations);
+    println!("deadlines_expire: {} expirations", replicas.expirations);
     PASSED
 }
 
 impl Replicas<'_> {
+    /// Applies a batch from command number `first` on to both replicas, and compares the responses.
     async fn apply(&mut self, first: u64) -> Result<(), Violation> {
         self.now += Duration::from_millis(100);
         let data = (first..first + BATCH).map(|number| self.fixture.command(number));
         let command = |(index, data)| Command { log_id: LogId { term: 1, index }, data };
         let commands: Vec<Command> = (self.index + 1..).zip(data).map(command).collect();
         self.index += BATCH;
-        let [one, two] = &mut self.machines;
-        let wanted = call(self.now, "`apply`", one.apply(commands.clone())).await?;
-        let found = call(self.now, "`apply`", two.apply(commands)).await?;
-        self.has_position &= required(one.applied().await, "`applied`")?.index == self.index;
+
+        let [reference, replica] = &mut self.machines;
+        let wanted = call(self.now, "`apply`", reference.apply(commands.clone())).await?;
+        let found = call(self.now, "`apply`", replica.apply(commands)).await?;
+
+        let applied = required(reference.applied().await, "`applied`")?;
+        if applied.index != self.index {
+            self.has_position = false;
+        }
         compare_responses(self.fixture, &found, &wanted, first, "a replica whose deadlines expire")
     }
 
-    /// Lets the next deadline expire, as a node does. Returns `false` if there is none.
-    async fn jump(&mut self, delay: Duration) -> Result<bool, Violation> {
-        let [deadline, other] = self.machines.each_ref().map(|machine| machine.next_deadline());
+    /// Advances the clock to `delay` after the next deadline, and lets that deadline expire on both
+    /// replicas, as a node does. Returns `false` if there is no deadline.
+    async fn expire_next_deadline(&mut self, delay: Duration) -> Result<bool, Violation> {
+        let [deadline, second_deadline] =
+            self.machines.each_ref().map(|machine| machine.next_deadline());
         ensure!(
-            deadline == other,
-            "`next_deadline` returned {other:?} on one replica, and {deadline:?} on the other; \
-             {USUAL_REASONS}"
+            deadline == second_deadline,
+            "`next_deadline` returned {second_deadline:?} on one replica, and {deadline:?} on the \
+             other; {USUAL_REASONS}"
         );
         let Some(deadline) = deadline.filter(|deadline| *deadline < NEVER) else {
             return Ok(false);
         };
+
+        // A state may remove only a part of what has expired, so call `expire` until the deadline
+        // changes.
         self.now = self.now.max(deadline) + delay;
         for _ in 0..MAX_CALLS {
-            (self.index, self.expirations) = (self.index + 1, self.expirations + 1);
+            self.index += 1;
+            self.expirations += 1;
             let at = LogId { term: 1, index: self.index };
             for machine in &mut self.machines {
                 call(self.now, "`expire`", machine.expire(at, self.now)).await?;
             }
+
             if self.machines[0].next_deadline() != Some(deadline) {
                 let stored = required(self.machines[0].applied().await, "`applied`")?;
                 ensure!(
@@ -105,9 +133,11 @@ impl Replicas<'_> {
                 );
                 return Ok(true);
             }
+
             // A state may wait until the deadline is in the past.
             self.now += TICK;
         }
+
         Err(Violation::new(format!(
             "`next_deadline` still returns the same time after {MAX_CALLS} calls of `expire`, so \
              a leader would append an entry at each tick; `expire` must remove what has expired"
@@ -118,8 +148,10 @@ impl Replicas<'_> {
         if !self.fixture.has_deterministic_snapshots() {
             return Ok(());
         }
-        let [one, two] = &mut self.machines;
-        let (wanted, found) = (capture(one).await?, capture(two).await?);
+
+        let [reference, replica] = &mut self.machines;
+        let wanted = capture(reference).await?;
+        let found = capture(replica).await?;
         let Some(difference) = self.fixture.state_difference(&found, &wanted) else {
             return Ok(());
         };

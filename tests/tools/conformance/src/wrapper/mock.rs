@@ -52,12 +52,13 @@ impl Mock {
 
     /// Records each command as a call, because a wrapper may split a batch.
     fn apply_all(&mut self, method: &str, commands: Vec<Command>) -> BoxResult<Vec<Bytes>> {
-        let apply = |command: Command| {
+        let mut responses = Vec::new();
+        for command in commands {
             self.call(method, &command)?;
             self.last_index = command.log_id.index;
-            Ok(format!("response {}", command.log_id).into())
-        };
-        commands.into_iter().map(apply).collect()
+            responses.push(format!("response {}", command.log_id).into());
+        }
+        Ok(responses)
     }
 
     /// Records a call of a method that can fail.

@@ -245,7 +245,8 @@ async fn forwards_snapshot(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
 async fn forwards_snapshot_size(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
     compare(&*fixture, "Snapshot::size", |machine, _| {
         Box::pin(async move {
-            let (mut snapshot, mut bytes) = (machine.snapshot().await?, Vec::new());
+            let mut snapshot = machine.snapshot().await?;
+            let mut bytes = Vec::new();
             let size = snapshot.size().await?;
             snapshot.write_to(&mut bytes).await?;
             // A wrapper may add bytes, if it also counts them.
@@ -298,15 +299,21 @@ async fn compare<T: Debug + PartialEq>(
     if fixture.changed_methods().contains(&method) {
         return not_applicable("the wrapper changes this method on purpose");
     }
+
     let command = |index| Command { log_id: LogId { index, ..AT }, data: fixture.command(index) };
     let commands = vec![command(AT.index), command(AT.index + 1)];
-    // A wrapper that returns a constant passes with at most one of these.
+
+    // Vary the results of the mock, so that a wrapper cannot pass by returning a constant.
     for results in [Results::Custom, Results::Default, Results::Error] {
-        let (direct, inner) = (Mock::new(method, results), Mock::new(method, results));
+        // Make the same call on a bare mock and on a wrapped mock.
+        let direct = Mock::new(method, results);
+        let inner = Mock::new(method, results);
         let wanted = run(fixture, Box::new(direct.clone()), commands.clone(), call).await;
-        let found =
-            run(fixture, fixture.wrap(Box::new(inner.clone())), commands.clone(), call).await;
-        let (sent, received) = (direct.calls(), inner.calls());
+        let wrapped = fixture.wrap(Box::new(inner.clone()));
+        let found = run(fixture, wrapped, commands.clone(), call).await;
+
+        let sent = direct.calls();
+        let received = inner.calls();
         ensure!(
             !received.is_empty(),
             "`{method}` did not reach the inner state machine; the result was {found:?}"
