@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kontiki::recovery::StoppedServer;
 use kontiki::runtime::Runtime as _;
-use kontiki::{DiskSpace, NodeId, RaftRole};
+use kontiki::{DiskSpace, NodeId, RaftRole, Status};
 use serde::Serialize;
 
 use crate::application::Application;
@@ -98,8 +98,10 @@ pub fn run_with_histories(options: &Options, plan: &Plan) -> (Report, Vec<Histor
         // The clients have used both clusters, as the guide admits, or have not finished.
         return (report, Vec::new());
     }
+
     let groups = cluster.groups.all().into_iter().map(|group| group.cluster);
-    (report, [cluster].into_iter().chain(groups).map(|one| one.checked_history()).collect())
+    let clusters = [cluster].into_iter().chain(groups);
+    (report, clusters.map(|cluster| cluster.checked_history()).collect())
 }
 
 pub(crate) fn run_workload(
@@ -120,6 +122,7 @@ fn run_cluster(cluster: &Arc<Cluster>, plan: &Plan) -> Report {
     execute(Run::new(Arc::clone(cluster)), plan)
 }
 
+/// Executes a plan, turns a panic into a violation, and collects the report.
 fn execute(mut run: Run, plan: &Plan) -> Report {
     let cluster = Arc::clone(&run.cluster);
     let executed = catch_unwind(AssertUnwindSafe(|| run.execute_plan(plan)));
@@ -129,13 +132,18 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
     if cluster.options.canary && stream(cluster.options.seed, Stream::Canary).u8(..100) == 0 {
         cluster.checker.violated(Invariant::Canary, "requested violation".to_owned());
     }
+
     let (counts, mut sometimes) = cluster.totals();
-    if cluster.sim.descriptors_exhausted() > 0 {
-        sometimes
-            .insert("a server ran out of file descriptors", cluster.sim.descriptors_exhausted());
+    let exhaustions = cluster.sim.descriptors_exhausted();
+    if exhaustions > 0 {
+        sometimes.insert("a server ran out of file descriptors", exhaustions);
     }
-    let limits = cluster.limits.all().into_iter().filter(|(_, limit)| limit.reached() > 0);
-    sometimes.extend(limits.map(|(name, limit)| (name, limit.reached())));
+    for (name, limit) in cluster.limits.all() {
+        if limit.reached() > 0 {
+            sometimes.insert(name, limit.reached());
+        }
+    }
+
     let with_labels = |violation: Violation| Violation {
         what: cluster.links.directory.with_labels(violation.what),
         ..violation
@@ -148,13 +156,16 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
         counts,
         sometimes,
     };
+
     cluster.end();
     report
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
+    if let Some(text) = panic.downcast_ref::<String>() {
+        return text.clone();
+    }
+    panic.downcast_ref::<&str>().copied().unwrap_or("a panic").to_owned()
 }
 
 /// The state of a run.
@@ -165,9 +176,10 @@ pub(crate) struct Run {
     end_ms: u64,
     /// A sequence of steps is in progress, which no other one may interrupt.
     is_in_scenario: bool,
-    /// Scheduled actions, by time in milliseconds.
+    /// Scheduled actions, by their time in milliseconds and their sequence number.
     schedule: BTreeMap<(u64, u64), Action>,
-    count: u64,
+    /// The sequence number of the action that was scheduled last.
+    last_sequence: u64,
     /// The time for which each server stays down after its process has ended, in milliseconds.
     outages: BTreeMap<u64, u64>,
     /// A server that has moved to another address.
@@ -176,11 +188,13 @@ pub(crate) struct Run {
     stopped: Option<(u64, StoppedServer)>,
     /// The image to which each server will be set back.
     images: BTreeMap<u64, Image>,
+    /// Tells the clients to stop.
     stop: Arc<AtomicBool>,
     /// The run ends as soon as the healed cluster serves and agrees.
     is_brief: bool,
 }
 
+/// Something that a run does at a scheduled time.
 pub(crate) enum Action {
     /// Starts a corrected release of the application.
     Correct,
@@ -216,7 +230,7 @@ impl Run {
             end_ms: 0,
             is_in_scenario: false,
             schedule: BTreeMap::new(),
-            count: 0,
+            last_sequence: 0,
             outages: BTreeMap::new(),
             moving: None,
             stopped: None,
@@ -229,17 +243,12 @@ impl Run {
     /// Executes the whole run. Ends early at a violation.
     fn execute_plan(&mut self, plan: &Plan) {
         let options = self.cluster.options.clone();
-        if options.has(Kind::Message) && options.loss_ppm + options.duplication_ppm > 0 {
-            self.cluster.checker.sometimes("messages were lost or duplicated");
+        self.record_options();
+
+        // Form the cluster before any planned fault begins.
+        for n in 1..=options.voters {
+            self.cluster.start(n);
         }
-        match options.voters {
-            1 => self.cluster.checker.sometimes("a cluster had one voter"),
-            even if even.is_multiple_of(2) => {
-                self.cluster.checker.sometimes("a cluster had an even number of voters")
-            }
-            _ => {}
-        }
-        (1..=options.voters).for_each(|n| self.cluster.start(n));
         let within = 50 * options.election_timeout() + options.max_connection_time();
         if !self.until(within, |run| run.cluster.leader().is_some()) {
             return self.violated(Invariant::Progress, "no leader was elected");
@@ -247,6 +256,43 @@ impl Run {
         if options.groups > 0 {
             self.create_groups();
         }
+
+        self.start_actors();
+        self.run_faults(plan);
+        if self.is_over() || self.ends_with_split_brain() {
+            return;
+        }
+
+        // End the faults, and run the final checks that fit this kind of run.
+        if self.may_exceed_budget() {
+            self.finish_with_hidden_disks();
+        } else if options.groups > 0 {
+            self.finish_groups();
+        } else if self.is_brief {
+            self.finish_briefly();
+        } else if options.is_short {
+            self.finish_short_run();
+        } else {
+            self.finish();
+        }
+    }
+
+    /// Records the situations that follow from the options alone.
+    fn record_options(&self) {
+        let options = &self.cluster.options;
+        if options.has(Kind::Message) && options.loss_ppm + options.duplication_ppm > 0 {
+            self.cluster.checker.sometimes("messages were lost or duplicated");
+        }
+        if options.voters == 1 {
+            self.cluster.checker.sometimes("a cluster had one voter");
+        } else if options.voters.is_multiple_of(2) {
+            self.cluster.checker.sometimes("a cluster had an even number of voters");
+        }
+    }
+
+    /// Starts the clients, and the operators and unknown hosts that the options ask for.
+    fn start_actors(&self) {
+        let options = &self.cluster.options;
         for number in 1..=options.clients {
             let stop = Arc::clone(&self.stop);
             let process = self.cluster.sim.process(CLIENTS + number);
@@ -255,6 +301,7 @@ impl Run {
                 _ => Box::pin(Arc::clone(&self.cluster).use_groups(number, stop)),
             });
         }
+
         if let Some(min_quorum) = options.min_quorum {
             let operator = Arc::clone(&self.cluster);
             self.cluster.operate(async move { operator.remove_failed_servers(min_quorum).await });
@@ -263,29 +310,30 @@ impl Run {
             let operator = Arc::clone(&self.cluster).operate_over_http();
             self.cluster.sim.process(crate::operator::OPERATOR).spawn(Box::pin(operator));
         }
+
         if options.network.is_streams() && options.unknown_host_ms > 0 {
             let hosts = Arc::clone(&self.cluster).start_unknown_hosts(Arc::clone(&self.stop));
             self.cluster.sim.process(0).spawn(Box::pin(hosts));
         }
+    }
+
+    /// Schedules the faults of the plan, and advances the time until the period of faults ends.
+    fn run_faults(&mut self, plan: &Plan) {
         let began = self.now_ms();
         for timed in &plan.faults {
             self.schedule_at(began + timed.at_ms, Action::Fault(timed.fault.clone()));
         }
-        self.end_ms = began + options.faults_ms;
-        // Only a run with hidden disks has something left to check in a second cluster.
-        let has_split =
-            |run: &Self| run.cluster.checker.has_second_cluster() && !run.may_exceed_budget();
-        while self.now_ms() < self.end_ms && !self.is_over() && !has_split(self) {
+
+        self.end_ms = began + self.cluster.options.faults_ms;
+        while self.now_ms() < self.end_ms && !self.is_over() && !self.ends_with_split_brain() {
             self.step(self.end_ms);
         }
-        match options.groups {
-            _ if self.is_over() || has_split(self) => {}
-            _ if self.may_exceed_budget() => self.finish_with_hidden_disks(),
-            0 if self.is_brief => self.finish_briefly(),
-            0 if options.is_short => self.finish_short_run(),
-            0 => self.finish(),
-            _ => self.finish_groups(),
-        }
+    }
+
+    /// Returns whether the run ends because a second cluster has formed. Only a run with hidden
+    /// disks has something left to check then.
+    fn ends_with_split_brain(&self) -> bool {
+        self.cluster.checker.has_second_cluster() && !self.may_exceed_budget()
     }
 
     /// Advances the time to the next scheduled action, or by a short interval.
@@ -294,6 +342,7 @@ impl Run {
         if now > MAX_RUN_MS || self.cluster.checker.counts().messages > MAX_MESSAGES {
             return self.violated(Invariant::Progress, "the run does not end");
         }
+
         let next = self.schedule.first_key_value().map_or(u64::MAX, |((ms, _), _)| *ms);
         let observe_every_ms = match self.cluster.options.groups {
             0 if !self.is_brief => OBSERVE_EVERY_MS,
@@ -302,6 +351,8 @@ impl Run {
         let until = next.min(end_ms).min(now + observe_every_ms).max(now + 1);
         self.cluster.sim.run_for(Duration::from_millis(until - now));
         self.observe();
+
+        // Execute the actions that are due.
         while let Some(entry) = self.schedule.first_entry()
             && entry.key().0 <= until
         {
@@ -318,7 +369,7 @@ impl Run {
             if !cluster.exit(n) {
                 cluster.end_failed(n);
             }
-            self.outages.entry(n).or_insert(500);
+            self.outages.entry(n).or_insert(DEFAULT_DOWN_MS);
             self.schedule_restart(n);
         }
         for n in cluster.ended_processes() {
@@ -329,14 +380,17 @@ impl Run {
             self.cluster.sim.kill(n);
             self.replace(n);
         }
+
         cluster.observe_status();
         self.readmit_failed_servers();
-        self.plugins.clone().into_iter().for_each(|plugin| (plugin.check)(self));
+        for plugin in self.plugins.clone() {
+            (plugin.check)(self);
+        }
     }
 
     fn schedule_restart(&mut self, n: u64) {
-        let down = self.outages.remove(&n).unwrap_or(500);
-        self.schedule_at(self.now_ms() + down, Action::Start(n));
+        let down_ms = self.outages.remove(&n).unwrap_or(DEFAULT_DOWN_MS);
+        self.schedule_at(self.now_ms() + down_ms, Action::Start(n));
     }
 
     /// Erases a server that is down. It returns with a new id.
@@ -351,6 +405,7 @@ impl Run {
         if self.cluster.options.has(Kind::Wipe) {
             self.cluster.checker.sometimes("a server lost its data");
         }
+
         if self.cluster.replaces_lost_servers() {
             return self.schedule_at(self.now_ms() + off_ms, Action::Start(n));
         }
@@ -359,11 +414,18 @@ impl Run {
     }
 
     pub(crate) fn schedule_at(&mut self, at_ms: u64, action: Action) {
-        self.count += 1;
-        self.schedule.insert((at_ms, self.count), action);
+        self.last_sequence += 1;
+        self.schedule.insert((at_ms, self.last_sequence), action);
+    }
+
+    /// Lets time pass, while scheduled actions and checks continue.
+    pub(crate) fn run_for(&mut self, duration: Duration) {
+        self.until(duration, |_| false);
     }
 
     /// Runs until `condition` is true. Returns `false` if this takes longer than `within`.
+    ///
+    /// Also returns `true` as soon as the run [is over](Self::is_over).
     pub(crate) fn until(&mut self, within: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let end = self.now_ms() + u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
         while !self.is_over() {
@@ -378,6 +440,7 @@ impl Run {
         true
     }
 
+    /// Returns whether a violation or an admitted quorum loss has ended the run.
     pub(crate) fn is_over(&self) -> bool {
         self.cluster.checker.violation().is_some() || self.cluster.checker.has_lost_quorum()
     }
@@ -400,14 +463,16 @@ impl Cluster {
     /// Returns the leader that can serve and has the highest term of all members.
     pub(crate) fn leader(&self) -> Option<u64> {
         let membership = self.checker.membership();
-        let member = |n: &u64| membership.member(self.id(*n)).is_some();
-        let up = self.numbers(|state| state == State::Up);
-        let statuses = up.into_iter().filter(|n| membership.index() == 0 || member(n));
-        let statuses = statuses.filter_map(|n| Some((n, self.raft(n)?.status())));
-        let statuses: Vec<_> =
-            statuses.filter(|(_, status)| status.stop_reason.is_none()).collect();
+        let statuses: Vec<_> = self
+            .numbers(|state| state == State::Up)
+            .into_iter()
+            .filter(|&n| membership.index() == 0 || membership.member(self.id(n)).is_some())
+            .filter_map(|n| Some((n, self.raft(n)?.status())))
+            .filter(|(_, status)| status.stop_reason.is_none())
+            .collect();
+
         let term = statuses.iter().map(|(_, status)| status.term).max()?;
-        let leads = |status: &kontiki::Status| status.can_serve && status.term == term;
+        let leads = |status: &Status| status.can_serve && status.term == term;
         statuses.into_iter().find(|(_, status)| leads(status)).map(|(n, _)| n)
     }
 
@@ -415,40 +480,50 @@ impl Cluster {
     pub(crate) fn observe_status(&self) {
         let mut leaders = 0;
         for n in self.numbers(|state| state == State::Up) {
-            if let Some(raft) = self.raft(n) {
-                let status = raft.status();
-                if status.counters.lease_reads > 0 {
-                    self.checker.sometimes("a lease confirmed reads");
-                }
-                if status.counters.state_comparisons > 0 {
-                    self.checker.sometimes("states were compared");
-                }
-                if status.snapshot_error.is_some() && !self.application.can_save_state() {
-                    self.checker.sometimes("an unreadable state was reported");
-                }
-                if status.is_asleep {
-                    self.checker.sometimes("a replica slept");
-                }
-                if status.stalled_at.is_some() {
-                    self.checker.sometimes("a hanging command was detected");
-                }
-                if status.disk_space == DiskSpace::Full {
-                    self.checker.disk_is_full(status.id);
-                }
-                self.checker.observe_space(&status, self.options.volume_bytes());
-                if status.disk_stalled_since.is_some() {
-                    self.checker.sometimes("a stalled disk was detected");
-                }
-                if status.can_serve && status.member().is_some_and(|member| member.priority > 0) {
-                    self.checker.sometimes("a preferred server led");
-                }
-                leaders += usize::from(status.role == RaftRole::Leader);
-                let now = self.sim.process(n).now();
-                self.checker.status(&status, now, self.disk_failed(n));
+            let Some(raft) = self.raft(n) else { continue };
+            let status = raft.status();
+            self.record_situations(&status);
+            if status.role == RaftRole::Leader {
+                leaders += 1;
             }
+
+            let now = self.sim.process(n).now();
+            self.checker.status(&status, now, self.disk_failed(n));
         }
+
         if leaders > 1 {
             self.checker.sometimes("two servers led at once, in different terms");
+        }
+    }
+
+    /// Tells the checker which noteworthy situations the status of a node shows.
+    fn record_situations(&self, status: &Status) {
+        if status.counters.lease_reads > 0 {
+            self.checker.sometimes("a lease confirmed reads");
+        }
+        if status.counters.state_comparisons > 0 {
+            self.checker.sometimes("states were compared");
+        }
+        if status.snapshot_error.is_some() && !self.application.can_save_state() {
+            self.checker.sometimes("an unreadable state was reported");
+        }
+        if status.is_asleep {
+            self.checker.sometimes("a replica slept");
+        }
+        if status.stalled_at.is_some() {
+            self.checker.sometimes("a hanging command was detected");
+        }
+
+        if status.disk_space == DiskSpace::Full {
+            self.checker.disk_is_full(status.id);
+        }
+        self.checker.observe_space(status, self.options.volume_bytes());
+        if status.disk_stalled_since.is_some() {
+            self.checker.sometimes("a stalled disk was detected");
+        }
+
+        if status.can_serve && status.member().is_some_and(|member| member.priority > 0) {
+            self.checker.sometimes("a preferred server led");
         }
     }
 
@@ -457,32 +532,9 @@ impl Cluster {
         let mut lines = vec![describe_members(&self.checker.membership())];
         for n in self.options.servers() {
             let state = self.state(n);
-            let status = self.raft(n).map(|raft| raft.status());
-            let line = status.map(|s| {
-                format!(
-                    "{:?} term {} leader {:?} last {} commit {} applied {} snapshot {} \
-                     removed {:?} stopped {:?} witness {:?} lost {:?} join {:?} disk {:?} {:?}",
-                    s.role,
-                    s.term,
-                    s.leader,
-                    s.last,
-                    s.commit,
-                    s.applied,
-                    s.snapshot,
-                    s.removed,
-                    s.stop_reason,
-                    s.witness,
-                    s.lost_disks,
-                    s.join_error,
-                    s.disk_space,
-                    s.snapshot_error
-                )
-            });
-            lines.push(format!(
-                "server {n} ({}) {state:?} {}",
-                self.id(n),
-                line.unwrap_or_default()
-            ));
+            let status =
+                self.raft(n).map(|raft| describe_status(&raft.status())).unwrap_or_default();
+            lines.push(format!("server {n} ({}) {state:?} {status}", self.id(n)));
         }
         lines.join("\n")
     }
@@ -493,12 +545,40 @@ impl Cluster {
             self.sim.kill(n);
             self.process_ended(n);
         }
+
         // A task that is left keeps the cluster, and the cluster keeps the simulation.
         let last = (CLIENTS + self.options.clients).max(end::FINAL_CLIENT + 1);
-        (0..=last).filter(|n| self.sim.tasks(*n) > 0).for_each(|n| self.sim.kill(n));
+        for n in 0..=last {
+            if self.sim.tasks(n) > 0 {
+                self.sim.kill(n);
+            }
+        }
     }
 }
 
+fn describe_status(status: &Status) -> String {
+    format!(
+        "{:?} term {} leader {:?} last {} commit {} applied {} snapshot {} \
+         removed {:?} stopped {:?} witness {:?} lost {:?} join {:?} disk {:?} {:?}",
+        status.role,
+        status.term,
+        status.leader,
+        status.last,
+        status.commit,
+        status.applied,
+        status.snapshot,
+        status.removed,
+        status.stop_reason,
+        status.witness,
+        status.lost_disks,
+        status.join_error,
+        status.disk_space,
+        status.snapshot_error
+    )
+}
+
+/// The time for which a server stays down if no fault has set another one, in milliseconds.
+const DEFAULT_DOWN_MS: u64 = 500;
 /// The interval in which the status of all servers is checked, in milliseconds.
 const OBSERVE_EVERY_MS: u64 = 25;
 /// The same, if each server has many groups, or if the run is brief.

@@ -26,6 +26,7 @@ impl Run {
         if cluster.lost_members().into_iter().any(|id| cluster.checker.is_damaged(id)) {
             return;
         }
+
         // The check reserves nothing, so the operators must not begin another change.
         cluster.holds_changes.store(true, Ordering::Relaxed);
         let timeout = cluster.options.election_timeout();
@@ -33,14 +34,18 @@ impl Run {
             run.cluster.leader().is_some()
                 && run.cluster.requested_changes.load(Ordering::Relaxed) == 0
         };
+
         if self.until(20 * timeout, is_ready)
             && let Some(n) = self.choose_server(target)
         {
-            let old = replaces.and_then(|(old, us)| Some((self.choose_server(old)?, us)));
-            if self.as_operator(Arc::clone(&cluster).stop_if_permitted(n, old)) {
+            let replaced =
+                replaces.and_then(|(old, delay_us)| Some((self.choose_server(old)?, delay_us)));
+            let has_stopped = self.as_operator(Arc::clone(&cluster).stop_if_permitted(n, replaced));
+            if has_stopped {
                 self.check_without(n);
             }
         }
+
         cluster.holds_changes.store(false, Ordering::Relaxed);
     }
 
@@ -50,7 +55,12 @@ impl Run {
         let is_idle = cluster.requested_changes.load(Ordering::Relaxed) == 0;
         // A pair and a group need more than a quorum of running servers, which `may_stop` checks.
         let is_plain = !cluster.options.witness && cluster.options.groups == 0;
-        if is_idle && is_plain && !self.has_loss() && self.can_lose(&[n]) && cluster.kill(n) {
+        if !is_idle || !is_plain || self.has_loss() || !self.can_lose(&[n]) {
+            return;
+        }
+
+        let was_running = cluster.kill(n);
+        if was_running {
             cluster.holds_changes.store(true, Ordering::Relaxed);
             self.check_without(n);
             cluster.holds_changes.store(false, Ordering::Relaxed);
@@ -67,6 +77,7 @@ impl Run {
         spawn(&self.cluster.sim.process(OPERATOR), async move {
             let _ = reported.set(work.await);
         });
+
         self.until(100 * self.cluster.options.election_timeout(), |_| result.get().is_some());
         self.cluster.sim.kill(OPERATOR);
         result.get() == Some(&true)
@@ -75,12 +86,14 @@ impl Run {
     /// Lets a spare server join, and keeps it a learner.
     fn add_learner(&mut self) {
         let cluster = Arc::clone(&self.cluster);
-        let (members, timeout) = (cluster.running_members(), cluster.options.election_timeout());
+        let members = cluster.running_members();
+        let timeout = cluster.options.election_timeout();
         let has_learner = members.len() > cluster.running_voters().len();
-        let Some(server) = cluster.options.servers().find(|n| !members.contains(n) && !has_learner)
-        else {
+        if has_learner {
             return;
-        };
+        }
+        let Some(server) = cluster.options.servers().find(|n| !members.contains(n)) else { return };
+
         self.fault(Fault::Add { server }, self.now_ms());
         self.until(20 * timeout, |run| run.cluster.has_settled_members());
         if !cluster.checker.membership().has_witness() {
@@ -89,10 +102,11 @@ impl Run {
         }
     }
 
+    /// Checks that the cluster is available while server `n` is off, and then starts the server.
     fn check_without(&mut self, n: u64) {
         self.cluster.checker.sometimes("a server stayed off in the middle of a run");
         // The first command could be committed before the others have noticed anything.
-        self.until(2 * self.cluster.options.election_timeout(), |_| false);
+        self.run_for(2 * self.cluster.options.election_timeout());
         if self.cluster.options.groups > 0 {
             self.check_that_all_serve(4 * self.cluster.time_to_serve());
         } else if !self.commits() {
@@ -104,33 +118,47 @@ impl Run {
 }
 
 impl Cluster {
-    /// Kills a server directly after a successful check. Returns whether it has done so.
+    /// Kills server `n` directly after `may_stop` has permitted it, and returns whether it was
+    /// killed. `replaces` names a voter that a learner begins to replace first, and the
+    /// microseconds from that request to the kill.
     async fn stop_if_permitted(self: Arc<Self>, n: u64, replaces: Option<(u64, u64)>) -> bool {
         let members = self.checker.membership();
         let is_learner =
-            |n: &u64| members.member(self.id(*n)).is_some_and(|one| one.role != Role::Voter);
+            |n: &u64| members.member(self.id(*n)).is_some_and(|member| member.role != Role::Voter);
         let learner = self.running_members().into_iter().find(is_learner);
-        let replacement = replaces.zip(learner).filter(|_| self.options.groups == 0);
+        let replacement = match (replaces, learner) {
+            (Some((old, delay_us)), Some(new)) if self.options.groups == 0 => {
+                Some((old, new, delay_us))
+            }
+            _ => None,
+        };
+
         // A replacement must tolerate the failure of any server, if the cluster did before.
         let checked = if replacement.is_some() { self.running_voters() } else { Vec::new() };
-        for n in checked.into_iter().chain([n]) {
-            if !self.may_stop(n).await {
+        for server in checked.into_iter().chain([n]) {
+            if !self.may_stop(server).await {
                 return false;
             }
         }
+
+        // Begin the replacement, so that the server fails while it is in progress.
         let is_whole = self.running_members().len() == members.members().count();
-        if let Some(((old, us), new)) = replacement.filter(|_| is_whole && self.agrees_on(&members))
+        if let Some((old, new, delay_us)) = replacement
+            && is_whole
+            && self.agrees_on(&members)
         {
             self.checker.sometimes("a server stayed off during a replacement");
             let change = Change::Replace { old: self.id(old), new: self.member(new) };
-            let (operator, clock) = (Arc::clone(&self), self.sim.process(0));
+            let operator = Arc::clone(&self);
+            let clock = self.sim.process(0);
             self.operate(async move { drop(operator.request_change(change).await) });
-            clock.timer(clock.now() + Duration::from_micros(us)).await;
+            clock.timer(clock.now() + Duration::from_micros(delay_us)).await;
             // A new partner that is too slow for the leader counts as failed, as the status says.
             if !self.options.is_fast() && self.works_alone() {
                 return false;
             }
         }
+
         self.checker.note(|| format!("server {n} stays off"));
         self.kill(n)
     }
@@ -148,8 +176,8 @@ impl Cluster {
 
     /// Returns whether all running members have this membership, and no other change is planned.
     fn agrees_on(&self, members: &Membership) -> bool {
-        let has_it = |n| self.raft(n).is_some_and(|raft| raft.status().membership == *members);
-        !is_changing(members) && self.running_members().into_iter().all(has_it)
+        let is_current = |n| self.raft(n).is_some_and(|raft| raft.status().membership == *members);
+        !is_changing(members) && self.running_members().into_iter().all(is_current)
     }
 }
 

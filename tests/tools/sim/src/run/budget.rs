@@ -13,14 +13,16 @@ impl Run {
     /// addition to those that are lost already. "Half or more of the voters lose their disks" in
     /// Guarantees admits the other cases.
     pub(crate) fn can_lose(&self, servers: &[u64]) -> bool {
-        let groups = self.cluster.possible_groups().into_iter();
+        let groups = self.cluster.possible_groups();
         // The replicas of a server are known to be lost only at its next start.
-        let is_known = self.cluster.options.groups == 0 || !self.has_loss();
+        let are_losses_known = self.cluster.options.groups == 0 || !self.has_loss();
         // A new group with two replicas could be placed on the lost server, and would never form.
-        let is_known = is_known && !self.cluster.options.has_small_groups;
+        let has_small_groups = self.cluster.options.has_small_groups;
+
         self.can_lose_catalog(servers)
-            && is_known
-            && groups.map(|group| group.cluster).all(|one| one.has_quorum_without(servers))
+            && are_losses_known
+            && !has_small_groups
+            && groups.iter().all(|group| group.cluster.has_quorum_without(servers))
     }
 
     /// Like [`can_lose`](Self::can_lose), without the groups.
@@ -30,6 +32,7 @@ impl Run {
         if !servers.iter().all(is_idle) || self.is_moving() || cluster.has_pending_change() {
             return false;
         }
+
         // While the record is closed, both servers have everything, and the witness elects either.
         let is_pair = servers.len() == 1 && !self.has_loss() && cluster.ready_pair().is_some();
         is_pair || cluster.has_quorum_without(servers)

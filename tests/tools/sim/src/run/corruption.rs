@@ -9,7 +9,8 @@ use crate::checker::Invariant;
 use crate::plan::Fault;
 
 impl Run {
-    /// Damages synced data on the disk of a server.
+    /// Kills a server, corrupts durable data on its disk, and schedules its restart. Does nothing
+    /// unless the cluster survives the loss of this server.
     pub(super) fn damage(&mut self, fault: &Fault, now: u64) {
         let (Fault::BitFlip { server }
         | Fault::FileVanishes { server }
@@ -20,6 +21,7 @@ impl Run {
         if !self.can_lose(&[server]) {
             return;
         }
+
         let cluster = Arc::clone(&self.cluster);
         cluster.kill(server);
         let process = cluster.sim.process(server);
@@ -28,19 +30,24 @@ impl Run {
             // Sometimes damage the snapshots first, because there are fewer of them.
             directories.reverse();
         }
-        let mut each = directories.iter();
-        let (damaged, what) = match fault {
-            Fault::FileVanishes { .. } => (each.any(|files| files.lose_file()), "a file was lost"),
-            Fault::Misdirected { .. } => {
-                (each.any(|files| files.misplace_sector()), "a sector was misplaced")
+
+        // Corrupt only the first directory that has suitable data.
+        let mut candidates = directories.iter();
+        let (is_corrupt, situation) = match fault {
+            Fault::FileVanishes { .. } => {
+                (candidates.any(|files| files.lose_file()), "a file was lost")
             }
-            _ => (each.any(|files| files.flip_bit("")), "a bit was flipped on a disk"),
+            Fault::Misdirected { .. } => {
+                (candidates.any(|files| files.misplace_sector()), "a sector was misplaced")
+            }
+            _ => (candidates.any(|files| files.flip_bit("")), "a bit was flipped on a disk"),
         };
-        if damaged {
-            cluster.checker.sometimes(what);
-            let is_one_bit = matches!(fault, Fault::BitFlip { .. });
-            self.note_corruption(server, if is_one_bit { 1 } else { usize::MAX });
+        if is_corrupt {
+            cluster.checker.sometimes(situation);
+            let max_records = if matches!(fault, Fault::BitFlip { .. }) { 1 } else { usize::MAX };
+            self.note_corruption(server, max_records);
         }
+
         self.schedule_at(now + 100, Action::Start(server));
     }
 
@@ -49,46 +56,64 @@ impl Run {
         if self.cluster.options.disks.scrub_timeouts == 0 {
             return;
         }
-        match must_heal && !self.has_loss() {
-            true => self.without_other_faults(|run| run.check_healing(n)),
-            false => drop(self.flip_while_running(n)),
+        if must_heal && !self.has_loss() {
+            self.without_other_faults(|run| run.check_healing(n));
+        } else {
+            self.flip_while_running(n);
         }
     }
 
     /// Returns the node of the server if a bit was flipped.
     fn flip_while_running(&self, n: u64) -> Option<kontiki::Raft> {
-        let (cluster, process) = (&self.cluster, self.cluster.sim.process(n));
-        let raft = cluster.raft(n).filter(|_| !cluster.uses_path(n) && self.can_lose(&[n]))?;
-        cluster.checker.membership().member(raft.id())?;
+        let cluster = &self.cluster;
+        let process = self.cluster.sim.process(n);
+        let raft = cluster.raft(n)?;
+        let is_member = cluster.checker.membership().member(raft.id()).is_some();
+        if cluster.uses_path(n) || !self.can_lose(&[n]) || !is_member {
+            return None;
+        }
+
         let [log, snapshots] = cluster.directories(n, &process);
         // The snapshots of a host's catalog begin with a key of zeros.
         let prefix = if cluster.options.groups > 0 { "0000000000000000" } else { "snapshot-" };
-        let is_flipped = match process.random().is_multiple_of(3) {
-            true => snapshots.flip_bit_below_cache(prefix),
-            false => log.flip_bit_below_cache("log-"),
+        let hits_snapshot = process.random().is_multiple_of(3);
+        let is_flipped = if hits_snapshot {
+            snapshots.flip_bit_below_cache(prefix)
+        } else {
+            log.flip_bit_below_cache("log-")
         };
-        is_flipped.then(|| self.note_corruption(n, 1)).map(|()| raft)
+        if !is_flipped {
+            return None;
+        }
+
+        self.note_corruption(n, 1);
+        Some(raft)
     }
 
+    /// Flips a bit on the disk of a running server, which must then heal its disk or stop.
     fn check_healing(&mut self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
         let Some(raft) = self.flip_while_running(n) else { return };
         let before = raft.status().counters;
+
         // An unreadable entry that is not applied yet stops the server.
         let runs = |run: &Self| {
             let status = raft.status();
             let is_member = run.cluster.checker.membership().member(status.id).is_some();
             run.cluster.raft(n).is_some() && status.stop_reason.is_none() && is_member
         };
-        // The pass that is in progress may have read the bit already.
+        // Wait for two passes of scrubbing, because the pass in progress may be past the bit
+        // already.
         let is_done = |run: &Self| {
             let status = raft.status();
-            !runs(run) || status.counters.scrubs > before.scrubs + 1 && !status.has_corrupt_files
+            let is_scrubbed = status.counters.scrubs > before.scrubs + 1;
+            !runs(run) || (is_scrubbed && !status.has_corrupt_files)
         };
         let within = 100 * cluster.options.election_timeout() + cluster.options.max_start_time();
         if !self.until_progress_ends(within, is_done) {
             return self.violated(Invariant::DamageFound, &format!("server {n} does not heal"));
         }
+
         if runs(self) {
             if raft.status().counters.corrupt_files > before.corrupt_files {
                 cluster.checker.sometimes("scrubbing healed a disk");

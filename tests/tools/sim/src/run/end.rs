@@ -3,7 +3,7 @@
 
 use std::future::Future as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -23,16 +23,20 @@ use crate::random::{Stream, stream};
 use crate::trials::Trial;
 
 impl Run {
+    /// Ends all faults, and runs all checks of the healed cluster.
     pub(crate) fn finish(&mut self) {
         if self.cluster.options.is_overloaded {
             self.cluster.checker.check_shares(self.cluster.options.voters);
         }
+
+        // Replace the random faults with faults of only a minority.
         self.heal();
         self.cluster.checker.stop_leases();
         self.disturb_minority();
         self.heal();
         self.check_features();
         self.keep_minority_down();
+
         let timeout = self.cluster.options.election_timeout();
         // The servers may have to look up each other first.
         let connecting = 2 * Duration::from_millis(self.cluster.options.lookup_ms);
@@ -42,7 +46,9 @@ impl Run {
             return self
                 .violated(Invariant::Progress, "there is no leader after all faults have ended");
         }
-        self.stop.store(true, Ordering::Relaxed);
+
+        // The cluster must serve requests, and all servers must reach the same state.
+        self.stop_clients();
         if !self.serves(&[]) {
             return self.violated(Invariant::Progress, "the healed cluster does not serve");
         }
@@ -51,6 +57,8 @@ impl Run {
                 .violated(Invariant::Progress, "the servers of the healed cluster do not agree");
         }
         self.check_states();
+
+        // Test the idle cluster.
         self.end_leases(&[Arc::clone(&self.cluster)]);
         self.check_each_member();
         self.check_quiet();
@@ -58,22 +66,34 @@ impl Run {
         self.kill_successor();
         self.exceed_pending_limit();
         self.find_leader();
+        self.shut_down_and_recover();
+    }
+
+    /// Shuts the cluster down, checks its history, and tests one kind of disaster recovery.
+    fn shut_down_and_recover(&mut self) {
         let mut rng = stream(self.cluster.options.seed, Stream::Recovery);
-        let (recovers, restores) = (rng.bool(), rng.u8(..3) == 0);
-        let backup = restores.then(|| self.back_up()).flatten();
+        let recovers = rng.bool();
+        let restores = rng.u8(..3) == 0;
+        let backup = if restores { self.back_up() } else { None };
+
         self.shut_down();
         if !self.is_over() {
             self.cluster.check_history();
         }
-        match backup {
-            _ if self.is_over() => {}
-            // Only fixed ids can form a cluster again.
-            _ if !recovers && !self.cluster.options.has_list && !self.cluster.options.witness => {
-                self.reform_cluster()
-            }
-            Some(backup) => self.restore_offline(backup),
-            None => self.recover_cluster(),
+        if self.is_over() {
+            return;
         }
+
+        // Only fixed ids can form a cluster again.
+        let can_form_again = !self.cluster.options.has_list && !self.cluster.options.witness;
+        if !recovers && can_form_again {
+            self.reform_cluster();
+        } else if let Some(backup) = backup {
+            self.restore_offline(backup);
+        } else {
+            self.recover_cluster();
+        }
+
         if self.has_trial(Trial::OldImages) {
             self.restore_old_images();
         }
@@ -83,7 +103,8 @@ impl Run {
     pub(crate) fn finish_briefly(&mut self) {
         self.heal();
         self.check_features();
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_clients();
+
         if !self.serves(&[]) {
             self.violated(Invariant::Progress, "the healed cluster does not serve");
         } else if !self.reaches_agreement() {
@@ -115,21 +136,28 @@ impl Run {
 
     /// Returns whether some server commits a new command soon.
     pub(crate) fn commits(&mut self) -> bool {
-        let (cluster, done) = (Arc::clone(&self.cluster), Arc::new(AtomicU64::new(0)));
-        let (mut client, counted) = (cluster.new_old_client(), Arc::clone(&done));
+        let cluster = Arc::clone(&self.cluster);
+        let mut client = cluster.new_old_client();
+        let is_done = Arc::new(AtomicBool::new(false));
+        let has_committed = Arc::clone(&is_done);
         spawn(&self.cluster.sim.process(0), async move {
-            while counted.load(Ordering::Relaxed) == 0 {
+            loop {
                 let up = cluster.numbers(|state| state == State::Up).into_iter();
-                let leader = up.filter_map(|n| cluster.raft(n)).find(|one| one.status().can_serve);
-                match leader {
-                    Some(raft) if client.write(&raft).await => counted.store(1, Ordering::Relaxed),
-                    _ => client.pause(cluster.options.tick_ms).await,
+                let leader =
+                    up.filter_map(|n| cluster.raft(n)).find(|raft| raft.status().can_serve);
+                if let Some(raft) = &leader
+                    && client.write(raft).await
+                {
+                    has_committed.store(true, Ordering::Relaxed);
+                    return;
                 }
+                client.pause(cluster.options.tick_ms).await;
             }
         });
+
         let options = &self.cluster.options;
         let within = 40 * options.election_timeout() + options.max_start_time();
-        self.until_progress_ends(within, |_| done.load(Ordering::Relaxed) > 0)
+        self.until_progress_ends(within, |_| is_done.load(Ordering::Relaxed))
     }
 
     /// Waits until all servers agree. On slow links a follower may need a long time, but it must
@@ -154,7 +182,8 @@ impl Run {
             if self.until(within, &condition) {
                 return true;
             }
-            let before = std::mem::replace(&mut progress, self.progress());
+            let before = progress;
+            progress = self.progress();
             if progress == before {
                 return false;
             }
@@ -165,12 +194,17 @@ impl Run {
     /// Checks that the open leases of these clusters expire without a request, and not much too
     /// late.
     pub(crate) fn end_leases(&mut self, clusters: &[Arc<Cluster>]) {
-        clusters.iter().for_each(|cluster| cluster.checker.stop_leases());
-        let longest = || clusters.iter().filter_map(|one| one.checker.longest_lease()).max();
+        for cluster in clusters {
+            cluster.checker.stop_leases();
+        }
+
+        let longest =
+            || clusters.iter().filter_map(|cluster| cluster.checker.longest_lease()).max();
         let options = &self.cluster.options;
         // A leader that takes a snapshot, or is replaced by a preferred one, loses some time.
-        let late = Duration::from_millis(4 * options.snapshot_ms + options.max_lease_ms / 10);
-        let late = late + 20 * options.election_timeout();
+        let tolerance = Duration::from_millis(4 * options.snapshot_ms + options.max_lease_ms / 10)
+            + 20 * options.election_timeout();
+
         // A command that is still on its way may begin a longer lease.
         let mut awaited = Duration::ZERO;
         while let Some(duration) = longest() {
@@ -179,14 +213,14 @@ impl Run {
                 return self.violated(Invariant::Progress, &what);
             }
             awaited = duration;
-            self.until(duration + late, |_| longest().is_none());
+            self.until(duration + tolerance, |_| longest().is_none());
         }
     }
 
     /// Checks that all members have the same state and belong to the same cluster.
     fn check_states(&self) {
-        if let Some((one, two)) = self.cluster.different_states() {
-            let what = format!("the states of servers {one} and {two} differ");
+        if let Some((first, second)) = self.cluster.different_states() {
+            let what = format!("the states of servers {first} and {second} differ");
             self.violated(Invariant::StateMachineSafety, &what);
         }
     }
@@ -194,12 +228,10 @@ impl Run {
     /// Checks that each member that is up can lead, and that it executes requests and changes.
     fn check_each_member(&self) {
         let cluster = &self.cluster;
-        let members = cluster.checker.membership();
-        let is_member = |n: &u64| members.member(cluster.id(*n)).is_some();
         let options = &cluster.options;
         // Followers close connections that they do not use.
         let within = 100 * options.election_timeout() + options.max_connection_time();
-        for n in cluster.numbers(|state| state == State::Up).into_iter().filter(is_member) {
+        for n in cluster.running_members() {
             let work = Arc::clone(cluster).exercise(n);
             if cluster.sim.run_until(within, work).is_err() {
                 let what = format!("server {n} of the healed cluster cannot do everything");
@@ -208,12 +240,15 @@ impl Run {
         }
     }
 
+    /// Returns a number that changes when a running server stores or applies entries.
     fn progress(&self) -> u64 {
         let up = self.cluster.numbers(|state| state == State::Up);
-        let all = up.into_iter().filter_map(|n| self.cluster.raft(n)).map(|raft| raft.status());
-        all.map(|status| status.last.index + status.applied).sum()
+        let statuses =
+            up.into_iter().filter_map(|n| self.cluster.raft(n)).map(|raft| raft.status());
+        statuses.map(|status| status.last.index + status.applied).sum()
     }
 
+    /// Stops the operator who uses the HTTP API, and ends all faults.
     pub(crate) fn heal(&mut self) {
         self.cluster.sim.kill(crate::operator::OPERATOR);
         self.end_faults();
@@ -227,8 +262,9 @@ impl Run {
         cluster.sim.cancel_pending_faults();
         cluster.links.heal();
         cluster.set_faulty(false);
-        let all: Vec<u64> = cluster.options.servers().collect();
-        for &n in &all {
+
+        let servers: Vec<u64> = cluster.options.servers().collect();
+        for &n in &servers {
             cluster.resume(n);
             cluster.sim.set_drift(n, 0);
             cluster.set_slowness(n, 1);
@@ -242,55 +278,36 @@ impl Run {
             // A server that is still joining has not met this fault yet.
             cluster.disk_failures(n).is_state_full.store(false, Ordering::Relaxed);
         }
+
         self.correct_application();
+
+        // Start the crashed servers now, and drop all other scheduled actions.
         let schedule = std::mem::take(&mut self.schedule);
-        let starts = schedule.into_values().filter(|action| matches!(action, Action::Start(_)));
-        starts.for_each(|action| self.act(action));
-        self.outages = all.iter().map(|&n| (n, 10)).collect();
+        for action in schedule.into_values() {
+            if matches!(action, Action::Start(_)) {
+                self.act(action);
+            }
+        }
+        self.outages = servers.iter().map(|&n| (n, 10)).collect();
     }
 
-    /// Executes ten writes and ten reads at members that are up, except at some.
+    /// Returns whether writes and reads succeed in time at the running members, other than those
+    /// in `except`.
     pub(crate) fn serves(&mut self, except: &[u64]) -> bool {
         let cluster = Arc::clone(&self.cluster);
-        let done = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&done);
-        let number = FINAL_CLIENT + u64::from(except.is_empty());
+        let number = if except.is_empty() { FINAL_CLIENT + 1 } else { FINAL_CLIENT };
         let process = cluster.sim.process(number);
-        let mut client = Client::new(&cluster, number - crate::client::CLIENTS);
-        let except = except.to_vec();
-        spawn(&process, async move {
-            let mut turn = 0;
-            while counted.load(Ordering::Relaxed) < 20 {
-                turn += 1;
-                let members = cluster.checker.membership();
-                let up = cluster.numbers(|state| state == State::Up);
-                let is_member = |n| members.member(cluster.id(n)).is_some();
-                let up = up.into_iter().filter(|&n| is_member(n) && !except.contains(&n));
-                let up: Vec<u64> = up.collect();
-                let Some(&n) = up.get(turn % up.len().max(1)) else {
-                    client.pause(10).await;
-                    continue;
-                };
-                let Some(raft) = cluster.raft(n) else {
-                    client.pause(10).await;
-                    continue;
-                };
-                let registers = cluster.registers(n);
-                let worked = match counted.load(Ordering::Relaxed) % 2 {
-                    0 => client.write(&raft).await,
-                    _ => client.read(&raft, &registers).await,
-                };
-                counted.fetch_add(u64::from(worked), Ordering::Relaxed);
-                client.pause(5).await;
-            }
-        });
+        let client = Client::new(&cluster, number - crate::client::CLIENTS);
+        let served = Arc::new(AtomicU64::new(0));
+        spawn(&process, cluster.send_final_requests(client, except.to_vec(), Arc::clone(&served)));
+
         let options = &self.cluster.options;
-        let restorations =
+        let restore_time =
             self.cluster.checker.backup_count() * Duration::from_millis(options.snapshot_ms);
-        let within = 80 * options.election_timeout() + restorations;
-        let has_served = |_: &Self| done.load(Ordering::Relaxed) >= 20;
-        // Commands are rejected until a restoration has ended. On slow links it may need a long
-        // time, but it must make progress.
+        let within = 80 * options.election_timeout() + restore_time;
+        let has_served = |_: &Self| served.load(Ordering::Relaxed) >= FINAL_REQUESTS;
+        // Commands are rejected until a restore has ended. On slow links, the restore may need a
+        // long time, but it must make progress.
         self.until_progress_ends(within, has_served)
     }
 
@@ -313,8 +330,27 @@ impl Run {
 
     /// Checks that the state of the cluster does not change without load and faults.
     fn check_quiet(&mut self) {
+        self.wait_until_idle();
+
+        let before = self.leader_state();
+        self.run_for(20 * self.cluster.options.election_timeout());
+        let after = self.leader_state();
+        if (before.is_none() || before != after) && !self.is_over() {
+            let what =
+                format!("leader, term and commit index changed from {before:?} to {after:?}");
+            return self.violated(Invariant::Quiet, &what);
+        }
+
+        self.check_members();
+        self.check_leaks();
+    }
+
+    /// Waits for the end of everything that may still append entries: pending requests, removals
+    /// by autopilot, leases and sessions.
+    fn wait_until_idle(&mut self) {
         let options = self.cluster.options.clone();
         let timeout = options.election_timeout();
+
         // The last comparison of the states takes as long as a snapshot.
         let comparison = Duration::from_millis(options.snapshot_ms);
         // A server that autopilot has removed may learn this in the first pause, and join again.
@@ -324,34 +360,30 @@ impl Run {
             // By then, all pending requests have ended, all delayed messages have arrived, and the
             // connections of unknown hosts are closed.
             let pause = options.max_message_delay().max(10 * timeout).max(IDLE_TIMEOUT);
-            self.until(pause + comparison, |_| false);
+            self.run_for(pause + comparison);
         }
+
         if options.min_quorum.is_some() && options.lookup_ms > 0 {
             // With slow lookups, autopilot waits longer than this before it removes a server that
             // stays down.
-            let has_all = |run: &Self| {
-                let (cluster, members) = (&run.cluster, run.cluster.checker.membership());
+            let are_removed = |run: &Self| {
+                let cluster = &run.cluster;
+                let members = run.cluster.checker.membership();
                 let mut down = cluster.numbers(|state| state == State::Down).into_iter();
                 down.all(|n| members.member(cluster.id(n)).is_none())
             };
-            self.until(self.cluster.checker.membership().autopilot().dead_server_timeout, has_all);
+            self.until(
+                self.cluster.checker.membership().autopilot().dead_server_timeout,
+                are_removed,
+            );
         }
+
         // A command that was still pending may have got a lease.
         self.end_leases(&[Arc::clone(&self.cluster)]);
         if let Some(sessions) = self.cluster.options.sessions {
             // The log time advances until the last session has expired.
-            self.until(2 * Duration::from_millis(sessions.timeout_ms), |_| false);
+            self.run_for(2 * Duration::from_millis(sessions.timeout_ms));
         }
-        let before = self.leader_state();
-        self.until(20 * timeout, |_| false);
-        let after = self.leader_state();
-        if (before.is_none() || before != after) && !self.is_over() {
-            let what =
-                format!("leader, term and commit index changed from {before:?} to {after:?}");
-            return self.violated(Invariant::Quiet, &what);
-        }
-        self.check_members();
-        self.check_leaks();
     }
 
     /// Checks that the entries of all running members are current, that those which have joined
@@ -371,6 +403,7 @@ impl Run {
                 return self.violated(Invariant::ReportedResults, &what);
             }
         }
+
         let newest = membership.members().map(|member| member.version.application).min();
         let may_rise = newest.is_some_and(|newest| newest > membership.version().application);
         if may_rise && !membership.is_version_held() {
@@ -386,13 +419,17 @@ impl Run {
         }
         let up = self.cluster.numbers(|state| state == State::Up);
         let Some(raft) = up.first().and_then(|&n| self.cluster.raft(n)) else { return };
+
         let mut reads: Vec<_> =
             (0..max_pending + 9).map(|_| Box::pin(raft.ensure_linearizable())).collect();
         let mut cx = Context::from_waker(Waker::noop());
-        let pending = reads
-            .iter_mut()
-            .filter_map(|read| read.as_mut().poll(&mut cx).is_pending().then_some(()))
-            .count();
+        let mut pending = 0;
+        for read in &mut reads {
+            if read.as_mut().poll(&mut cx).is_pending() {
+                pending += 1;
+            }
+        }
+
         if pending > max_pending {
             let what = format!("{pending} reads are pending, the limit is {max_pending}");
             self.violated(Invariant::Bounded, &what);
@@ -400,12 +437,14 @@ impl Run {
         self.cluster.checker.sometimes("the limit on pending requests was reached");
     }
 
+    /// Returns the number of the leader, its term and its commit index.
     fn leader_state(&self) -> Option<(u64, u64, u64)> {
         let n = self.cluster.leader()?;
         let status = self.cluster.raft(n)?.status();
         Some((n, status.term, status.commit))
     }
 
+    /// Shuts all servers down cleanly, and checks that they leave no tasks and no locks behind.
     pub(crate) fn shut_down(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let up = cluster.numbers(|state| state == State::Up);
@@ -417,10 +456,12 @@ impl Run {
                 let _ = cluster.shut_down(n, &raft).await;
             });
         }
+
         let end = self.now_ms() + 15_000;
         while self.now_ms() < end && up.iter().any(|&n| cluster.sim.tasks(n) > 0) {
             cluster.sim.run_for(Duration::from_millis(100));
         }
+
         if let Some(n) = up.into_iter().find(|&n| cluster.sim.tasks(n) > 0) {
             self.violated(
                 Invariant::Bounded,
@@ -434,6 +475,42 @@ impl Run {
 }
 
 impl Cluster {
+    /// Alternates writes and reads at one member after another, until enough have succeeded.
+    async fn send_final_requests(
+        self: Arc<Self>,
+        mut client: Client,
+        except: Vec<u64>,
+        served: Arc<AtomicU64>,
+    ) {
+        let mut turn = 0;
+        while served.load(Ordering::Relaxed) < FINAL_REQUESTS {
+            // Select the next member whose node runs.
+            turn += 1;
+            let mut servers = self.running_members();
+            servers.retain(|n| !except.contains(n));
+            let Some(&n) = servers.get(turn % servers.len().max(1)) else {
+                client.pause(10).await;
+                continue;
+            };
+            let Some(raft) = self.raft(n) else {
+                client.pause(10).await;
+                continue;
+            };
+
+            let registers = self.registers(n);
+            let is_write = served.load(Ordering::Relaxed).is_multiple_of(2);
+            let has_succeeded = if is_write {
+                client.write(&raft).await
+            } else {
+                client.read(&raft, &registers).await
+            };
+            if has_succeeded {
+                served.fetch_add(1, Ordering::Relaxed);
+            }
+            client.pause(5).await;
+        }
+    }
+
     /// Returns whether all members that are up have the same state, and no change is pending.
     pub(crate) fn agrees(&self) -> bool {
         let Some(leader) = self.leader().and_then(|n| self.raft(n)) else { return false };
@@ -443,6 +520,7 @@ impl Cluster {
         if busy || is_changing(membership) || leader.applied < leader.commit {
             return false;
         }
+
         let up = self.numbers(|state| state == State::Up);
         let members = up.into_iter().filter(|&n| membership.member(self.id(n)).is_some());
         members.into_iter().all(|n| {
@@ -456,17 +534,23 @@ impl Cluster {
 
     /// Returns two members with different states, or of different clusters, if there are any.
     pub(crate) fn different_states(&self) -> Option<(u64, u64)> {
-        let members = self.checker.membership();
-        let up = self.numbers(|state| state == State::Up);
-        let mut up = up.into_iter().filter(|&n| members.member(self.id(n)).is_some());
-        let first = up.next()?;
-        let of = |n| self.raft(n).map(|raft| (raft.status().cluster, raft.status().applied));
-        let is_same = |other| match (of(first), of(other)) {
+        if self.workload.is_some() {
+            return None;
+        }
+
+        let mut members = self.running_members().into_iter();
+        let first = members.next()?;
+        let position_of =
+            |n| self.raft(n).map(|raft| (raft.status().cluster, raft.status().applied));
+        let matches_first = |n| match (position_of(first), position_of(n)) {
             // Another command may have been applied in the meantime.
-            (Some((_, one)), Some((_, two))) if one != two => true,
-            (one, two) => one == two && self.registers(first).is_equal(&self.registers(other)),
+            (Some((_, first_applied)), Some((_, applied))) if first_applied != applied => true,
+            (expected, actual) => {
+                expected == actual && self.registers(first).is_equal(&self.registers(n))
+            }
         };
-        up.find(|&other| self.workload.is_none() && !is_same(other)).map(|other| (first, other))
+        let different = members.find(|&n| !matches_first(n))?;
+        Some((first, different))
     }
 
     /// Returns the history of the clients, with the outcomes of all writes and with the restores.
@@ -484,17 +568,21 @@ impl Cluster {
         let in_log_order = check_log_order(&history);
         let result = check(&history, Budget::default());
         match (in_log_order, result) {
-            (_, CheckResult::NotLinearizable(found)) => {
-                self.checker.violated(Invariant::Linearizable, found.to_string());
+            (_, CheckResult::NotLinearizable(counterexample)) => {
+                self.checker.violated(Invariant::Linearizable, counterexample.to_string());
             }
             // The order of the log is a proof, even if the search could not decide.
             (Ok(()), CheckResult::Linearizable | CheckResult::Unknown(_)) => {}
-            (Err(found), _) => self.checker.violated(Invariant::Linearizable, found.to_string()),
+            (Err(violation), _) => {
+                self.checker.violated(Invariant::Linearizable, violation.to_string())
+            }
         }
     }
 }
 
 /// The first process number of the clients that check the healed cluster.
 pub(super) const FINAL_CLIENT: u64 = crate::client::CLIENTS + 50;
+/// The number of requests that such a client must complete.
+const FINAL_REQUESTS: u64 = 20;
 /// The maximum number of requests that are sent at once.
 const MAX_CONCURRENT_READS: usize = 1_000;

@@ -14,6 +14,7 @@ use crate::plan::{Fault, Target};
 use crate::wire::Disturbance;
 
 impl Run {
+    /// Executes a scheduled action that is due.
     pub(crate) fn act(&mut self, action: Action) {
         let now = self.now_ms();
         let cluster = Arc::clone(&self.cluster);
@@ -31,6 +32,7 @@ impl Run {
             Action::RestoreDiskSpeed(n) => cluster.set_slowness(n, 1),
             Action::Fault(fault) => self.fault(fault, now),
             Action::Flap { a, b, period_ms, until_ms, cut } => {
+                // Toggle the link in both directions, and leave it connected at the end.
                 let done = now >= until_ms;
                 for (from, to) in [(a, b), (b, a)] {
                     if cut && !done { cluster.cut(from, to) } else { cluster.reconnect(from, to) }
@@ -41,11 +43,13 @@ impl Run {
                 }
             }
             Action::RestoreLinks(cuts) => {
-                cuts.into_iter().for_each(|(from, to)| cluster.reconnect(from, to))
+                for (from, to) in cuts {
+                    cluster.reconnect(from, to);
+                }
             }
             Action::ReturnFromCommand(application, id) => application.set_hanging(id, false),
             Action::Resume(n) => cluster.resume(n),
-            Action::Unmute(n, speech) => cluster.links.unmute(n, speech),
+            Action::Unmute(n, kind) => cluster.links.unmute(n, kind),
             Action::Start(n) if cluster.state(n) == State::Down => {
                 self.read_stopped(n);
                 cluster.start(n);
@@ -54,6 +58,7 @@ impl Run {
         }
     }
 
+    /// Records a fault in the trace and injects it, unless it needs files and the run has none.
     pub(crate) fn fault(&mut self, fault: Fault, now: u64) {
         if fault.needs_bytes() && !self.has_files() {
             return;
@@ -63,6 +68,7 @@ impl Run {
         self.inject(fault, now);
     }
 
+    /// Passes a fault to the handler for its category.
     fn inject(&mut self, fault: Fault, now: u64) {
         match fault {
             Fault::Crash { .. }
@@ -175,31 +181,41 @@ impl Run {
     /// Restarts all servers with a corrected release, if the application has errors.
     pub(crate) fn correct_application(&mut self) {
         let groups = self.cluster.groups.all().into_iter().map(|group| group.cluster);
-        let all = groups.chain([Arc::clone(&self.cluster)]);
-        if all.filter(|cluster| cluster.application.correct()).count() > 0 {
+        let mut had_errors = false;
+        for cluster in groups.chain([Arc::clone(&self.cluster)]) {
+            if cluster.application.correct() {
+                had_errors = true;
+            }
+        }
+
+        if had_errors {
             let back_ms = self.now_ms() + 10;
-            let all = self.cluster.options.servers();
-            all.for_each(|n| self.crash(n, back_ms));
+            for n in self.cluster.options.servers() {
+                self.crash(n, back_ms);
+            }
         }
     }
 
+    /// Injects a crash, a pause or a restart, and arranges for the servers to return. Ignores
+    /// faults of other categories.
     fn process_fault(&mut self, fault: &Fault, now: u64) {
-        let all: Vec<u64> = self.cluster.options.servers().collect();
+        let servers: Vec<u64> = self.cluster.options.servers().collect();
         match *fault {
             Fault::Crash { target, down_ms } => {
-                if let Some(n) = self.choose_server(target) {
-                    if self.cluster.options.has(Kind::Crash) && self.cluster.raft(n).is_some() {
-                        self.cluster.checker.sometimes("a server crashed");
-                    }
-                    self.crash(n, now + down_ms);
+                let Some(n) = self.choose_server(target) else { return };
+                if self.cluster.options.has(Kind::Crash) && self.cluster.raft(n).is_some() {
+                    self.cluster.checker.sometimes("a server crashed");
                 }
+                self.crash(n, now + down_ms);
             }
             Fault::CrashAfter { server, moment, down_ms } => {
                 self.outages.insert(server, down_ms);
                 self.cluster.links.crash_at(server, moment);
             }
             Fault::CrashAll { down_ms } => {
-                all.into_iter().for_each(|n| self.crash(n, now + down_ms));
+                for n in servers {
+                    self.crash(n, now + down_ms);
+                }
                 self.cluster.checker.sometimes("every server was down");
             }
             Fault::CrashAtFileOperation { server, count, down_ms } => {
@@ -225,7 +241,7 @@ impl Run {
             }
             Fault::Restart { target, down_ms } => self.restart_gracefully(target, down_ms),
             Fault::RollingRestart { pause_ms } => {
-                for (turn, n) in (0..).zip(all) {
+                for (turn, n) in (0..).zip(servers) {
                     let crash = Fault::Crash { target: Target::Server(n), down_ms: pause_ms / 2 };
                     self.schedule_at(now + turn * pause_ms, Action::Fault(crash));
                 }
@@ -235,28 +251,34 @@ impl Run {
     }
 
     fn restart_gracefully(&mut self, target: Target, down_ms: u64) {
-        if let Some(n) = self.choose_server(target)
-            && let Some(raft) = self.cluster.raft(n)
-        {
-            self.outages.insert(n, down_ms);
-            self.cluster.checker.sometimes("a server was restarted");
-            let cluster = Arc::clone(&self.cluster);
-            cluster.shutdown_requested(n, &raft.status());
-            // The result is also in the status.
-            spawn(&cluster.sim.process(0), async move {
-                let limit = cluster.max_shutdown_time();
-                if cluster.options.drains {
-                    let limit = limit + 2 * cluster.options.election_timeout();
-                    let drain = cluster.drain(n, &raft);
-                    cluster.call_within(limit, raft.id(), "drain", drain).await;
-                    return;
-                }
-                let shutdown = cluster.shut_down(n, &raft);
-                cluster.call_within(limit, raft.id(), "shutdown", shutdown).await;
-            });
-        }
+        let Some(n) = self.choose_server(target) else { return };
+        let Some(raft) = self.cluster.raft(n) else { return };
+
+        self.outages.insert(n, down_ms);
+        self.cluster.checker.sometimes("a server was restarted");
+        let cluster = Arc::clone(&self.cluster);
+        cluster.shutdown_requested(n, &raft.status());
+
+        // The result is also in the status.
+        spawn(&cluster.sim.process(0), async move {
+            let limit = cluster.max_shutdown_time();
+            if cluster.options.drains {
+                let limit = limit + 2 * cluster.options.election_timeout();
+                let drain = cluster.drain(n, &raft);
+                cluster.call_within(limit, raft.id(), "drain", drain).await;
+                return;
+            }
+            let shutdown = cluster.shut_down(n, &raft);
+            cluster.call_within(limit, raft.id(), "shutdown", shutdown).await;
+        });
     }
 
+    /// Kills a server, which starts again when the faults end.
+    pub(crate) fn crash_until_healed(&mut self, server: u64) {
+        self.crash(server, u64::MAX);
+    }
+
+    /// Kills a server, and schedules its start for the time `back_ms`.
     pub(crate) fn crash(&mut self, n: u64, back_ms: u64) {
         if self.cluster.kill(n) {
             self.schedule_at(back_ms, Action::Start(n));
@@ -270,68 +292,74 @@ impl Run {
         }
     }
 
+    /// Cuts the links that a network fault affects, and schedules their repair. Ignores faults of
+    /// other categories.
     fn network_fault(&mut self, fault: Fault, now: u64) {
-        let all: Vec<u64> = self.cluster.options.servers().collect();
-        let both = |a: u64, b: u64| [(a, b), (b, a)];
-        let (cuts, ms): (Vec<(u64, u64)>, u64) = match fault {
-            Fault::Bridge { a, c, ms } => (both(a, c).to_vec(), ms),
+        let servers: Vec<u64> = self.cluster.options.servers().collect();
+        match fault {
+            Fault::Bridge { a, c, ms } => self.cut_links(links_between(&[a], &[c]), now + ms),
             Fault::Isolate { target, ms } => {
                 let Some(n) = self.choose_server(target) else { return };
                 if target == Target::Leader {
                     self.cluster.checker.sometimes("a leader was isolated");
                 }
-                (all.iter().flat_map(|&other| both(n, other)).collect(), ms)
+                self.cut_links(links_between(&[n], &servers), now + ms);
             }
             Fault::IsolateAfter { server, moment, ms } => {
                 self.cluster.links.isolate_at(server, moment, Duration::from_millis(ms));
-                return;
             }
             Fault::AtMessage { count, effect, ms } => {
                 let time = Duration::from_millis(ms);
                 self.cluster.links.disturb_message(Disturbance { count, effect, time });
-                return;
             }
             Fault::OneWay { from, to, ms } => {
                 self.cluster.checker.sometimes("a link worked in one direction only");
-                (vec![(from, to)], ms)
+                self.cut_links(vec![(from, to)], now + ms);
             }
             Fault::Ring { ms } => {
                 self.cluster.checker.sometimes("servers reached only their neighbours");
-                let far = |a: u64, b: u64| {
-                    !matches!(a.abs_diff(b), 0 | 1) && a.abs_diff(b) + 1 != all.len() as u64
-                };
-                let pairs = all.iter().flat_map(|&a| all.iter().map(move |&b| (a, b)));
-                (pairs.filter(|&(a, b)| far(a, b)).collect(), ms)
+                self.cut_links(links_across_ring(&servers), now + ms);
             }
             Fault::Split { side, ms } => {
-                let others: Vec<u64> = all.into_iter().filter(|n| !side.contains(n)).collect();
-                let pairs = side.iter().flat_map(|&a| others.iter().map(move |&b| (a, b)));
-                (pairs.flat_map(|(a, b)| both(a, b)).collect(), ms)
+                let other_side: Vec<u64> =
+                    servers.into_iter().filter(|n| !side.contains(n)).collect();
+                self.cut_links(links_between(&side, &other_side), now + ms);
             }
             Fault::Flap { a, b, period_ms, ms } if a != b => {
                 let until_ms = now + ms;
                 self.cluster.checker.sometimes("a link flapped");
                 self.act(Action::Flap { a, b, period_ms, until_ms, cut: true });
-                (Vec::new(), ms)
+                // The action cuts the link itself, but the fault counts as a partition, too.
+                self.cut_links(Vec::new(), until_ms);
             }
-            _ => return,
-        };
-        self.cluster.checker.count(|counts| counts.partitions += 1);
-        let cuts: Vec<_> = cuts.into_iter().filter(|(from, to)| from != to).collect();
-        cuts.iter().for_each(|&(from, to)| self.cluster.cut(from, to));
-        self.schedule_at(now + ms, Action::RestoreLinks(cuts));
+            _ => {}
+        }
     }
 
+    /// Counts a partition, and cuts these directed links until the time `until_ms`.
+    fn cut_links(&mut self, mut links: Vec<(u64, u64)>, until_ms: u64) {
+        self.cluster.checker.count(|counts| counts.partitions += 1);
+        links.retain(|(from, to)| from != to);
+        for &(from, to) in &links {
+            self.cluster.cut(from, to);
+        }
+        self.schedule_at(until_ms, Action::RestoreLinks(links));
+    }
+
+    /// Gives `servers` false evidence that a server is gone, and cuts them off for `cut_ms`.
     fn mislead(&mut self, about: Target, mut servers: Vec<u64>, cut_ms: u64) {
         let Some(n) = self.choose_server(about) else { return };
         self.cluster.checker.sometimes("a server got false evidence");
         self.cluster.report_gone(n, servers.iter().copied());
+
         servers.retain(|server| *server != n);
         if cut_ms > 0 {
             self.network_fault(Fault::Split { side: servers, ms: cut_ms }, self.now_ms());
         }
     }
 
+    /// Injects a fault of a disk, and schedules its end if it has a duration. Ignores faults that
+    /// do not apply to the present state of the server, or to a run with groups.
     fn disk_fault(&mut self, fault: &Fault, now: u64) {
         let cluster = Arc::clone(&self.cluster);
         match *fault {
@@ -350,7 +378,8 @@ impl Run {
                 cluster.set_free_bytes(server, Some(free_bytes));
                 self.schedule_at(now + ms, Action::FreeDisk(server));
             }
-            // A new log needs a rename. Otherwise, this is no reason for a server to stop.
+            // Only for a running node: the creation of a log needs a rename, but afterwards, files
+            // in use are no reason for a server to stop.
             Fault::FilesInUse { server, ref part, ms } if cluster.raft(server).is_some() => {
                 cluster.checker.sometimes("files of a log could not be removed");
                 cluster.set_files_in_use(server, Some(part));
@@ -437,17 +466,20 @@ impl Run {
         }
     }
 
+    /// Lets an operator change the members, transfer the leadership or restore a backup. Skips
+    /// operations that the cluster cannot be expected to survive now.
     fn operation(&mut self, fault: &Fault) {
         let cluster = Arc::clone(&self.cluster);
         let membership = cluster.checker.membership();
         if self.is_moving() && !matches!(fault, Fault::Add { .. } | Fault::Transfer { .. }) {
-            // The other servers cannot reach this one before they know its new address, so it
-            // counts as lost.
+            // A server that has moved counts as lost until the others know its new address.
             return;
         }
         if cluster.options.groups > 0 && !self.fits_hosts(fault) {
             return;
         }
+
+        // Simple membership changes share the operator below. The other arms start their own.
         let change = match *fault {
             Fault::Add { server } => return self.add(server),
             Fault::Move { server } => return self.relocate(server),
@@ -463,35 +495,42 @@ impl Run {
             }
             Fault::Restore { from, to, after_ms } => {
                 let Some(group) = cluster.any_group() else { return };
-                let (from, to) = (group.server_near(from), group.server_near(to));
+                let from = group.server_near(from);
+                let to = group.server_near(to);
                 return cluster.operate(async move { group.restore(from, to, after_ms).await });
             }
-            Fault::SetTarget { ref voters } => {
-                // No server starts during a joint configuration, so the target would wait forever.
-                let needs_start = voters.iter().any(|&n| cluster.state(n) == State::Absent);
-                if needs_start && cluster.checker.membership().is_joint() {
-                    return;
-                }
-                let (operators, voters) = (Arc::clone(&cluster), voters.clone());
-                let missing = voters.iter().copied().filter(|n| self.start_uninitialized(*n));
-                let missing: Vec<u64> = missing.collect();
-                return operators
-                    .operate(async move { cluster.set_target(&voters, &missing).await });
-            }
+            Fault::SetTarget { ref voters } => return self.request_target(voters.clone()),
             Fault::Transfer { via, to } => {
                 let to = cluster.id(to);
-                let operators = Arc::clone(&cluster);
-                return operators.operate(async move { cluster.transfer(via, to).await });
+                return self.cluster.operate(async move { cluster.transfer(via, to).await });
             }
             _ => return,
         };
-        Arc::clone(&cluster).operate(async move { cluster.change_if_safe(change).await });
+        self.cluster.operate(async move { cluster.change_if_safe(change).await });
+    }
+
+    /// Starts those of `voters` that are no members, and lets an operator set the target.
+    fn request_target(&self, voters: Vec<u64>) {
+        let cluster = Arc::clone(&self.cluster);
+        // No server starts during a joint configuration, so the target would wait forever.
+        let needs_start = voters.iter().any(|&n| cluster.state(n) == State::Absent);
+        if needs_start && cluster.checker.membership().is_joint() {
+            return;
+        }
+
+        let mut started = Vec::new();
+        for &n in &voters {
+            if self.start_uninitialized(n) {
+                started.push(n);
+            }
+        }
+        self.cluster.operate(async move { cluster.set_target(&voters, &started).await });
     }
 
     fn add(&self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
         if self.start_uninitialized(n) {
-            Arc::clone(&cluster).operate(async move {
+            self.cluster.operate(async move {
                 cluster.admit(n).await;
             });
         }
@@ -504,9 +543,8 @@ impl Run {
             return;
         }
         for n in self.cluster.numbers(|state| state == State::Up) {
-            let status = self.cluster.raft(n).map(|raft| raft.status());
-            if status.and_then(|status| status.removed).is_some_and(|removed| removed.by_autopilot)
-            {
+            let removal = self.cluster.raft(n).and_then(|raft| raft.status().removed);
+            if removal.is_some_and(|removal| removal.by_autopilot) {
                 self.cluster.checker.sometimes("a server learned that autopilot had removed it");
                 self.add(n);
             }
@@ -514,13 +552,18 @@ impl Run {
     }
 
     fn replace_member(&self, old: u64, by: u64) {
-        let cluster = Arc::clone(&self.cluster);
-        let member = cluster.checker.membership().member(cluster.id(by)).is_some();
-        if old == by || !member && !self.start_uninitialized(by) {
+        if old == by {
             return;
         }
+
+        let cluster = Arc::clone(&self.cluster);
+        let is_member = cluster.checker.membership().member(cluster.id(by)).is_some();
+        if !is_member && !self.start_uninitialized(by) {
+            return;
+        }
+
         let old = cluster.id(old);
-        Arc::clone(&cluster).operate(async move { cluster.replace_member(by, old).await });
+        self.cluster.operate(async move { cluster.replace_member(by, old).await });
     }
 
     /// Moves a server to another address, if the others are sufficient without it.
@@ -532,11 +575,12 @@ impl Run {
         if !settled || !up || membership.voters().count() < 4 {
             return;
         }
+
         cluster.kill(n);
         cluster.relocate(n);
         cluster.start(n);
         self.moving = Some((cluster.id(n), cluster.address(n)));
-        Arc::clone(&cluster).operate(async move { cluster.update_address(n).await });
+        self.cluster.operate(async move { cluster.update_address(n).await });
     }
 
     /// Returns whether a server has moved to an address that the others do not know yet.
@@ -546,7 +590,8 @@ impl Run {
         membership.member(*id).is_some_and(|member| member.address != *address)
     }
 
-    /// Starts a server with an empty disk. Returns `false` if it is a member.
+    /// Starts a server with an empty disk. Returns `false` if the server is a member, or must not
+    /// be erased yet.
     fn start_uninitialized(&self, n: u64) -> bool {
         let cluster = &self.cluster;
         let membership = cluster.checker.membership();
@@ -554,9 +599,10 @@ impl Run {
         if membership.is_joint() || membership.member(cluster.id(n)).is_some() {
             return false;
         }
+
         if cluster.state(n) != State::Absent {
             if !cluster.checker.was_member(cluster.id(n)) {
-                // It is already being added, and this cannot be undone.
+                // The server is already being added, and this cannot be undone.
                 return false;
             }
             if cluster.leader().is_none() {
@@ -567,11 +613,13 @@ impl Run {
                 // The guide tells the operator to keep the server until the removal is confirmed.
                 return false;
             }
-            // It was removed earlier, so it needs a new id.
+
+            // The server was removed earlier, so it needs a new id.
             cluster.checker.sometimes("a removed server joined under a new id");
             cluster.kill(n);
             cluster.wipe(n);
         }
+
         cluster.start(n);
         true
     }
@@ -591,7 +639,9 @@ impl Cluster {
     }
 
     pub(crate) fn each_directory(&self, n: u64, act: impl Fn(&kontiki::runtime::sim::SimFiles)) {
-        self.directories(n, &self.sim.process(n)).iter().for_each(|files| act(files));
+        for files in &self.directories(n, &self.sim.process(n)) {
+            act(files);
+        }
     }
 
     pub(crate) fn cut(&self, from: u64, to: u64) {
@@ -610,4 +660,30 @@ pub(crate) fn spawn(
     task: impl Future<Output = ()> + Send + 'static,
 ) {
     process.spawn(Box::pin(task));
+}
+
+/// Returns the links between two sets of servers, in both directions.
+fn links_between(side: &[u64], other_side: &[u64]) -> Vec<(u64, u64)> {
+    let mut links = Vec::new();
+    for &a in side {
+        for &b in other_side {
+            links.extend([(a, b), (b, a)]);
+        }
+    }
+    links
+}
+
+/// Returns the links between servers that are no neighbours if all servers form a ring.
+fn links_across_ring(servers: &[u64]) -> Vec<(u64, u64)> {
+    let mut links = Vec::new();
+    for &a in servers {
+        for &b in servers {
+            let distance = a.abs_diff(b);
+            let closes_ring = distance + 1 == servers.len() as u64;
+            if distance > 1 && !closes_ring {
+                links.push((a, b));
+            }
+        }
+    }
+    links
 }

@@ -29,14 +29,17 @@ impl Run {
             // The first servers may no longer be the members.
             return;
         }
+
+        // The first founder that exits cleanly keeps its old log.
         let mut stopped = cluster.numbers(|state| state == State::Stopped).into_iter();
         let Some(old) = stopped.find(|&n| n <= options.voters && cluster.exit(n)) else { return };
         for n in (1..=options.voters).filter(|&n| n != old) {
             cluster.kill(n);
         }
+
         cluster.checker.sometimes("a cluster was formed again");
-        let (within, forming) =
-            (400 * options.election_timeout(), Arc::clone(&cluster).serve_reformed(old));
+        let within = 400 * options.election_timeout();
+        let forming = Arc::clone(&cluster).serve_reformed(old);
         let (invariant, what) = match cluster.sim.run_until(within, forming) {
             Ok(Ok(false)) => return,
             Ok(Ok(true)) => {
@@ -50,39 +53,57 @@ impl Run {
 }
 
 impl Cluster {
-    /// Returns whether the server with the old log found a leader or changed its log.
+    /// Starts server `old` with its log, and forms a new cluster from the other servers. Returns
+    /// whether `old` has wrongly taken part: it has found a leader or changed its log.
     async fn serve_reformed(self: Arc<Self>, old: u64) -> Result<bool, StartError> {
         if self.has_real_databases() {
             return Ok(false);
         }
+
         let process = self.sim.process(old);
         let stores = self.stores(old, &process).await?;
-        let stateless = |n| -> Box<dyn StateMachine> {
-            match self.options.has_companion(self.release(n)) {
-                true => Box::new(StatelessWithCompanion),
-                false => Box::new(Stateless),
-            }
-        };
         // The old snapshots contain the head of the watched state machine.
-        let machine: Box<dyn StateMachine> = match self.options.database {
-            true => Box::new(self.unwatched_machine(old)),
-            false => stateless(old),
+        let machine: Box<dyn StateMachine> = if self.options.database {
+            Box::new(self.unwatched_machine(old))
+        } else {
+            self.stateless_machine(old)
         };
         let kept = self.start_unwatched(old, stores, machine).await?;
         let before = kept.status().last;
-        let mut new = Vec::new();
+
+        // The other servers start with empty stores, and bootstrap with a new token.
+        let mut nodes = Vec::new();
         for n in (1..=self.options.voters).filter(|&n| n != old) {
             let log = Box::new(MemoryLogStore::new());
             let stores: Stores = (log, Arc::new(MemorySnapshotStore::new()));
-            let raft = self.start_unwatched(n, stores, stateless(n)).await?;
-            if new.is_empty() && self.options.trials.contains(&Trial::LostDisk) {
+            let raft = self.start_unwatched(n, stores, self.stateless_machine(n)).await?;
+            if nodes.is_empty() && self.options.trials.contains(&Trial::LostDisk) {
                 self.form_with_old_token(&raft, &kept).await;
             }
             let members = (1..=self.options.voters).map(|n| self.member(n)).collect();
             // If this fails, no command succeeds.
             let _ = raft.bootstrap(members, "again").await;
-            new.push(raft);
+            nodes.push(raft);
         }
+        self.propose_in_turns(&nodes).await;
+
+        // Give the old server time to react to the messages of the new cluster.
+        let clock = self.sim.process(0);
+        clock.timer(clock.now() + 5 * self.options.election_timeout()).await;
+        let after = kept.status();
+        Ok(after.leader.is_some() || after.last != before)
+    }
+
+    fn stateless_machine(&self, n: u64) -> Box<dyn StateMachine> {
+        if self.options.has_companion(self.release(n)) {
+            Box::new(StatelessWithCompanion)
+        } else {
+            Box::new(Stateless)
+        }
+    }
+
+    /// Proposes commands at one node after another, and retries each until it succeeds.
+    async fn propose_in_turns(&self, nodes: &[Raft]) {
         let clock = self.sim.process(0);
         let mut done = 0;
         while done < COMMANDS {
@@ -90,35 +111,35 @@ impl Cluster {
                 Some(workload) => workload.command(&mut fastrand::Rng::with_seed(done)),
                 None => Write::Put { key: 1, value: done }.encode(),
             };
-            let raft = &new[usize::try_from(done).unwrap_or(0) % new.len()];
+            let raft = &nodes[usize::try_from(done).unwrap_or(0) % nodes.len()];
             match raft.propose(command).await {
                 Ok(_) => done += 1,
                 // A node that has stopped returns an error immediately.
                 Err(_) => clock.timer(clock.now() + self.options.election_timeout()).await,
             }
         }
-        clock.timer(clock.now() + 5 * self.options.election_timeout()).await;
-        let after = kept.status();
-        Ok(after.leader.is_some() || after.last != before)
     }
 
     /// Checks that a server with empty stores does not take its old place while `kept` runs.
     async fn form_with_old_token(&self, empty: &Raft, kept: &Raft) {
-        let (options, membership) = (&self.options, kept.status().membership);
-        let is_known = membership.member(empty.id()).is_some_and(|own| !own.version.is_unknown());
+        let options = &self.options;
+        let membership = kept.status().membership;
+        let is_known =
+            membership.member(empty.id()).is_some_and(|member| !member.version.is_unknown());
         // The response must arrive within an election timeout.
         let is_fast = options.lookup_ms == 0 && !options.has_lost_addresses;
         let max_delay = Duration::from_micros(options.delay_us);
         if !is_known || !is_fast || 4 * max_delay > options.election_timeout() {
             return;
         }
+
         let members = (1..=options.voters).map(|n| self.member(n)).collect();
         match empty.bootstrap(members, "sim").await {
             Err(BootstrapError::LostData { .. }) => {
                 self.checker.sometimes("a server without its disk did not take its old place");
             }
-            other => {
-                let what = format!("a server without its disk forms its old cluster: {other:?}");
+            result => {
+                let what = format!("a server without its disk forms its old cluster: {result:?}");
                 self.checker.violated(Invariant::LossNoticed, what);
             }
         }
@@ -134,9 +155,11 @@ impl Cluster {
         let process = self.sim.process(n);
         let mut config = self.options.config();
         config.id = Some(self.id(n));
-        (config.name, config.address) = (format!("n{n}"), self.address(n));
+        config.name = format!("n{n}");
+        config.address = self.address(n);
         config.application_version = self.release(n);
         config.kontiki_version = self.options.kontiki_version(self.release(n));
+
         Raft::start(Parts {
             config,
             group: GroupId::default(),

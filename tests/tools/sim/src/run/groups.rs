@@ -33,11 +33,12 @@ impl Run {
         for (n, host) in cluster.groups.hosts() {
             let is_damaged = cluster.checker.is_damaged(cluster.id(n));
             let is_old = cluster.options.has(Kind::Upgrade) && cluster.release(n) < NEWEST_RELEASE;
-            let is_failed = |one: &GroupStatus| matches!(one.replica, ReplicaState::Failed(_));
+            let is_failed = |group: &GroupStatus| matches!(group.replica, ReplicaState::Failed(_));
             let cannot_open = (is_damaged || is_old) && host.groups().iter().any(is_failed);
             if !cannot_open && !cluster.groups.has_failed_replica(n) {
                 continue;
             }
+
             if is_damaged && cluster.supervisor_has_retried(n) {
                 cluster.kill(n);
                 self.replace(n);
@@ -79,20 +80,21 @@ impl Run {
         }
     }
 
-    /// Ends all faults, and checks the groups.
+    /// Ends all faults, and runs the checks of the groups in order, up to the first violation.
     pub(super) fn finish_groups(&mut self) {
         self.heal_disks();
         self.heal();
         self.check_features();
-        self.stop.store(true, Ordering::Relaxed);
-        let short: &[fn(&mut Self)] = &[
+        self.stop_clients();
+
+        let short_steps: &[fn(&mut Self)] = &[
             Self::wait_for_groups,
             |run| run.check_that_all_serve(run.cluster.time_to_serve()),
             Self::wait_for_groups,
             Self::check_group_states,
             Self::check_histories,
         ];
-        let full: &[fn(&mut Self)] = &[
+        let all_steps: &[fn(&mut Self)] = &[
             Self::wait_for_groups,
             Self::replace_damaged_hosts,
             Self::wait_for_groups,
@@ -106,7 +108,9 @@ impl Run {
             Self::shut_down,
             Self::check_histories,
         ];
-        for step in if self.cluster.options.is_short { short } else { full } {
+
+        let steps = if self.cluster.options.is_short { short_steps } else { all_steps };
+        for step in steps {
             if self.is_over() {
                 return;
             }
@@ -116,7 +120,9 @@ impl Run {
 
     fn heal_disks(&self) {
         let cluster = &self.cluster;
-        cluster.options.servers().for_each(|n| cluster.set_free_bytes(n, None));
+        for n in cluster.options.servers() {
+            cluster.set_free_bytes(n, None);
+        }
     }
 
     /// Replaces the hosts whose corrupt data nobody has read yet. They could stop at any time
@@ -137,25 +143,32 @@ impl Run {
         if self.until(MAX_SETTLE_TIME, agree) {
             return;
         }
-        let why = self.cluster.agreed_groups().map(|_| "the servers do not agree".to_owned());
-        let (Ok(why) | Err(why)) = why;
-        self.violated(Invariant::GroupsAgree, &why);
+
+        let reason = match self.cluster.agreed_groups() {
+            Ok(_) => "the servers do not agree".to_owned(),
+            Err(reason) => reason,
+        };
+        self.violated(Invariant::GroupsAgree, &reason);
     }
 
     /// Stops one server. All groups must continue to serve, and can be replaced.
     fn work_without_a_server(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let mut rng = stream(cluster.options.seed, Stream::Minority);
-        let (n, number) =
-            (rng.u64(1..=cluster.options.voters), rng.u64(1..=cluster.options.groups));
+        let n = rng.u64(1..=cluster.options.voters);
+        let number = rng.u64(1..=cluster.options.groups);
+
         // A group is also settled just before a host that has joined gets its missing replica.
-        let is_complete = |one: &Group| one.cluster.checker.membership().voters().count() >= 3;
+        let is_complete = |group: &Group| group.cluster.checker.membership().voters().count() >= 3;
         self.until(MAX_SETTLE_TIME, |run| run.cluster.current_groups().iter().all(is_complete));
         self.wait_for_groups();
+
         cluster.kill(n);
         // `heal` starts it again.
         self.schedule_at(u64::MAX, Action::Start(n));
         self.check_that_all_serve(cluster.time_to_serve());
+
+        // Replace one group while the server is off.
         for fault in [
             Fault::RemoveGroup { group: number },
             Fault::CreateGroup { group: number, servers: Vec::new() },
@@ -167,6 +180,7 @@ impl Run {
                 return self.violated(Invariant::Progress, what);
             }
         }
+
         self.check_that_all_serve(cluster.time_to_serve());
         self.heal();
     }
@@ -180,7 +194,8 @@ impl Run {
             let is_member = |n: &u64| members.member(cluster.id(*n)).is_some();
             let up = cluster.numbers(|state| state == State::Up);
             for n in up.into_iter().filter(is_member) {
-                let (cluster, pending) = (Arc::clone(&cluster), Arc::clone(&pending));
+                let cluster = Arc::clone(&cluster);
+                let pending = Arc::clone(&pending);
                 pending.fetch_add(1, Ordering::Relaxed);
                 cluster.checker.note(|| format!("server {n} must serve group {number}"));
                 spawn(&self.cluster.sim.process(0), async move {
@@ -189,6 +204,7 @@ impl Run {
                 });
             }
         }
+
         if !self.until(within, |_| pending.load(Ordering::Relaxed) == 0) {
             let left = pending.load(Ordering::Relaxed);
             let groups = self.cluster.describe_groups();
@@ -199,8 +215,9 @@ impl Run {
 
     fn check_group_states(&mut self) {
         for Group { number, cluster, .. } in self.cluster.current_groups() {
-            if let Some((one, two)) = cluster.different_states() {
-                let what = format!("servers {one} and {two} have different states of {number}");
+            if let Some((first, second)) = cluster.different_states() {
+                let what =
+                    format!("servers {first} and {second} have different states of {number}");
                 self.violated(Invariant::StateMachineSafety, &what);
             }
         }
@@ -214,6 +231,7 @@ impl Run {
         let groups: Vec<_> = groups.collect();
         self.end_leases(&groups);
         self.expire_sessions();
+
         let timeout = self.cluster.options.election_timeout();
         let are_asleep =
             |run: &Self| run.cluster.current_groups().iter().all(|group| group.cluster.is_asleep());
@@ -222,13 +240,16 @@ impl Run {
         // After an upgrade, the clock of a group may have become active only in the meantime.
         let had_leases = groups.iter().any(|group| group.checker.longest_lease().is_some());
         self.end_leases(&groups);
-        if !have_slept && !had_leases || !self.until(within, are_asleep) {
+        let may_sleep = have_slept || had_leases;
+        if !may_sleep || !self.until(within, are_asleep) {
             let groups = self.cluster.describe_groups();
             return self.violated(Invariant::GroupsSleep, &format!("a group is awake\n{groups}"));
         }
         self.cluster.checker.sometimes("all groups slept");
+
+        // Sleeping groups must be silent.
         let before = self.cluster.group_messages();
-        self.until(20 * timeout, |_| false);
+        self.run_for(20 * timeout);
         let after = self.cluster.group_messages();
         if before != after {
             let what = format!("sleeping groups have sent messages: {before:?}, {after:?}");
@@ -239,7 +260,7 @@ impl Run {
     /// Waits until no session is left. A group wakes up to let one expire.
     fn expire_sessions(&mut self) {
         if let Some(sessions) = self.cluster.options.sessions {
-            self.until(Duration::from_millis(2 * sessions.timeout_ms), |_| false);
+            self.run_for(Duration::from_millis(2 * sessions.timeout_ms));
         }
     }
 
@@ -248,9 +269,10 @@ impl Run {
         let options = &self.cluster.options;
         // A sleeping group has a leader, so it needs no election.
         let within = 5 * options.election_timeout();
+
         if stream(options.seed, Stream::Recovery).bool() {
             self.fault(Fault::CrashAll { down_ms: 10 }, self.now_ms());
-            self.until(Duration::from_millis(20), |_| false);
+            self.run_for(Duration::from_millis(20));
             self.wait_for_groups();
         }
         self.check_that_all_serve(within);
@@ -260,10 +282,12 @@ impl Run {
     fn check_isolation(&mut self) {
         self.expire_sessions();
         let result = Arc::new(OnceLock::new());
-        let (cluster, reported) = (Arc::clone(&self.cluster), Arc::clone(&result));
+        let cluster = Arc::clone(&self.cluster);
+        let reported = Arc::clone(&result);
         spawn(&self.cluster.sim.process(0), async move {
             let _ = reported.set(cluster.break_groups().await);
         });
+
         self.until(2 * MAX_SETTLE_TIME, |_| result.get().is_some());
         let unfinished = Err("a call to a broken group does not end".to_owned());
         if let Err(what) = result.get().unwrap_or(&unfinished) {
@@ -277,40 +301,48 @@ impl Run {
         for group in 1..=self.cluster.options.groups {
             self.fault(Fault::RemoveGroup { group }, self.now_ms());
         }
-        let max_bytes = MAX_SEGMENTS * self.cluster.options.segment_bytes + MAX_CATALOG_BYTES;
-        // The current segment has grown while the next one could not be renamed.
-        let has_grown = self
-            .cluster
-            .checker
-            .all_sometimes()
-            .contains_key("files of a log could not be removed");
-        let max_bytes = max_bytes + if has_grown { SEGMENT_GROWTH_BYTES } else { 0 };
-        let rest = |run: &Self| {
-            let servers = run.cluster.options.servers();
-            let files: Vec<_> = servers.clone().map(|n| run.cluster.left_files(n)).collect();
-            let bytes: Vec<_> = servers.map(|n| run.cluster.log_bytes(n)).collect();
-            (run.cluster.current_groups().len(), files, bytes)
-        };
-        let is_empty = |run: &Self| {
-            let (groups, files, bytes) = rest(run);
-            let is_short = |(n, bytes): (u64, u64)| {
-                let segments = run.cluster.log_segments(n);
-                let are_usual = segments.iter().all(|(_, len)| *len <= LONG_SEGMENT_BYTES);
-                bytes <= max_bytes || are_usual && segments.len() as u64 <= MAX_SEGMENTS
-            };
-            groups == 0
-                && files.iter().all(Vec::is_empty)
-                && run.cluster.options.servers().zip(bytes).all(is_short)
-        };
-        if !self.until(MAX_SETTLE_TIME, is_empty) {
-            let (groups, files, bytes) = rest(self);
-            let servers = self.cluster.options.servers();
-            let logs: Vec<_> = servers.map(|n| self.cluster.log_segments(n)).collect();
-            let what = format!(
-                "after the removal of all groups, {groups} remain, files {files:?}, and {bytes:?} \
-                 bytes of the logs, the limit is {max_bytes}: {logs:?}"
-            );
-            self.violated(Invariant::GroupsRemoved, &what);
+
+        let mut max_bytes = MAX_SEGMENTS * self.cluster.options.segment_bytes + MAX_CATALOG_BYTES;
+        if self.cluster.checker.all_sometimes().contains_key("files of a log could not be removed")
+        {
+            // The current segment has grown while the next one could not be renamed.
+            max_bytes += SEGMENT_GROWTH_BYTES;
+        }
+        if self.until(MAX_SETTLE_TIME, |run| run.has_removed_all_data(max_bytes)) {
+            return;
+        }
+
+        let Leftovers { groups, files, log_bytes } = self.leftovers();
+        let servers = self.cluster.options.servers();
+        let logs: Vec<_> = servers.map(|n| self.cluster.log_segments(n)).collect();
+        let what = format!(
+            "after the removal of all groups, {groups} remain, files {files:?}, and {log_bytes:?} \
+             bytes of the logs, the limit is {max_bytes}: {logs:?}"
+        );
+        self.violated(Invariant::GroupsRemoved, &what);
+    }
+
+    /// Returns whether no group and no file of a replica is left, and all logs are small.
+    fn has_removed_all_data(&self, max_log_bytes: u64) -> bool {
+        let Leftovers { groups, files, log_bytes } = self.leftovers();
+        if groups > 0 || !files.iter().all(Vec::is_empty) {
+            return false;
+        }
+
+        self.cluster.options.servers().zip(log_bytes).all(|(n, bytes)| {
+            let segments = self.cluster.log_segments(n);
+            let have_usual_size = segments.iter().all(|(_, len)| *len <= LONG_SEGMENT_BYTES);
+            let are_few = segments.len() as u64 <= MAX_SEGMENTS;
+            bytes <= max_log_bytes || (have_usual_size && are_few)
+        })
+    }
+
+    fn leftovers(&self) -> Leftovers {
+        let cluster = &self.cluster;
+        Leftovers {
+            files: cluster.options.servers().map(|n| cluster.left_files(n)).collect(),
+            log_bytes: cluster.options.servers().map(|n| cluster.log_bytes(n)).collect(),
+            groups: cluster.current_groups().len(),
         }
     }
 
@@ -319,13 +351,23 @@ impl Run {
             group.cluster.check_history();
         }
         self.cluster.collect_violations();
+
         // The operations on the catalog have no log indexes.
         let history = self.cluster.history().clone();
-        if let CheckResult::NotLinearizable(found) = check(&history, Budget::default()) {
-            let what = format!("the catalog is not linearizable: {found}");
+        if let CheckResult::NotLinearizable(counterexample) = check(&history, Budget::default()) {
+            let what = format!("the catalog is not linearizable: {counterexample}");
             self.cluster.checker.violated(Invariant::Linearizable, what);
         }
     }
+}
+
+/// What remains after the removal of all groups.
+struct Leftovers {
+    /// The files of former replicas on each server.
+    files: Vec<Vec<String>>,
+    /// The size of the log of each server.
+    log_bytes: Vec<u64>,
+    groups: usize,
 }
 
 /// The maximum time until the servers agree after all faults have ended. An operation may still

@@ -16,29 +16,35 @@ use crate::half_broken::{Defect, HalfBroken};
 use crate::options::DiskKind;
 
 impl Run {
+    /// Waits until the cluster is healthy, and then lets an operator act during a lasting fault.
     pub(super) fn half_break(&mut self, fault: HalfBroken) {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
         cluster.holds_changes.store(true, Ordering::Relaxed);
         cluster.holds_clients.store(fault.is_idle, Ordering::Relaxed);
+
         if self.can_be_whole() && self.until(20 * timeout, Self::is_whole) && !self.is_over() {
             self.operate_during(fault);
         }
+
         cluster.holds_clients.store(false, Ordering::Relaxed);
         cluster.holds_changes.store(false, Ordering::Relaxed);
     }
 
     /// Returns `false` if the cluster has a further fault, or a limit that "Guarantees" admits.
     fn can_be_whole(&self) -> bool {
-        let (cluster, options) = (&self.cluster, &self.cluster.options);
+        let cluster = &self.cluster;
+        let options = &self.cluster.options;
         // An old release tests neither its disk nor its links.
         let has_old = options.servers().any(|n| options.is_old(cluster.release(n)));
         !self.has_loss() && !has_old && !options.has_small_groups
     }
 
+    /// Returns whether all members, all groups and the witness are ready.
     fn is_whole(&self) -> bool {
-        let is_ready = |one: &Cluster| {
-            one.has_settled_members() && one.statuses().all(|it| it.health() == Health::Ready)
+        let is_ready = |cluster: &Cluster| {
+            cluster.has_settled_members()
+                && cluster.statuses().all(|status| status.health() == Health::Ready)
         };
         let has_witness = self.cluster.checker.membership().has_witness();
         is_ready(&self.cluster)
@@ -47,29 +53,44 @@ impl Run {
             && self.can_be_whole()
     }
 
+    /// Injects a lasting fault, and lets an operator try to stop or remove a server. The cluster
+    /// must commit commands if it tolerates the fault, and after each action that it permits.
     fn operate_during(&mut self, fault: HalfBroken) {
         let cluster = Arc::clone(&self.cluster);
         let victims: Vec<u64> = match fault.victim {
             Some(target) => self.choose_server(target).into_iter().collect(),
             None => cluster.options.servers().collect(),
         };
+
         // A group without a voter on the leader's server would have no link at all.
         let hub = cluster.leader().unwrap_or_default();
-        let has_hub = |one: &Arc<Cluster>| one.running_voters().contains(&hub);
+        let has_hub = |cluster: &Arc<Cluster>| cluster.running_voters().contains(&hub);
         if fault.defect == Defect::FollowersApart && !self.applications().iter().all(has_hub) {
             return;
         }
-        let is_redundant = |one: &Arc<Cluster>| one.checker.membership().tolerated_failures() > 0;
+
+        // The cluster must tolerate a fault of a minority, and slow disks everywhere.
+        let is_redundant =
+            |cluster: &Arc<Cluster>| cluster.checker.membership().tolerated_failures() > 0;
         let is_minority = fault.victim.is_some() && self.applications().iter().all(is_redundant);
         let must_commit = is_minority || fault.defect == Defect::SlowDisk;
-        victims.iter().for_each(|n| cluster.break_server(*n, fault.defect));
+
+        for &n in &victims {
+            cluster.break_server(n, fault.defect);
+        }
         cluster.checker.fault_began();
         cluster.checker.sometimes("a fault lasted while an operator acted");
         self.let_fault_show(fault);
         if must_commit && !fault.is_idle {
             self.check_commits(fault, "the cluster commits nothing");
-            victims.iter().filter(|_| is_minority).for_each(|n| self.check_unready(*n, fault));
+            if is_minority {
+                for &n in &victims {
+                    self.check_unready(n, fault);
+                }
+            }
         }
+
+        // The operator acts while the fault lasts.
         let Some(n) = self.choose_server(fault.stops) else { return };
         if fault.removes {
             // Servers may be replaced although all disks are full.
@@ -90,16 +111,22 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         let leader = cluster.leader().and_then(|n| cluster.raft(n));
         let term = cluster.checker.newest_term();
-        self.until(6 * cluster.options.election_timeout(), |_| false);
+        self.run_for(6 * cluster.options.election_timeout());
+
         // The fsyncs of simulated files vary so much that the others may really be faster.
         let are_equal = fault.victim.is_none() && cluster.options.disk == DiskKind::Objects;
-        let Some(mut events) = leader.filter(|_| are_equal).map(|it| it.events()) else { return };
+        if !are_equal {
+            return;
+        }
+
+        let Some(mut events) = leader.map(|raft| raft.events()) else { return };
         let resignation = EventKind::SteppedDown { term, reason: StepDownReason::DiskStalled };
         if std::iter::from_fn(|| events.try_next()).any(|event| event.kind == resignation) {
             self.violated(Invariant::LeaderStable, &format!("the leader resigns during {fault:?}"));
         }
     }
 
+    /// Kills a voter if `may_stop` permits it. Returns whether the server was killed.
     fn try_to_stop(&mut self, n: u64) -> bool {
         let cluster = Arc::clone(&self.cluster);
         // A learner may also stop while the cluster does not work.
@@ -116,11 +143,11 @@ impl Run {
         self.as_operator(async move {
             use MembershipError::{Unconfirmed, Unknown};
             let change = Change::Remove(cluster.id(n));
-            cluster.can_spare_a_voter()
-                && matches!(
-                    cluster.request_change(change).await,
-                    Ok(()) | Err(Unconfirmed | Unknown)
-                )
+            if !cluster.can_spare_a_voter() {
+                return false;
+            }
+            let result = cluster.request_change(change).await;
+            matches!(result, Ok(()) | Err(Unconfirmed | Unknown))
         })
     }
 
@@ -135,6 +162,7 @@ impl Run {
                 pending.fetch_sub(1, Ordering::Relaxed);
             });
         }
+
         let options = &self.cluster.options;
         let within = 100 * options.election_timeout() + options.max_start_time();
         let is_done = |_: &Self| pending.load(Ordering::Relaxed) == 0;
@@ -151,7 +179,8 @@ impl Run {
     /// entry can need a slow fsync of its own, and new commands and votes wait behind thousands.
     fn wait_for_backlog(&mut self, within: Duration, is_done: impl Fn(&Self) -> bool) {
         let applications = self.applications();
-        let stored = || applications.iter().map(|one| one.checker.stored_entries()).sum::<u64>();
+        let stored =
+            || applications.iter().map(|cluster| cluster.checker.stored_entries()).sum::<u64>();
         let mut before = stored();
         while !self.until(within, &is_done) && before < stored() {
             before = stored();
@@ -160,7 +189,8 @@ impl Run {
 
     /// Checks that a server that can serve no request becomes unready, and stays so.
     fn check_unready(&mut self, n: u64, fault: HalfBroken) {
-        let (options, raft) = (&self.cluster.options, self.cluster.raft(n));
+        let options = &self.cluster.options;
+        let raft = self.cluster.raft(n);
         let is_useless = match fault.defect {
             // With the witness, a leader needs no link. A leader with 0.1.0 responds to no probe.
             Defect::Egress | Defect::Ingress => !options.witness && options.batches,
@@ -168,10 +198,16 @@ impl Run {
             Defect::HungDisk => options.groups == 0,
             _ => false,
         };
-        let Some(raft) = raft.filter(|_| is_useless) else { return };
+        let Some(raft) = raft else { return };
+        if !is_useless {
+            return;
+        }
+
         let is_ready = |_: &Self| raft.status().health() == Health::Ready;
         let timeout = options.election_timeout();
-        if !self.until(10 * timeout, |run| !is_ready(run)) || self.until(3 * timeout, is_ready) {
+        let becomes_unready = self.until(10 * timeout, |run| !is_ready(run));
+        let stays_unready = becomes_unready && !self.until(3 * timeout, is_ready);
+        if !stays_unready {
             self.violated(Invariant::Readiness, &format!("server {n} is ready during {fault:?}"));
         }
     }
@@ -186,14 +222,21 @@ impl Run {
 }
 
 impl Cluster {
+    /// Gives server `n` a defect that lasts until the faults end.
     fn break_server(&self, n: u64, defect: Defect) {
         let others = |n| self.options.servers().filter(move |other| *other != n);
         match defect {
-            Defect::Egress => others(n).for_each(|to| self.links.block_port(n, to)),
+            Defect::Egress => {
+                for to in others(n) {
+                    self.links.block_port(n, to);
+                }
+            }
             Defect::FollowersApart => {
                 let leader = self.leader().unwrap_or(n);
                 for from in others(leader) {
-                    others(leader).filter(|to| *to != from).for_each(|to| self.cut(from, to));
+                    for to in others(leader).filter(|to| *to != from) {
+                        self.cut(from, to);
+                    }
                 }
             }
             Defect::FullDisk => {
@@ -201,8 +244,16 @@ impl Cluster {
                 self.set_free_bytes(n, Some(0));
             }
             Defect::HungDisk => self.set_disk_stalled(n, true),
-            Defect::Ingress => others(n).for_each(|from| self.links.block_port(from, n)),
-            Defect::OneWayLink => others(n).take(1).for_each(|to| self.cut(n, to)),
+            Defect::Ingress => {
+                for from in others(n) {
+                    self.links.block_port(from, n);
+                }
+            }
+            Defect::OneWayLink => {
+                if let Some(to) = others(n).next() {
+                    self.cut(n, to);
+                }
+            }
             Defect::SlowDisk => self.set_fsync_time(n, 3 * self.options.election_ms()),
         }
     }
@@ -215,8 +266,10 @@ impl Cluster {
         loop {
             for raft in self.running_members().into_iter().filter_map(|n| self.raft(n)) {
                 let is_ready = raft.status().health() == Health::Ready;
-                let is_committed = || self.statuses().map(|status| status.commit).max() > last;
-                if is_ready && client.write(&raft).await || is_slow && is_committed() {
+                if is_ready && client.write(&raft).await {
+                    return;
+                }
+                if is_slow && self.statuses().map(|status| status.commit).max() > last {
                     return;
                 }
             }

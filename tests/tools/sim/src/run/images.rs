@@ -15,9 +15,11 @@ use crate::plan::Fault;
 
 impl Run {
     pub(super) fn take_image(&mut self, n: u64, after_ms: u64) {
-        // The checkers of the groups would need images, too.
-        let image = self.cluster.take_image(n).filter(|_| self.cluster.options.groups == 0);
-        if let Some(image) = image {
+        let image = self.cluster.take_image(n);
+        // With groups, their checkers would need images, too.
+        if let Some(image) = image
+            && self.cluster.options.groups == 0
+        {
             self.images.insert(n, image);
             let fault = Fault::RestoreImage { server: n };
             self.schedule_at(self.now_ms() + after_ms, Action::Fault(fault));
@@ -30,6 +32,7 @@ impl Run {
         let Some(image) = self.images.remove(&n).filter(|image| image.id == cluster.id(n)) else {
             return;
         };
+
         let timeout = cluster.options.election_timeout();
         if voters(&image.members).len() == 1 && cluster.options.has(Kind::Membership) {
             // An image of a single server matters only after the cluster has grown.
@@ -37,35 +40,44 @@ impl Run {
                 self.fault(Fault::Add { server }, self.now_ms());
             }
         }
+
         let is_settled = |run: &Self| run.cluster.has_settled_members() && !run.has_loss();
-        if !self.until(10 * timeout, |run| is_settled(run) && run.can_lose(&[n]))
-            || image.id != cluster.id(n)
-        {
-            return;
+        let is_ready = self.until(10 * timeout, |run| is_settled(run) && run.can_lose(&[n]));
+        if is_ready && image.id == cluster.id(n) {
+            self.set_back_if_detectable(n, image);
         }
+    }
+
+    /// Sets a server back in the cases in which the library must cope with it. In the other cases,
+    /// detection can fail ("A disk image is restored" in Guarantees).
+    fn set_back_if_detectable(&mut self, n: u64, image: Image) {
+        let cluster = Arc::clone(&self.cluster);
         let members = cluster.checker.membership();
         let has_same_voters =
             voters(&image.members) == voters(&members) && !image.members.is_joint();
-        // "A disk image is restored" in Guarantees: detection can fail in the other cases.
-        match cluster.ready_pair() {
+
+        if let Some((leader, follower)) = cluster.ready_pair() {
             // The witness would elect the image if the intact server responded late.
-            Some((a, b)) if has_same_voters && self.responds_at_once() => {
-                [a, b].into_iter().for_each(|n| self.crash(n, self.now_ms() + 1));
+            if has_same_voters && self.responds_at_once() {
+                self.crash(leader, self.now_ms() + 1);
+                self.crash(follower, self.now_ms() + 1);
                 self.set_back(n, image);
             }
-            Some(_) => {}
-            None if has_same_voters && !image.members.has_witness() => {
-                self.set_back_follower(n, image)
-            }
-            None if voters(&image.members) == [image.id].into() && self.responds_at_once() => {
-                match cluster.options.has_list && cluster.sim.process(0).random().is_multiple_of(2)
-                {
-                    true => self.set_back_follower(n, image),
-                    false => self.split_brain(n, image),
-                }
-            }
-            // An old membership could have a quorum of servers that were removed since.
-            None => {}
+            return;
+        }
+        if has_same_voters && !image.members.has_witness() {
+            return self.set_back_follower(n, image);
+        }
+
+        // An old membership with several voters could have a quorum of servers that were removed.
+        let was_only_voter = voters(&image.members) == [image.id].into();
+        if !was_only_voter || !self.responds_at_once() {
+            return;
+        }
+        if cluster.options.has_list && cluster.sim.process(0).random().is_multiple_of(2) {
+            self.set_back_follower(n, image);
+        } else {
+            self.split_brain(n, image);
         }
     }
 
@@ -77,17 +89,21 @@ impl Run {
         options.is_fast() && is_near && has_addresses && options.spare_descriptors == 0
     }
 
+    /// Kills a server, and sets it back once the other voters no longer depend on its disk.
     fn set_back_follower(&mut self, n: u64, image: Image) {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
-        self.crash(n, u64::MAX);
+        self.crash_until_healed(n);
         let is_safe =
             |run: &Self| run.cluster.checker.may_forget(image.id) && run.cluster.leader().is_some();
         if !self.until(6 * timeout, is_safe) || !self.can_lose(&[n]) || cluster.id(n) != image.id {
             return;
         }
+
         // The leader may need a moment to connect again, so the server must not rely on it.
-        if let Some(leader) = cluster.leader().filter(|_| cluster.running_voters().len() > 1) {
+        if let Some(leader) = cluster.leader()
+            && cluster.running_voters().len() > 1
+        {
             cluster.cut(leader, n);
             let back_ms = self.now_ms() + cluster.options.election_ms();
             self.schedule_at(back_ms, Action::RestoreLinks(vec![(leader, n)]));
@@ -97,13 +113,15 @@ impl Run {
 
     /// Starts a server from an image, and waits until it has caught up or is replaced.
     fn set_back(&mut self, n: u64, image: Image) {
-        let (cluster, id) = (Arc::clone(&self.cluster), image.id);
+        let cluster = Arc::clone(&self.cluster);
+        let id = image.id;
         cluster.restore_image(n, image, cluster.sim.process(0).random().is_multiple_of(2));
         cluster.start(n);
+
         let committed = cluster.checker.committed();
         let is_back = |run: &Self| {
             let status = run.cluster.raft(n).map(|raft| raft.status());
-            run.cluster.id(n) != id || status.is_some_and(|one| one.applied > committed)
+            run.cluster.id(n) != id || status.is_some_and(|status| status.applied > committed)
         };
         self.until(20 * cluster.options.election_timeout(), is_back);
     }
@@ -114,39 +132,54 @@ impl Run {
     fn split_brain(&mut self, n: u64, image: Image) {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
-        self.crash(n, u64::MAX);
+
+        // Let the other servers elect a leader, and check the history while there is one cluster.
+        self.crash_until_healed(n);
         if !self.until(10 * timeout, |run| run.cluster.leader().is_some()) {
             return;
         }
         let Some(real) = cluster.leader().and_then(|n| cluster.raft(n)) else { return };
         cluster.check_history();
         cluster.checker.admit_second_cluster();
+
+        // Start the image in isolation, and wait until it leads.
         let links = || cluster.options.servers().flat_map(|other| [(n, other), (other, n)]);
-        links().for_each(|(from, to)| cluster.cut(from, to));
+        for (from, to) in links() {
+            cluster.cut(from, to);
+        }
         cluster.restore_image(n, image, true);
         cluster.start(n);
         self.until(10 * timeout, |run| {
-            run.cluster.raft(n).is_some_and(|one| one.status().can_serve)
+            run.cluster.raft(n).is_some_and(|raft| raft.status().can_serve)
         });
         let Some(old) = cluster.raft(n) else { return };
+
+        // Continue only if both lead in the same term, and the real leader knows the other server.
         let have_split = || {
-            let both = [old.status(), real.status()];
-            both[0].term == both[1].term
-                && both.iter().all(|one| one.role == RaftRole::Leader && one.stop_reason.is_none())
+            let statuses = [old.status(), real.status()];
+            statuses[0].term == statuses[1].term
+                && statuses
+                    .iter()
+                    .all(|status| status.role == RaftRole::Leader && status.stop_reason.is_none())
                 && cluster.state(n) == State::Up
         };
         if !have_split() || real.status().membership.member(old.id()).is_none() {
             return;
         }
         cluster.checker.sometimes("an old image led in the term of the real leader");
-        links().for_each(|(from, to)| cluster.reconnect(from, to));
+
+        // Let the two leaders meet.
+        for (from, to) in links() {
+            cluster.reconnect(from, to);
+        }
         let within = 10 * timeout + cluster.options.max_connection_time();
         if cluster.sim.process(0).random().is_multiple_of(3) {
             return self.restart_other_leader(n, old.status().term, within);
         }
         let has_stopped =
-            |one: &Raft| matches!(one.status().stop_reason, Some(StopReason::DataLoss(_)));
-        if !self.until(within, |_| has_stopped(&old) || has_stopped(&real)) && have_split() {
+            |raft: &Raft| matches!(raft.status().stop_reason, Some(StopReason::DataLoss(_)));
+        let is_noticed = self.until(within, |_| has_stopped(&old) || has_stopped(&real));
+        if !is_noticed && have_split() {
             self.violated(
                 Invariant::LossNoticed,
                 "two leaders of one term do not notice each other",
@@ -159,8 +192,8 @@ impl Run {
         self.crash(n, self.now_ms());
         let follows = |run: &Self| {
             let status = run.cluster.raft(n).map(|raft| raft.status());
-            status.is_some_and(|one| {
-                one.term == term && one.leader.is_some_and(|leader| leader != one.id)
+            status.is_some_and(|status| {
+                status.term == term && status.leader.is_some_and(|leader| leader != status.id)
             })
         };
         let id = self.cluster.id(n);

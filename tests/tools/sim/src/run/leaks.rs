@@ -16,32 +16,37 @@ impl Run {
     pub(super) fn check_leaks(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         // Connections to an earlier id or address of a server are closed later.
-        let others = cluster.options.servers().count() - 1 + cluster.earlier_identities();
+        let peers = cluster.options.servers().count() - 1 + cluster.earlier_identities();
         if cluster.options.unknown_host_ms > 0 {
             // An unknown host whose server was down connects later, until its request times out.
-            let has_few = |n| cluster.sim.connections(n) <= MAX_CONNECTIONS * others;
+            let has_few = |n| cluster.sim.connections(n) <= MAX_CONNECTIONS * peers;
             let within = Config::default().request_timeout + IDLE_TIMEOUT;
             self.until(within, |_| cluster.options.servers().all(has_few));
         }
+
         for n in cluster.numbers(|state| state == State::Up) {
             // A removed server takes no further snapshots, so it may keep one that the next one
             // would delete.
             let is_removed = cluster.raft(n).is_some_and(|raft| raft.status().removed.is_some());
-            let marks = if cluster.options.database { 2 } else { 0 };
-            let kept = cluster.options.snapshots_to_keep.max(marks);
+            let checkpoints = if cluster.options.database { 2 } else { 0 };
+            let mut max_snapshots =
+                SENT_SNAPSHOTS + cluster.options.snapshots_to_keep.max(checkpoints);
+            if is_removed {
+                max_snapshots += 1;
+            }
+
             let counts = [
-                ("connections", cluster.sim.connections(n), MAX_CONNECTIONS * others),
+                ("connections", cluster.sim.connections(n), MAX_CONNECTIONS * peers),
                 ("open files", cluster.sim.open_files(n), MAX_OPEN_FILES),
-                (
-                    "snapshots",
-                    cluster.snapshots(n),
-                    SENT_SNAPSHOTS + kept + usize::from(is_removed),
-                ),
-                ("tasks", cluster.sim.tasks(n), MAX_TASKS + MAX_CONNECTIONS * others),
+                ("snapshots", cluster.snapshots(n), max_snapshots),
+                ("tasks", cluster.sim.tasks(n), MAX_TASKS + MAX_CONNECTIONS * peers),
             ];
-            for (what, count, max) in counts.into_iter().filter(|(_, count, max)| count > max) {
-                let what = format!("server {n} is idle but has {count} {what}, the limit is {max}");
-                self.violated(Invariant::Bounded, &what);
+            for (kind, count, max) in counts {
+                if count > max {
+                    let what =
+                        format!("server {n} is idle but has {count} {kind}, the limit is {max}");
+                    self.violated(Invariant::Bounded, &what);
+                }
             }
         }
     }

@@ -21,10 +21,12 @@ impl Run {
     pub(super) fn disturb_minority(&mut self) {
         let options = self.cluster.options.clone();
         let mut rng = stream(options.seed, Stream::Minority);
+
         // A message for each command, sent again if another one overtakes it, is too slow for many
         // clients. With slow lookups, the others may not be connected yet.
-        let is_overloaded = options.is_overloaded
-            || options.burst >= 20 && options.command_bytes as u64 > options.append_bytes;
+        let has_large_bursts =
+            options.burst >= 20 && options.command_bytes as u64 > options.append_bytes;
+        let is_overloaded = options.is_overloaded || has_large_bursts;
         if is_overloaded || options.lookup_ms >= 1_000 || rng.bool() {
             return;
         }
@@ -32,33 +34,44 @@ impl Run {
         if voters.len() < 3 {
             return;
         }
+
         let minority = draw_minority(&voters, &mut rng);
         let faults: Vec<Fault> =
             minority.iter().flat_map(|&n| lasting_faults(&options, n, &mut rng)).collect();
-        let what = format!("{faults:?}");
+        let description = format!("{faults:?}");
         // A server that cannot reach the leader serves no requests.
         let other_ends = faults.iter().filter_map(|fault| match fault {
             Fault::Bridge { c: other, .. } | Fault::Flap { b: other, .. } => Some(*other),
             _ => None,
         });
         let disturbed: Vec<u64> = minority.iter().copied().chain(other_ends).collect();
-        faults.into_iter().for_each(|fault| self.fault(fault, self.now_ms()));
+
+        for fault in faults {
+            self.fault(fault, self.now_ms());
+        }
         self.cluster.checker.fault_began();
         self.cluster.checker.sometimes("a minority had a lasting fault");
-        let timeout = options.election_timeout();
+        self.check_majority(voters.len() as u64, &disturbed, &description);
+    }
+
+    /// Checks that the servers other than `disturbed` serve requests, with few elections.
+    fn check_majority(&mut self, voters: u64, disturbed: &[u64], faults: &str) {
+        let timeout = self.cluster.options.election_timeout();
         // A leader with a fault is replaced first.
-        self.until(20 * timeout, |_| false);
+        self.run_for(20 * timeout);
+
         let before = self.cluster.checker.newest_term();
-        if !self.serves(&disturbed) {
-            let what = format!("the majority does not serve requests during {what}");
+        if !self.serves(disturbed) {
+            let what = format!("the majority does not serve requests during {faults}");
             return self.violated(Invariant::Progress, &what);
         }
-        self.until(20 * timeout, |_| false);
+
+        self.run_for(20 * timeout);
         let terms = self.cluster.checker.newest_term() - before;
         // Each server tries once whether a preferred leader can win, which takes two terms.
-        let attempts = if options.priorities { 2 * voters.len() as u64 } else { 0 };
+        let attempts = if self.cluster.options.priorities { 2 * voters } else { 0 };
         if terms > MAX_TERMS + attempts {
-            let what = format!("there were {terms} new terms during {what}");
+            let what = format!("there were {terms} new terms during {faults}");
             self.violated(Invariant::Progress, &what);
         }
     }
@@ -71,6 +84,7 @@ impl Run {
         if !cluster.options.has(Kind::Crash) || rng.bool() {
             return;
         }
+
         let mut voters = self.settled_voters();
         if cluster.options.has(Kind::Membership) && voters.len() >= 4 {
             let removed = voters.swap_remove(rng.usize(..voters.len()));
@@ -83,6 +97,7 @@ impl Run {
             }
             return;
         }
+
         for n in draw_minority(&voters, &mut rng) {
             cluster.kill(n);
             cluster.checker.sometimes("a minority stayed down");
@@ -101,6 +116,7 @@ impl Run {
         if !options.has(Kind::Membership) && !options.has(Kind::Wipe) {
             return (1..=options.voters).collect();
         }
+
         let within = 40 * options.election_timeout();
         let is_settled = self.has_trial(Trial::MinorityAfterChanges)
             && self.until(within, |run| run.cluster.has_settled_members());
@@ -109,13 +125,17 @@ impl Run {
 }
 
 impl Cluster {
+    /// Returns whether no change is pending, and all voters run and know the leader and the
+    /// members.
     pub(crate) fn has_settled_members(&self) -> bool {
-        let (members, voters) = (self.checker.membership(), self.running_voters());
+        let members = self.checker.membership();
+        let voters = self.running_voters();
         let leader = self.leader().map(|n| self.id(n));
         let is_current = |n: &u64| {
             let status = self.raft(*n).map(|raft| raft.status());
             status.is_some_and(|status| status.membership == members && status.leader == leader)
         };
+
         self.operators.load(Ordering::Relaxed) == 0
             && leader.is_some()
             && !is_changing(&members)
@@ -138,9 +158,12 @@ impl Cluster {
             }
             self.rest().await;
         }
+
         self.checker.removal_reported(self.id(removed));
         self.checker.fault_began();
         self.checker.sometimes("a minority stayed down after a removal");
+
+        // Sort the leader to the front, so that it belongs to the minority.
         let leader = self.leader();
         others.sort_by_key(|n| Some(*n) != leader);
         for n in others.iter().take((others.len() - 1) / 2).chain([&removed]) {
@@ -157,14 +180,15 @@ fn draw_minority(voters: &[u64], rng: &mut Rng) -> Vec<u64> {
     minority
 }
 
+/// Draws one way in which server `n` is disturbed until the faults end.
 fn lasting_faults(options: &Options, n: u64, rng: &mut Rng) -> Vec<Fault> {
     let others = options.servers().filter(|&other| other != n);
-    let any = n % options.voters + 1;
+    let neighbour = n % options.voters + 1;
     match rng.u8(..10) {
         0 => others.map(|to| Fault::OneWay { from: n, to, ms: LONG_MS }).collect(),
         1 => others.map(|from| Fault::OneWay { from, to: n, ms: LONG_MS }).collect(),
-        2 => vec![Fault::Bridge { a: n, c: any, ms: LONG_MS }],
-        3 => vec![Fault::Flap { a: n, b: any, period_ms: rng.u64(10..2_000), ms: LONG_MS }],
+        2 => vec![Fault::Bridge { a: n, c: neighbour, ms: LONG_MS }],
+        3 => vec![Fault::Flap { a: n, b: neighbour, period_ms: rng.u64(10..2_000), ms: LONG_MS }],
         4 => vec![Fault::DiskStuck { server: n, ms: LONG_MS }],
         5 => vec![Fault::SlowDisk { server: n, times: 1 << rng.u32(2..10), ms: LONG_MS }],
         6 => vec![Fault::Pause { target: Target::Server(n), ms: LONG_MS }],

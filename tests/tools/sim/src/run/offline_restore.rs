@@ -25,12 +25,18 @@ pub(super) struct Backup {
 impl Run {
     /// Writes a backup of the idle cluster.
     pub(super) fn back_up(&self) -> Option<Backup> {
-        let server = self.cluster.leader().filter(|_| self.cluster.workload.is_none())?;
-        let (raft, state) = (self.cluster.raft(server)?, self.cluster.registers(server));
+        if self.cluster.workload.is_some() {
+            return None;
+        }
+
+        let server = self.cluster.leader()?;
+        let raft = self.cluster.raft(server)?;
+        let state = self.cluster.registers(server);
         let writing = async move {
             let mut bytes = Vec::new();
             raft.backup(&mut bytes).await.map(|at| (bytes, at))
         };
+
         let within = 100 * self.cluster.options.election_timeout();
         let (bytes, at) = self.cluster.sim.run_until(within, writing).ok()?.ok()?;
         Some(Backup { bytes, at, state, server })
@@ -39,14 +45,14 @@ impl Run {
     /// Restores a backup on an empty server. The old servers are off, and may start again.
     pub(super) fn restore_offline(&self, backup: Backup) {
         let cluster = Arc::clone(&self.cluster);
-        cluster
-            .numbers(|state| state == State::Stopped)
-            .into_iter()
-            .for_each(|n| _ = cluster.exit(n));
+        for n in cluster.numbers(|state| state == State::Stopped) {
+            cluster.exit(n);
+        }
+
         cluster.checker.sometimes("a backup formed a new cluster");
         let within = 400 * cluster.options.election_timeout();
-        let what = match cluster.sim.run_until(within, Arc::clone(&cluster).serve_restored(backup))
-        {
+        let restoring = Arc::clone(&cluster).serve_restored(backup);
+        let what = match cluster.sim.run_until(within, restoring) {
             Ok(Ok(true)) => return self.check_retired_witness(),
             Ok(Ok(false)) => "its state differs from that of the backup".to_owned(),
             Ok(Err(error)) => error.to_string(),
@@ -70,11 +76,16 @@ impl Run {
 }
 
 impl Cluster {
-    /// Returns whether the new server has the state of the backup.
+    /// Forms a new cluster of one server from a backup. Returns whether the server has the state of
+    /// the backup.
     async fn serve_restored(self: Arc<Self>, backup: Backup) -> Result<bool, BoxError> {
         let Backup { bytes, at, state, server: n } = backup;
-        let (process, bytes) = (self.sim.process(n), Box::pin(Cursor::new(bytes)));
-        let (log, snapshots) = (MemoryLogStore::new(), Arc::new(MemorySnapshotStore::new()));
+        let process = self.sim.process(n);
+        let bytes = Box::pin(Cursor::new(bytes));
+
+        // Restore the backup into empty stores.
+        let log = MemoryLogStore::new();
+        let snapshots = Arc::new(MemorySnapshotStore::new());
         let empty_log = Box::new(log.clone());
         let (bump, min) = self.bump(at, u32::MAX)?;
         match self.read_stopped(n).await?.witness_object() {
@@ -86,6 +97,8 @@ impl Cluster {
             }
             None => bump.restore(bytes, &*process, empty_log, snapshots.clone()).await?,
         }
+
+        // Start a node on these stores.
         let (machine, registers) = self.empty_unwatched_machine(n);
         let transport = Bound::new(self.transport(n, &process).await?, self.address(n));
         let raft = Raft::builder(process, Box::new(machine))
@@ -96,10 +109,13 @@ impl Cluster {
             .snapshot_store(snapshots)
             .start()
             .await?;
+
+        // Compare the state, and check that new commands follow the skipped positions.
         raft.ensure_linearizable().await?;
         let is_same = registers.is_equal(&state);
         let command = with_number(0, &Write::Put { key: 0, value: 0 }.encode(), &[]);
-        check_bumped(raft.propose(command).await?.log_id, min)?;
+        let first_position = raft.propose(command).await?.log_id;
+        check_bumped(first_position, min)?;
         Ok(is_same)
     }
 }

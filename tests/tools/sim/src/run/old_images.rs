@@ -21,10 +21,12 @@ use crate::random::{Stream, stream};
 impl Run {
     pub(super) fn restore_old_images(&self) {
         let cluster = &self.cluster;
-        let (process, rng) = (cluster.sim.process(0), stream(cluster.options.seed, Stream::Images));
+        let process = cluster.sim.process(0);
+        let rng = stream(cluster.options.seed, Stream::Images);
         let config = Config { compare_states_every: Duration::ZERO, ..cluster.options.config() };
         let within = 2_000 * config.election_timeout;
         let servers = Servers { network: Network::new(process.clone()), process, config, rng };
+
         let what = match cluster.sim.run_until(within, servers.run()) {
             Ok(Ok(false)) => return,
             Ok(Ok(true)) => return cluster.checker.sometimes("old disk images stopped a server"),
@@ -51,10 +53,12 @@ impl Servers {
         for (n, image) in (1..).zip(&images) {
             servers.push(self.start(n, image).await?);
             if n > 1 {
-                servers[0].0.ready(100 * self.config.election_timeout).await?;
-                self.write(&servers[0].0).await;
+                let (oldest, _) = &servers[0];
+                oldest.ready(100 * self.config.election_timeout).await?;
+                self.write(oldest).await;
             }
         }
+
         let agreed = self.wait_for_agreement(&servers).await;
         let mut has_stopped = false;
         for (raft, _) in servers {
@@ -69,9 +73,11 @@ impl Servers {
     /// Forms a cluster, and copies the disk of one server after another between its commands.
     /// Returns `None` if a term has begun since the first copy. Its number would be used again.
     async fn take_images(&mut self) -> Result<Option<Vec<MemoryStores>>, BoxError> {
-        let (disks, mut servers) = (<[MemoryStores; 3]>::default(), Vec::new());
+        let disks = <[MemoryStores; 3]>::default();
+        let mut servers = Vec::new();
         for (n, disk) in (1..).zip(&disks) {
-            servers.push(self.start(n, disk).await?.0);
+            let (raft, _) = self.start(n, disk).await?;
+            servers.push(raft);
         }
         for raft in &servers {
             raft.bootstrap((1..=3).map(member).collect(), "images").await?;
@@ -79,11 +85,14 @@ impl Servers {
         for raft in &servers {
             raft.ready(100 * self.config.election_timeout).await?;
         }
-        let (term, mut images) = (servers[0].status().term, Vec::new());
+
+        let term = servers[0].status().term;
+        let mut images = Vec::new();
         for (raft, disk) in servers.iter().zip(&disks) {
             self.write(raft).await;
             images.push(disk.image().await?);
         }
+
         let is_same_term = servers.iter().all(|raft| raft.status().term == term);
         for raft in servers {
             raft.shutdown().await?;
@@ -92,7 +101,8 @@ impl Servers {
     }
 
     async fn start(&self, n: u64, disk: &MemoryStores) -> Result<(Raft, Registers), BoxError> {
-        let (Member { id, address, .. }, registers) = (member(n), Registers::default());
+        let Member { id, address, .. } = member(n);
+        let registers = Registers::default();
         let parts = Parts {
             transport: self.network.endpoint(&address),
             config: Config { id: Some(id), address, ..self.config.clone() },

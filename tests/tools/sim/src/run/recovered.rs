@@ -26,6 +26,7 @@ impl Run {
         if self.stopped.is_some() || self.has_files() {
             return;
         }
+
         let cluster = Arc::clone(&self.cluster);
         let reading = async move { cluster.read_stopped(n).await };
         let read = self.cluster.sim.run_until(self.cluster.options.election_timeout(), reading);
@@ -36,27 +37,18 @@ impl Run {
     pub(super) fn find_leader(&mut self) {
         let Some((n, data)) = self.stopped.take() else { return };
         let cluster = Arc::clone(&self.cluster);
-        let members = cluster.checker.membership();
-        let is_up = |id: NodeId| {
-            let up = cluster.numbers(|state| state == State::Up);
-            up.into_iter().find(|&n| cluster.id(n) == id)
-        };
-        let is_known = data.others().any(|other| {
-            let address = members.member(other.id).map(|member| &member.address);
-            address == Some(&other.address) && is_up(other.id).is_some()
-        });
-        let others = members.voters().filter(|voter| voter.id != data.id());
-        let others = others.filter(|voter| is_up(voter.id).is_some()).count();
-        let is_member = members.member(data.id()).is_some() && is_up(data.id()) == Some(n);
-        if !is_member || !is_known || others <= members.voters().count() / 2 {
+        if !cluster.can_find_leader_from(n, &data) {
             return;
         }
+
         cluster.kill(n);
         let timeout = 60 * cluster.options.election_timeout();
         if !self.until(timeout, |run| run.cluster.leader().is_some()) {
             return self
                 .violated(Invariant::Progress, "one server stopped, and no other one leads");
         }
+
+        // The recovery tool runs in place of the server, and must find the real leader.
         cluster.checker.sometimes("a recovery tool looked for a leader");
         let searching = {
             let cluster = Arc::clone(&cluster);
@@ -68,6 +60,7 @@ impl Run {
             }
         };
         let found = cluster.sim.run_until(2 * timeout, searching).ok().flatten();
+
         let leader = cluster.leader().map(|leader| cluster.id(leader));
         if found.is_none() || found != leader {
             let what = format!("the recovery tool finds {found:?}, but {leader:?} leads");
@@ -84,6 +77,7 @@ impl Run {
         for n in cluster.numbers(|state| state == State::Stopped) {
             cluster.exit(n);
         }
+
         cluster.checker.sometimes("a survivor formed a new cluster");
         let within = 400 * cluster.options.election_timeout();
         let what = match cluster.sim.run_until(within, Arc::clone(&cluster).serve_recovered()) {
@@ -98,6 +92,25 @@ impl Run {
 }
 
 impl Cluster {
+    /// Returns whether the cluster has a quorum without the running member `n`, and the old `data`
+    /// of this member has the present address of another running member.
+    fn can_find_leader_from(&self, n: u64, data: &StoppedServer) -> bool {
+        let members = self.checker.membership();
+        let running = self.numbers(|state| state == State::Up);
+        let server_of = |id: NodeId| running.iter().copied().find(|&n| self.id(n) == id);
+
+        let is_member = members.member(data.id()).is_some() && server_of(data.id()) == Some(n);
+        let knows_peer = data.others().any(|peer| {
+            let address = members.member(peer.id).map(|member| &member.address);
+            address == Some(&peer.address) && server_of(peer.id).is_some()
+        });
+        let other_voters = members
+            .voters()
+            .filter(|voter| voter.id != data.id() && server_of(voter.id).is_some())
+            .count();
+        is_member && knows_peer && other_voters > members.voters().count() / 2
+    }
+
     pub(super) async fn read_stopped(&self, n: u64) -> Result<StoppedServer, RecoveryError> {
         let (log, snapshots) = self.stores(n, &self.sim.process(n)).await?;
         StoppedServer::new(log, snapshots).await
@@ -106,7 +119,8 @@ impl Cluster {
     /// Returns a state machine that is empty, or has the state in the database of a server.
     pub(super) fn unwatched_machine(&self, n: u64) -> Unwatched {
         let database = self.database(n);
-        let (inner, applied) = (Registers::of(database.current()), database.current().log_id);
+        let inner = Registers::of(database.current());
+        let applied = database.current().log_id;
         let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
         let has_companion = self.options.has_companion(self.release(n));
         Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes, has_companion }
@@ -114,15 +128,13 @@ impl Cluster {
 
     /// Returns an empty state machine for a server, and a handle to its state.
     pub(super) fn empty_unwatched_machine(&self, n: u64) -> (Unwatched, Registers) {
-        let inner = Registers::default();
-        (
-            Unwatched {
-                inner: inner.clone(),
-                applied: LogId::default(),
-                ..self.unwatched_machine(n)
-            },
-            inner,
-        )
+        let registers = Registers::default();
+        let machine = Unwatched {
+            inner: registers.clone(),
+            applied: LogId::default(),
+            ..self.unwatched_machine(n)
+        };
+        (machine, registers)
     }
 
     /// Returns what the operator skips after `last`, and the position and term to be exceeded.
@@ -133,39 +145,49 @@ impl Cluster {
         Ok((Bump::new(positions, count)?, min))
     }
 
-    /// Returns whether the survivor has the same state as before.
+    /// Recovers a cluster from one stopped member. Returns whether this survivor has the same state
+    /// as before, and the id of the new cluster.
     async fn serve_recovered(self: Arc<Self>) -> Result<bool, BoxError> {
+        // The survivor is the member with the highest last entry.
         let members = self.checker.membership();
         let mut best = None;
         for n in self.numbers(|state| state == State::Down) {
             if members.member(self.id(n)).is_some() {
-                best = best.max(Some((self.read_stopped(n).await?.last(), n)));
+                let last = self.read_stopped(n).await?.last();
+                best = best.max(Some((last, n)));
             }
         }
         let Some((_, n)) = best else { return Ok(true) };
+
+        // Rewrite its data as that of a new cluster.
         let cluster = ClusterId::from_random(1, 2);
         let mut survivor = self.read_stopped(n).await?;
         survivor.retire_witness(self.sim.process(n), Arc::new(self.witness_of(n))).await?;
         let (bump, min) = self.bump(survivor.last(), survivor.membership().version().kontiki)?;
         survivor.bump(bump)?;
         survivor.recover(cluster).await?;
+
         let machine = self.unwatched_machine(n);
         let registers = machine.inner.clone();
         let stores = self.stores(n, &self.sim.process(n)).await?;
         let raft = self.start_unwatched(n, stores, Box::new(machine)).await?;
+
+        // Compare the state, and check that new commands follow the skipped positions.
         raft.ensure_linearizable().await?;
         let is_same = registers.is_equal(&self.registers(n));
         let write = Write::Put { key: 0, value: 0 }.encode();
-        check_bumped(raft.propose(crate::machine::with_number(0, &write, &[])).await?.log_id, min)?;
+        let command = crate::machine::with_number(0, &write, &[]);
+        let first_position = raft.propose(command).await?.log_id;
+        check_bumped(first_position, min)?;
         Ok(is_same && raft.status().cluster == cluster)
     }
 }
 
 pub(super) fn check_bumped(first: LogId, min: LogId) -> Result<(), BoxError> {
-    match first.term > min.term && first.index > min.index {
-        true => Ok(()),
-        false => Err(format!("its first command is at {first}, not after {min}").into()),
+    if first.term <= min.term || first.index <= min.index {
+        return Err(format!("its first command is at {first}, not after {min}").into());
     }
+    Ok(())
 }
 
 /// Reads the commands and snapshots of the simulator, but reports nothing to the checker.
@@ -183,6 +205,7 @@ impl StateMachine for Unwatched {
     }
 
     async fn apply(&mut self, mut commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
+        // Skip the number with which each command begins.
         for command in &mut commands {
             command.data.try_get_u64_le()?;
         }
@@ -204,7 +227,8 @@ impl StateMachine for Unwatched {
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
-        let (inner, head) = (self.inner.snapshot().await?, vec![0; HEAD_BYTES + self.state_bytes]);
+        let inner = self.inner.snapshot().await?;
+        let head = vec![0; HEAD_BYTES + self.state_bytes];
         Ok(Box::new(WithHead { inner, head }))
     }
 

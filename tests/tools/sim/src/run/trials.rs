@@ -24,27 +24,38 @@ impl Run {
         let Some(raft) = cluster.leader().and_then(|n| cluster.raft(n)) else { return };
         cluster.checker.fault_began();
         cluster.checker.sometimes("the membership changed while the state machines hung");
+
+        // Let all state machines hang in a command.
         let ids = || cluster.options.servers().map(|n| cluster.id(n));
-        ids().for_each(|id| cluster.application.set_hanging(id, true));
+        for id in ids() {
+            cluster.application.set_hanging(id, true);
+        }
         cluster.write_in_background(&raft);
-        self.until(cluster.options.election_timeout(), |_| false);
-        let before = cluster.checker.membership().autopilot().clone();
-        let other = AutopilotConfig { min_quorum: before.min_quorum + 1, ..before };
-        let (process, pause) = (cluster.sim.process(0), cluster.options.election_timeout());
+        self.run_for(cluster.options.election_timeout());
+
+        // Change a setting in the membership, and change it back.
+        let original = cluster.checker.membership().autopilot().clone();
+        let changed = AutopilotConfig { min_quorum: original.min_quorum + 1, ..original };
+        let process = cluster.sim.process(0);
+        let pause = cluster.options.election_timeout();
         let changes = async move {
-            for config in [other, before] {
+            for config in [changed, original] {
                 let change = Change::SetAutopilot(config);
                 while raft.change_membership(change.clone()).await.is_err() {
                     process.timer(process.now() + pause).await;
                 }
             }
         };
+
         let within = 50 * cluster.options.election_timeout();
         if cluster.sim.run_until(within, changes).is_err() {
             let what = "the membership cannot be changed while the state machines are behind";
             return self.violated(Invariant::Progress, what);
         }
-        ids().for_each(|id| cluster.application.set_hanging(id, false));
+
+        for id in ids() {
+            cluster.application.set_hanging(id, false);
+        }
         self.end_trial();
     }
 
@@ -55,30 +66,44 @@ impl Run {
         if !self.has_trial(Trial::DeadSuccessor) {
             return;
         }
-        let (voters, timeout) = (cluster.running_voters(), cluster.options.election_timeout());
-        let Some(leader) = cluster.leader().filter(|_| voters.len() >= 5) else { return };
-        let followers = voters.iter().copied().filter(|n| *n != leader);
-        let (Some(raft), Some(dead)) = (cluster.raft(leader), followers.max()) else { return };
+        let voters = cluster.running_voters();
+        let timeout = cluster.options.election_timeout();
+        let Some(leader) = cluster.leader() else { return };
+        if voters.len() < 5 {
+            return;
+        }
+        let Some(raft) = cluster.raft(leader) else { return };
+        let Some(dead) = voters.iter().copied().filter(|n| *n != leader).max() else { return };
+
         let before = raft.status().last;
         cluster.checker.fault_began();
         cluster.set_disk_stalled(leader, true);
         cluster.write_in_background(&raft);
+
         // With a majority, the leader commits its entry although its own disk is stalled.
         let is_replicated = |_: &Self| raft.status().commit > before.index;
-        if self.until(timeout / 4, is_replicated) && !self.until(timeout / 8, |_| false) {
-            self.crash(dead, u64::MAX);
-            let killed_at = cluster.sim.elapsed();
-            self.until(3 * timeout, |_| false);
-            if let Some(successor) = cluster.checker.successor_of(raft.id(), killed_at) {
-                cluster.checker.sometimes("a leader stepped down after a follower had failed");
-                if successor == cluster.id(dead) {
-                    let what = format!("the leader names the dead server {dead} as its successor");
-                    return self.violated(Invariant::LeaderResponds, &what);
-                }
+        if self.until(timeout / 4, is_replicated) {
+            self.run_for(timeout / 8);
+            if !self.is_over() && self.names_dead_successor(&raft, dead) {
+                let what = format!("the leader names the dead server {dead} as its successor");
+                return self.violated(Invariant::LeaderResponds, &what);
             }
         }
+
         self.heal();
         self.end_trial();
+    }
+
+    /// Kills a follower, and returns whether the leader then requests it to campaign.
+    fn names_dead_successor(&mut self, leader: &Raft, follower: u64) -> bool {
+        self.crash_until_healed(follower);
+        let killed_at = self.cluster.sim.elapsed();
+        self.run_for(3 * self.cluster.options.election_timeout());
+
+        let checker = &self.cluster.checker;
+        let Some(successor) = checker.successor_of(leader.id(), killed_at) else { return false };
+        checker.sometimes("a leader stepped down after a follower had failed");
+        successor == self.cluster.id(follower)
     }
 
     pub(crate) fn has_trial(&self, trial: Trial) -> bool {
@@ -91,25 +116,28 @@ impl Run {
         }
         // Pending calls end, and repeated commands arrive.
         let options = &self.cluster.options;
-        self.until(10 * options.election_timeout().max(Duration::from_millis(100)), |_| false);
+        self.run_for(10 * options.election_timeout().max(Duration::from_millis(100)));
     }
 }
 
 impl Cluster {
     /// Returns the voters that are up.
     pub(crate) fn running_voters(&self) -> Vec<u64> {
-        let (members, up) = (self.checker.membership(), self.numbers(|state| state == State::Up));
+        let members = self.checker.membership();
+        let up = self.numbers(|state| state == State::Up);
         up.into_iter().filter(|&n| members.voters().any(|voter| voter.id == self.id(n))).collect()
     }
 
     /// Returns the members that are up.
     pub(crate) fn running_members(&self) -> Vec<u64> {
-        let (members, up) = (self.checker.membership(), self.numbers(|state| state == State::Up));
+        let members = self.checker.membership();
+        let up = self.numbers(|state| state == State::Up);
         up.into_iter().filter(|&n| members.member(self.id(n)).is_some()).collect()
     }
 
     fn write_in_background(self: &Arc<Self>, raft: &Raft) {
-        let (mut client, raft) = (self.new_client(), raft.clone());
+        let mut client = self.new_client();
+        let raft = raft.clone();
         spawn(&self.sim.process(0), async move {
             client.write(&raft).await;
         });
