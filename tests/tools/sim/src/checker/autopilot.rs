@@ -49,16 +49,22 @@ impl Silences {
 impl State {
     /// Returns whether autopilot may have removed this server.
     pub(super) fn may_be_by_autopilot(&self, id: NodeId, before: &Membership) -> bool {
-        let (now, mut end) = (self.sim.elapsed(), Duration::MAX);
-        // A later leader may have committed the change.
-        let mut leaders = self.leaders.iter().rev().take(3);
-        before.autopilot().cleanup_dead_servers
-            && leaders.any(|(term, leader)| {
-                let began = self.term_began(*term).unwrap_or_default();
-                // It decided this before its successor was elected.
-                let end = std::mem::replace(&mut end, began + 2 * self.election_timeout);
-                self.silences.may_remove(*leader, began..end, id, now)
-            })
+        if !before.autopilot().cleanup_dead_servers {
+            return false;
+        }
+
+        // Consider the last three leaders, because a later one may have committed the change.
+        let now = self.sim.elapsed();
+        let mut end = Duration::MAX;
+        for (&term, &leader) in self.leaders.iter().rev().take(3) {
+            let began = self.term_began(term).unwrap_or_default();
+            if self.silences.may_remove(leader, began..end, id, now) {
+                return true;
+            }
+            // The previous leader must have decided before this leader was elected.
+            end = began + 2 * self.election_timeout;
+        }
+        false
     }
 
     /// Checks that autopilot keeps enough voters.

@@ -26,9 +26,14 @@ impl AppliedCommand {
     /// Returns whether two servers have applied the same command, and have returned the same
     /// response if both have returned one.
     fn is_same_as(&self, other: &Self) -> bool {
-        let head = |one: &Self| (one.term, one.command, one.chain);
-        let responses = self.response.zip(other.response);
-        head(self) == head(other) && responses.is_none_or(|(one, two)| one == two)
+        let responses_agree = match (self.response, other.response) {
+            (Some(first), Some(second)) => first == second,
+            _ => true,
+        };
+        self.term == other.term
+            && self.command == other.command
+            && self.chain == other.chain
+            && responses_agree
     }
 }
 
@@ -50,8 +55,8 @@ pub(crate) enum CommandResult {
 }
 
 impl Checker {
-    /// Checks a command that a state machine has applied. `response` is a hash of its response, if
-    /// it has returned one.
+    /// Checks a command that a state machine has applied. `chain` is a hash of all commands up to
+    /// this one, and `response` a hash of the response, if the state machine has returned one.
     pub(crate) fn applied(
         &self,
         id: NodeId,
@@ -63,46 +68,35 @@ impl Checker {
         let mut state = self.lock();
         state.counts.applied += 1;
         state.note(|| format!("server {id} applies {log_id} command={}", command_name(command)));
+
         let entry = state.entry_id(log_id);
-        let here = state.disks.get(&id).is_some_and(|disk| disk.holds(entry));
-        state.check(Invariant::IndexesInOrder, here, || {
+        let is_on_disk = state.disks.get(&id).is_some_and(|disk| disk.holds(entry));
+        state.check(Invariant::IndexesInOrder, is_on_disk, || {
             format!("server {id} applied {log_id}, which is not on its disk")
         });
-        let one =
+
+        // If this position was applied before, the results must be the same.
+        let applied =
             AppliedCommand { term: log_id.term, command, at: state.sim.elapsed(), chain, response };
         if let Some(first) = state.applied.get_mut(&log_id.index) {
             let known = *first;
             first.response = known.response.or(response);
-            state.check(Invariant::StateMachineSafety, known.is_same_as(&one), || {
+            state.check(Invariant::StateMachineSafety, known.is_same_as(&applied), || {
                 format!(
-                    "server {id} applied {one:x?} at {log_id}, another server applied {known:x?}"
+                    "server {id} applied {applied:x?} at {log_id}, another server applied \
+                     {known:x?}"
                 )
             });
             return;
         }
-        state.applied.insert(log_id.index, one);
+
+        // This server is the first to apply the position.
+        state.applied.insert(log_id.index, applied);
         if state.leaders.last_key_value().is_some_and(|(&term, _)| term > log_id.term) {
             state.sometimes("a command was applied in a later term");
         }
         state.check_first_apply(id, entry);
-        let command_state = state.commands.entry(command).or_default();
-        let (before, reported) = (command_state.applied.replace(log_id), command_state.reported);
-        let is_first = before.is_none_or(|position| state.is_undone(position));
-        state.check(Invariant::AtMostOnce, is_first, || {
-            format!("command {command} was applied at {before:?} and again at {log_id}")
-        });
-        state.check(
-            Invariant::NotAppliedIsNot,
-            reported != Some(CommandResult::NotApplied),
-            || {
-                format!(
-                    "command {command} was reported as not applied, but was applied at {log_id}"
-                )
-            },
-        );
-        if reported == Some(CommandResult::Unknown) {
-            state.sometimes("a command with an unknown outcome was applied");
-        }
+        state.check_outcome(command, log_id);
         state.check_unit(command, log_id);
     }
 
@@ -113,13 +107,15 @@ impl Checker {
             CommandResult::Unknown => state.counts.unknown += 1,
             _ => state.counts.operations += 1,
         }
+
         let command_state = state.commands.entry(command).or_default();
         command_state.reported = Some(result);
         let applied = command_state.applied;
+
         match result {
             CommandResult::Done(at) => {
-                let is_applied = applied == Some(at) || applied.is_some() && state.is_undone(at);
-                state.check(Invariant::NothingLost, is_applied, || {
+                let is_reapplied = applied.is_some() && state.is_undone(at);
+                state.check(Invariant::NothingLost, applied == Some(at) || is_reapplied, || {
                     format!(
                         "command {command} was acknowledged at {at}, but applied at {applied:?}"
                     )
@@ -175,6 +171,7 @@ impl Checker {
         let &SnapshotContent { log_id, last_command, chain, membership } = snapshot;
         let mut state = self.lock();
         state.check_snapshot(id, last_command, chain, log_id);
+
         let entry = state.entry(log_id.index);
         state.check(Invariant::SnapshotIsPrefix, membership <= entry, || {
             format!(
@@ -183,19 +180,19 @@ impl Checker {
             )
         });
     }
-}
 
-impl Checker {
     /// Checks a backup that has replaced the state at `at`. `index` is the index of its last
     /// command. Returns the chain of the new state.
     pub(crate) fn replaced(&self, id: NodeId, index: u64, chain: u64, at: LogId) -> u64 {
         let mut state = self.lock();
         state.note(|| format!("server {id} replaces its state at {at} by a backup"));
         state.sometimes("a backup replaced the state");
-        let known = state.applied.get(&index).map(|one| one.chain);
+
+        let known = state.applied.get(&index).map(|applied| applied.chain);
         state.check(Invariant::SnapshotIsPrefix, known == Some(chain) || index == 0, || {
             format!("the backup at {at} contains the state {chain:x} of {index}, not {known:x?}")
         });
+
         state.backups.insert(at.index, index);
         let now = state.sim.elapsed();
         let chain = hash(chain, b"backup");
@@ -207,7 +204,7 @@ impl Checker {
         new.chain
     }
 
-    /// Checks a restoration that was reported as successful.
+    /// Checks a restore that was reported as successful.
     pub(crate) fn restore_reported(&self, at: LogId) {
         let mut state = self.lock();
         let holds = state.backups.contains_key(&at.index);
@@ -224,12 +221,12 @@ impl Checker {
     /// Returns the writes of the history and the restores that have changed the state, in order.
     pub(crate) fn changes(&self) -> Vec<Change> {
         let state = self.lock();
-        let change = |(&position, one): (&u64, &AppliedCommand)| {
+        let change = |(&position, applied): (&u64, &AppliedCommand)| {
             let cause = match state.backups.get(&position) {
                 Some(&last) => Cause::Backup(last),
-                None => Cause::Write(state.commands.get(&one.command)?.operation?.0),
+                None => Cause::Write(state.commands.get(&applied.command)?.operation?.0),
             };
-            Some(Change { position, at: one.at, cause })
+            Some(Change { position, at: applied.at, cause })
         };
         state.applied.iter().filter_map(change).collect()
     }
@@ -246,17 +243,38 @@ pub(crate) fn command_name(command: u64) -> String {
 }
 
 impl State {
+    /// Records the position of a command. The command must not have been applied before, and must
+    /// not have been reported as not applied.
+    fn check_outcome(&mut self, command: u64, log_id: LogId) {
+        let command_state = self.commands.entry(command).or_default();
+        let before = command_state.applied.replace(log_id);
+        let reported = command_state.reported;
+
+        let is_first = before.is_none_or(|position| self.is_undone(position));
+        self.check(Invariant::AtMostOnce, is_first, || {
+            format!("command {command} was applied at {before:?} and again at {log_id}")
+        });
+
+        self.check(Invariant::NotAppliedIsNot, reported != Some(CommandResult::NotApplied), || {
+            format!("command {command} was reported as not applied, but was applied at {log_id}")
+        });
+        if reported == Some(CommandResult::Unknown) {
+            self.sometimes("a command with an unknown outcome was applied");
+        }
+    }
+
     /// Checks that a snapshot contains the state at its position. `index` is the index of the last
     /// command in it.
     fn check_snapshot(&mut self, id: NodeId, index: u64, chain: u64, meta: LogId) {
-        let known = self.applied.get(&index).map(|one| one.chain);
-        let fits = known == Some(chain) || index == 0 && chain == 0;
+        let known = self.applied.get(&index).map(|applied| applied.chain);
+        let fits = known == Some(chain) || (index == 0 && chain == 0);
         self.check(Invariant::SnapshotIsPrefix, fits && index <= meta.index, || {
             format!(
                 "server {id} has a snapshot of {meta} with chain {chain:x} at {index}, where other \
                  servers have {known:x?}"
             )
         });
+
         // The snapshot must include all commands up to its log index.
         let later = self.applied.range(index + 1..).next().map(|(&at, _)| at);
         let missing = later.filter(|&at| at <= meta.index);
@@ -274,7 +292,7 @@ impl State {
     /// Returns the highest position that was applied, with its term.
     pub(super) fn last_command(&self) -> LogId {
         let last = self.applied.last_key_value();
-        last.map(|(&index, one)| LogId { term: one.term, index }).unwrap_or_default()
+        last.map(|(&index, applied)| LogId { term: applied.term, index }).unwrap_or_default()
     }
 
     /// Returns the highest position that was applied.

@@ -30,18 +30,46 @@ pub(super) struct Disk {
     admitted: Option<Summary>,
 }
 
-/// The base, the last entry with its term, and the hard state.
-type Summary = (LogId, u64, Option<u64>, [u64; 3]);
+/// The two ends of a log, and its hard state.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Summary {
+    base: LogId,
+    last_index: u64,
+    last_term: Option<u64>,
+    term: u64,
+    vote: u64,
+    commit: u64,
+}
 
+/// What the model keeps of an entry.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Slot {
     term: u64,
     hash: u64,
     is_change: bool,
+    /// A hash of the log up to this entry, if it is known.
     prefix: Option<u64>,
 }
 
 impl Disk {
+    /// Returns the model of the log that a server has read at its start.
+    fn from_recovered(
+        id: NodeId,
+        recovered: &Recovered,
+        entries: &[Entry],
+        prefix_of: impl Fn(LogId) -> Option<u64>,
+    ) -> Self {
+        let base = recovered.base.log_id;
+        let mut disk = Self { base, base_prefix: prefix_of(base), ..Self::default() };
+        let batch = WriteBatch {
+            entries: entries.to_vec(),
+            hard_state: Some(with_real_vote(recovered.hard_state, id)),
+            ..WriteBatch::default()
+        };
+        disk.apply(&batch, prefix_of);
+        disk
+    }
+
     pub(super) fn last(&self) -> u64 {
         self.base.index + self.entries.len() as u64
     }
@@ -55,21 +83,23 @@ impl Disk {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        let at = index.checked_sub(self.base.index + 1)?;
-        self.entries.get(usize::try_from(at).ok()?).map(|slot| slot.term)
+        self.slot_at(index).map(|slot| slot.term)
     }
 
     pub(super) fn has_change_at(&self, index: u64) -> bool {
-        let at = index.checked_sub(self.base.index + 1).and_then(|at| usize::try_from(at).ok());
-        at.and_then(|at| self.entries.get(at)).is_some_and(|slot| slot.is_change)
+        self.slot_at(index).is_some_and(|slot| slot.is_change)
     }
 
     fn prefix_at(&self, index: u64) -> Option<u64> {
         if index == self.base.index {
             return self.base_prefix;
         }
-        let at = index.checked_sub(self.base.index + 1)?;
-        self.entries.get(usize::try_from(at).ok()?).and_then(|slot| slot.prefix)
+        self.slot_at(index)?.prefix
+    }
+
+    fn slot_at(&self, index: u64) -> Option<&Slot> {
+        let offset = index.checked_sub(self.base.index + 1)?;
+        self.entries.get(usize::try_from(offset).ok()?)
     }
 
     /// Returns whether the log has the entry `at`, or a snapshot that includes it.
@@ -77,12 +107,14 @@ impl Disk {
         at.index <= self.base.index || self.term_at(at.index) == Some(at.term)
     }
 
-    fn take(&mut self, batch: &WriteBatch, prefix_of: impl Fn(LogId) -> Option<u64>) {
+    /// Applies a write to the model. `prefix_of` returns the known hash of the log up to an entry.
+    fn apply(&mut self, batch: &WriteBatch, prefix_of: impl Fn(LogId) -> Option<u64>) {
         if let Some(base) = &batch.reset_to {
             self.entries.clear();
             self.base = base.log_id;
             self.base_prefix = prefix_of(base.log_id);
         }
+
         if let Some(base) = &batch.compact_to {
             let prefix = self.prefix_at(base.log_id.index);
             let count = base.log_id.index.saturating_sub(self.base.index);
@@ -91,6 +123,8 @@ impl Disk {
             self.base = base.log_id;
             self.base_prefix = prefix.or_else(|| prefix_of(base.log_id));
         }
+
+        // New entries replace all entries from their first index on.
         if let Some(first) = batch.entries.first() {
             let keep = first.log_id().index.saturating_sub(self.base.index + 1);
             self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
@@ -99,17 +133,18 @@ impl Disk {
             let slot = self.slot(entry, &prefix_of);
             self.entries.push_back(slot);
         }
+
         if let Some(state) = &batch.hard_state {
             self.hard_state(*state);
         }
     }
 
     fn slot(&self, entry: &Entry, prefix_of: impl Fn(LogId) -> Option<u64>) -> Slot {
-        let own = hash(hash(0, &entry.head()), entry.payload());
+        let entry_hash = hash(hash(0, &entry.head()), entry.payload());
         let before = self.entries.back().map_or(self.base_prefix, |slot| slot.prefix);
-        let prefix = before.map(|before| hash(before, &own.to_le_bytes()));
+        let prefix = before.map(|before| hash(before, &entry_hash.to_le_bytes()));
         let prefix = prefix.or_else(|| prefix_of(entry.log_id()));
-        Slot { term: entry.log_id().term, hash: own, is_change: entry.is_change(), prefix }
+        Slot { term: entry.log_id().term, hash: entry_hash, is_change: entry.is_change(), prefix }
     }
 
     fn hard_state(&mut self, state: HardState) {
@@ -134,22 +169,42 @@ impl Disk {
         kept.chain(new).collect()
     }
 
-    fn same_as(&self, found: &Self) -> bool {
+    /// Returns this log with as many of its writes without an fsync as make it equal to `target`,
+    /// or with all of them if it never becomes equal.
+    fn replay_until(&self, target: &Self, prefix_of: impl Fn(LogId) -> Option<u64>) -> Self {
+        let mut log = self.clone();
+        for batch in self.unsynced.iter().chain(&self.in_flight) {
+            if log.same_as(target) {
+                break;
+            }
+            log.apply(batch, &prefix_of);
+        }
+        log
+    }
+
+    fn same_as(&self, recovered: &Self) -> bool {
         let hashes = |disk: &Self| disk.entries.iter().map(|slot| slot.hash).collect::<Vec<_>>();
         let heads = |disk: &Self| (disk.base, disk.term, disk.vote, disk.commit);
-        heads(self) == heads(found) && hashes(self) == hashes(found)
+        heads(self) == heads(recovered) && hashes(self) == hashes(recovered)
     }
 
     fn summary(&self) -> Summary {
-        (self.base, self.last(), self.term_at(self.last()), [self.term, self.vote, self.commit])
+        Summary {
+            base: self.base,
+            last_index: self.last(),
+            last_term: self.term_at(self.last()),
+            term: self.term,
+            vote: self.vote,
+            commit: self.commit,
+        }
     }
 
-    /// Returns whether `found` is this log without its newest writes, all within the `window`.
-    fn may_become(&self, found: &Self, window: Window) -> bool {
+    /// Returns whether `recovered` is this log without its newest writes, all within `window`.
+    fn may_become(&self, recovered: &Self, window: Window) -> bool {
         let newest = self.recent.iter().rev().take(window.max_writes);
         let mut unproven = newest.take_while(|(_, watermark)| *watermark >= window.min_watermark);
-        unproven.any(|(before, _)| *before == found.summary())
-            || self.admitted == Some(found.summary())
+        unproven.any(|(before, _)| *before == recovered.summary())
+            || self.admitted == Some(recovered.summary())
     }
 
     fn describe(&self) -> String {
@@ -163,6 +218,7 @@ impl Checker {
     pub(crate) fn write_begun(&self, id: NodeId, batch: &WriteBatch) {
         let mut state = self.lock();
         state.note(|| format!("server {id} begins to write {}", describe(batch)));
+
         let hard_state = batch.hard_state.map(|stored| with_real_vote(stored, id));
         let batch = &WriteBatch { hard_state, ..batch.clone() };
         state.check_cluster(id, batch);
@@ -171,39 +227,17 @@ impl Checker {
         state.follow_batches(batch);
         state.check_time_entries(id, batch);
         state.check_older_mark(id, batch);
-        let disk = state.disks.entry(id).or_default();
-        if let Some(first) = batch.entries.first() {
-            let replaced = disk.last() + 1;
-            if first.log_id().index + 1 < replaced {
-                state.sometimes("more than one entry was replaced");
-            }
-        }
+
         let disk = state.disks.entry(id).or_default();
         let last = disk.last();
         disk.in_flight = Some(batch.clone());
-        if let Some(base) = &batch.reset_to {
+        if batch.reset_to.is_some() {
             state.snapshot_started(id);
-            // The log of a new cluster begins after its first snapshot.
-            if base.log_id.index > 1 {
-                state.sometimes("a snapshot replaced a log");
-                let before = state.memberships.range(..=base.log_id.index).next_back();
-                if before.is_some_and(|(_, membership)| membership.is_joint()) {
-                    state.sometimes("a snapshot of a joint configuration was installed");
-                }
-            }
-            if base.log_id.index < last {
-                state.sometimes("a snapshot replaced a longer log");
-            }
         }
-        if let Some(base) = &batch.compact_to {
-            state.sometimes("a log was compacted");
-            if base.log_id.index == last {
-                state.sometimes("a log was compacted to its end");
-            }
-        }
+        state.record_write_situations(batch, last);
+
         let changes = batch.entries.iter().filter(|entry| entry.is_change());
-        let changes: Vec<u64> = changes.map(|entry| entry.log_id().index).collect();
-        state.changes.extend(changes);
+        state.changes.extend(changes.map(|entry| entry.log_id().index));
     }
 
     /// Records that a write was acknowledged. If it was synced, it must survive a crash from now
@@ -218,36 +252,26 @@ impl Checker {
             disk.unsynced.push(batch);
             return;
         }
-        let prefixes = &state.prefixes;
-        let prefix_of = |at: LogId| prefix_of(prefixes, at);
+
+        // The fsync also makes the earlier writes durable.
         let mut batches = std::mem::take(&mut disk.unsynced);
         batches.push(batch);
         let before = disk.summary();
-        batches.iter().for_each(|batch| disk.take(batch, prefix_of));
-        if let Some(watermark) = watermark.filter(|_| before != disk.summary()) {
+        for batch in &batches {
+            disk.apply(batch, |log_id| prefix_of(&state.prefixes, log_id));
+        }
+
+        // Remember the earlier log, which corruption at the end of the file can bring back.
+        if let Some(watermark) = watermark
+            && before != disk.summary()
+        {
             disk.recent.drain(..disk.recent.len().saturating_sub(MAX_RECENT_WRITES));
             disk.recent.push_back((before, watermark));
         }
-        let (commit, last) = (disk.commit, disk.last());
-        let mut wrong = None;
-        for entry in batches.iter().flat_map(|batch| &batch.entries) {
-            let at = entry.log_id();
-            let Some(prefix) = disk.term_at(at.index).and_then(|_| disk.prefix_at(at.index)) else {
-                continue;
-            };
-            if disk.term_at(at.index) != Some(at.term) {
-                continue;
-            }
-            let known = *state.prefixes.entry((at.index, at.term)).or_insert(prefix);
-            state.counts.checks += 1;
-            if known != prefix {
-                wrong.get_or_insert(at);
-            }
-        }
-        if let Some(at) = wrong {
-            let what = format!("the log of server {id} before {at} differs from other logs");
-            state.violated(Invariant::LogMatching, what);
-        }
+
+        let commit = disk.commit;
+        let last = disk.last();
+        state.check_log_matching(id, &batches);
         state.learn_batches(id);
         state.check(Invariant::IndexesInOrder, commit <= last, || {
             format!("server {id} stored commit {commit}, but its log ends at {last}")
@@ -270,61 +294,48 @@ impl Checker {
         if recovered.dropped_bytes > 0 {
             state.sometimes("a torn write was dropped");
         }
-        let prefixes = &state.prefixes;
-        let prefix_of = |at: LogId| prefix_of(prefixes, at);
-        let mut found = Disk {
-            base: recovered.base.log_id,
-            base_prefix: prefix_of(recovered.base.log_id),
-            ..Disk::default()
-        };
-        let batch = WriteBatch {
-            entries: entries.to_vec(),
-            hard_state: Some(with_real_vote(recovered.hard_state, id)),
-            ..WriteBatch::default()
-        };
-        found.take(&batch, prefix_of);
+
+        // Compare the log with the model, and continue with what the server has really recovered.
+        let prefix_of = |log_id| prefix_of(&state.prefixes, log_id);
+        let mut actual = Disk::from_recovered(id, recovered, entries, prefix_of);
         let model = state.disks.entry(id).or_default();
-        let mut expected = model.clone();
-        let at_least = expected.describe();
-        let pending: Vec<WriteBatch> =
-            expected.unsynced.drain(..).chain(expected.in_flight.take()).collect();
-        let (lost, in_flight) = (!expected.same_as(&found), !pending.is_empty());
-        let mut matches = !lost;
-        for batch in pending {
-            if matches {
-                break;
-            }
-            expected.take(&batch, prefix_of);
-            matches = expected.same_as(&found);
+        let expected = model.replay_until(&actual, prefix_of);
+        let matches = expected.same_as(&actual);
+        let has_write_survived = matches && !model.same_as(&actual);
+        actual.recent.clone_from(&model.recent);
+        if has_write_survived {
+            // The start has fsynced the watermark of this write, but it may become corrupt.
+            actual.recent.push_back((model.summary(), 0));
         }
-        found.recent.clone_from(&model.recent);
-        // The start has fsynced the watermark of a write that survived, but it may become corrupt.
-        found.recent.extend((lost && matches).then(|| (model.summary(), 0)));
-        let before = std::mem::replace(model, found.clone());
-        state.learn_batches(id);
-        // No status after this start may have a lower commit index.
-        let commit = state.position(found.commit);
-        state.indexes.insert(id, [commit, 0, 0]);
-        state.note(|| format!("server {id} has recovered {}", found.describe()));
-        if in_flight {
-            let whole = lost && matches;
-            state.sometimes(match whole {
-                true => "an unacknowledged write survived",
-                false => "a crash lost an unacknowledged write",
-            });
+        let before = std::mem::replace(model, actual.clone());
+        state.record_recovery(id, &actual);
+
+        if has_write_survived {
+            state.sometimes("an unacknowledged write survived");
+        } else if before.is_writing() || !before.unsynced.is_empty() {
+            state.sometimes("a crash lost an unacknowledged write");
         }
-        let damaged = state.damaged.contains(&id);
-        if damaged && !matches && before.may_become(&found, window) {
+
+        let is_corrupt = state.damaged.contains(&id);
+        if is_corrupt && !matches && before.may_become(&actual, window) {
             state.sometimes("damage at the end looked like a torn write");
             // As with an erased disk, a leader may still receive and count its acknowledgements.
-            state.disks.insert(id, Disk { admitted: Some(found.summary()), ..before });
+            state.disks.insert(id, Disk { admitted: Some(actual.summary()), ..before });
             return false;
         }
-        let invariant = if damaged { Invariant::DamageFound } else { Invariant::DurableBeforeAck };
-        let voted = (found.term, found.vote) < (expected.term, expected.vote);
-        let invariant = if voted && !damaged { Invariant::VoteDurable } else { invariant };
+
+        // Any other difference is a violation. Its cause selects the invariant.
+        let has_lost_vote = (actual.term, actual.vote) < (expected.term, expected.vote);
+        let invariant = if is_corrupt {
+            Invariant::DamageFound
+        } else if has_lost_vote {
+            Invariant::VoteDurable
+        } else {
+            Invariant::DurableBeforeAck
+        };
         state.check(invariant, matches, || {
-            format!("server {id} has written {at_least}, but recovered {}", found.describe())
+            let written = before.describe();
+            format!("server {id} has written {written}, but recovered {}", actual.describe())
         });
         true
     }
@@ -368,24 +379,89 @@ impl State {
             return None;
         }
         for batch in std::mem::take(&mut disk.unsynced) {
-            disk.take(&batch, |at| prefix_of(prefixes, at));
+            disk.apply(&batch, |log_id| prefix_of(prefixes, log_id));
         }
         Some(disk.commit)
+    }
+
+    /// Records the commit index with which a server starts.
+    fn record_recovery(&mut self, id: NodeId, disk: &Disk) {
+        self.learn_batches(id);
+        // No status after this start may have a lower commit index.
+        let commit = self.position(disk.commit);
+        self.indexes.insert(id, [commit, 0, 0]);
+        self.note(|| format!("server {id} has recovered {}", disk.describe()));
+    }
+
+    /// Records the noteworthy situations of a write to a log whose last index is `last`.
+    fn record_write_situations(&mut self, batch: &WriteBatch, last: u64) {
+        if batch.entries.first().is_some_and(|first| first.log_id().index < last) {
+            self.sometimes("more than one entry was replaced");
+        }
+
+        if let Some(base) = &batch.reset_to {
+            // The log of a new cluster begins after its first snapshot.
+            if base.log_id.index > 1 {
+                self.sometimes("a snapshot replaced a log");
+                let before = self.memberships.range(..=base.log_id.index).next_back();
+                if before.is_some_and(|(_, membership)| membership.is_joint()) {
+                    self.sometimes("a snapshot of a joint configuration was installed");
+                }
+            }
+            if base.log_id.index < last {
+                self.sometimes("a snapshot replaced a longer log");
+            }
+        }
+
+        if let Some(base) = &batch.compact_to {
+            self.sometimes("a log was compacted");
+            if base.log_id.index == last {
+                self.sometimes("a log was compacted to its end");
+            }
+        }
+    }
+
+    /// Checks that the log up to each newly durable entry equals all other logs with this entry.
+    fn check_log_matching(&mut self, id: NodeId, batches: &[WriteBatch]) {
+        let disk = &self.disks[&id];
+        let mut first_mismatch = None;
+        for entry in batches.iter().flat_map(|batch| &batch.entries) {
+            let log_id = entry.log_id();
+            // A later batch may have replaced or removed the entry.
+            if disk.term_at(log_id.index) != Some(log_id.term) {
+                continue;
+            }
+            let Some(prefix) = disk.prefix_at(log_id.index) else { continue };
+
+            let known = *self.prefixes.entry((log_id.index, log_id.term)).or_insert(prefix);
+            self.counts.checks += 1;
+            if known != prefix {
+                first_mismatch.get_or_insert(log_id);
+            }
+        }
+
+        if let Some(log_id) = first_mismatch {
+            let what = format!("the log of server {id} before {log_id} differs from other logs");
+            self.violated(Invariant::LogMatching, what);
+        }
     }
 
     /// Checks that the term of a server does not decrease, and that it votes only once in a term.
     fn check_hard_state(&mut self, id: NodeId, batch: &WriteBatch) {
         let Some((term, vote, commit)) = batch.hard_state.map(numbers) else { return };
-        let before = self.disks.entry(id).or_default().last_vote();
-        // The vote of a server that stops with `DataLoss` says why, and elects no server.
-        let may_vote = before.1 == 0 || vote == before.1 || vote.to_le_bytes().starts_with(b"KTK");
-        let follows = term > before.0 || term == before.0 && may_vote;
+        let (old_term, old_vote) = self.disks.entry(id).or_default().last_vote();
+
+        // A server that stops with `DataLoss` stores the reason as its vote, and elects no server.
+        let is_stop_reason = vote.to_le_bytes().starts_with(b"KTK");
+        let may_vote = old_vote == 0 || vote == old_vote || is_stop_reason;
+        let follows = term > old_term || (term == old_term && may_vote);
         self.check(Invariant::VoteDurable, follows, || {
             format!(
-                "server {id} writes term {term} vote {vote:016x} after term {} vote {:016x}",
-                before.0, before.1
+                "server {id} writes term {term} vote {vote:016x} after term {old_term} vote \
+                 {old_vote:016x}"
             )
         });
+
         self.commit_announced(id, term, commit);
     }
 
@@ -414,6 +490,7 @@ fn describe(batch: &WriteBatch) -> String {
     if let Some(base) = &batch.compact_to {
         parts.push(format!("compact to={}", base.log_id));
     }
+
     if let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) {
         parts.push(format!("entries {}..={}", first.log_id(), last.log_id()));
     }
@@ -439,8 +516,9 @@ fn with_real_vote(state: HardState, id: NodeId) -> HardState {
 /// Returns the term, the vote and the commit index.
 fn numbers(state: HardState) -> (u64, u64, u64) {
     let encoded = state.encode();
-    let number =
-        |at: usize| encoded[at..at + 8].iter().rev().fold(0, |n, &byte| (n << 8) | u64::from(byte));
+    let number = |offset: usize| {
+        encoded[offset..offset + 8].iter().rev().fold(0, |n, &byte| (n << 8) | u64::from(byte))
+    };
     (number(0), number(8), number(16))
 }
 

@@ -31,11 +31,13 @@ impl Checker {
     pub(crate) fn check_method(&self, id: NodeId, at: LogId, is_envelope: bool) {
         let mut state = self.lock();
         let applied = &mut state.envelopes.applied;
-        let follows_envelope = applied.range(..at.index).next_back().is_some_and(|(_, is)| *is);
+        let follows_envelope =
+            applied.range(..at.index).next_back().is_some_and(|(_, was_envelope)| *was_envelope);
         let first = *applied.entry(at.index).or_insert(is_envelope);
         state.check(Invariant::EnvelopesAgree, first == is_envelope, || {
             format!("server {id} applies {at} with another method than the first server")
         });
+
         if !is_envelope {
             if follows_envelope {
                 state.sometimes("a command without an envelope followed an envelope");
@@ -43,6 +45,7 @@ impl Checker {
             return;
         }
         state.sometimes("an envelope was applied");
+
         // Entries before an applied one are committed, if they are on the same disk.
         let is_committed = |&(index, term): &(u64, u64)| {
             state.disks.get(&id).is_some_and(|disk| disk.holds(LogId { term, index }))

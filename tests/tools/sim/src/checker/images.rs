@@ -5,11 +5,12 @@ use kontiki::{LogId, NodeId};
 
 use super::Checker;
 use super::disk::Disk;
+use super::marks::SnapshotFile;
 
 /// What the checker knew about a disk when an image was taken.
 pub(crate) struct DiskImage {
     disk: Disk,
-    newest_file: Option<(LogId, bool)>,
+    newest_file: Option<SnapshotFile>,
 }
 
 impl Checker {
@@ -22,20 +23,26 @@ impl Checker {
     /// Returns whether a server that is down may forget what it has stored. All other voters must
     /// have its entries, and must have left its term or follow the leader of this term.
     pub(crate) fn may_forget(&self, id: NodeId) -> bool {
-        let (members, state) = (self.membership(), self.lock());
-        let Some(own) = state.disks.get(&id) else { return false };
-        let last = LogId { term: own.term_at(own.last()).unwrap_or_default(), index: own.last() };
-        let leader = state.leaders.get(&own.term).map(|leader| leader.raft_id());
+        let members = self.membership();
+        let state = self.lock();
+        let Some(own_disk) = state.disks.get(&id) else { return false };
+        let last = LogId {
+            term: own_disk.term_at(own_disk.last()).unwrap_or_default(),
+            index: own_disk.last(),
+        };
+        let leader = state.leaders.get(&own_disk.term).map(|leader| leader.raft_id());
+
         // A later entry of a later term has replaced those that were never committed.
         let has_entries =
-            |disk: &Disk| disk.holds(last) || disk.term_at(disk.last()) > Some(own.term);
+            |disk: &Disk| disk.holds(last) || disk.term_at(disk.last()) > Some(own_disk.term);
         let has_votes = |disk: &Disk| {
-            disk.term > own.term
-                || disk.term == own.term && leader.is_some_and(|one| [0, one].contains(&disk.vote))
+            let follows_leader = leader.is_some_and(|leader| disk.vote == 0 || disk.vote == leader);
+            disk.term > own_disk.term || (disk.term == own_disk.term && follows_leader)
         };
+
         let mut others = members.voters().filter(|voter| voter.id != id);
         others.all(|voter| {
-            state.disks.get(&voter.id).is_some_and(|one| has_entries(one) && has_votes(one))
+            state.disks.get(&voter.id).is_some_and(|disk| has_entries(disk) && has_votes(disk))
         })
     }
 
@@ -45,8 +52,10 @@ impl Checker {
         state.sometimes("a server was set back to an image");
         state.disks.insert(id, image.disk);
         state.votes.retain(|(voter, _), _| *voter != id);
-        state.newest_files.remove(&id);
-        state.newest_files.extend(image.newest_file.map(|file| (id, file)));
+        match image.newest_file {
+            Some(file) => state.newest_files.insert(id, file),
+            None => state.newest_files.remove(&id),
+        };
         state.damaged.insert(id);
     }
 }

@@ -80,14 +80,18 @@ impl Checker {
         now: Instant,
     ) {
         let mut state = self.lock();
-        let (at, max_gap) = (state.sim.elapsed(), state.election_timeout / 2);
-        state.silences.ended(to, from, at);
+        let arrival = state.sim.elapsed();
+        let max_gap = state.election_timeout / 2;
+        state.silences.ended(to, from, arrival);
         state.follow_series(from, to);
-        let new = Contact { term: summary.term, since: at, last: at };
+
+        // A new term or a long gap begins a new series of messages.
+        let new = Contact { term: summary.term, since: arrival, last: arrival };
         let contact = state.leadership.contacts.entry((to, from)).or_insert(new);
-        let goes_on = contact.term == new.term && at.saturating_sub(contact.last) <= max_gap;
-        let since = if goes_on { contact.since } else { at };
+        let goes_on = contact.term == new.term && arrival.saturating_sub(contact.last) <= max_gap;
+        let since = if goes_on { contact.since } else { arrival };
         *contact = Contact { since, ..new };
+
         if matches!(summary.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse) {
             state.leadership.responses.insert((to, from), now);
         }
@@ -101,9 +105,13 @@ impl Checker {
         state.leadership.contacts.remove(&(to, peer));
     }
 
-    /// Records that a write of a log begins, or has ended with or without an fsync.
+    /// Records that a write of a log begins (`None`), or has ended with or without an fsync.
     pub(crate) fn time_write(&self, id: NodeId, has_synced: Option<bool>) {
-        self.lock().time_write(id, has_synced);
+        let mut state = self.lock();
+        match has_synced {
+            None => state.begin_timed_write(id),
+            Some(has_synced) => state.end_timed_write(id, has_synced),
+        }
     }
 
     /// Records that an operator requests a transfer, or a change that may begin with one.
@@ -173,12 +181,14 @@ impl Leadership {
             _ => self.full.remove(&status.id),
         };
         let is_blocked = status.role == RaftRole::Leader && !status.can_serve;
-        status.disk_stalled_since.is_some() || is_blocked && !self.full.is_empty()
+        status.disk_stalled_since.is_some() || (is_blocked && !self.full.is_empty())
     }
 
     /// Records that a server is about to stop, so it may step down if it leads.
     pub(super) fn will_stop(&mut self, id: NodeId) {
-        self.handed_over.extend(self.leaders.get(&id).map(|leader| (id, leader.term)));
+        if let Some(leader) = self.leaders.get(&id) {
+            self.handed_over.insert((id, leader.term));
+        }
     }
 
     /// Records that a leader may step down in its current term.
@@ -197,9 +207,11 @@ impl State {
     pub(super) fn forget_contacts(&mut self, id: NodeId) {
         self.disturbed();
         // The leader remembers a slow write, even if it has never ended.
-        self.time_write(id, Some(false));
+        let has_synced = false;
+        self.end_timed_write(id, has_synced);
         self.forget_traffic(id);
         self.places.forget_messages_to(id);
+
         let now = self.sim.elapsed();
         let Leadership { contacts, leaders, paused, resumed, .. } = &mut self.leadership;
         contacts.retain(|(to, from), _| *to != id && *from != id);
@@ -209,14 +221,20 @@ impl State {
         }
     }
 
-    fn time_write(&mut self, id: NodeId, has_synced: Option<bool>) {
-        let (now, limit) = (self.sim.elapsed(), self.election_timeout / 4);
+    fn begin_timed_write(&mut self, id: NodeId) {
+        self.leadership.disks.entry(id).or_default().pending_since = Some(self.sim.elapsed());
+    }
+
+    /// Records the end of a write. After a slow write, a disk counts as slow until a quick fsync.
+    fn end_timed_write(&mut self, id: NodeId, has_synced: bool) {
+        let now = self.sim.elapsed();
         let disk = self.leadership.disks.entry(id).or_default();
-        let began = std::mem::replace(&mut disk.pending_since, has_synced.is_none().then_some(now));
-        let Some((began, has_synced)) = began.zip(has_synced) else { return };
-        let is_slow = now - began > limit;
+        let Some(began) = disk.pending_since.take() else { return };
+
+        let is_slow = now - began > self.election_timeout / 4;
         if is_slow || disk.is_slow {
-            (disk.is_slow, disk.recovered_at) = (is_slow || !has_synced, Some(now));
+            disk.is_slow = is_slow || !has_synced;
+            disk.recovered_at = Some(now);
         }
     }
 
@@ -231,7 +249,9 @@ impl State {
         match summary.kind {
             RaftKind::TimeoutNow => {
                 self.leadership.handed_over.insert((from, summary.term));
-                self.leadership.successors.extend(to.map(|to| (from, (to, now))));
+                if let Some(to) = to {
+                    self.leadership.successors.insert(from, (to, now));
+                }
             }
             RaftKind::Vote => {
                 self.leadership.campaigns.entry(summary.term).or_insert(now);
@@ -247,26 +267,36 @@ impl State {
         let began = self.sim.elapsed();
         // A slow disk can delay the first vote request of a candidate.
         self.leadership.campaigns.entry(status.term).or_insert(began);
+
         if self.leadership.paused.contains(&id) {
             return;
         }
         if status.is_asleep {
-            // It sends no heartbeats, and keeps its role. Its time starts again when it wakes up.
+            // A sleeping leader sends no heartbeats, and keeps its role. Its time starts again when
+            // it wakes up.
             self.leadership.leaders.remove(&id);
             return;
         }
-        let leads = status.role == RaftRole::Leader;
+
         self.check_disk(status, now);
+
+        // A running server that no longer leads in its term needs a reason.
+        let leads = status.role == RaftRole::Leader;
         let known = self.leadership.leaders.get(&id).copied();
-        let known = known.filter(|_| status.stop_reason.is_none());
-        if let Some(leader) = known.filter(|leader| !leads || leader.term != status.term) {
+        if let Some(leader) = known
+            && status.stop_reason.is_none()
+            && (!leads || leader.term != status.term)
+        {
             self.check_lost_role(status, leader);
         }
         if !leads || status.stop_reason.is_some() {
             self.leadership.leaders.remove(&id);
             return;
         }
-        let (term, membership) = (status.term, status.membership.index());
+
+        // A leader must reach a quorum. Its time for this restarts with each term and membership.
+        let term = status.term;
+        let membership = status.membership.index();
         let new = Leader { term, since: self.sim.elapsed(), membership, counts_from: now };
         let leader = match known {
             Some(leader) if leader.term != term => new,
@@ -283,20 +313,22 @@ impl State {
     /// Checks that a leader steps down if its disk does not respond, but the others can commit
     /// entries, and their disks have been fast for a while.
     fn check_disk(&mut self, status: &Status, now: Instant) {
-        let (at, timeout) = (self.sim.elapsed(), self.election_timeout);
+        let elapsed = self.sim.elapsed();
+        let timeout = self.election_timeout;
         let is_fast = |disk: &DiskTimes| {
             !disk.is_slow
-                && disk.pending_since.is_none_or(|since| at - since <= timeout / 4)
-                && disk.recovered_at.is_none_or(|since| at - since > 12 * timeout)
+                && disk.pending_since.is_none_or(|since| elapsed - since <= timeout / 4)
+                && disk.recovered_at.is_none_or(|since| elapsed - since > 12 * timeout)
         };
-        let has_contact = |other| {
-            let last = self.leadership.responses.get(&(status.id, other));
+        let has_contact = |peer| {
+            let last = self.leadership.responses.get(&(status.id, peer));
             let is_recent =
                 |last: &Instant| now.saturating_duration_since(*last) <= self.election_timeout / 2;
-            other != status.id
+            peer != status.id
                 && last.is_some_and(is_recent)
-                && self.leadership.disks.get(&other).is_none_or(is_fast)
+                && self.leadership.disks.get(&peer).is_none_or(is_fast)
         };
+
         let is_stalled = status.role == RaftRole::Leader
             && status.disk_stalled_since.is_some()
             && status.commit > status.applied
@@ -305,6 +337,7 @@ impl State {
             self.leadership.stalled.remove(&status.id);
             return;
         }
+
         let since = *self.leadership.stalled.entry(status.id).or_insert(now);
         let holds = now.saturating_duration_since(since) <= 2 * self.election_timeout;
         self.check(Invariant::LeaderResponds, holds, || {
@@ -319,25 +352,32 @@ impl State {
     fn check_quorum_contact(&mut self, status: &Status, leader: Leader, now: Instant) {
         let recent = self.sim.elapsed().saturating_sub(10 * self.election_timeout);
         let transfers = self.leadership.transfers.iter().rev().take_while(|at| **at >= recent);
-        let transfers = transfers.count() + usize::from(self.leadership.starts_transfers);
+        let mut transfers = transfers.count();
+        if self.leadership.starts_transfers {
+            transfers += 1;
+        }
         let transfers = u32::try_from(transfers).unwrap_or(u32::MAX);
         let limit = 2 * (self.election_timeout + self.max_tick) + transfers * self.election_timeout;
         if now.saturating_duration_since(leader.counts_from) <= limit {
             return;
         }
-        let (id, responses) = (status.id, &self.leadership.responses);
-        let silence = |other: NodeId| {
-            let last = responses.get(&(id, other));
+
+        let id = status.id;
+        let responses = &self.leadership.responses;
+        let silence = |peer: NodeId| {
+            let last = responses.get(&(id, peer));
             last.map(|last| now.saturating_duration_since(*last))
         };
         let has_contact =
-            |other| other == id || silence(other).is_some_and(|silence| silence <= limit);
+            |peer| peer == id || silence(peer).is_some_and(|silence| silence <= limit);
+
         // While the disk is slow, the status does not contain the newest membership yet.
         let newest = self.memberships.last_key_value().map(|(_, membership)| membership);
-        let reaches = |one| self.is_quorum_in(leader.term, one, has_contact);
+        let reaches = |membership| self.is_quorum_in(leader.term, membership, has_contact);
         let holds = reaches(&status.membership) || newest.is_some_and(reaches);
+
         let last_contacts: Vec<_> =
-            status.membership.voters().map(|one| (one.id, silence(one.id))).collect();
+            status.membership.voters().map(|voter| (voter.id, silence(voter.id))).collect();
         self.check(Invariant::LeaderIsolated, holds, || {
             format!(
                 "server {id} leads in term {}, but last received messages from the voters \
@@ -360,19 +400,24 @@ impl State {
         if changing || !votes || self.leadership.handed_over.contains(&(id, leader.term)) {
             return;
         }
-        // A later term begins when a server campaigns, which may be long ago.
-        let later = self.leadership.campaigns.range(leader.term + 1..).next();
-        let later = later.filter(|(term, _)| **term <= status.term);
-        let cause = later.map_or_else(|| self.sim.elapsed(), |(_, at)| *at);
-        let since = cause.saturating_sub(3 * self.election_timeout);
+
+        // The role was lost when the first server campaigned in a later term, which may be long
+        // ago.
+        let lost_at = match self.leadership.campaigns.range(leader.term + 1..).next() {
+            Some((&term, &began)) if term <= status.term => began,
+            _ => self.sim.elapsed(),
+        };
+
+        // A leader with steady contact to a quorum for three election timeouts had no reason.
+        let since = lost_at.saturating_sub(3 * self.election_timeout);
         let contacts = &self.leadership.contacts;
         let steady = |to, from| {
             let contact = contacts.get(&(to, from)).filter(|contact| contact.term == leader.term);
             contact.is_some_and(|contact| {
-                contact.since <= since && contact.last + self.election_timeout / 2 >= cause
+                contact.since <= since && contact.last + self.election_timeout / 2 >= lost_at
             })
         };
-        let exchanges = |other| other == id || steady(id, other) && steady(other, id);
+        let exchanges = |peer| peer == id || (steady(id, peer) && steady(peer, id));
         let holds = leader.since > since || !is_quorum(membership, exchanges);
         self.check(Invariant::LeaderStable, holds, || {
             format!(

@@ -35,6 +35,7 @@ impl Checker {
         state.counts.crashes += 1;
         state.forget_contacts(id);
         state.note(|| format!("server {id} is down"));
+
         if state.disks.get(&id).is_some_and(Disk::is_writing) {
             state.sometimes("a server crashed during a write");
             if led {
@@ -51,15 +52,19 @@ impl Checker {
     /// server is still writing.
     pub(crate) fn exited(&self, status: &Status, may_lack_commit: bool) -> bool {
         let mut state = self.lock();
-        let (id, commit) = (status.id, status.commit);
+        let id = status.id;
+        let commit = status.commit;
         let Some(kept) = state.sync_model(id) else { return false };
         state.learn_batches(id);
+
         // All entries in a snapshot are committed.
-        let (kept, commit) = (kept.max(state.entry(status.snapshot.index)), state.entry(commit));
+        let kept = kept.max(state.entry(status.snapshot.index));
+        let commit = state.entry(commit);
         // A durable state machine can have applied entries whose commit the log lost in a crash.
         state.check(Invariant::DurableBeforeAck, may_lack_commit || kept >= commit, || {
             format!("server {id} was shut down with commit index {commit}, but has stored {kept}")
         });
+
         state.sometimes("a server was shut down");
         if state.memberships.last_key_value().is_some_and(|(_, newest)| newest.is_joint()) {
             state.sometimes("a server was shut down in a joint configuration");
@@ -75,9 +80,9 @@ impl Checker {
     pub(crate) fn busy(&self, id: NodeId, what: Option<&'static str>) {
         let mut state = self.lock();
         match what {
-            Some(what) => drop(state.busy.insert(id, what)),
-            None => drop(state.busy.remove(&id)),
-        }
+            Some(what) => state.busy.insert(id, what),
+            None => state.busy.remove(&id),
+        };
     }
 
     /// Checks the status of a server. `now` is the time of its own clock, and `disk_failed` is true
@@ -86,7 +91,9 @@ impl Checker {
         let mut state = self.lock();
         let id = status.id;
         state.note_role(status);
-        if state.leadership.lacks_space(status) && state.has_full_disks || disk_failed {
+
+        let lacks_space = state.leadership.lacks_space(status);
+        if (lacks_space && state.has_full_disks) || disk_failed {
             state.leadership.may_step_down(status);
         }
         state.check_role(status, now);
@@ -97,23 +104,8 @@ impl Checker {
             });
         }
         state.check_leader_is_voter(status);
-        let (commit, applied) = (status.commit, status.applied);
-        state.first_applied.entry(id).or_insert(applied);
-        let now = [commit, applied, status.snapshot.index];
-        let before = state.indexes.insert(id, now).unwrap_or_default();
-        let forward = before.iter().zip(&now).all(|(before, now)| before <= now);
-        state.check(Invariant::CommitMonotone, forward, || {
-            format!("server {id}: [commit, applied, snapshot] changed from {before:?} to {now:?}")
-        });
-        let last = status.last.index;
-        state.check(Invariant::IndexesInOrder, applied <= commit && commit <= last, || {
-            format!(
-                "server {id} has applied index {applied}, commit index {commit}, last index {last}"
-            )
-        });
-        if let Some(commit) = state.reported_entry(commit) {
-            state.commit_announced(id, status.term, commit);
-        }
+        state.check_indexes(status);
+
         state.add_membership(&status.membership);
         state.check_membership_is_committed(status);
         state.check_removal(status);
@@ -148,21 +140,24 @@ impl Checker {
     /// of the remaining ones must remember the removal, so that they do not need its vote.
     pub(crate) fn may_delete_removed(&self, id: NodeId) -> bool {
         let state = self.lock();
-        let has = |membership: &Membership| {
-            membership.members().chain(membership.outgoing_voters()).any(|one| one.id == id)
+        let contains_server = |membership: &Membership| {
+            membership.members().chain(membership.outgoing_voters()).any(|member| member.id == id)
         };
-        let Some((&last, before)) = state.memberships.iter().rfind(|(_, one)| has(one)) else {
+        let last_membership =
+            state.memberships.iter().rfind(|(_, members)| contains_server(members));
+        let Some((&last, before)) = last_membership else {
             return true;
         };
         let Some(&removal) = state.changes.range(last + 1..).next() else { return true };
-        let was_voter = before.voters().chain(before.outgoing_voters()).any(|one| one.id == id);
+
+        let was_voter = before.voters().chain(before.outgoing_voters()).any(|voter| voter.id == id);
         let knows = |voter| {
             // A state machine or a snapshot may remember more than the log.
             let first = state.first_applied.get(&voter).map(|position| state.entry(*position));
             state.disks.get(&voter).map(|disk| disk.commit).max(first) >= Some(removal)
         };
-        let mut later = state.memberships.range(removal..).map(|(_, one)| one).peekable();
-        let is_stored = |one| state.is_quorum_in(0, one, knows);
+        let mut later = state.memberships.range(removal..).map(|(_, members)| members).peekable();
+        let is_stored = |members| state.is_quorum_in(0, members, knows);
         !was_voter || later.peek().is_none() || later.any(is_stored)
     }
 
@@ -171,7 +166,7 @@ impl Checker {
     pub(crate) fn is_true_since(&self, since: u64, holds: impl Fn(&Membership) -> bool) -> bool {
         let state = self.lock();
         let first = state.entry(since);
-        since == 0 || state.memberships.range(first..).any(|(_, m)| holds(m))
+        since == 0 || state.memberships.range(first..).any(|(_, members)| holds(members))
     }
 
     /// Returns whether a log has a membership change that may still be committed.
@@ -180,10 +175,10 @@ impl Checker {
         let known = state.memberships.last_key_value().map_or(0, |(&index, _)| index);
         let leader = state.leaders.last_key_value().and_then(|(_, id)| state.disks.get(id));
         // A change that the leader has replaced with a committed entry is gone.
-        let is_replaced = |at: u64| {
-            leader.is_some_and(|disk| !disk.has_change_at(at)) && at <= state.announced_commit
+        let is_replaced = |index: u64| {
+            leader.is_some_and(|disk| !disk.has_change_at(index)) && index <= state.announced_commit
         };
-        state.changes.range(known + 1..).any(|&at| !is_replaced(at))
+        state.changes.range(known + 1..).any(|&index| !is_replaced(index))
     }
 
     /// Returns whether a server was a member of any known membership.
@@ -198,18 +193,48 @@ impl Checker {
 }
 
 impl State {
+    /// Checks that the indexes of a status never decrease, and are in the right order.
+    fn check_indexes(&mut self, status: &Status) {
+        let Status { id, commit, applied, .. } = *status;
+        self.first_applied.entry(id).or_insert(applied);
+
+        let now = [commit, applied, status.snapshot.index];
+        let before = self.indexes.insert(id, now).unwrap_or_default();
+        let is_monotone = before.iter().zip(&now).all(|(before, now)| before <= now);
+        self.check(Invariant::CommitMonotone, is_monotone, || {
+            format!("server {id}: [commit, applied, snapshot] changed from {before:?} to {now:?}")
+        });
+
+        let last = status.last.index;
+        self.check(Invariant::IndexesInOrder, applied <= commit && commit <= last, || {
+            format!(
+                "server {id} has applied index {applied}, commit index {commit}, last index {last}"
+            )
+        });
+
+        if let Some(commit) = self.reported_entry(commit) {
+            self.commit_announced(id, status.term, commit);
+        }
+    }
+
     /// Adds the term and the role of a server to the trace if they have changed.
     fn note_role(&mut self, status: &Status) {
-        let now = (status.term, status.role);
-        if self.trace.is_some() && self.roles.insert(status.id, now) != Some(now) {
+        if self.trace.is_none() {
+            return;
+        }
+
+        let Status { id, term, role, .. } = *status;
+        let before = self.roles.insert(id, (term, role));
+        if before != Some((term, role)) {
             let leader = status.leader.map(|leader| format!(" leader={leader}"));
-            let (id, (term, role)) = (status.id, now);
             self.note(|| {
                 format!("server {id} role={role:?} term={term}{}", leader.unwrap_or_default())
             });
         }
     }
 
+    /// Records a membership that a server has reported. A known membership must be the same on all
+    /// servers, and a new one must be a valid successor of the one before it.
     pub(super) fn add_membership(&mut self, membership: &Membership) {
         let index = self.entry(membership.index());
         if index == 0 {
@@ -222,40 +247,51 @@ impl State {
             });
             return;
         }
+
         self.counts.membership_changes += 1;
         let before = self.memberships.range(..index).next_back();
         let before = before.map(|(_, before)| before.clone()).unwrap_or_default();
         self.note(|| difference(&before, membership));
-        if membership
-            .members()
-            .any(|one| one.role != Role::Voter && before.member(one.id).is_none())
-        {
+        let is_new_learner =
+            |member: &Member| member.role != Role::Voter && before.member(member.id).is_none();
+        if membership.members().any(is_new_learner) {
             self.sometimes("a learner was added");
         }
+
         self.check_effects(&before, membership);
         self.check_removed_stay_removed(membership);
         self.check_version(&before, membership);
-        if let Some((&at, before)) = self.memberships.range(..index).next_back()
-            && self.changes.range(at + 1..index).next().is_none()
+
+        // The rules for a single step apply only if no log has another change in between.
+        if let Some((&previous, before)) = self.memberships.range(..index).next_back()
+            && self.changes.range(previous + 1..index).next().is_none()
         {
             let before = before.clone();
             self.check_step(&before, membership);
         }
+
         self.memberships.insert(index, membership.clone());
         self.check_postponed();
     }
 
     /// Checks two memberships that directly follow each other.
     fn check_step(&mut self, before: &Membership, membership: &Membership) {
-        let voters = |m: &Membership| m.voters().map(|one| one.id).collect::<BTreeSet<NodeId>>();
-        let (old, new) = (voters(before), voters(membership));
+        let voters = |members: &Membership| {
+            members.voters().map(|voter| voter.id).collect::<BTreeSet<NodeId>>()
+        };
+        let old = voters(before);
+        let new = voters(membership);
+
+        // Only a joint configuration may change more than one voter.
         let step = old.symmetric_difference(&new).count();
         let joint = before.is_joint() || membership.is_joint();
         self.check(Invariant::MembershipSafety, joint || step <= 1, || {
             format!("more than one voter in one step: {}", difference(before, membership))
         });
+
         if membership.is_joint() {
-            let outgoing: BTreeSet<_> = membership.outgoing_voters().map(|m| m.id).collect();
+            let outgoing: BTreeSet<_> =
+                membership.outgoing_voters().map(|voter| voter.id).collect();
             self.check(Invariant::MembershipSafety, outgoing == old, || {
                 format!(
                     "the joint configuration leaves {outgoing:?}, the voters were {old:?}: {}",
@@ -272,8 +308,11 @@ impl State {
             });
             self.sometimes("a joint configuration was left");
         }
-        let leaves = |m: &Membership| m.target().members().count() < m.members().count();
-        if leaves(before) && !leaves(membership) {
+
+        // Record which kinds of changes the run has covered.
+        let has_leaving_members =
+            |members: &Membership| members.target().members().count() < members.members().count();
+        if has_leaving_members(before) && !has_leaving_members(membership) {
             self.sometimes("a target was reached");
         }
         if new.len() > old.len() {
@@ -291,7 +330,9 @@ impl State {
     /// Checks that a server reports only committed memberships. The end of the run checks that it
     /// reports them soon enough.
     fn check_membership_is_committed(&mut self, status: &Status) {
-        let (id, index, commit) = (status.id, status.membership.index(), status.commit);
+        let id = status.id;
+        let index = status.membership.index();
+        let commit = status.commit;
         self.check(Invariant::MembershipSafety, index <= commit, || {
             format!(
                 "server {id} reports the membership of index {index}, but its commit index \
@@ -302,10 +343,12 @@ impl State {
 
     /// Checks that a server which reports its removal is not in any later membership.
     fn check_removal(&mut self, status: &Status) {
-        let (id, Some(removed)) = (status.id, status.removed) else { return };
+        let id = status.id;
+        let Some(removed) = status.removed else { return };
         self.sometimes("a removed server learned of its removal");
         let since = self.memberships.range(self.entry(removed.index)..);
-        let named = since.map(|(_, m)| m).find(|m| m.member(id).is_some()).cloned();
+        let named =
+            since.map(|(_, members)| members).find(|members| members.member(id).is_some()).cloned();
         self.check(Invariant::MembershipSafety, named.is_none(), || {
             format!(
                 "server {id} reports that it was removed at {}, but it is in {named:?}",
@@ -316,12 +359,14 @@ impl State {
 
     /// Checks that a leader is a voter in the membership that it reports.
     fn check_leader_is_voter(&mut self, status: &Status) {
-        let (id, membership) = (status.id, &status.membership);
+        let id = status.id;
+        let membership = &status.membership;
         let later = self.changes.range(self.entry(membership.index()) + 1..).next();
         if later.is_some_and(|&change| change <= self.entry(status.commit)) {
             // A later membership may be in effect, which the server does not report yet.
             return;
         }
+
         let leads = status.role == RaftRole::Leader && status.stop_reason.is_none();
         let mut voters = membership.voters().chain(membership.outgoing_voters());
         let votes = voters.any(|voter| voter.id == id);
@@ -334,14 +379,14 @@ impl State {
     /// acknowledged data.
     fn check_removed_stay_removed(&mut self, membership: &Membership) {
         let index = self.entry(membership.index());
-        let earlier = || self.memberships.range(..index).rev().map(|(_, m)| m);
+        let earlier = || self.memberships.range(..index).rev().map(|(_, members)| members);
         let Some(before) = earlier().next() else { return };
-        let back = membership.members().map(|member| member.id).find(|&id| {
+        let returned = membership.members().map(|member| member.id).find(|&id| {
             let left = before.member(id).is_none();
             left && earlier().any(|old| old.member(id).is_some())
         });
-        self.check(Invariant::MembershipSafety, back.is_none(), || {
-            format!("{back:?} was removed, but is a member again at {}", membership.index())
+        self.check(Invariant::MembershipSafety, returned.is_none(), || {
+            format!("{returned:?} was removed, but is a member again at {}", membership.index())
         });
     }
 
@@ -351,6 +396,7 @@ impl State {
         if active.application != before.version().application && before.index() > 0 {
             self.sometimes("the active version has risen");
         }
+
         let between = self.entry(before.index()) + 1..self.entry(membership.index());
         let is_next = self.changes.range(between).next().is_none();
         let outdated = membership.members().find(|member| {
@@ -364,6 +410,7 @@ impl State {
         self.check(Invariant::KnownCommands, holds, || {
             format!("the active version changed to {active}, but {outdated:?} does not support it")
         });
+
         let may_rise = !is_next || !before.is_version_held();
         self.check(Invariant::KnownCommands, may_rise || active == before.version(), || {
             format!("the active version changed to {active} although it was held")
@@ -378,17 +425,19 @@ impl State {
         let first = self.memberships.values().find_map(|membership| membership.member(id));
         let is_unchecked = |first: &Member| first.version.is_unknown() && first.role != Role::Voter;
         // The statuses show the members of a group only with a delay, but the logs have them.
-        let logged = || self.logged_members.values().flatten().filter_map(|one| one.member(id));
+        let logged =
+            || self.logged_members.values().flatten().filter_map(|members| members.member(id));
         let first = first.or_else(|| logged().next());
-        newest.or_else(|| logged().next_back()).is_some_and(|member| {
-            member.version.includes(version)
-                || member.role != Role::Voter && first.is_some_and(is_unchecked)
-        })
+        let Some(member) = newest.or_else(|| logged().next_back()) else { return false };
+
+        member.version.includes(version)
+            || (member.role != Role::Voter && first.is_some_and(is_unchecked))
     }
 
-    fn stopped(&mut self, id: NodeId, fatal: &StopReason, disk_failed: bool) {
-        let text = fatal.to_string();
-        let excused = match fatal {
+    /// Checks that the stop of a server has a cause that the run has provided.
+    fn stopped(&mut self, id: NodeId, reason: &StopReason, disk_failed: bool) {
+        let text = reason.to_string();
+        let excused = match reason {
             StopReason::Shutdown => true,
             StopReason::Storage(StorageError::Replaced { .. }) => {
                 self.sometimes("a server noticed that its directory was replaced");
@@ -396,7 +445,7 @@ impl State {
                     format!("server {id} stopped, although it has the same directory")
                 });
             }
-            // The log still has all entries.
+            // A failed snapshot is no reason to stop, because the log still has all entries.
             StopReason::Storage(_) if SNAPSHOT_FAILURES.iter().any(|what| text.contains(what)) => {
                 false
             }
@@ -408,16 +457,16 @@ impl State {
             }
             // "Fault model" in Guarantees: a failed operation or corruption may stop a server.
             StopReason::Storage(_) => {
-                disk_failed && is_injected(fatal) || self.damaged.contains(&id)
+                (disk_failed && is_injected(reason)) || self.damaged.contains(&id)
             }
             // A state machine reports the corruption of a snapshot that it reads.
             StopReason::StateMachine(_) if text.contains("is corrupt") => {
                 self.damaged.contains(&id)
             }
-            // The reason names the command.
+            // The reason must name a command that was made to fail.
             StopReason::StateMachine(_) if !self.failed_commands.is_empty() => {
                 self.sometimes("a command failed on a server");
-                self.failed_commands.iter().any(|at| text.contains(&at.to_string()))
+                self.failed_commands.iter().any(|log_id| text.contains(&log_id.to_string()))
             }
             // Only an empty server may give up its id. Its supervisor starts it again.
             StopReason::UsedId => self.disks.get(&id).is_none_or(|disk| disk.last() == 0),
@@ -429,11 +478,12 @@ impl State {
             StopReason::DataLoss(_) => self.damaged.contains(&id),
             _ => false,
         };
-        if matches!(fatal, StopReason::Storage(_)) && excused {
+
+        if matches!(reason, StopReason::Storage(_)) && excused {
             self.sometimes("a failing disk stopped its server");
         }
         self.check(Invariant::NoPanic, excused, || {
-            format!("server {id} stopped: {}", kontiki::Chain(fatal))
+            format!("server {id} stopped: {}", kontiki::Chain(reason))
         });
     }
 }

@@ -41,6 +41,7 @@ use self::disk::Disk;
 use self::envelopes::Envelopes;
 pub(crate) use self::images::DiskImage;
 use self::leadership::Leadership;
+use self::marks::SnapshotFile;
 use self::notices::Notices;
 use self::places::Places;
 use self::quorum::FirstApply;
@@ -250,7 +251,7 @@ pub(crate) struct State {
     logged_members: BTreeMap<LogId, Option<Membership>>,
     /// Indexes and terms of the changes after which entries can have several commands.
     raises: BTreeSet<(u64, u64)>,
-    /// The committed one of them.
+    /// The index of the committed change among `raises`.
     batches_after: Option<u64>,
     /// The memberships, by the entry that changed them.
     memberships: BTreeMap<u64, Membership>,
@@ -274,8 +275,8 @@ pub(crate) struct State {
     failed_commands: BTreeSet<LogId>,
     /// Servers on whose disk synced data was damaged.
     damaged: BTreeSet<NodeId>,
-    /// The position of the newest snapshot of each server, and whether it is a mark.
-    newest_files: BTreeMap<NodeId, (LogId, bool)>,
+    /// The newest snapshot or checkpoint of each server.
+    newest_files: BTreeMap<NodeId, SnapshotFile>,
     /// The run has databases, but no mark yet. Its log is too short for other snapshots.
     waits_for_marks: bool,
     has_full_disks: bool,
@@ -327,8 +328,9 @@ impl Checker {
     pub(crate) fn new(sim: Sim, options: &Options) -> Self {
         // A server with one thread does nothing else while it takes a snapshot. Each backup of a
         // database takes a thread, too.
-        let may_block = options.threads == 1 || options.threads > 1 && options.database;
+        let may_block = options.threads == 1 || (options.threads > 1 && options.database);
         let busy_ms = if may_block { options.snapshot_ms } else { 0 };
+
         Self(Arc::new(Mutex::new(State {
             sim,
             election_timeout: options.election_timeout(),
@@ -412,6 +414,7 @@ impl State {
         if !self.places.applies(invariant) {
             return;
         }
+
         let at = self.sim.elapsed();
         let what = short_ids(&what);
         self.sim.record(&format!("violated {invariant:?}: {what}"));

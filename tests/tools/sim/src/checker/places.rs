@@ -66,10 +66,13 @@ impl Checker {
     pub(crate) fn has_caught_up(&self, id: NodeId) -> bool {
         let state = self.lock();
         // The memberships of a second cluster cannot be told from those of the first one.
+        if state.places.first_cluster_ended_at.is_some() {
+            return true;
+        }
+
         // The third server of a pair stays a learner.
-        let has_role = |one: &Membership| !one.is_staging(id) || one.has_witness();
-        state.places.first_cluster_ended_at.is_some()
-            || state.memberships.values().any(|one| one.member(id).is_some() && has_role(one))
+        let has_role = |members: &Membership| !members.is_staging(id) || members.has_witness();
+        state.memberships.values().any(|members| members.member(id).is_some() && has_role(members))
     }
 
     /// Records that a second cluster is about to begin, as the guide admits.
@@ -101,17 +104,22 @@ impl Checker {
     /// Returns whether the leader or a voter that responds to it has heard of `old` in the middle
     /// of the waiting time. Earlier messages may have been lost, and later ones not reported yet.
     pub(crate) fn was_heard(&self, leader: NodeId, old: NodeId, wait: Duration) -> bool {
-        let (members, state) = (self.membership(), self.lock());
-        let (now, timeout, series) =
-            (state.sim.elapsed(), state.election_timeout, &state.places.series);
+        let members = self.membership();
+        let state = self.lock();
+        let now = state.sim.elapsed();
+        let timeout = state.election_timeout;
+        let series = &state.places.series;
         let from = (now + 3 * timeout).saturating_sub(wait);
+
         let responds = |id: &NodeId| {
             let series = series.get(&(*id, leader));
-            series.is_some_and(|one| *one.start() + timeout < now && now < *one.end() + timeout / 2)
+            series.is_some_and(|span| {
+                *span.start() + timeout < now && now < *span.end() + timeout / 2
+            })
         };
         let voters = members.voters().map(|voter| voter.id).filter(responds).chain([leader]);
         let mut heard = voters.filter_map(|id| series.get(&(old, id)));
-        heard.any(|one| *one.start() + 4 * timeout < now && from < *one.end())
+        heard.any(|span| *span.start() + 4 * timeout < now && from < *span.end())
     }
 }
 
@@ -120,7 +128,8 @@ impl State {
         if self.places.limit.is_none() {
             return;
         }
-        let (now, max_pause) = (self.sim.elapsed(), 3 * self.election_timeout);
+        let now = self.sim.elapsed();
+        let max_pause = 3 * self.election_timeout;
         let series = self.places.series.entry((from, to)).or_insert(now..=now);
         *series = if now > *series.end() + max_pause { now..=now } else { *series.start()..=now };
     }
@@ -130,9 +139,11 @@ impl State {
     pub(super) fn check_cluster(&mut self, id: NodeId, batch: &WriteBatch) {
         let cluster = batch.identity.map(|identity| identity.cluster);
         let Some(cluster) = cluster.filter(|cluster| !cluster.is_nil()) else { return };
-        if cluster == *self.places.first_cluster.get_or_insert(cluster) {
+        let first_cluster = *self.places.first_cluster.get_or_insert(cluster);
+        if cluster == first_cluster {
             return;
         }
+
         let is_admitted = self.places.limit == Some(LossLimit::OnlyHidden);
         let is_founder = batch.reset_to.is_some() && self.places.keepers.contains(&id);
         self.check(Invariant::OldDataKept, is_admitted && !is_founder, || {

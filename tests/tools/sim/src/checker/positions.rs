@@ -59,7 +59,7 @@ impl State {
                 let after = || Membership::after_change(entry.payload().clone());
                 self.logged_members.entry(entry.log_id()).or_insert_with(after);
             }
-            if entry.is_change() && version_after(entry) >= Some(2) {
+            if entry.is_change() && version_after(entry) >= Some(BATCHES_VERSION) {
                 self.raises.insert((entry.log_id().index, entry.log_id().term));
             }
         }
@@ -68,9 +68,11 @@ impl State {
     /// Learns the last entry whose position is its index, as soon as a server has stored that it is
     /// committed. No server may apply later entries before.
     pub(super) fn learn_batches(&mut self, id: NodeId) {
-        let Some(disk) = self.disks.get(&id).filter(|_| self.batches_after.is_none()) else {
+        if self.batches_after.is_some() {
             return;
-        };
+        }
+        let Some(disk) = self.disks.get(&id) else { return };
+
         let is_committed = |(index, term): &&(u64, u64)| {
             *index <= disk.commit && disk.term_at(*index) == Some(*term)
         };
@@ -80,13 +82,17 @@ impl State {
 
 /// Returns the version of kontiki's data after a change of the membership.
 pub(super) fn version_after(change: &Entry) -> Option<u32> {
-    let number = |at: usize| {
-        let bytes = change.payload().get(at..at + 4)?;
+    let number = |offset: usize| {
+        let bytes = change.payload().get(offset..offset + 4)?;
         Some(u32::from_le_bytes(bytes.try_into().ok()?))
     };
-    // Each step has nine bytes, and so has the beginning of the membership.
-    number(4 + 9 * usize::try_from(number(0)?).ok()? + 9)
+    // The number of steps comes first. Each step has nine bytes, and so has the part of the
+    // membership before its version.
+    let steps = usize::try_from(number(0)?).ok()?;
+    number(4 + 9 * steps + 9)
 }
 
+/// The first version of kontiki's data in which an entry can have several commands.
+const BATCHES_VERSION: u32 = 2;
 /// The number of positions of each entry.
 const PER_ENTRY: u64 = 4_096;

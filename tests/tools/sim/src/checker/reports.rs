@@ -23,11 +23,17 @@ pub(super) struct Reports {
     disturbed: Duration,
     /// The last time at which each server began to install a snapshot, and the number of
     /// installations. Responses to commands in the snapshot are not available.
-    installed: BTreeMap<NodeId, (Duration, u64)>,
+    installed: BTreeMap<NodeId, Installations>,
     /// The time at which each server was removed from the membership.
     removed: BTreeMap<NodeId, Duration>,
     /// The time at which each server was informed that it has joined.
     joined: BTreeMap<NodeId, Duration>,
+}
+
+#[derive(Default)]
+struct Installations {
+    last_began: Duration,
+    count: u64,
 }
 
 #[derive(Default)]
@@ -103,29 +109,32 @@ impl Checker {
 
     /// Checks a change that was reported as successful. `after` is the returned membership.
     pub(crate) fn change_reported(&self, change: &Change, after: &Membership) {
-        let member = |id: NodeId| after.member(id);
-        let role = |id, role| member(id).is_some_and(|member| member.role == role);
+        let has_role = |id, role| after.member(id).is_some_and(|member| member.role == role);
+        let is_removed = |id| after.member(id).is_none();
         let target = after.target();
-        let is_planned = |new: &Member| target.member(new.id).is_some_and(|m| m.role == new.role);
+        let is_planned =
+            |new: &Member| target.member(new.id).is_some_and(|member| member.role == new.role);
+
         let holds = match change {
             Change::Add(new) => is_planned(new),
-            Change::Demote(id) => role(*id, Role::Learner),
+            Change::Demote(id) => has_role(*id, Role::Learner),
             Change::HoldVersion(held) => after.is_version_held() == *held,
-            Change::Promote(id) => role(*id, Role::Voter),
-            Change::Remove(id) => member(*id).is_none(),
-            Change::RemoveWithWitness(id) => member(*id).is_none() && !after.has_witness(),
+            Change::Promote(id) => has_role(*id, Role::Voter),
+            Change::Remove(id) => is_removed(*id),
+            Change::RemoveWithWitness(id) => is_removed(*id) && !after.has_witness(),
             Change::RemoveWitness => !after.has_witness(),
-            Change::ReplaceWitness(id) => role(*id, Role::Voter) && !after.has_witness(),
-            Change::Replace { old, new } => member(*old).is_none() && role(new.id, new.role),
+            Change::ReplaceWitness(id) => has_role(*id, Role::Voter) && !after.has_witness(),
+            Change::Replace { old, new } => is_removed(*old) && has_role(new.id, new.role),
             Change::SetAutopilot(config) => after.autopilot() == config,
             Change::SetTarget(members) => {
                 target.members().count() == members.len() && members.iter().all(is_planned)
             }
-            Change::Update(new) => {
-                member(new.id).is_some_and(|m| m.address == new.address && m.name == new.name)
-            }
+            Change::Update(new) => after
+                .member(new.id)
+                .is_some_and(|member| member.address == new.address && member.name == new.name),
             _ => true,
         };
+
         let mut state = self.lock();
         state.check(Invariant::ReportedResults, holds, || {
             let members: Vec<&Member> = after.members().collect();
@@ -140,9 +149,12 @@ impl Checker {
         let Reports { requests, effects, .. } = &mut state.reports;
         let request = &mut requests[request.0];
         request.rejected = true;
+
         let effects: Vec<Effect> =
             effects.keys().copied().filter(|effect| request.causes(*effect)).collect();
-        effects.into_iter().for_each(|effect| state.check_effect_was_requested(effect));
+        for effect in effects {
+            state.check_effect_was_requested(effect);
+        }
     }
 
     /// Checks a transfer that began in term `since` and was reported as successful.
@@ -198,21 +210,26 @@ impl Request {
 
 impl Reports {
     pub(super) fn new(options: &Options) -> Self {
-        let is_undisturbed = |kind: &Kind| matches!(kind, Kind::Membership | Kind::Transfer);
+        let is_harmless = |kind: &Kind| matches!(kind, Kind::Membership | Kind::Transfer);
         let lossless = [options.loss_ppm, options.misdelivery_ppm, options.flips_ppm] == [0; 3];
         // A server that applies commands slowly may miss the deadline of a request.
         let fast = options.read_us <= 2_000 && options.snapshot_ms <= 100;
         // With low limits, a server drops the responses for late callers, or late requests.
         let lossy = ["max_recent_responses", "max_requests_out_of_order"];
-        let keeps = options.waiting_bytes >= Options::default().waiting_bytes
+        let keeps_responses = options.waiting_bytes >= Options::default().waiting_bytes
             && !lossy.iter().any(|name| options.limits.contains_key(*name));
-        let fast = fast && keeps && options.bytes_per_second == 0;
         // A server with a short message queue loses some messages.
-        let fast = fast && options.inbound_messages >= Options::default().inbound_messages;
+        let keeps_messages = options.inbound_messages >= Options::default().inbound_messages;
         // With one entry in each append, a follower falls behind while the clients are busy.
-        let fast = fast && options.append_bytes > 1;
-        let is_undisturbed =
-            lossless && fast && !options.witness && options.kinds.iter().all(is_undisturbed);
+        let followers_keep_up = options.bytes_per_second == 0 && options.append_bytes > 1;
+
+        let is_undisturbed = lossless
+            && fast
+            && keeps_responses
+            && keeps_messages
+            && followers_keep_up
+            && !options.witness
+            && options.kinds.iter().all(is_harmless);
         Self { is_undisturbed, ..Self::default() }
     }
 }
@@ -224,23 +241,28 @@ impl State {
         let Reports { is_undisturbed, disturbed, installed, joined, removed, .. } = &self.reports;
         let pause = 2 * self.election_timeout;
         let founder = self.memberships.get(&ORIGIN.index).is_some_and(|m| m.member(at).is_some());
-        let joined = joined.get(&at).is_some_and(|&joined| joined <= since);
-        if !is_undisturbed || since <= *disturbed + pause || !joined && !founder {
+        let has_joined = joined.get(&at).is_some_and(|&joined| joined <= since);
+        if !is_undisturbed || since <= *disturbed + pause || (!has_joined && !founder) {
             return true;
         }
+
         // A removed server receives no results of its earlier requests.
         if removed.get(&at).is_some_and(|&removed| since <= removed + pause) {
             return true;
         }
+
         // `join` returns when a server can serve, so its first snapshot is no reason.
-        let first = u64::from(joined);
-        installed.get(&at).is_some_and(|&(at, count)| at >= since && count > first)
+        let ignored = if has_joined { 1 } else { 0 };
+        installed
+            .get(&at)
+            .is_some_and(|snapshots| snapshots.last_began >= since && snapshots.count > ignored)
     }
 
     /// Records that a server begins to install a snapshot.
     pub(super) fn snapshot_started(&mut self, id: NodeId) {
-        let (at, count) = self.reports.installed.entry(id).or_default();
-        (*at, *count) = (self.sim.elapsed(), *count + 1);
+        let installations = self.reports.installed.entry(id).or_default();
+        installations.last_began = self.sim.elapsed();
+        installations.count += 1;
     }
 
     /// Records that a server starts, stops or campaigns. Requests may fail for some time after
@@ -255,34 +277,21 @@ impl State {
         if before.index() == 0 {
             return;
         }
-        let mut effects = BTreeSet::new();
-        for member in after.members() {
-            let id = member.id;
-            match before.member(id) {
-                None => drop(effects.insert(Effect::Added(id))),
-                Some(old) => {
-                    // Each server changes the rest of its entry itself.
-                    if old.role != member.role {
-                        let promoted = member.role == Role::Voter;
-                        let change = if promoted { Effect::Promoted } else { Effect::Demoted };
-                        effects.insert(change(id));
-                    }
-                }
-            }
-        }
-        let removed = before.members().filter(|member| after.member(member.id).is_none());
-        effects.extend(removed.map(|member| Effect::Removed(member.id)));
-        for effect in effects {
+
+        for effect in effects_between(before, after) {
             if let Effect::Removed(id) = effect {
                 self.reports.removed.insert(id, self.sim.elapsed());
                 if self.may_be_by_autopilot(id, before) {
                     if !self.was_requested(effect) {
                         self.check_removal_by_autopilot(id, before, after);
                     }
+
+                    // The decision of autopilot counts as a request.
                     let request = Request { effects: [effect].into(), ..Request::default() };
                     self.reports.requests.push(request);
                 }
             }
+
             self.reports.effects.insert(effect, after.index());
             self.check_effect_was_requested(effect);
         }
@@ -291,7 +300,7 @@ impl State {
     /// Returns whether a request that was not rejected causes this effect.
     fn was_requested(&self, effect: Effect) -> bool {
         let mut requests = self.reports.requests.iter();
-        requests.any(|one| !one.rejected && one.causes(effect))
+        requests.any(|request| !request.rejected && request.causes(effect))
     }
 
     fn check_effect_was_requested(&mut self, effect: Effect) {
@@ -306,6 +315,26 @@ impl State {
     }
 }
 
+/// Returns the added and removed members, and the changes of roles. Each server changes the rest of
+/// its entry itself.
+fn effects_between(before: &Membership, after: &Membership) -> BTreeSet<Effect> {
+    let mut effects = BTreeSet::new();
+    for member in after.members() {
+        let effect = match before.member(member.id) {
+            None => Effect::Added(member.id),
+            Some(old) if old.role == member.role => continue,
+            Some(_) if member.role == Role::Voter => Effect::Promoted(member.id),
+            Some(_) => Effect::Demoted(member.id),
+        };
+        effects.insert(effect);
+    }
+
+    let removed = before.members().filter(|member| after.member(member.id).is_none());
+    effects.extend(removed.map(|member| Effect::Removed(member.id)));
+    effects
+}
+
+/// Returns the effects that a change can have.
 fn effects_of(change: &Change) -> BTreeSet<Effect> {
     use Effect::{Added, Demoted, Promoted, Removed};
     match change {

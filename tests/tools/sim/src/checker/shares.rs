@@ -20,9 +20,11 @@ impl Checker {
     pub(crate) fn check_shares(&self, servers: u64) {
         let mut state = self.lock();
         let shares = state.shares.clone();
-        let (least, most) = (shares.values().min(), shares.values().max());
-        let is_fair = shares.len() as u64 == servers
-            && least.zip(most).is_some_and(|(least, most)| 2 * least >= *most);
+        let is_fair = match (shares.values().min(), shares.values().max()) {
+            (Some(least), Some(most)) => shares.len() as u64 == servers && 2 * least >= *most,
+            _ => false,
+        };
+
         state.check(Invariant::FairShares, is_fair, || {
             format!("the clients of each server had this number of applied commands: {shares:?}")
         });

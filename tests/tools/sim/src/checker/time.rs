@@ -29,8 +29,10 @@ pub(super) struct Time {
     max_speed: f64,
     /// The real time of the request and the duration of each lease, by its command.
     requests: BTreeMap<u64, (Duration, Duration)>,
-    /// The commands of the open leases in the newest state, and its position.
-    open: (u64, Vec<u64>),
+    /// The commands of the open leases in the newest state.
+    open_leases: Vec<u64>,
+    /// The position of that state.
+    open_at: u64,
     /// The shortest time between the end of a backup and the beginning of its restoration.
     min_pause: Option<Duration>,
     /// The first index at which a log has a change that activates the time.
@@ -50,7 +52,8 @@ impl Time {
             max_speed: if options.has(Kind::Clock) { 1.100_001 } else { 1.0 },
             next: None,
             requests: BTreeMap::new(),
-            open: (0, Vec::new()),
+            open_leases: Vec::new(),
+            open_at: 0,
             min_pause: None,
             activated_at: u64::MAX,
             calls: BTreeMap::new(),
@@ -62,7 +65,8 @@ impl Checker {
     /// Decides whether a command that a client is about to propose requests a lease.
     pub(crate) fn may_request_lease(&self, command: u64) {
         let mut state = self.lock();
-        let (now, time) = (state.sim.elapsed(), &mut state.time);
+        let now = state.sim.elapsed();
+        let time = &mut state.time;
         let mut rng = stream(time.seed ^ command.rotate_left(16), Stream::Time);
         if let Some(duration) = time.next.take() {
             time.requests.insert(command, (now, duration));
@@ -89,18 +93,22 @@ impl Checker {
     }
 
     pub(crate) fn leases_changed(&self, at: LogId, commands: Vec<u64>) {
-        let open = &mut self.lock().time.open;
-        if at.index > open.0 {
-            *open = (at.index, commands);
+        let time = &mut self.lock().time;
+        if at.index > time.open_at {
+            time.open_at = at.index;
+            time.open_leases = commands;
         }
     }
 
     /// Returns the duration of the longest open lease, unless the clock is not active yet.
     pub(crate) fn longest_lease(&self) -> Option<Duration> {
-        let is_active = self.membership().version().kontiki >= TIME_VERSION;
+        if self.membership().version().kontiki < TIME_VERSION {
+            return None;
+        }
+
         let time = &self.lock().time;
-        let open = time.open.1.iter().filter_map(|command| time.requests.get(command));
-        open.map(|(_, duration)| *duration).max().filter(|_| is_active)
+        let open = time.open_leases.iter().filter_map(|command| time.requests.get(command));
+        open.map(|(_, duration)| *duration).max()
     }
 
     /// Records that a restoration begins. The time since the end of its backup must not count.
@@ -116,7 +124,11 @@ impl Checker {
         let Some(&(requested_at, duration)) = state.time.requests.get(&lease.command) else {
             return;
         };
-        let pause = state.time.min_pause.filter(|_| lease.is_restored).unwrap_or_default();
+
+        let pause = match state.time.min_pause {
+            Some(pause) if lease.is_restored => pause,
+            _ => Duration::ZERO,
+        };
         let lasted = state.sim.elapsed().saturating_sub(requested_at + pause);
         let has_lasted = lasted.as_secs_f64() * state.time.max_speed >= duration.as_secs_f64();
         state.check(Invariant::LeasesLast, has_lasted, || {
@@ -134,33 +146,55 @@ impl State {
             if entry.is_change() && version_after(entry) >= Some(TIME_VERSION) {
                 self.time.activated_at = self.time.activated_at.min(at.index);
             }
-            let Some((step, may_expire)) = time_in(entry) else { continue };
+
+            let Some(TimeEntry { step, may_expire }) = TimeEntry::decode(entry) else { continue };
             self.check(Invariant::KnownCommands, self.time.activated_at < at.index, || {
                 format!("entry {at} has time, which older releases would ignore")
             });
             let is_limited = self.time.max_step.is_none_or(|max| step <= max);
             self.check(Invariant::TimeInSteps, is_limited, || format!("entry {at} adds {step:?}"));
-            if may_expire
-                && self.leaders.get(&at.term) == Some(&id)
-                // After a crash, the server may receive its own entries again.
-                && self.time.calls.get(&at.term) < Some(&at)
-                && let Some(last) = self.time.calls.insert(at.term, at)
-            {
-                // A server applies only entries that are on its disk.
-                let is_done = self.disks.get(&id).is_some_and(|disk| disk.holds(last));
-                self.check(Invariant::TimeInSteps, is_done, || {
-                    format!("entry {at} calls the state, although {last} is not applied")
-                });
+            if may_expire && self.leaders.get(&at.term) == Some(&id) {
+                self.check_deadline_call(id, at);
             }
         }
     }
+
+    /// Checks that a leader appends a call for a deadline only after its previous call has ended.
+    fn check_deadline_call(&mut self, leader: NodeId, at: LogId) {
+        // After a crash, the server may receive its own entries again.
+        if self.time.calls.get(&at.term) >= Some(&at) {
+            return;
+        }
+        let Some(last) = self.time.calls.insert(at.term, at) else { return };
+
+        // A server applies only entries that are on its disk.
+        let is_done = self.disks.get(&leader).is_some_and(|disk| disk.holds(last));
+        self.check(Invariant::TimeInSteps, is_done, || {
+            format!("entry {at} calls the state, although {last} is not applied")
+        });
+    }
 }
 
-/// Returns the fields of an entry that advances the time of the state (`docs/formats.md`).
-fn time_in(entry: &Entry) -> Option<(Duration, bool)> {
-    let mut fields = entry.payload().strip_prefix(&[10]).filter(|_| is_internal(entry))?;
-    Some((Duration::from_nanos(fields.try_get_u64_le().ok()?), fields.try_get_u8().ok()? == 1))
+/// An entry that advances the time of the state (`docs/formats.md`).
+struct TimeEntry {
+    step: Duration,
+    may_expire: bool,
 }
 
+impl TimeEntry {
+    fn decode(entry: &Entry) -> Option<Self> {
+        let mut fields = entry.payload().strip_prefix(&[TIME_TAG])?;
+        if !is_internal(entry) {
+            return None;
+        }
+
+        let step = Duration::from_nanos(fields.try_get_u64_le().ok()?);
+        let may_expire = fields.try_get_u8().ok()? == 1;
+        Some(Self { step, may_expire })
+    }
+}
+
+/// The first byte of a [`TimeEntry`].
+const TIME_TAG: u8 = 10;
 /// The first version of kontiki's data with time for the state.
 const TIME_VERSION: u32 = 3;

@@ -33,7 +33,9 @@ impl State {
     /// Adds a line to the trace, if it is recorded. Lines after a violation are left out, because
     /// they only show its consequences.
     pub(super) fn note(&mut self, line: impl FnOnce() -> String) {
-        if let Some(lines) = self.trace.as_mut().filter(|_| self.violation.is_none()) {
+        if let Some(lines) = &mut self.trace
+            && self.violation.is_none()
+        {
             let seconds = self.sim.elapsed().as_secs_f64();
             lines.push(format!("{seconds:11.6} {}", short_ids(&line())));
         }
@@ -44,17 +46,17 @@ impl State {
 pub(super) fn short_ids(text: &str) -> String {
     let mut short = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find(ID_TAIL) {
-        let head = at.checked_sub(ID_HEAD).and_then(|from| rest.get(from..at));
+    while let Some(tail) = rest.find(ID_TAIL) {
+        let head = tail.checked_sub(ID_HEAD).and_then(|from| rest.get(from..tail));
         let number = head.and_then(|head| u64::from_str_radix(&head.replace('-', ""), 16).ok());
         match number {
             Some(number) => {
-                short.push_str(&rest[..at - ID_HEAD]);
+                short.push_str(&rest[..tail - ID_HEAD]);
                 short.push_str(&number.to_string());
             }
-            None => short.push_str(&rest[..at + ID_TAIL.len()]),
+            None => short.push_str(&rest[..tail + ID_TAIL.len()]),
         }
-        rest = &rest[at + ID_TAIL.len()..];
+        rest = &rest[tail + ID_TAIL.len()..];
     }
     short.push_str(rest);
     short
@@ -62,8 +64,9 @@ pub(super) fn short_ids(text: &str) -> String {
 
 /// Describes a membership in one line.
 pub(crate) fn describe_members(members: &Membership) -> String {
-    let ids =
-        |all: Vec<&Member>| all.iter().map(|one| one.id.to_string()).collect::<Vec<_>>().join(" ");
+    let ids = |members: Vec<&Member>| {
+        members.iter().map(|member| member.id.to_string()).collect::<Vec<_>>().join(" ")
+    };
     format!(
         "membership {}: members [{}] voters [{}] outgoing [{}] target [{}] witness {} vacant {:?} \
          version {} held {}",
@@ -86,6 +89,7 @@ pub(super) fn difference(before: &Membership, after: &Membership) -> String {
         Role::Voter => "voter",
         _ => "learner",
     };
+
     for member in after.members() {
         let id = member.id;
         match before.member(id) {
@@ -99,8 +103,10 @@ pub(super) fn difference(before: &Membership, after: &Membership) -> String {
             Some(_) => {}
         }
     }
+
     let removed = before.members().filter(|member| after.member(member.id).is_none());
     parts.extend(removed.map(|member| format!("-{}", member.id)));
+
     match (before.is_joint(), after.is_joint()) {
         (false, true) => parts.push("enters a joint configuration".to_owned()),
         (true, false) => parts.push("leaves a joint configuration".to_owned()),

@@ -51,9 +51,15 @@ impl Checker {
         if state.waits_for_marks {
             return;
         }
-        let arrived = state.traffic.snapshots.entry(to).or_insert((term, 0));
-        *arrived = if arrived.0 == term { (term, arrived.1 + 1) } else { (term, 1) };
-        let count = arrived.1;
+
+        let (known_term, count) = state.traffic.snapshots.entry(to).or_insert((term, 0));
+        if *known_term != term {
+            *known_term = term;
+            *count = 0;
+        }
+        *count += 1;
+
+        let count = *count;
         state.check(Invariant::Progress, count <= MAX_SNAPSHOTS, || {
             format!("server {to} has received {count} snapshots in term {term}, but no entry")
         });
@@ -66,7 +72,8 @@ impl Checker {
         self.lock().traffic.snapshots.remove(&id);
     }
 
-    /// Excuses a leader without room for the entries of lagging followers, as that section says.
+    /// Excuses the repeated snapshots of a leader that has no room for the entries of lagging
+    /// followers ("When the disk is full" in the guide).
     pub(crate) fn observe_space(&self, status: &Status, volume_bytes: Option<u64>) {
         let log_bytes = status.log_bytes;
         let is_tight = volume_bytes.is_some_and(|volume| 3 * log_bytes > volume);
@@ -76,23 +83,31 @@ impl Checker {
         }
     }
 
-    /// Records a request that a server sends.
+    /// Records a request that a server sends, and checks that the server backs off while the leader
+    /// is overloaded.
     pub(crate) fn request_sent(&self, from: NodeId, request: Request) {
         let Request::Proposal(number) = request else { return };
         let mut state = self.lock();
         state.traffic.proposals.entry(from).or_default().insert(number);
-        let (now, tick) = (state.sim.elapsed(), state.tick);
+
+        let now = state.sim.elapsed();
+        let tick = state.tick;
         let newest = state.newest_term();
         let Some(overloaded) = state.traffic.overloaded.get_mut(&from) else { return };
         if overloaded.term != newest {
             state.traffic.overloaded.remove(&from);
             return;
         }
+
+        // Commands that are sent together count as one attempt.
         if now < overloaded.last + tick / 2 {
             return;
         }
-        (overloaded.last, overloaded.attempts) = (now, overloaded.attempts + 1);
-        let (attempts, time) = (overloaded.attempts, now - overloaded.since);
+
+        overloaded.last = now;
+        overloaded.attempts += 1;
+        let attempts = overloaded.attempts;
+        let time = now - overloaded.since;
         let timeouts = time.as_nanos() / state.election_timeout.as_nanos();
         let max = MAX_ATTEMPTS + u32::try_from(timeouts).unwrap_or(u32::MAX);
         state.check(Invariant::Bounded, attempts <= max, || {
@@ -105,9 +120,12 @@ impl Checker {
     /// Records a response that a server receives.
     pub(crate) fn response_received(&self, to: NodeId, response: Request) {
         let mut state = self.lock();
-        let (now, term) = (state.sim.elapsed(), state.newest_term());
+        let now = state.sim.elapsed();
+        let term = state.newest_term();
         match response {
-            Request::NotOverloaded => drop(state.traffic.overloaded.remove(&to)),
+            Request::NotOverloaded => {
+                state.traffic.overloaded.remove(&to);
+            }
             Request::Overloaded(number)
                 if state.traffic.proposals.get(&to).is_some_and(|sent| sent.contains(&number)) =>
             {
@@ -135,18 +153,23 @@ impl State {
 
     /// Checks that a leader does not keep sending many appends that its follower rejects.
     pub(super) fn check_rejections(&mut self, id: NodeId, response: &MessageSummary) {
-        let (term, index) = (response.term, response.log_id.index);
+        let term = response.term;
+        let index = response.log_id.index;
         let known = self.traffic.rejections.entry(id).or_default();
         if known.term != term {
             *known = Rejections { term, ..Rejections::default() };
         }
         if response.reject {
             // A probe is repeated with the same index.
-            known.excess += u64::from(std::mem::replace(&mut known.last, index) != index);
+            if known.last != index {
+                known.last = index;
+                known.excess += 1;
+            }
         } else if index > known.matched {
-            (known.matched, known.excess) =
-                (index, known.excess.saturating_sub(REJECTIONS_PER_STEP));
+            known.matched = index;
+            known.excess = known.excess.saturating_sub(REJECTIONS_PER_STEP);
         }
+
         let excess = known.excess;
         self.check(Invariant::Bounded, excess <= MAX_REJECTIONS, || {
             format!("server {id} has rejected {excess} appends more than its progress explains")

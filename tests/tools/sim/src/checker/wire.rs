@@ -16,19 +16,8 @@ impl Checker {
     ) -> Option<Moment> {
         let mut state = self.lock();
         state.counts.messages += 1;
-        let (code, name) = code_and_name(summary.kind);
-        let numbers = [
-            code,
-            from.raft_id(),
-            to.map_or(0, |to| to.raft_id()),
-            summary.term,
-            summary.log_id.term,
-            summary.log_id.index,
-            summary.last.index,
-            u64::from(summary.reject),
-        ];
-        state.sim.record_event(name, &numbers);
-        state.note(|| describe(from, to, summary));
+        state.trace_message(from, to, summary);
+
         state.check_term_is_durable(from, summary);
         state.follow_elections(from, to, summary);
         if summary.kind == RaftKind::Append {
@@ -38,18 +27,20 @@ impl Checker {
         if summary.kind == RaftKind::AppendResponse {
             state.check_rejections(from, summary);
         }
+
+        // Check what the message promises, or record its situation.
         match summary.kind {
             RaftKind::Append | RaftKind::Heartbeat => state.check_leader(from, summary),
             RaftKind::AppendResponse if !summary.reject => {
                 state.check_acknowledgement(from, summary)
             }
             RaftKind::Vote => {
-                state.votes(from, from, summary.term);
+                state.check_vote(from, from, summary.term);
                 Some(Moment::Campaigned)
             }
             RaftKind::VoteResponse if !summary.reject => {
                 let to = to?;
-                state.votes(from, to, summary.term);
+                state.check_vote(from, to, summary.term);
                 Some(Moment::Voted)
             }
             RaftKind::AppendResponse => {
@@ -74,6 +65,23 @@ impl Checker {
 }
 
 impl State {
+    /// Adds a message to the hash of the run, and to the readable trace.
+    fn trace_message(&mut self, from: NodeId, to: Option<NodeId>, summary: &MessageSummary) {
+        let (code, name) = code_and_name(summary.kind);
+        let numbers = [
+            code,
+            from.raft_id(),
+            to.map_or(0, |to| to.raft_id()),
+            summary.term,
+            summary.log_id.term,
+            summary.log_id.index,
+            summary.last.index,
+            u64::from(summary.reject),
+        ];
+        self.sim.record_event(name, &numbers);
+        self.note(|| describe(from, to, summary));
+    }
+
     /// Checks that a server has stored its term before it sends it.
     fn check_term_is_durable(&mut self, from: NodeId, summary: &MessageSummary) {
         let is_pre_vote = matches!(summary.kind, RaftKind::PreVote | RaftKind::PreVoteResponse);
@@ -89,27 +97,34 @@ impl State {
         });
     }
 
-    fn votes(&mut self, from: NodeId, to: NodeId, term: u64) {
+    /// Checks that a vote is durable before it is sent, and is the server's only one in its term.
+    fn check_vote(&mut self, from: NodeId, to: NodeId, term: u64) {
         let (stored_term, stored_vote) =
             self.disks.get(&from).map_or((0, 0), |disk| (disk.term, disk.vote));
         // If the same write already contains a later term, the server cannot vote in this one
         // again.
-        let durable = stored_term > term || stored_term == term && stored_vote == to.raft_id();
+        let durable = stored_term > term || (stored_term == term && stored_vote == to.raft_id());
         self.check(Invariant::VoteDurable, durable, || {
             format!(
                 "server {from} votes for {to} in term {term}, but has stored term {stored_term} \
                  vote {stored_vote:016x}"
             )
         });
-        if from == to && *self.candidates.entry(term).or_insert(from) != from {
-            self.sometimes("two servers campaigned in one term");
+
+        if from == to {
+            let first_candidate = *self.candidates.entry(term).or_insert(from);
+            if first_candidate != from {
+                self.sometimes("two servers campaigned in one term");
+            }
         }
+
         let voted = *self.votes.entry((from, term)).or_insert(to);
         self.check(Invariant::VoteDurable, voted == to, || {
             format!("server {from} votes for {to} in term {term}, after voting for {voted}")
         });
     }
 
+    /// Checks that an acknowledged entry is durable, and is the entry that the leader has sent.
     fn check_acknowledgement(&mut self, from: NodeId, summary: &MessageSummary) -> Option<Moment> {
         let index = summary.log_id.index;
         let disk = self.disks.get(&from);
@@ -117,6 +132,7 @@ impl State {
         self.check(Invariant::DurableBeforeAck, index <= last, || {
             format!("server {from} acknowledges {index}, but its durable log ends at {last}")
         });
+
         let held = self.disks.get(&from).and_then(|disk| disk.term_at(index));
         let sent = self.appended.get(&(summary.term, index)).copied();
         if let (Some(held), Some(sent)) = (held, sent) {
@@ -128,36 +144,47 @@ impl State {
                 )
             });
         }
+
         self.catches_up(from, index);
         Some(Moment::Acknowledged)
     }
 
+    /// Checks that the sender of an append or a heartbeat is the only leader of its term, and has
+    /// all committed entries. Returns [`Moment::Elected`] for the first such message of a term.
     fn check_leader(&mut self, from: NodeId, summary: &MessageSummary) -> Option<Moment> {
         if summary.kind == RaftKind::Append {
             self.appended.insert((summary.term, summary.last.index), summary.last.term);
         }
+
         let leader = *self.leaders.entry(summary.term).or_insert(from);
         self.check(Invariant::ElectionSafety, leader == from, || {
             format!("servers {leader} and {from} both lead in term {}", summary.term)
         });
-        if !self.terms_with_leader.insert(summary.term) {
+
+        let is_first_message = self.terms_with_leader.insert(summary.term);
+        if !is_first_message {
             return None;
         }
         self.counts.elections += 1;
         if self.memberships.last_key_value().is_some_and(|(_, newest)| newest.is_joint()) {
             self.sometimes("a leader was elected in a joint configuration");
         }
+
         // A server that was paused after its election may be late. If there already is a later
         // leader, that one may have committed the entry.
         let is_latest = self.terms_with_leader.last() == Some(&summary.term);
-        let committed = self.applied.last_key_value().filter(|_| is_latest);
-        let committed =
-            committed.map(|(&index, one)| self.entry_id(LogId { term: one.term, index }));
-        if let Some(at) = committed.filter(|at| at.term < summary.term) {
-            let has = self.disks.get(&from).is_some_and(|disk| disk.holds(at));
-            self.check(Invariant::LeaderCompleteness, has, || {
+        let committed = self
+            .applied
+            .last_key_value()
+            .map(|(&index, command)| self.entry_id(LogId { term: command.term, index }));
+        if let Some(entry) = committed
+            && is_latest
+            && entry.term < summary.term
+        {
+            let has_entry = self.disks.get(&from).is_some_and(|disk| disk.holds(entry));
+            self.check(Invariant::LeaderCompleteness, has_entry, || {
                 format!(
-                    "server {from} leads in term {} without {at}, which is committed",
+                    "server {from} leads in term {} without {entry}, which is committed",
                     summary.term
                 )
             });
@@ -170,7 +197,8 @@ impl State {
 fn describe(from: NodeId, to: Option<NodeId>, summary: &MessageSummary) -> String {
     let MessageSummary { kind, term, log_id, last, commit, reject, .. } = summary;
     let to = to.map_or_else(|| "?".to_owned(), |to| to.to_string());
-    let mut line = format!("{from} -> {to} {} term={term} at={log_id}", code_and_name(*kind).1);
+    let (_, name) = code_and_name(*kind);
+    let mut line = format!("{from} -> {to} {name} term={term} at={log_id}");
     if last != log_id {
         line.push_str(&format!(" entries up to={last}"));
     }

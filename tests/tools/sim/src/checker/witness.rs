@@ -24,8 +24,11 @@ impl Checker {
     /// the server of the record has stored its term. An old copy of the object proves neither.
     pub(crate) fn check_record(&self, record: Record, is_old_copy: bool) {
         let mut state = self.lock();
-        let newest = state.memberships.last_key_value().filter(|(_, one)| one.has_witness());
-        let Some((&changed_at, members)) = newest.filter(|_| !is_old_copy) else { return };
+        let Some((&changed_at, members)) = state.memberships.last_key_value() else { return };
+        if is_old_copy || !members.has_witness() {
+            return;
+        }
+
         // A server that votes in only one half of a joint configuration needs other servers, too.
         let in_both = |id: &NodeId| {
             !members.is_joint() || members.outgoing_voters().any(|voter| voter.id == *id)
@@ -33,14 +36,22 @@ impl Checker {
         let voters: Vec<NodeId> = members.voters().map(|voter| voter.id).filter(in_both).collect();
         let has_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
         let committed = state.entry_id(state.last_command());
-        // "The end of a log is corrupt" in Guarantees: such a server may have dropped commands.
-        for id in voters.into_iter().filter(|id| !state.damaged.contains(id)).collect::<Vec<_>>() {
+
+        for id in voters {
+            // Corruption may have dropped commands ("The end of a log is corrupt" in Guarantees).
+            if state.damaged.contains(&id) {
+                continue;
+            }
             let Some(disk) = state.disks.get(&id) else { continue };
-            let (is_own, term) = (record.server == id.raft_id(), disk.term);
+            let is_own = record.server == id.raft_id();
+            let term = disk.term;
+
             // A new voter does not campaign before it has the entry that promotes it.
-            let is_permitted = (is_own || !record.is_open) && disk.last() >= changed_at;
+            let may_campaign = disk.last() >= changed_at;
             // A leader that leaves closes the record at its own last entry, which this voter needs.
-            let is_permitted = is_permitted && !(has_left && disk.last() < record.end);
+            let lacks_end = has_left && disk.last() < record.end;
+            let is_permitted = (is_own || !record.is_open) && may_campaign && !lacks_end;
+
             let is_safe = !is_permitted || disk.holds(committed);
             state.check(Invariant::WitnessTruthful, is_safe, || {
                 format!("{record:?} permits server {id}, which lacks {committed}")
@@ -68,11 +79,11 @@ impl State {
         };
         let has_witness =
             may_vote && membership.members().chain(membership.outgoing_voters()).any(works_alone);
+
         let majority = |voters: Vec<&Member>| {
             let count = voters.iter().filter(|voter| holds(voter.id)).count();
-            2 * count > voters.len()
-                || voters.is_empty()
-                || has_witness && (count, voters.len()) == (1, 2)
+            let is_tie_broken = has_witness && count == 1 && voters.len() == 2;
+            2 * count > voters.len() || voters.is_empty() || is_tie_broken
         };
         majority(membership.voters().collect()) && majority(membership.outgoing_voters().collect())
     }
