@@ -20,11 +20,11 @@ pub enum Combination {
 impl Combination {
     /// Returns all combinations that kontiki supports.
     pub fn all() -> impl Iterator<Item = Self> {
-        Feature::ALL.into_iter().flat_map(|one| {
-            let others = Feature::ALL.into_iter().filter(move |&two| one < two);
-            let others = others.filter(move |&two| !one.conflicts_with(two));
-            let faults = Kind::ALL.into_iter().map(move |kind| Self::Fault(one, kind));
-            others.map(move |two| Self::Features(one, two)).chain(faults)
+        Feature::ALL.into_iter().flat_map(|first| {
+            let others = Feature::ALL.into_iter().filter(move |&second| first < second);
+            let others = others.filter(move |&second| !first.conflicts_with(second));
+            let faults = Kind::ALL.into_iter().map(move |kind| Self::Fault(first, kind));
+            others.map(move |second| Self::Features(first, second)).chain(faults)
         })
     }
 
@@ -37,16 +37,18 @@ impl Combination {
             feature.is_on(options) && feature.plugin().evidence.iter().any(|name| has_seen(name))
         };
         let features: Vec<Feature> = Feature::ALL.into_iter().filter(is_used).collect();
-        let seen = Sometimes::all().into_iter().filter(|one| has_seen(one.name));
-        let only_kind = |one: Sometimes| match one.cause {
+
+        let seen = Sometimes::all().into_iter().filter(|situation| has_seen(situation.name));
+        let only_kind = |situation: Sometimes| match situation.cause {
             Cause::Kinds(&[kind]) => Some(kind),
             _ => None,
         };
         let kinds: Vec<Kind> =
             seen.filter_map(only_kind).filter(|&kind| options.has(kind)).collect();
+
         let has_occurred = |combination: &Self| match combination {
-            Self::Features(one, two) => features.contains(one) && features.contains(two),
-            Self::Fault(one, kind) => features.contains(one) && kinds.contains(kind),
+            Self::Features(first, second) => features.contains(first) && features.contains(second),
+            Self::Fault(first, kind) => features.contains(first) && kinds.contains(kind),
         };
         Self::all().filter(has_occurred).collect()
     }
@@ -55,7 +57,7 @@ impl Combination {
 impl fmt::Display for Combination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Features(one, two) => write!(f, "{one:?} and {two:?}"),
+            Self::Features(first, second) => write!(f, "{first:?} and {second:?}"),
             Self::Fault(feature, kind) => write!(f, "{feature:?} under {kind:?}"),
         }
     }

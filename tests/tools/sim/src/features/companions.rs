@@ -18,7 +18,10 @@ use crate::stateless::Stateless;
 
 pub(super) const PLUGIN: Plugin = Plugin {
     percent: 35,
-    switch_on: |options, _| (options.companions, options.batches) = (true, true),
+    switch_on: |options, _| {
+        options.companions = true;
+        options.batches = true;
+    },
     is_on: |options| options.companions,
     evidence: &["an envelope was applied"],
     ..Plugin::PLAIN
@@ -35,8 +38,12 @@ pub(crate) struct WatchedCompanion {
 
 impl WatchedCompanion {
     pub(crate) fn new(watch: &Watch) -> Arc<Self> {
-        let (peers, is_querying, has_waited) = Default::default();
-        Arc::new(Self { watch: watch.clone(), peers, is_querying, has_waited })
+        Arc::new(Self {
+            watch: watch.clone(),
+            peers: OnceLock::new(),
+            is_querying: AtomicBool::new(false),
+            has_waited: AtomicBool::new(false),
+        })
     }
 
     /// Returns the companion for the node. A strong reference would form a cycle with the peers.
@@ -48,31 +55,35 @@ impl WatchedCompanion {
     /// each takes an election timeout while a member is down.
     pub(crate) async fn before_envelopes(self: &Arc<Self>) {
         let random = self.watch.process.random();
-        let Some(peers) = self.peers.get().filter(|_| random.is_multiple_of(QUERY_EVERY)) else {
+        let Some(peers) = self.peers.get() else { return };
+        if !random.is_multiple_of(QUERY_EVERY) {
             return;
-        };
+        }
+
         let may_wait = (random / QUERY_EVERY).is_multiple_of(8);
         if may_wait && !self.has_waited.swap(true, Ordering::Relaxed) {
             self.watch.checker.sometimes("a state machine waited for a query");
             self.query(peers, random).await;
         } else if !self.is_querying.swap(true, Ordering::Relaxed) {
-            let (this, same) = (Arc::clone(self), peers.clone());
+            let companion = Arc::clone(self);
+            let task_peers = peers.clone();
             peers.raft().spawn(move |_| async move {
-                this.query(&same, random).await;
-                this.is_querying.store(false, Ordering::Relaxed);
+                companion.query(&task_peers, random).await;
+                companion.is_querying.store(false, Ordering::Relaxed);
             });
         }
     }
 
     /// Checks that each response belongs to this query, and to the member that is named.
     async fn query(&self, peers: &Peers, number: u64) {
-        let (checker, own) = (&self.watch.checker, self.watch.id.get());
+        let checker = &self.watch.checker;
+        let own_id = self.watch.id.get();
         let query = Bytes::from(format!("{number:x}"));
         for (from, response) in peers.query(query.clone()).await.unwrap_or_default() {
             checker.sometimes("a query got a response");
-            let is_valid = from != own && response == response_of(from, &query);
+            let is_valid = from != own_id && response == response_of(from, &query);
             checker.lock().check(Invariant::EnvelopesAgree, is_valid, || {
-                format!("server {own} got {response:?} from server {from} for {query:?}")
+                format!("server {own_id} got {response:?} from server {from} for {query:?}")
             });
         }
     }

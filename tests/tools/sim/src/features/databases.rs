@@ -12,7 +12,10 @@ use crate::run::{Action, Run};
 
 pub(super) const PLUGIN: Plugin = Plugin {
     percent: 30,
-    switch_on: |options, _| (options.database, options.batches) = (true, true),
+    switch_on: |options, _| {
+        options.database = true;
+        options.batches = true;
+    },
     is_on: |options| options.database,
     evidence: &["a mark was written"],
     draw_faults,
@@ -20,6 +23,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
 };
 
 impl Run {
+    /// Restarts a server with a fault of its database, if the cluster survives its loss.
     pub(crate) fn database_fault(&mut self, n: u64, fault: DatabaseFault, now: u64) {
         let cluster = Arc::clone(&self.cluster);
         if !cluster.options.database || !self.can_lose(&[n]) {
@@ -28,6 +32,7 @@ impl Run {
         if let DatabaseFault::NotMounted(ms) = fault {
             return self.with_other_faults(|run| run.hide_database(n, ms));
         }
+
         cluster.kill(n);
         if fault == DatabaseFault::LogLost {
             cluster.checker.sometimes("a server lost its log, but not its database");
@@ -43,8 +48,10 @@ impl Run {
     fn hide_database(&mut self, n: u64, ms: u64) {
         let cluster = Arc::clone(&self.cluster);
         self.crash(n, self.now_ms() + 1);
-        let (id, volume) = (cluster.id(n), cluster.unmount_database(n));
-        self.until(Duration::from_millis(ms), |_| false);
+        let id = cluster.id(n);
+        let volume = cluster.unmount_database(n);
+        self.run_for(Duration::from_millis(ms));
+
         // A server that has joined with the new database may be needed by now, even if it is down.
         // The mount would hide its writes ("A volume is mounted late" in Guarantees).
         let is_unused = cluster.raft(n).is_none() && !cluster.database(n).is_used();
@@ -64,8 +71,11 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
     // A host has a database for each replica, and none of its own.
     let has_faults = options.groups == 0 && options.has(Kind::Wipe);
     let count = if has_faults { rng.u64(4..12).min(options.faults_ms / 1_500) } else { 0 };
-    let draw_one = |_| {
-        let (at_ms, server) = (rng.u64(..options.faults_ms), rng.u64(options.servers()));
+
+    let mut faults = Vec::new();
+    for _ in 0..count {
+        let at_ms = rng.u64(..options.faults_ms);
+        let server = rng.u64(options.servers());
         let fault = match rng.u8(..6) {
             // A single server would form a cluster with this data, which the clients do not know.
             0 if at_ms % 2 == 0 && options.has_list && options.voters > 1 => {
@@ -78,7 +88,7 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
             4 => DatabaseFault::NotMounted(rng.u64(..6 * options.election_ms())),
             _ => DatabaseFault::OldCopy,
         };
-        Timed { at_ms, fault: Fault::Database { server, fault } }
-    };
-    (0..count).map(draw_one).collect()
+        faults.push(Timed { at_ms, fault: Fault::Database { server, fault } });
+    }
+    faults
 }

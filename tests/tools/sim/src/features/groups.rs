@@ -8,7 +8,7 @@ use fastrand::Rng;
 use super::Plugin;
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
-use crate::groups::draw_operations;
+use crate::groups::{Group, draw_operations};
 use crate::options::{Kind, Options};
 use crate::plan::{Fault, Timed};
 use crate::random::{Stream, stream};
@@ -30,19 +30,23 @@ pub(super) const PLUGIN: Plugin = Plugin {
 /// Groups must serve between faults, within a fixed time. They therefore have the fast links and
 /// disks of their preset, but the kinds of faults of this run.
 fn switch_on(options: &mut Options, rng: &mut Rng) {
-    let (kinds, groups) = (std::mem::take(&mut options.kinds), rng.u64(2..=4));
+    let kinds = std::mem::take(&mut options.kinds);
+    let groups = rng.u64(2..=4);
     *options = Options { groups, ..Options::of_hosts(options.seed, kinds) };
 }
 
 fn draw_faults(options: &Options) -> Vec<Timed> {
-    let (mut faults, mut rng) = (draw_operations(options), stream(options.seed, Stream::Hosts));
+    let mut faults = draw_operations(options);
+    let mut rng = stream(options.seed, Stream::Hosts);
+
     // In a large cluster, not every host votes.
     if options.has(Kind::Membership) && rng.bool() {
         let server = rng.u64(1..=options.voters);
         faults.push(Timed { at_ms: 0, fault: Fault::Demote { server } });
     }
     if options.has(Kind::Wipe) && rng.u8(..4) == 0 {
-        let (at_ms, server) = (rng.u64(..options.faults_ms.max(1)), rng.u64(1..=options.voters));
+        let at_ms = rng.u64(..options.faults_ms.max(1));
+        let server = rng.u64(1..=options.voters);
         faults.push(Timed { at_ms, fault: Fault::LoseHost { server } });
     }
     faults
@@ -60,41 +64,69 @@ impl Run {
         if cluster.options.groups == 0 || !self.until(20 * timeout, is_calm) {
             return;
         }
+
         // A host that was being replaced has chosen its id only now.
         let id = cluster.id(n);
-        let (servers, mut rng) = (cluster.running_members(), stream(self.now_ms(), Stream::Hosts));
+        let servers = cluster.running_members();
+        let mut rng = stream(self.now_ms(), Stream::Hosts);
         let groups = cluster.current_groups();
-        if !servers.contains(&n) || !self.can_lose(&[n]) || !cluster.kill(n) {
+        if !servers.contains(&n) || !self.can_lose(&[n]) {
             return;
         }
-        cluster.set_faulty(true);
-        let has_replica =
-            |group: &Cluster| group.checker.membership().member(group.id(n)).is_some();
-        for group in 1..=cluster.options.groups {
-            // Fewer than three replicas survive no loss of a voter.
-            let votes = groups.iter().any(|one| one.number == group && has_replica(&one.cluster));
-            let count = rng.usize(1..=3);
-            let permitted = servers.iter().copied().filter(|&one| one != n || !votes || count == 3);
-            let servers = rng.choose_multiple(permitted, count);
-            if servers.contains(&n) {
-                cluster.checker.sometimes("a group was placed on a host that was then removed");
-            }
-            self.fault(Fault::PlaceGroup { group, servers }, self.now_ms());
+        let was_running = cluster.kill(n);
+        if !was_running {
+            return;
         }
-        self.until(rng.u32(..8) * timeout, |_| false);
+
+        // Move the groups while the failed host is still a member.
+        cluster.set_faulty(true);
+        self.place_groups_randomly(&groups, &servers, n, &mut rng);
+        self.run_for(rng.u32(..8) * timeout);
+
+        // An operator removes the failed host, and then adds a new one.
         cluster.discard(n);
         cluster.note_operator();
         self.wait_for_operator(|cluster| async move { cluster.remove_lost_member(id).await });
         self.wait_for_groups();
         self.wait_for_operator(|cluster| cluster.replace_lost_server(n, id));
         self.wait_for_groups();
-        // The other faults expect that each group tolerates a failure.
+
+        // Give each group three replicas again: the other faults expect that it tolerates a
+        // failure.
         for group in 1..=cluster.options.groups {
             let servers = rng.choose_multiple(servers.iter().copied(), 3);
             cluster.operate(Arc::clone(&cluster).place_group_with_retries(group, servers));
         }
         self.until(MAX_SETTLE_TIME, Self::has_idle_operators);
         self.wait_for_groups();
+    }
+
+    /// Moves each group to up to three of the `servers`, which may include the `failed` one.
+    fn place_groups_randomly(
+        &mut self,
+        groups: &[Group],
+        servers: &[u64],
+        failed: u64,
+        rng: &mut Rng,
+    ) {
+        let has_replica =
+            |group: &Cluster| group.checker.membership().member(group.id(failed)).is_some();
+        for number in 1..=self.cluster.options.groups {
+            // Fewer than three replicas survive no loss of a voter.
+            let votes =
+                groups.iter().any(|group| group.number == number && has_replica(&group.cluster));
+            let count = rng.usize(1..=3);
+            let may_use_failed = !votes || count == 3;
+
+            let permitted = servers.iter().copied().filter(|&n| n != failed || may_use_failed);
+            let servers = rng.choose_multiple(permitted, count);
+            if servers.contains(&failed) {
+                self.cluster
+                    .checker
+                    .sometimes("a group was placed on a host that was then removed");
+            }
+            self.fault(Fault::PlaceGroup { group: number, servers }, self.now_ms());
+        }
     }
 
     fn wait_for_operator<F>(&mut self, work: impl FnOnce(Arc<Cluster>) -> F)

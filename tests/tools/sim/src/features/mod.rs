@@ -83,7 +83,7 @@ impl Feature {
     #[must_use]
     pub fn conflicts_with(self, other: Self) -> bool {
         // A host rejects the setting of a witness.
-        [(Self::Groups, Self::Witness)].contains(&(self.min(other), self.max(other)))
+        matches!((self, other), (Self::Groups, Self::Witness) | (Self::Witness, Self::Groups))
     }
 
     /// Returns whether the options of a run have this feature.
@@ -146,10 +146,12 @@ impl Options {
             let mut rng = stream(self.seed ^ ((feature as u64) << 48), Stream::Features);
             let mut others = Feature::ALL.into_iter().filter(|other| other.is_on(self));
             let is_possible = !others.any(|other| other.conflicts_with(feature));
-            if rng.u8(..100) < feature.plugin().percent && is_possible && !feature.is_on(self) {
+            let is_drawn = rng.u8(..100) < feature.plugin().percent;
+            if is_drawn && is_possible && !feature.is_on(self) {
                 (feature.plugin().switch_on)(self, &mut rng);
             }
         }
+
         self.trials = Trial::draw(&mut stream(self.seed, Stream::Trials));
         self.fast_elections = stream(self.seed, Stream::FastElections).u8(..8) > 0;
         self.drains = stream(self.seed, Stream::Drains).bool();
@@ -164,10 +166,14 @@ impl Options {
             self.groups = 0;
         }
         self.witness &= self.voters == 2 && self.groups == 0 && self.batches;
-        self.lost_disks.take_if(|_| !has_files || !self.has_list || !self.batches);
+
+        if !has_files || !self.has_list || !self.batches {
+            self.lost_disks = None;
+        }
         if self.groups > 0 && self.lost_disks.is_some() {
             self.lost_disks = Some(LossLimit::Minority);
         }
+
         self.database &= self.batches;
         self.companions &= self.batches;
     }
@@ -175,5 +181,5 @@ impl Options {
 
 /// Returns the features of a run.
 pub(crate) fn plugins(options: &Options) -> Vec<&'static Plugin> {
-    Feature::ALL.into_iter().filter(|one| one.is_on(options)).map(Feature::plugin).collect()
+    Feature::ALL.into_iter().filter(|feature| feature.is_on(options)).map(Feature::plugin).collect()
 }

@@ -18,25 +18,32 @@ pub(super) const PLUGIN: Plugin = Plugin {
 /// rarely meet this short time.
 fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Restores);
-    let [from, to, server] = [(); 3].map(|()| rng.u64(options.servers()));
+    let from = rng.u64(options.servers());
+    let to = rng.u64(options.servers());
+    let server = rng.u64(options.servers());
     let at_ms = rng.u64(..options.faults_ms.max(1));
     let mut faults = vec![Timed { at_ms, fault: Fault::Restore { from, to, after_ms: 0 } }];
+
     if options.has(Kind::Membership) {
         let at_ms = at_ms + rng.u64(..options.election_ms() / 2 + options.snapshot_ms);
-        let changes = match rng.bool() {
-            true if server > options.voters => vec![Fault::Add { server }],
-            true => vec![Fault::Demote { server }],
-            // This changes the membership, but not the quorum.
-            false => [true, false].map(|held| Fault::HoldVersion { held }).into(),
-        };
-        let times = [at_ms, at_ms + 5 * options.election_ms()];
-        faults.extend(times.into_iter().zip(changes).map(|(at_ms, fault)| Timed { at_ms, fault }));
+        if rng.bool() {
+            let is_spare = server > options.voters;
+            let fault = if is_spare { Fault::Add { server } } else { Fault::Demote { server } };
+            faults.push(Timed { at_ms, fault });
+        } else {
+            // Pinning the version changes the membership, but not the quorum.
+            let unpin_ms = at_ms + 5 * options.election_ms();
+            faults.push(Timed { at_ms, fault: Fault::HoldVersion { held: true } });
+            faults.push(Timed { at_ms: unpin_ms, fault: Fault::HoldVersion { held: false } });
+        }
     }
+
     if options.has(Kind::Crash) && rng.bool() {
         // One server misses entries, and is needed when another one fails.
-        let (down_ms, late_ms) =
-            (rng.u64(..=at_ms.min(10 * options.election_ms())), options.election_ms());
-        let [behind, server] = [(); 2].map(|()| rng.u64(1..=options.voters));
+        let down_ms = rng.u64(..=at_ms.min(10 * options.election_ms()));
+        let late_ms = options.election_ms();
+        let behind = rng.u64(1..=options.voters);
+        let server = rng.u64(1..=options.voters);
         let crash = Fault::Crash { target: Target::Server(behind), down_ms: down_ms + late_ms };
         faults.push(Timed { at_ms: at_ms - down_ms, fault: crash });
         faults.push(Timed {

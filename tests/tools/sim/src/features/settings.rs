@@ -28,7 +28,9 @@ pub(super) const SESSIONS: Plugin = Plugin {
     percent: 40,
     switch_on: |options, rng| {
         options.sessions = Some(SessionOptions::draw_limits(rng));
-        options.drops_calls |= rng.bool();
+        if rng.bool() {
+            options.drops_calls = true;
+        }
     },
     is_on: |options| options.sessions.is_some(),
     evidence: &["a repeated command returned its stored response"],

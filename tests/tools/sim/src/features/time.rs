@@ -30,23 +30,31 @@ fn change_leaders(run: &mut Run) {
     if !run.has_trial(Trial::ChangingLeaders) || options.groups > 0 || !is_fast {
         return;
     }
+
+    // Begin one long lease in a cluster that has no others, and no clients.
     run.stop_clients();
     run.end_leases(&[Arc::clone(&cluster)]);
-    let (duration, voters) =
-        (Duration::from_millis(options.max_lease_ms), cluster.running_voters());
+    let duration = Duration::from_millis(options.max_lease_ms);
+    let voters = cluster.running_voters();
     cluster.checker.request_lease(duration);
     if voters.len() < 2 || !run.commits() || cluster.checker.longest_lease() != Some(duration) {
         return;
     }
-    // Only the time between two leaders may be lost.
+
+    // Pass the leadership around. The lease may be late only by the time between two leaders.
     let end = cluster.sim.elapsed() + 3 * duration + 20 * options.election_timeout();
-    for &to in voters.iter().cycle().take_while(|_| cluster.sim.elapsed() < end) {
+    for &to in voters.iter().cycle() {
+        if cluster.sim.elapsed() >= end {
+            break;
+        }
+
         let operator = Arc::clone(&cluster);
         cluster.operate(async move { operator.transfer(to, operator.id(to)).await });
         if run.until(TERM, |run| run.cluster.checker.longest_lease().is_none()) {
             return cluster.checker.sometimes("a lease expired while the leader kept changing");
         }
     }
+
     let what = format!("a lease of {duration:?} does not expire while the leader keeps changing");
     run.violated(Invariant::Progress, &what);
 }

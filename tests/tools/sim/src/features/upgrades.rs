@@ -24,7 +24,11 @@ pub(super) const PLUGIN: Plugin = Plugin {
 /// the error to the program, so an operator reads it in the status.
 fn upgrade_new_servers(run: &mut Run) {
     let cluster = Arc::clone(&run.cluster);
-    for n in cluster.numbers(|state| state == State::Up && cluster.options.has_list) {
+    if !cluster.options.has_list {
+        return;
+    }
+
+    for n in cluster.numbers(|state| state == State::Up) {
         let status = cluster.raft(n).map(|raft| raft.status());
         if status.is_some_and(|status| status.cluster.is_nil() && status.join_error.is_some())
             && cluster.release(n) < cluster.checker.membership().version().application

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::host::GroupStatus;
 use kontiki::{EventKind, Member, Membership, NodeId, Raft, Role};
 
 use crate::checker::{Invariant, is_quorum};
@@ -14,7 +13,9 @@ use crate::run::spawn;
 impl Cluster {
     /// Checks each removal that the node on machine `n` begins as a leader.
     pub(crate) fn watch_removals(self: &Arc<Self>, n: u64, raft: &Raft) {
-        let (cluster, mut events, leader) = (Arc::clone(self), raft.events(), raft.id());
+        let cluster = Arc::clone(self);
+        let mut events = raft.events();
+        let leader = raft.id();
         // In this process, the check also runs while the server is paused.
         spawn(&self.sim.process(0), async move {
             let mut elected_at = Duration::ZERO;
@@ -32,42 +33,55 @@ impl Cluster {
 
     /// Checks that no node continues in a hidden directory, and that no old data is missing.
     pub(super) fn check_directories(&self) {
-        let now = self.sim.elapsed();
         for n in self.options.servers() {
-            let id = self.id(n);
-            let runs = self.raft(n).is_some_and(|raft| raft.status().stop_reason.is_none());
-            let cannot_look = self.has_slow_disk(n) || self.checker.was_paused(id, now);
-            // A node that has stopped waits for its state machine before it reports the reason.
-            let cannot_report = self.application.hangs(id);
-            let max = MAX_TIME_TO_NOTICE + Duration::from_millis(self.options.snapshot_ms);
-            let replaced_at = self.losses().replaced_at.get(&id).copied();
-            match replaced_at {
-                None => {}
-                Some(_) if !runs => drop(self.losses().replaced_at.remove(&id)),
-                Some(_) if cannot_look || cannot_report => {
-                    self.losses().replaced_at.insert(id, now);
-                }
-                Some(at) => {
-                    self.checker.lock().check(Invariant::DirectoryWatched, now <= at + max, || {
-                        format!("server {n} still runs in a directory that is gone or hidden")
-                    })
-                }
-            }
-            let keeper = self.losses().old_data.get(&n).copied();
-            if let Some(id) = keeper.filter(|_| !self.has_old_data(n)) {
-                self.release_old_data(n);
-                // The third server of a pair stays a learner, also until the witness returns.
-                let members = self.checker.membership();
-                let is_pair = self.options.witness && members.voters().count() == 2;
-                let is_standby = is_pair && members.member(id).is_some();
-                if !self.checker.has_caught_up(id) && !is_standby {
-                    let what = format!("server {n} has deleted its old data before it votes");
-                    self.checker.violated(Invariant::OldDataKept, what);
-                }
-            }
+            self.check_replaced_directory(n);
+            self.check_old_data(n);
         }
     }
 
+    /// Checks that a node stops soon after its directory was deleted or hidden.
+    fn check_replaced_directory(&self, n: u64) {
+        let now = self.sim.elapsed();
+        let id = self.id(n);
+        let runs = self.raft(n).is_some_and(|raft| raft.status().stop_reason.is_none());
+        let cannot_look = self.has_slow_disk(n) || self.checker.was_paused(id, now);
+        // A node that has stopped waits for its state machine before it reports the reason.
+        let cannot_report = self.application.hangs(id);
+        let Some(replaced_at) = self.losses().replaced_at.get(&id).copied() else { return };
+
+        if !runs {
+            self.losses().replaced_at.remove(&id);
+        } else if cannot_look || cannot_report {
+            // The time to notice begins again.
+            self.losses().replaced_at.insert(id, now);
+        } else {
+            let deadline =
+                replaced_at + MAX_TIME_TO_NOTICE + Duration::from_millis(self.options.snapshot_ms);
+            self.checker.lock().check(Invariant::DirectoryWatched, now <= deadline, || {
+                format!("server {n} still runs in a directory that is gone or hidden")
+            });
+        }
+    }
+
+    /// Checks that a server deletes its old data only after it has caught up.
+    fn check_old_data(&self, n: u64) {
+        let Some(id) = self.losses().old_data.get(&n).copied() else { return };
+        if self.has_old_data(n) {
+            return;
+        }
+        self.release_old_data(n);
+
+        // The third server of a pair stays a learner, also until the witness returns.
+        let members = self.checker.membership();
+        let is_pair = self.options.witness && members.voters().count() == 2;
+        let is_standby = is_pair && members.member(id).is_some();
+        if !self.checker.has_caught_up(id) && !is_standby {
+            let what = format!("server {n} has deleted its old data before it votes");
+            self.checker.violated(Invariant::OldDataKept, what);
+        }
+    }
+
+    /// Checks that the leader on machine `n` may remove the member `id`.
     fn check_removal(&self, n: u64, elected_at: Duration, id: NodeId) {
         let Some(members) = self.raft(n).map(|raft| raft.status().membership) else { return };
         let Some(old) = members.member(id) else { return };
@@ -77,6 +91,7 @@ impl Cluster {
             Role::Voter => self.reason_to_stay(n, elected_at, old, &members),
             _ => self.is_needed(n, id).then_some("a group moves, or has no quorum without it"),
         };
+
         self.checker.sometimes("a server without data took the place of a member");
         self.checker.lock().check(Invariant::PlaceKept, reason.is_none(), || {
             format!("server {n} removes {}, although {}", old.name, reason.unwrap_or_default())
@@ -96,9 +111,12 @@ impl Cluster {
         // Ticks are not exact.
         let ticks = Duration::from_millis(4 * self.options.tick_ms);
         let began = (self.sim.elapsed() + ticks).saturating_sub(wait);
+
         let (name, started_at) = self.claimant(n, &old.address).unwrap_or_default();
-        let stays = |voter: &Member| members.target().voters().any(|one| one.id == voter.id);
+        let stays =
+            |voter: &Member| members.target().voters().any(|planned| planned.id == voter.id);
         let has_all = self.has_operator() || members.voters().count() as u64 == self.options.voters;
+
         let reasons = [
             (self.checker.was_heard(self.id(n), old.id, wait), "a voter has heard of it"),
             (elected_at > began, "it has not led for the waiting time"),
@@ -113,10 +131,12 @@ impl Cluster {
 
     /// Returns the name and the first start of the server that machine `from` finds at an address.
     fn claimant(&self, from: u64, address: &str) -> Option<(String, Duration)> {
-        let stranger = self.losses().stranger.clone().filter(|one| one.is_found(from, address));
+        let stranger =
+            self.losses().stranger.clone().filter(|stranger| stranger.is_found(from, address));
         if let Some(stranger) = stranger {
             return Some((stranger.name, stranger.since));
         }
+
         let n = self.links.directory.machine_at(address)?;
         let id = self.id(n);
         // The server may have crashed since its last request, and has no id then.
@@ -124,21 +144,19 @@ impl Cluster {
         (self.state(n) != State::Absent).then(|| (format!("n{n}"), started_at))
     }
 
+    /// Returns whether `server` votes in a group that is moving, or has no quorum without it.
     fn is_needed(&self, leader: u64, server: NodeId) -> bool {
         let groups = self.groups.host(leader).map(|host| host.groups()).unwrap_or_default();
-        let needs_it = |status: &GroupStatus| {
-            // The servers of the status are those to which the group moves.
-            let members = self.groups.of_status(status).map(|one| one.cluster.checker.membership());
-            let is_elsewhere = |members: &Membership, id| {
-                members.member(id).is_some_and(|one| one.address != server.to_string())
-            };
-            let votes =
-                |members: &Membership| members.voters().any(|one| !is_elsewhere(members, one.id));
-            members.is_some_and(|one| {
-                votes(&one) && (!status.is_settled || !is_quorum(&one, |id| is_elsewhere(&one, id)))
-            })
-        };
-        groups.iter().any(needs_it)
+        groups.iter().any(|status| {
+            // The status names the servers to which the group moves, so use the real members.
+            let Some(group) = self.groups.of_status(status) else { return false };
+            let members = group.cluster.checker.membership();
+
+            let is_elsewhere =
+                |id| members.member(id).is_some_and(|member| member.address != server.to_string());
+            let votes = members.voters().any(|voter| !is_elsewhere(voter.id));
+            votes && (!status.is_settled || !is_quorum(&members, is_elsewhere))
+        })
     }
 
     /// Returns whether the members may differ from the founders for another reason than a loss.

@@ -7,6 +7,7 @@ use fastrand::Rng;
 use kontiki::runtime::Runtime as _;
 use kontiki::{Change, LostDiskStep, Member, NodeId, Role};
 
+use super::losses::DatabaseDisk;
 use super::{Disturbance, LossStep};
 use crate::cluster::Cluster;
 use crate::plan::Fault;
@@ -26,27 +27,30 @@ impl Aim {
         matches!(self.step, LossStep::Deleting | LossStep::Moving)
     }
 
+    /// Returns whether the server is now at the step that the disturbance waits for.
     fn is_reached(self, cluster: &Cluster) -> bool {
         let n = self.server;
-        let is_in = |is_step: &dyn Fn(LostDiskStep) -> bool| {
+        let leader_reports = |is_step: &dyn Fn(LostDiskStep) -> bool| {
             let leader = cluster.leader().and_then(|leader| cluster.raft(leader));
-            leader.is_some_and(|raft| raft.status().lost_disks.iter().any(|one| is_step(one.step)))
+            leader
+                .is_some_and(|raft| raft.status().lost_disks.iter().any(|disk| is_step(disk.step)))
         };
-        let waits = |share| {
-            let max = cluster.options.replace_lost_after() / share;
-            is_in(&|step| match step {
+        let wait = cluster.options.replace_lost_after();
+        let waits_at_most = |max: Duration| {
+            leader_reports(&|step| match step {
                 LostDiskStep::Waiting { remaining } => remaining <= max,
                 step => step == LostDiskStep::GroupsNeedIt,
             })
         };
         let exists = |name| cluster.sim.exists(n, &format!("{}/{name}", cluster.data_dir(n)));
+
         match self.step {
-            LossStep::Waiting => waits(2),
-            LossStep::Due => waits(4),
-            LossStep::Vacant => is_in(&|step| step == LostDiskStep::Vacant),
+            LossStep::Waiting => waits_at_most(wait / 2),
+            LossStep::Due => waits_at_most(wait / 4),
+            LossStep::Vacant => leader_reports(&|step| step == LostDiskStep::Vacant),
             LossStep::CatchingUp => {
                 cluster.raft(n).map(|raft| raft.status()).is_some_and(|status| {
-                    let role = status.member().map(|own| own.role);
+                    let role = status.member().map(|member| member.role);
                     !status.cluster.is_nil() && role != Some(Role::Voter)
                 })
             }
@@ -71,6 +75,8 @@ impl Run {
             if condition(self) || cluster.sim.elapsed() >= end || self.is_over() {
                 return;
             }
+
+            // Look more often for a step that could pass unnoticed within one interval.
             let parts = if waiting.is_short() { 50 } else { 1 };
             for _ in 0..parts {
                 cluster.sim.run_for(INTERVAL / parts);
@@ -80,20 +86,26 @@ impl Run {
                     break;
                 }
             }
+
             // The supervisor and the other faults take their turn.
-            self.until(Duration::from_millis(1), |_| false);
+            self.run_for(Duration::from_millis(1));
         }
         self.until(end.saturating_sub(cluster.sim.elapsed()), condition);
     }
 
+    /// Injects a disturbance. Does nothing if it needs a leader or a follower, and there is none.
     fn disturb(&mut self, Aim { server, step, disturbance }: Aim) {
-        let (cluster, now) = (Arc::clone(&self.cluster), self.now_ms());
+        let cluster = Arc::clone(&self.cluster);
+        let now = self.now_ms();
         cluster.checker.note(|| format!("{disturbance:?} while server {server} is at {step:?}"));
-        let (leader, random) = (cluster.leader(), cluster.sim.process(0).random());
+
+        let leader = cluster.leader();
+        let random = cluster.sim.process(0).random();
         let mut followers = cluster.running_voters();
         followers.retain(|&n| n != server && Some(n) != leader);
         let follower = followers.get(usize::from(random as u8) % followers.len().max(1)).copied();
         let back_ms = now + 1 + (random >> 8) % (6 * cluster.options.election_ms());
+
         match (disturbance, leader, follower) {
             (Disturbance::Crash, ..) => {
                 cluster.checker.sometimes(crash_in(step));
@@ -112,7 +124,7 @@ impl Run {
             }
             (Disturbance::HideOthers, ..) if self.may_exceed_budget() => {
                 for n in cluster.options.servers().filter(|&n| n != server) {
-                    self.unmount(n, false);
+                    self.unmount(n, DatabaseDisk::Same);
                     cluster.start(n);
                 }
             }
@@ -141,12 +153,15 @@ impl Cluster {
     /// Orders that a server which never starts replaces the one on machine `leaving`. Cancels this
     /// after more than the waiting time.
     async fn set_unreachable_target(self: Arc<Self>, leaving: u64) {
-        let (clock, members) = (self.sim.process(0), self.checker.membership());
+        let clock = self.sim.process(0);
+        let members = self.checker.membership();
         let Some(raft) = self.leader().and_then(|n| self.raft(n)) else { return };
-        let (id, target) = (NodeId::from(clock.random() | 1), members.target());
-        let staying = target.members().filter(|one| one.id != self.id(leaving)).cloned();
+        let id = NodeId::from(clock.random() | 1);
+        let target = members.target();
+        let staying = target.members().filter(|member| member.id != self.id(leaving)).cloned();
         let change = Change::SetTarget(staying.chain([Member::voter(id, "nowhere:1")]).collect());
         self.checker.change_requested(&change);
+
         // After an unknown outcome, the change may still take effect.
         self.call(raft.id(), "change", raft.change_membership_from(members.index(), change)).await;
         clock.timer(clock.now() + self.options.replace_lost_after() * 3 / 2).await;

@@ -14,6 +14,7 @@ use crate::options::Kind;
 use crate::run::Run;
 
 impl Run {
+    /// Checks that each server that has lost its disk returns to the healed cluster.
     pub(super) fn check_places(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let has_all = |run: &Self| run.cluster.has_all_places();
@@ -23,6 +24,7 @@ impl Run {
             // begins again" in Guarantees).
             self.stop_clients();
         }
+
         if cluster.has_operator() && !self.until_progress_ends(within, has_all) {
             // "When an operator must act" in the guide lists the changes that prevent the automatic
             // replacement. The operator who has made them removes the old members.
@@ -31,6 +33,7 @@ impl Run {
                 cluster.operate(async move { operator.remove_lost_member(id).await });
             }
         }
+
         if !self.until_progress_ends(2 * within, has_all) {
             self.violated(Invariant::Progress, "not all places are filled");
         }
@@ -41,10 +44,13 @@ impl Run {
     pub(crate) fn finish_with_hidden_disks(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         self.heal();
-        cluster.options.servers().for_each(|n| _ = cluster.kill(n));
+        for n in cluster.options.servers() {
+            cluster.kill(n);
+        }
         if !cluster.checker.has_second_cluster() {
             cluster.check_history();
         }
+
         let Some((first, committed)) = cluster.checker.first_cluster() else { return };
         let mut directories = cluster.losses().hidden.clone();
         directories.extend(cluster.options.servers().map(|n| (n, cluster.data_dir(n))));
@@ -55,15 +61,17 @@ impl Run {
                 if !paths.iter().all(|path| cluster.sim.exists(n, path)) {
                     continue;
                 }
+
                 let reading = read(cluster.sim.process(n), paths, cluster.store_config());
-                let found = cluster.sim.run_until(Duration::from_secs(60), reading);
+                let recovered = cluster.sim.run_until(Duration::from_secs(60), reading);
                 cluster.sim.exit(n);
                 // A log with a later entry has all committed ones before it.
-                if matches!(found, Ok(Ok((id, last))) if id == first && last >= committed) {
+                if matches!(recovered, Ok(Ok((id, last))) if id == first && last >= committed) {
                     return;
                 }
             }
         }
+
         let what = format!("no directory has the commands up to {committed}");
         cluster.checker.violated(Invariant::OldDataKept, what);
     }
@@ -72,19 +80,21 @@ impl Run {
 impl Cluster {
     /// Returns whether all members run at their addresses, and nothing of a loss is left.
     pub(super) fn has_all_places(&self) -> bool {
-        let (members, has_operator) = (self.checker.membership(), self.has_operator());
+        let members = self.checker.membership();
+        let has_operator = self.has_operator();
         let is_back = |n: u64| {
             let Some(status) = self.raft(n).map(|raft| raft.status()) else { return false };
-            let Some(own) = members.member(status.id) else {
+            let Some(member) = members.member(status.id) else {
                 // Only a server that an operator has removed may stay out.
                 let is_replaced = status.removed.is_some_and(|removed| removed.by_autopilot);
                 return has_operator && self.checker.was_member(status.id) && !is_replaced;
             };
-            own.address == self.address(n)
+            member.address == self.address(n)
                 && status.membership.index() == members.index()
                 && status.health() == Health::Ready
                 && (status.lost_disks.is_empty() || has_operator)
         };
+
         let may_differ = self.options.has(Kind::Membership) || self.options.witness;
         let has_all = may_differ || members.voters().count() as u64 == self.options.voters;
         has_all
@@ -102,10 +112,10 @@ async fn read(
     let log = FileLogStore::open(process.files(&paths[0]), config).await?;
     let snapshots = FileSnapshotStore::open(process.files(&paths[1])).await?;
     let mut server = StoppedServer::new(Box::new(log), Arc::new(snapshots)).await?;
-    let found = (server.cluster(), server.last());
+    let identity = (server.cluster(), server.last());
     server.skip_witness();
     server.recover(ClusterId::from_random(1, 2)).await?;
-    Ok(found)
+    Ok(identity)
 }
 
 /// The directories in a data directory that may contain a log and its snapshots.

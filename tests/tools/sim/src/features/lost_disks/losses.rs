@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki::NodeId;
 use kontiki::runtime::Runtime as _;
 
 use super::disturbances::Aim;
@@ -19,8 +20,16 @@ pub(super) struct Unmounted {
     is_damaged: bool,
 }
 
+/// Where a machine keeps its durable state, relative to the disk that is unmounted.
+#[derive(Clone, Copy)]
+pub(super) enum DatabaseDisk {
+    Same,
+    Separate,
+}
+
 impl Run {
-    /// Injects a loss, and a disturbance of one step of the return. Other faults continue.
+    /// Injects a loss, and disturbs one step of the server's return. Other faults continue, unless
+    /// they would make this loss unsafe. A loss during another scenario is postponed.
     pub(crate) fn loss(
         &mut self,
         server: u64,
@@ -35,14 +44,16 @@ impl Run {
             let fault = Fault::Loss { server, loss, step, disturbance };
             return self.schedule_at(self.now_ms() + 1_000, Action::Fault(fault));
         }
+
         let steps = |run: &mut Self| {
-            let (mut aim, wait) =
-                (Some(Aim { server, step, disturbance }), run.cluster.options.replace_lost_after());
+            let mut aim = Some(Aim { server, step, disturbance });
+            let wait = run.cluster.options.replace_lost_after();
             // The version rises soon after the cluster has formed.
             run.until(wait, |run| run.cluster.checker.membership().version().kontiki >= VERSION);
             run.lose(server, loss, &mut aim);
             run.until_disturbed(&mut aim, 4 * wait, |run| run.cluster.has_all_places());
         };
+
         match loss {
             // Another failure could let the unwatched server join, or separate those that move.
             Loss::ExchangedAddresses | Loss::Stranger | Loss::Twin => {
@@ -62,20 +73,25 @@ impl Run {
     }
 
     /// Stops a machine, and lets it find an empty directory at its next start.
-    pub(super) fn unmount(&mut self, n: u64, keeps_database: bool) -> Unmounted {
+    pub(super) fn unmount(&mut self, n: u64, database: DatabaseDisk) -> Unmounted {
         let cluster = Arc::clone(&self.cluster);
         cluster.kill(n);
         let directory = self.hide(n);
-        let volume = (!keeps_database).then(|| cluster.replace_volume(n, Volume::default()));
+        let volume = match database {
+            DatabaseDisk::Same => Some(cluster.replace_volume(n, Volume::default())),
+            DatabaseDisk::Separate => None,
+        };
         let is_damaged = cluster.checker.is_damaged(cluster.id(n));
         cluster.forget_id(n);
         Unmounted { directory, volume, is_damaged }
     }
 
+    /// Injects one kind of loss at server `n`. Some kinds also affect the voters after it.
     fn lose(&mut self, n: u64, loss: Loss, aim: &mut Option<Aim>) {
         let cluster = Arc::clone(&self.cluster);
         let voters = cluster.options.voters;
-        let from_n = |count: u64| (0..count.min(voters)).map(|more| (n - 1 + more) % voters + 1);
+        let next_voters =
+            |count: u64| (0..count.min(voters)).map(|offset| (n - 1 + offset) % voters + 1);
         match loss {
             Loss::Erased { off_ms } => self.erase(&[n], off_ms, aim),
             // "A pair with a witness is degraded" in Guarantees: a small disk can be the other
@@ -85,23 +101,27 @@ impl Run {
             {
                 self.erase(&[n], 0, aim)
             }
-            Loss::ErasedWhileRunning if self.wait_for_budget(&[n]) => self.erase_running(n),
-            Loss::ErasedWhileRunning => {}
+            Loss::ErasedWhileRunning => {
+                if self.wait_for_budget(&[n]) {
+                    self.erase_running(n);
+                }
+            }
             Loss::ErasedWithNext => {
-                let both: Vec<u64> = from_n(2).collect();
+                let both: Vec<u64> = next_voters(2).collect();
                 let count = if self.can_lose(&both) { both.len() } else { 1 };
                 self.erase(&both[..count], 0, aim);
             }
             Loss::ExchangedAddresses => self.exchange_addresses(n, n % voters + 1),
             Loss::LateMount { off_ms, mount_ms } => self.mount_late(&[n], off_ms, mount_ms, aim),
             Loss::LateMounts { count, mount_ms } => {
-                self.mount_late(&from_n(count).collect::<Vec<_>>(), 0, mount_ms, aim);
+                self.mount_late(&next_voters(count).collect::<Vec<_>>(), 0, mount_ms, aim);
             }
             Loss::Stranger => self.run_stranger(n),
             Loss::Twin => self.run_twin(n),
         }
     }
 
+    /// Waits until the cluster can survive the loss of these servers, and returns whether it can.
     fn wait_for_budget(&mut self, servers: &[u64]) -> bool {
         let within = 2 * self.cluster.options.replace_lost_after();
         self.until(within, |run| run.can_lose(servers)) && !self.is_over()
@@ -112,6 +132,7 @@ impl Run {
         if !self.wait_for_budget(servers) {
             return;
         }
+
         cluster.checker.sometimes("a server started with an empty directory");
         cluster.checker.count(|counts| counts.disk_faults += 1);
         for &n in servers {
@@ -125,15 +146,17 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         // Before a new server notices the loss, it may be promoted. The budget counts only members.
         let is_member = cluster.checker.membership().member(cluster.id(n)).is_some();
-        if cluster.uses_path(n) || !is_member && self.has_loss() {
+        if cluster.uses_path(n) || (!is_member && self.has_loss()) {
             return;
         }
+
         cluster.checker.sometimes("the directory of a running server was deleted");
         cluster.sim.remove_directory(n, &cluster.data_dir(n));
         cluster.replace_volume(n, Volume::default());
         self.directory_replaced(n);
         if !cluster.replaces_lost_servers() {
-            let (operator, old) = (Arc::clone(&cluster), cluster.id(n));
+            let operator = Arc::clone(&cluster);
+            let old = cluster.id(n);
             cluster.note_operator();
             cluster.operate(async move { operator.remove_lost_member(old).await });
         }
@@ -148,55 +171,73 @@ impl Run {
         }
         if cluster.running_voters().contains(&b) && !self.is_moving() {
             cluster.checker.sometimes("two servers exchanged their addresses");
-            [a, b].into_iter().for_each(|n| self.crash(n, self.now_ms() + 1));
+            for n in [a, b] {
+                self.crash(n, self.now_ms() + 1);
+            }
             cluster.exchange_addresses(a, b);
         }
     }
 
+    /// Stops servers for `off_ms`, starts them without their disks, and mounts the disks `mount_ms`
+    /// later.
     fn mount_late(&mut self, servers: &[u64], off_ms: u64, mount_ms: u64, aim: &mut Option<Aim>) {
         let cluster = Arc::clone(&self.cluster);
-        let is_permitted = match self.may_exceed_budget() {
-            true => servers.iter().all(|&n| matches!(cluster.state(n), State::Up | State::Down)),
+        let is_permitted = if self.may_exceed_budget() {
+            servers.iter().all(|&n| matches!(cluster.state(n), State::Up | State::Down))
+        } else if cluster.options.groups > 0 {
             // The leader keeps the place of a server that a group needs.
-            false if cluster.options.groups > 0 => {
-                !self.has_loss() && self.can_lose_catalog(servers)
-            }
-            false => self.wait_for_budget(servers),
+            !self.has_loss() && self.can_lose_catalog(servers)
+        } else {
+            self.wait_for_budget(servers)
         };
         if !is_permitted {
             return;
         }
+
+        // Restart the servers with empty directories.
         cluster.checker.count(|counts| counts.disk_faults += 1);
-        let keeps_database =
+        let is_separate =
             cluster.options.database && cluster.sim.process(0).random().is_multiple_of(2);
+        let database = if is_separate { DatabaseDisk::Separate } else { DatabaseDisk::Same };
         let data_dirs: Vec<String> = servers.iter().map(|&n| cluster.data_dir(n)).collect();
-        let unmounted: Vec<_> = servers.iter().map(|&n| cluster.id(n)).collect();
-        let disks: Vec<Unmounted> =
-            servers.iter().map(|&n| self.unmount(n, keeps_database)).collect();
-        servers.iter().for_each(|&n| self.schedule_at(self.now_ms() + off_ms, Action::Start(n)));
+        let old_ids: Vec<NodeId> = servers.iter().map(|&n| cluster.id(n)).collect();
+        let mut disks = Vec::new();
+        for &n in servers {
+            disks.push(self.unmount(n, database));
+        }
+        for &n in servers {
+            self.schedule_at(self.now_ms() + off_ms, Action::Start(n));
+        }
         self.until_disturbed(aim, Duration::from_millis(off_ms + mount_ms), |_| false);
+
+        // Mount each disk as soon as this is safe.
         for ((&n, disk), data_dir) in servers.iter().zip(disks).zip(data_dirs) {
-            // The mount hides what the server has written since its start. If the cluster needs
-            // that, the disk stays away ("A volume is mounted late" in Guarantees).
-            let may_mount = |run: &Self| {
-                let is_needed = run.cluster.checker.was_member(run.cluster.id(n))
-                    && !run.may_exceed_budget()
-                    && !run.can_lose(&[n]);
-                // A running server may still become a voter before it notices the mount.
-                let may_be_needed = run.cluster.state(n) == State::Up
-                    && !run.may_exceed_budget()
-                    && run.cluster.lost_members().iter().any(|id| !unmounted.contains(id));
-                !is_needed && !may_be_needed && !run.cluster.uses_path(n)
-            };
             let within = 2 * cluster.options.replace_lost_after();
+            let may_mount = self.until(within, |run| run.may_mount(n, &old_ids));
             // An operator may have given the machine a new disk in the meantime.
-            if self.until(within, may_mount) && cluster.data_dir(n) == data_dir {
+            if may_mount && cluster.data_dir(n) == data_dir {
                 self.mount(n, disk);
             } else if !cluster.replaces_lost_servers() {
                 // "Limits" in Lost disks: with an old release, only an operator replaces a voter.
                 cluster.note_operator();
             }
         }
+    }
+
+    /// Returns whether the old disk of a server may return. The mount hides what the server has
+    /// written since its start, so the cluster must not need that ("A volume is mounted late" in
+    /// Guarantees).
+    fn may_mount(&self, n: u64, unmounted: &[NodeId]) -> bool {
+        let cluster = &self.cluster;
+        if self.may_exceed_budget() {
+            return !cluster.uses_path(n);
+        }
+
+        let is_needed = cluster.checker.was_member(cluster.id(n)) && !self.can_lose(&[n]);
+        // A running server may still become a voter before it notices the mount.
+        let may_be_needed = cluster.state(n) == State::Up
+            && cluster.lost_members().iter().any(|id| !unmounted.contains(id));
+        !is_needed && !may_be_needed && !cluster.uses_path(n)
     }
 
     fn mount(&mut self, n: u64, disk: Unmounted) {
@@ -208,7 +249,9 @@ impl Run {
             cluster.note_damaged_directory(n);
         }
         match disk.volume {
-            Some(volume) => drop(cluster.replace_volume(n, volume)),
+            Some(volume) => {
+                cluster.replace_volume(n, volume);
+            }
             None => cluster.share_database(n),
         }
         self.directory_replaced(n);
@@ -216,7 +259,8 @@ impl Run {
 
     /// Records that a machine, which may be running, has another data directory.
     fn directory_replaced(&self, n: u64) {
-        let (cluster, id) = (&self.cluster, self.cluster.id(n));
+        let cluster = &self.cluster;
+        let id = self.cluster.id(n);
         cluster.checker.note(|| format!("server {n} gets another directory"));
         cluster.checker.directory_replaced(id);
         cluster.change_directory(n);

@@ -40,7 +40,9 @@ fn switch_on(options: &mut Options, rng: &mut Rng) {
     let hides_quorum = options.groups == 0 && rng.u8(..8) == 0;
     options.lost_disks =
         Some(if hides_quorum { LossLimit::OnlyHidden } else { LossLimit::Minority });
-    (options.has_list, options.batches, options.disk) = (true, true, DiskKind::Bytes);
+    options.has_list = true;
+    options.batches = true;
+    options.disk = DiskKind::Bytes;
     options.kinds.insert(Kind::Wipe);
     if !options.witness {
         options.voters = options.voters.max(3);

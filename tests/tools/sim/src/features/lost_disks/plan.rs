@@ -122,11 +122,16 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Losses);
     let count = if limit == LossLimit::Minority { rng.u64(1..=2) } else { rng.u64(1..=3) };
     let wait_ms = 10 * options.election_ms();
-    let draw_one = |_| {
+
+    let mut faults = Vec::new();
+    for _ in 0..count {
         let at_ms = rng.u64(..options.faults_ms.max(1));
         let loss = draw_loss(options, limit, wait_ms, &mut rng);
+
+        // Only a server whose old disk returns after the waiting time has old data to move.
         let returns = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > wait_ms);
         let step = rng.choice(if returns { &STEPS[2..] } else { &STEPS[..4] }).copied();
+
         let others: &[_] = match limit {
             LossLimit::OnlyHidden => &[Disturbance::HideOthers],
             _ if options.groups > 0 => &OTHERS[1..],
@@ -136,10 +141,12 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
             Some(other) if rng.bool() => *other,
             _ => Disturbance::Crash,
         };
-        let (server, step) = (rng.u64(options.servers()), step.unwrap_or(LossStep::Waiting));
-        Timed { at_ms, fault: Fault::Loss { server, loss, step, disturbance } }
-    };
-    (0..count).map(draw_one).collect()
+
+        let server = rng.u64(options.servers());
+        let step = step.unwrap_or(LossStep::Waiting);
+        faults.push(Timed { at_ms, fault: Fault::Loss { server, loss, step, disturbance } });
+    }
+    faults
 }
 
 fn draw_loss(options: &Options, limit: LossLimit, wait_ms: u64, rng: &mut Rng) -> Loss {
@@ -148,6 +155,7 @@ fn draw_loss(options: &Options, limit: LossLimit, wait_ms: u64, rng: &mut Rng) -
         0 => rng.u64(..wait_ms),
         _ => rng.u64(wait_ms..2 * wait_ms),
     };
+
     // A group with two replicas needs an operator if one of them is erased.
     let may_erase = !options.has_small_groups;
     match (limit, rng.u8(..16)) {

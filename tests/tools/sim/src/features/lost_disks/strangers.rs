@@ -38,7 +38,7 @@ impl Run {
     pub(super) fn run_stranger(&mut self, n: u64) {
         if self.has_safe_place(n) {
             self.cluster.checker.sometimes("a stranger had the address of a voter that was off");
-            self.crash(n, u64::MAX);
+            self.crash_until_healed(n);
             self.impersonate(n, "stranger".to_owned(), None);
             self.cluster.start(n);
         }
@@ -52,7 +52,12 @@ impl Run {
         let is_possible = !cluster.options.network.is_streams() && self.has_safe_place(n);
         // Another voter must be able to tell the leader that the old server still runs.
         let has_third = cluster.running_voters().len() > 2;
-        if let Some(leader) = cluster.leader().filter(|&one| one != n && is_possible && has_third) {
+
+        if let Some(leader) = cluster.leader()
+            && leader != n
+            && is_possible
+            && has_third
+        {
             cluster.checker.sometimes("a stranger had the address of a voter that was cut off");
             cluster.checker.count(|counts| counts.partitions += 1);
             cluster.cut(n, leader);
@@ -73,17 +78,21 @@ impl Run {
     /// Runs an empty server at the address of machine `n` for twice the waiting time.
     fn impersonate(&mut self, n: u64, name: String, only_for: Option<u64>) {
         let cluster = Arc::clone(&self.cluster);
-        let (address, since) = (cluster.address(n), cluster.sim.elapsed());
+        let address = cluster.address(n);
+        let since = cluster.sim.elapsed();
         let endpoint = if only_for.is_some() { TWIN.to_owned() } else { address.clone() };
         let config = Config { name: name.clone(), ..cluster.node_config(n) };
         cluster.losses().stranger = Some(Stranger { name, since, address, only_for });
-        let (running, at) = (Arc::clone(&cluster), endpoint.clone());
+
+        let running = Arc::clone(&cluster);
+        let task_endpoint = endpoint.clone();
         spawn(&cluster.sim.process(STRANGER), async move {
-            if let Err(error) = running.serve_as_stranger(&at, config).await {
+            if let Err(error) = running.serve_as_stranger(&task_endpoint, config).await {
                 running.checker.violated(Invariant::NoPanic, Chain(&error).to_string());
             }
         });
-        self.until(2 * cluster.options.replace_lost_after(), |_| false);
+        self.run_for(2 * cluster.options.replace_lost_after());
+
         cluster.sim.kill(STRANGER);
         if let Some(network) = cluster.network() {
             let _ = network.endpoint(endpoint).detach(GroupId::default()).now_or_never();
@@ -96,13 +105,14 @@ impl Cluster {
     async fn serve_as_stranger(&self, endpoint: &str, config: Config) -> Result<(), StartError> {
         let process = self.sim.process(STRANGER);
         let transport = Bound::new(self.bind(endpoint, &process).await?, config.address.clone());
-        let configure = |own: &mut Config| *own = config;
+        let configure = |settings: &mut Config| *settings = config;
         if self.options.groups > 0 {
             let kind = Kind::state_machine("none", |_, _| Box::new(Registers::default()));
             let host = Host::builder(process).in_memory().transport(transport).kind(kind);
             let _host = host.configure(configure).start().await?;
             return std::future::pending().await;
         }
+
         let node = Raft::builder(process, Box::new(Registers::default())).in_memory();
         let _raft = node.transport(transport).configure(configure).start().await?;
         std::future::pending().await
@@ -120,7 +130,7 @@ impl Detour {
     fn route(&self, peer: &Peer) -> Option<Peer> {
         let cluster = self.cluster.upgrade()?;
         let losses = cluster.losses();
-        let twin = losses.stranger.as_ref().filter(|one| one.only_for.is_some())?;
+        let twin = losses.stranger.as_ref().filter(|stranger| stranger.only_for.is_some())?;
         let peer_at_twin = Peer { id: peer.id, address: TWIN.to_owned() };
         twin.is_found(self.machine, &peer.address).then_some(peer_at_twin)
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use fastrand::Rng;
 use kontiki::{Change, WitnessStatus};
 
 use super::store::MAX_DELAY;
@@ -14,11 +15,13 @@ use crate::random::{Stream, stream};
 use crate::run::Run;
 
 impl Run {
+    /// Checks that the witness becomes ready after all faults, and lets the pair survive a failure.
     pub(super) fn check_healed_pair(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         if cluster.options.store_ignores_conditions {
             return cluster.checker.sometimes("the store ignored conditions");
         }
+
         // A follower that is slower than the clients never lets the leader close the record.
         // Neither does one whose round trip exceeds the lag that the guide permits.
         let options = &cluster.options;
@@ -27,36 +30,49 @@ impl Run {
             self.expect_pair("under load");
             self.check_return_under_load();
         }
+
         self.stop_clients();
         self.reaches_agreement();
         let Some((_, follower)) = self.expect_pair("without load") else {
             return self.check_final_record();
         };
+
+        // An idle pair must rarely use the store, also after a leadership transfer.
         let mut rng = stream(cluster.options.seed, Stream::WitnessStore);
         if rng.bool() {
             self.witness_fault(follower, WitnessFault::Transfer, 0);
-            self.until(2 * cluster.options.election_timeout(), |_| false);
+            self.run_for(2 * cluster.options.election_timeout());
         }
         self.check_quiet_store();
+        self.check_one_failure(&mut rng);
+    }
+
+    /// Injects one random failure into a ready pair, which must continue to commit commands.
+    fn check_one_failure(&mut self, rng: &mut Rng) {
+        let cluster = Arc::clone(&self.cluster);
         let Some((leader, follower)) = self.expect_pair("after its check") else { return };
-        let (choice, any) = (rng.u8(..8), if rng.bool() { leader } else { follower });
-        match choice {
-            0 | 1 => self.crash(any, u64::MAX),
-            2 => self.witness_fault(leader, WitnessFault::CutLink, LONG_MS),
-            3 => cluster.objects().cut.extend([leader, follower]),
-            4 => {
-                [leader, follower].into_iter().for_each(|n| self.crash(n, u64::MAX));
-                cluster.start(any);
+        let failure = Failure::draw(rng);
+        let either = if rng.bool() { leader } else { follower };
+
+        match failure {
+            Failure::Crash => self.crash_until_healed(either),
+            Failure::CutLink => self.witness_fault(leader, WitnessFault::CutLink, LONG_MS),
+            Failure::CutStore => cluster.objects().cut.extend([leader, follower]),
+            Failure::OnlyOneReturns => {
+                self.crash_until_healed(leader);
+                self.crash_until_healed(follower);
+                cluster.start(either);
             }
-            5 => self.remove_failed(follower),
-            6 => self.lose_store_while_alone(follower, rng.bool()),
-            _ => self.wait_for_failed(leader, follower),
+            Failure::RemovedFollower => self.remove_failed(follower),
+            Failure::StoreLostWhileAlone => self.lose_store_while_alone(follower, rng.bool()),
+            Failure::WrongOneReturns => self.wait_for_failed(leader, follower),
         }
         if !self.commits() {
             self.violated(Invariant::Progress, "the pair does not survive one failure");
         }
+
         self.heal();
-        if choice == 5 {
+        if failure == Failure::RemovedFollower {
             self.check_final_record();
         }
     }
@@ -66,6 +82,7 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
         self.until((MAX_DELAY + 2) * timeout, |run| run.cluster.objects().is_idle());
+
         let end = cluster.sim.elapsed() + 10 * CHECK * timeout + cluster.options.max_start_time();
         while cluster.sim.elapsed() < end && cluster.may_have_witness() && !self.is_over() {
             if !cluster.checker.membership().has_witness() {
@@ -98,9 +115,14 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         let is_due = cluster.options.min_delay_us > 0
             || stream(cluster.options.seed, Stream::Minority).u8(..8) == 0;
-        let Some((leader, _)) = cluster.ready_pair().filter(|_| is_due) else { return };
+        let Some((leader, _)) = cluster.ready_pair() else { return };
+        if !is_due {
+            return;
+        }
+
         let is_done = Arc::new(AtomicBool::new(false));
-        let (stop, mut client) = (Arc::clone(&is_done), cluster.new_old_client());
+        let stop = Arc::clone(&is_done);
+        let mut client = cluster.new_old_client();
         self.witness_fault(leader, WitnessFault::CutLink, 2 * cluster.options.election_ms());
         self.cluster.operate(async move {
             while !stop.load(Ordering::Relaxed) {
@@ -110,7 +132,8 @@ impl Run {
                 client.pause(cluster.options.tick_ms / 2).await;
             }
         });
-        self.until(2 * self.cluster.options.election_timeout(), |_| false);
+
+        self.run_for(2 * self.cluster.options.election_timeout());
         self.expect_pair("after an outage under load");
         is_done.store(true, Ordering::Relaxed);
     }
@@ -122,6 +145,7 @@ impl Run {
         if self.expect_pair("after a transfer").is_none() {
             return;
         }
+
         // A new leader is ready with the closed record of its predecessor.
         let is_own = |run: &Self| {
             let term = run.cluster.checker.newest_term();
@@ -130,38 +154,47 @@ impl Run {
         if !self.until((MAX_DELAY + 2) * cluster.options.election_timeout(), is_own) {
             self.violated(Invariant::Quiet, "the leader has not closed the record in its term");
         }
-        let (before, term) = (cluster.objects().record(), cluster.checker.newest_term());
+
+        // Commit a command, so that the next regular check has a new end to record.
+        let old_record = cluster.objects().record();
+        let term = cluster.checker.newest_term();
         self.commits();
         self.expect_pair("after some commands");
-        let (servers, time) =
-            (cluster.running_members(), (CHECK + 2) * cluster.options.election_timeout());
-        let operations = cluster.objects().operations_of(&servers);
+
+        // Watch the store for a little more than one interval of the regular check.
+        let servers = cluster.running_members();
+        let period = (CHECK + 2) * cluster.options.election_timeout();
+        let operations_before = cluster.objects().operations_of(&servers);
         // A restarted server reads the object in each election timeout until it is connected.
-        let has_leader = |&n: &u64| cluster.raft(n).is_some_and(|it| it.status().leader.is_some());
+        let has_leader =
+            |&n: &u64| cluster.raft(n).is_some_and(|raft| raft.status().leader.is_some());
         let all_have_leader = servers.iter().all(has_leader);
-        self.until(time, |_| false);
-        let after = cluster.objects().record();
-        let count = cluster.objects().operations_of(&servers);
+        self.run_for(period);
+        let new_record = cluster.objects().record();
+        let operations = cluster.objects().operations_of(&servers) - operations_before;
+
         // A preferred server may have taken over, and a comparison of the states blocks a server.
         if cluster.checker.newest_term() != term || cluster.options.compare_states {
             return;
         }
         // The last commands of the clients may have left a slow follower behind.
-        if !cluster.options.is_fast() && after.is_some_and(|record| record.is_open) {
+        if !cluster.options.is_fast() && new_record.is_some_and(|record| record.is_open) {
             return;
         }
+
         // Two checks, each with a replacement and a read of each server, and the regular reads. The
         // leader also looks for the object of a removed witness.
-        let max =
-            5 + (servers.len() as u64 + 1) * (1 + time.as_secs() / READ_INTERVAL.as_secs()) + 2;
-        if all_have_leader && count > operations + max {
-            self.violated(Invariant::Quiet, &format!("{} operations", count - operations));
+        let read_rounds = 1 + period.as_secs() / READ_INTERVAL.as_secs();
+        let max_operations = 5 + (servers.len() as u64 + 1) * read_rounds + 2;
+        if all_have_leader && operations > max_operations {
+            self.violated(Invariant::Quiet, &format!("{operations} operations"));
         }
-        if after.map(|record| record.end) <= before.map(|record| record.end) {
+        if new_record.map(|record| record.end) <= old_record.map(|record| record.end) {
             self.violated(Invariant::WitnessTruthful, "the end of the record does not move");
         }
+
         let all_know = |run: &Self| servers.iter().all(|&n| run.cluster.has_ready_witness(n));
-        if !self.until(time + 2 * READ_INTERVAL, all_know) {
+        if !self.until(period + 2 * READ_INTERVAL, all_know) {
             self.violated(Invariant::ReportedResults, "a member does not report the witness");
         }
     }
@@ -179,13 +212,16 @@ impl Run {
         }
     }
 
-    /// The witness has to vote in the old half of the joint configuration.
+    /// Kills a server and removes it. This needs the vote of the witness in the old half of the
+    /// joint configuration.
     fn remove_failed(&mut self, failed: u64) {
         let cluster = Arc::clone(&self.cluster);
-        let (id, timeout) = (cluster.id(failed), cluster.options.election_timeout());
-        self.crash(failed, u64::MAX);
-        self.until(2 * timeout, |_| false);
+        let id = cluster.id(failed);
+        let timeout = cluster.options.election_timeout();
+        self.crash_until_healed(failed);
+        self.run_for(2 * timeout);
         self.cluster.operate(async move { cluster.remove_lost_member(id).await });
+
         let has_left = |run: &Self| {
             let members = run.cluster.checker.membership();
             !members.is_joint() && members.member(id).is_none()
@@ -204,28 +240,31 @@ impl Run {
         if !self.commits() || !cluster.works_alone() {
             return;
         }
-        match loses_object {
-            true => cluster.objects().lose_newest(),
-            false => cluster.objects().cut.extend(cluster.options.servers()),
+
+        if loses_object {
+            cluster.objects().lose_newest();
+        } else {
+            cluster.objects().cut.extend(cluster.options.servers());
         }
-        self.until(2 * CHECK * timeout, |_| false);
+        self.run_for(2 * CHECK * timeout);
     }
 
     /// The server that has worked alone fails, and the other one returns first.
     fn wait_for_failed(&mut self, leader: u64, follower: u64) {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
-        self.crash(follower, u64::MAX);
+        self.crash_until_healed(follower);
         self.until(5 * timeout, |run| run.cluster.works_alone());
         let alone = cluster.objects().record().filter(|record| record.is_open);
         if alone.is_none_or(|record| record.server != cluster.id(leader).raft_id()) {
             return;
         }
-        self.crash(leader, u64::MAX);
+
+        self.crash_until_healed(leader);
         cluster.start(follower);
         let waits = Some(WitnessStatus::Waits { server: format!("n{leader}") });
         let says_why = |run: &Self| {
-            run.cluster.raft(follower).is_some_and(|one| one.status().witness == waits)
+            run.cluster.raft(follower).is_some_and(|raft| raft.status().witness == waits)
         };
         if !self.until(10 * timeout + cluster.options.max_start_time(), says_why) {
             self.violated(Invariant::ReportedResults, "the server does not say why it waits");
@@ -260,6 +299,32 @@ impl Cluster {
             && supports
             && (!members.is_version_held() || members.version().kontiki >= VERSION)
             && !self.options.store_ignores_conditions
+    }
+}
+
+/// A failure that a healed pair must survive.
+#[derive(Clone, Copy, PartialEq)]
+enum Failure {
+    Crash,
+    CutLink,
+    CutStore,
+    OnlyOneReturns,
+    RemovedFollower,
+    StoreLostWhileAlone,
+    WrongOneReturns,
+}
+
+impl Failure {
+    fn draw(rng: &mut Rng) -> Self {
+        match rng.u8(..8) {
+            0 | 1 => Self::Crash,
+            2 => Self::CutLink,
+            3 => Self::CutStore,
+            4 => Self::OnlyOneReturns,
+            5 => Self::RemovedFollower,
+            6 => Self::StoreLostWhileAlone,
+            _ => Self::WrongOneReturns,
+        }
     }
 }
 

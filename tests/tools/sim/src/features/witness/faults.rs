@@ -9,47 +9,68 @@ use crate::plan::{Fault, Target};
 use crate::run::{Action, Run};
 
 impl Run {
+    /// Injects a fault of a server or of the witness store, and schedules its end after `ms`.
     pub(crate) fn witness_fault(&mut self, server: u64, fault: WitnessFault, ms: u64) {
-        let (cluster, now) = (Arc::clone(&self.cluster), self.now_ms());
+        if !self.cluster.options.witness {
+            return;
+        }
+
+        let cluster = Arc::clone(&self.cluster);
+        let now = self.now_ms();
         let target = Target::Server(server);
         match fault {
-            _ if !cluster.options.witness => return,
             WitnessFault::Crash => self.fault(Fault::Crash { target, down_ms: ms }, now),
             WitnessFault::CutLink => self.fault(Fault::Isolate { target, ms }, now),
-            WitnessFault::CutStore => drop(cluster.objects().cut.insert(server)),
+            WitnessFault::CutStore => {
+                cluster.objects().cut.insert(server);
+            }
             WitnessFault::Isolate => {
                 self.witness_fault(server, WitnessFault::CutLink, ms);
                 self.witness_fault(server, WitnessFault::CutStore, ms);
             }
             // Without its object, a witness cannot help to remove a server that is lost. That is
             // quorum loss ("Two servers tolerate no failure" in Guarantees).
-            WitnessFault::LoseObject if !self.has_loss() => cluster.objects().lose_newest(),
+            WitnessFault::LoseObject => {
+                if !self.has_loss() {
+                    cluster.objects().lose_newest();
+                }
+            }
             WitnessFault::Pause => self.fault(Fault::Pause { target, ms }, now),
             WitnessFault::Promote => self.change_pair(Change::ReplaceWitness(cluster.id(server))),
             WitnessFault::Remove => self.change_pair(Change::RemoveWitness),
             WitnessFault::RestoreObject => self.without_other_faults(Self::restore_object),
-            WitnessFault::SlowStore => drop(cluster.objects().slow.insert(server)),
+            WitnessFault::SlowStore => {
+                cluster.objects().slow.insert(server);
+            }
             WitnessFault::Stall => self.fault(Fault::DiskStuck { server, ms }, now),
             WitnessFault::StallAndCrash => {
                 self.schedule_at(now + ms, Action::Crash { server, back_ms: now + ms + 1 });
                 self.fault(Fault::DiskStuck { server, ms }, now);
             }
             WitnessFault::Transfer => self.fault(Fault::Transfer { via: server, to: server }, now),
-            WitnessFault::Unmount => drop(cluster.objects().unmounted.insert(server)),
+            WitnessFault::Unmount => {
+                cluster.objects().unmounted.insert(server);
+            }
             WitnessFault::UnmountAboveCopy => {
                 self.without_other_faults(|run| run.unmount_above_copy(server, ms));
             }
-            WitnessFault::LoseObject => {}
         }
+
         self.schedule_at(now + ms, Action::EndWitnessFault(server, fault));
     }
 
     pub(crate) fn end_witness_fault(&self, server: u64, fault: WitnessFault) {
         match fault {
-            WitnessFault::CutStore => drop(self.cluster.objects().cut.remove(&server)),
+            WitnessFault::CutStore => {
+                self.cluster.objects().cut.remove(&server);
+            }
             WitnessFault::Remove => self.change_pair(Change::AddWitness),
-            WitnessFault::SlowStore => drop(self.cluster.objects().slow.remove(&server)),
-            WitnessFault::Unmount => drop(self.cluster.objects().unmounted.remove(&server)),
+            WitnessFault::SlowStore => {
+                self.cluster.objects().slow.remove(&server);
+            }
+            WitnessFault::Unmount => {
+                self.cluster.objects().unmounted.remove(&server);
+            }
             _ => {}
         }
     }
@@ -65,12 +86,14 @@ impl Run {
     fn restore_object(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let Some((_, follower)) = self.wait_for_pair() else { return };
-        let (old, timeout) = (cluster.objects().content(), cluster.options.election_timeout());
-        self.crash(follower, u64::MAX);
+        let old = cluster.objects().content();
+        let timeout = cluster.options.election_timeout();
+        self.crash_until_healed(follower);
         if !self.until(5 * timeout, |run| run.cluster.works_alone()) {
             return;
         }
-        self.until(2 * timeout, |_| false);
+        self.run_for(2 * timeout);
+
         cluster.checker.sometimes("an old copy replaced the object");
         cluster.objects().restore_newest(old.clone());
         let within = 2 * CHECK * timeout + cluster.options.max_start_time();
@@ -89,15 +112,17 @@ impl Run {
         if ![leader, follower].contains(&n) || !self.until(CHECK * timeout, is_ready) {
             return;
         }
+
         // The server stores the number of the record.
-        self.until(timeout, |_| false);
+        self.run_for(timeout);
         cluster.checker.sometimes("a server started above an old copy");
         cluster.objects().copy_first_record(n);
+
         let ms = ms + 5 * cluster.options.election_ms();
         self.witness_fault(n, WitnessFault::Crash, 1);
         self.witness_fault(n, WitnessFault::Unmount, ms);
         self.witness_fault(n, WitnessFault::CutLink, ms);
-        self.until(std::time::Duration::from_millis(ms), |_| false);
+        self.run_for(std::time::Duration::from_millis(ms));
         cluster.objects().remove_copies();
     }
 }

@@ -22,7 +22,9 @@ use crate::run::Run;
 pub(super) const PLUGIN: Plugin = Plugin {
     percent: 25,
     switch_on: |options, rng| {
-        (options.witness, options.voters, options.batches) = (true, 2, true);
+        options.witness = true;
+        options.voters = 2;
+        options.batches = true;
         options.min_quorum = options.min_quorum.map(|min| min.min(2));
         options.draw_pair(rng);
     },
@@ -33,15 +35,16 @@ pub(super) const PLUGIN: Plugin = Plugin {
     check_after_healing: Run::check_healed_pair,
 };
 
+/// Checks the record of the witness, counts its states, and cuts the link at a critical moment.
 fn check(run: &mut Run) {
     let cluster = Arc::clone(&run.cluster);
     cluster.check_record();
     if cluster.has_lost_only_copy() {
         return cluster.checker.admit_quorum_loss();
     }
-    for raft in
-        cluster.numbers(|state| state == State::Up).into_iter().flat_map(|n| cluster.raft(n))
-    {
+
+    for n in cluster.numbers(|state| state == State::Up) {
+        let Some(raft) = cluster.raft(n) else { continue };
         cluster.checker.sometimes(match raft.status().witness {
             Some(WitnessStatus::Alone) => "a server worked alone",
             Some(WitnessStatus::Lost { .. }) => "the witness was lost",
@@ -50,6 +53,7 @@ fn check(run: &mut Run) {
             _ => continue,
         });
     }
+
     // A close that arrives late is dangerous if the leader works alone again in the meantime.
     let has_late_close = std::mem::take(&mut cluster.objects().has_late_close);
     if has_late_close && cluster.objects().fault_percent > 0 && cluster.options.has(Kind::Partition)
@@ -70,9 +74,11 @@ impl Cluster {
     /// with a witness is degraded" in Guarantees). The budget corrupts a disk only while the pair
     /// is ready, but the server may notice it much later.
     fn has_lost_only_copy(&self) -> bool {
-        let Some(record) = self.objects().record().filter(|it| it.is_open) else { return false };
+        let Some(record) = self.objects().record().filter(|record| record.is_open) else {
+            return false;
+        };
         let members = self.checker.membership();
-        let alone = members.voters().map(|it| it.id).find(|id| id.raft_id() == record.server);
+        let alone = members.voters().map(|voter| voter.id).find(|id| id.raft_id() == record.server);
         members.has_witness()
             && alone.is_some_and(|id| self.checker.is_damaged(id) && !self.has_data_of(id))
     }

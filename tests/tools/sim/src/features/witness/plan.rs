@@ -72,10 +72,14 @@ impl Options {
             is_short: true,
             ..Self::default()
         };
+
         options.draw_pair(&mut rng);
         options.draw_features(&Feature::OF_STATE);
+
+        // A third of the runs also change the members.
         if rng.u8(..3) == 0 {
-            (options.spares, options.fault_every_ms) = (1, 2_000);
+            options.spares = 1;
+            options.fault_every_ms = 2_000;
             options.kinds.insert(Kind::Membership);
         }
         options
@@ -87,40 +91,55 @@ impl Options {
             self.min_delay_us = self.election_ms() * rng.u64(130..260);
             self.delay_us = self.min_delay_us + 1_000;
         }
+
         self.store_ignores_conditions = rng.u8(..40) == 0;
-        let percent = rng.choice([0, 10, 30]).filter(|_| !self.store_ignores_conditions);
-        self.store_fault_percent = percent.unwrap_or_default();
+        let percent = rng.choice([0, 10, 30]).unwrap_or_default();
+        self.store_fault_percent = if self.store_ignores_conditions { 0 } else { percent };
     }
 }
 
 /// Draws faults that last about as long as the timeouts of a witness, in one or two series.
 pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::WitnessFaults);
-    let permitted = |all: &[(WitnessFault, &[Kind])]| -> Vec<WitnessFault> {
-        let all = all.iter().filter(|(_, kinds)| kinds.iter().all(|kind| options.has(*kind)));
-        all.map(|(fault, _)| *fault).collect()
-    };
-    let (common, rare, timeout) = (permitted(&COMMON), permitted(&RARE), options.election_ms());
+    let common = permitted_faults(&COMMON, options);
+    let rare = permitted_faults(&RARE, options);
+    let timeout = options.election_ms();
+
     let mut faults = Vec::new();
     if rng.u8(..8) == 0 {
         // The share is mounted only after the leader has created the object.
-        let (server, for_ms) = (rng.u64(1..=2), rng.u64(..8 * timeout));
-        faults.push((0, server, WitnessFault::Unmount, for_ms));
+        let server = rng.u64(1..=2);
+        let for_ms = rng.u64(..8 * timeout);
+        let fault = WitnessFault::Unmount;
+        faults.push(Timed { at_ms: 0, fault: Fault::Witness { server, fault, for_ms } });
     }
-    let later = (!options.is_short).then(|| rng.u64(..options.faults_ms.max(1)));
-    for mut at_ms in [0].into_iter().chain(later) {
+
+    let mut series_starts = vec![0];
+    if !options.is_short {
+        series_starts.push(rng.u64(..options.faults_ms.max(1)));
+    }
+    for mut at_ms in series_starts {
         for _ in 0..rng.u8(4..16) {
             at_ms += rng.u64(..3 * timeout);
-            let from = if rng.u8(..12) == 0 { &rare } else { &common };
-            let (server, fault) = (rng.u64(options.servers()), from[rng.usize(..from.len())]);
-            faults.push((at_ms, server, fault, rng.u64(1..5 * timeout)));
+            let candidates = if rng.u8(..12) == 0 { &rare } else { &common };
+            let server = rng.u64(options.servers());
+            let fault = candidates[rng.usize(..candidates.len())];
+            let for_ms = rng.u64(1..5 * timeout);
+            faults.push(Timed { at_ms, fault: Fault::Witness { server, fault, for_ms } });
         }
     }
-    let timed = |(at_ms, server, fault, for_ms)| Timed {
-        at_ms,
-        fault: Fault::Witness { server, fault, for_ms },
-    };
-    faults.into_iter().map(timed).filter(|timed| timed.at_ms < options.faults_ms).collect()
+
+    faults.retain(|timed| timed.at_ms < options.faults_ms);
+    faults
+}
+
+/// Returns the faults of a table for which the run has all required kinds.
+fn permitted_faults(table: &[(WitnessFault, &[Kind])], options: &Options) -> Vec<WitnessFault> {
+    table
+        .iter()
+        .filter(|(_, kinds)| kinds.iter().all(|kind| options.has(*kind)))
+        .map(|(fault, _)| *fault)
+        .collect()
 }
 
 /// The kinds of faults in the short runs.

@@ -87,24 +87,29 @@ impl Objects {
     /// Ends the faults of the servers' connections, and sets how many operations fail from now on.
     pub(crate) fn set_faults(&mut self, percent: u8) {
         self.fault_percent = percent;
-        [&mut self.cut, &mut self.slow, &mut self.unmounted].into_iter().for_each(BTreeSet::clear);
+        self.cut.clear();
+        self.slow.clear();
+        self.unmounted.clear();
     }
 
     /// Deletes the object of the newest witness.
     pub(super) fn lose_newest(&mut self) {
-        self.epoch += 1;
-        let name = self.newest.map(|at| &self.created[at]);
-        name.and_then(|name| self.contents.get_mut(name))
-            .into_iter()
-            .for_each(|all| all.push(None));
+        self.overwrite_newest(None);
     }
 
     /// Replaces the object of the newest witness with an earlier content.
     pub(super) fn restore_newest(&mut self, old: Option<Bytes>) {
-        (self.epoch, self.is_restored) = (self.epoch + 1, true);
-        let name = self.newest.map(|at| &self.created[at]);
-        if let Some(all) = name.and_then(|name| self.contents.get_mut(name)) {
-            all.push(old);
+        self.is_restored = true;
+        self.overwrite_newest(old);
+    }
+
+    /// Sets the content of the newest object, and cancels the operations that are on their way.
+    fn overwrite_newest(&mut self, content: Option<Bytes>) {
+        self.epoch += 1;
+        if let Some(newest) = self.newest
+            && let Some(versions) = self.contents.get_mut(&self.created[newest])
+        {
+            versions.push(content);
         }
     }
 
@@ -154,7 +159,8 @@ impl Objects {
         Some((content.clone(), hash(0, &content).to_string()))
     }
 
-    /// Returns an error if the replacement violates a rule.
+    /// Executes a compare-and-swap, and returns whether the tag has matched or was ignored. Returns
+    /// an error if the write violates a rule for the records of a witness.
     fn replace(
         &mut self,
         name: &str,
@@ -165,9 +171,13 @@ impl Objects {
         if old.as_ref().map(|(_, tag)| tag.as_str()) != tag && !self.ignores_conditions {
             return Ok(false);
         }
-        let all = self.contents.entry(name.to_owned()).or_default();
-        let (existed, has_returned) = (!all.is_empty(), all.contains(&Some(new.clone())));
-        all.push(Some(new.clone()));
+
+        let versions = self.contents.entry(name.to_owned()).or_default();
+        let existed = !versions.is_empty();
+        let has_returned = versions.contains(&Some(new.clone()));
+        versions.push(Some(new.clone()));
+
+        // The rules apply only to records, not to other contents.
         let Some(new) = Record::decode(new) else { return Ok(true) };
         let is_same_witness = |other: &String| other.split('@').next() == name.split('@').next();
         match old.and_then(|(content, _)| Record::decode(&content)) {
@@ -190,11 +200,16 @@ impl Objects {
         use Mishap::{Late, Lost, Misleading, Repeated, ResponseLost};
         *self.operations.entry(server).or_default() += 1;
         let mishaps = [Late, Late, Lost, Misleading, Misleading, Repeated, ResponseLost];
-        let mishap = match self.rng.u8(..100) < self.fault_percent {
-            _ if self.cut.contains(&server) => Lost,
-            true => mishaps[self.rng.usize(..mishaps.len())],
-            false => Mishap::None,
+
+        let is_faulty = self.rng.u8(..100) < self.fault_percent;
+        let mishap = if self.cut.contains(&server) {
+            Lost
+        } else if is_faulty {
+            mishaps[self.rng.usize(..mishaps.len())]
+        } else {
+            Mishap::None
         };
+
         let max = match mishap {
             Late => MAX_DELAY * timeout,
             _ if self.slow.contains(&server) => timeout * 5 / 4,
@@ -206,8 +221,11 @@ impl Objects {
 
 impl Record {
     fn decode(content: &[u8]) -> Option<Self> {
-        let number = |at: usize| Some(u64::from_le_bytes(*content.get(at..)?.first_chunk()?));
-        let (term, server, end) = (number(48)?, number(56)?, number(72)?);
+        let number =
+            |offset: usize| Some(u64::from_le_bytes(*content.get(offset..)?.first_chunk()?));
+        let term = number(48)?;
+        let server = number(56)?;
+        let end = number(72)?;
         Some(Self { term, server, end, is_open: *content.get(80)? == 1 })
     }
 }
@@ -225,8 +243,8 @@ impl Connection {
         Ok(name)
     }
 
-    /// Executes an operation in the process of the store, so that it survives the server. `work`
-    /// learns whether it should mislead.
+    /// Executes an operation in the process of the store, so that it survives the server. `record`
+    /// is the record that it writes, if any. The flag tells `work` to return a misleading result.
     async fn send<T: Send + 'static>(
         &self,
         record: Option<Record>,
@@ -235,10 +253,16 @@ impl Connection {
         let cluster = self.cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let timeout = cluster.options.election_timeout();
         let closes = record.is_some_and(|record| !record.is_open);
-        let count = u64::from(record.is_some());
-        cluster.objects().pending += count;
+        let writes_record = record.is_some();
+        if writes_record {
+            cluster.objects().pending += 1;
+        }
+
+        // Decide now what goes wrong with the operation.
         let (mishap, delay) = cluster.objects().draw(self.server, timeout);
-        cluster.objects().has_late_close |= closes && mishap == Mishap::Late;
+        if closes && mishap == Mishap::Late {
+            cluster.objects().has_late_close = true;
+        }
         cluster.checker.sometimes(match mishap {
             Mishap::Late => "an operation on the witness was late",
             Mishap::Lost | Mishap::ResponseLost => "an operation on the witness had no response",
@@ -247,18 +271,27 @@ impl Connection {
             Mishap::None => "a server used the witness",
             Mishap::Repeated => "an operation on the witness was repeated",
         });
-        let (store, epoch) = (cluster.sim.process(STORE), cluster.objects().epoch);
+
+        let store = cluster.sim.process(STORE);
+        let epoch = cluster.objects().epoch;
         let (sender, response) = oneshot::channel();
         Arc::clone(&store).spawn(Box::pin(async move {
             store.timer(store.now() + delay).await;
-            cluster.objects().pending -= count;
+
+            if writes_record {
+                cluster.objects().pending -= 1;
+            }
             if mishap == Mishap::Lost || cluster.objects().epoch != epoch {
+                // The caller gets an error when this task ends, and drops the sender.
                 return store.timer(store.now() + timeout).await;
             }
+
             let result = work(&cluster, mishap == Mishap::Misleading);
             if mishap != Mishap::ResponseLost {
                 drop(sender.send(result));
             }
+
+            // A duplicate of the request arrives much later.
             store.timer(store.now() + 50 * delay).await;
             if mishap == Mishap::Repeated && cluster.objects().epoch == epoch {
                 work(&cluster, false);
@@ -281,11 +314,14 @@ impl Witness for Connection {
     }
 
     async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
-        let (name, tag, record) =
-            (self.locate(name)?, tag.map(str::to_owned), Record::decode(&content));
+        let name = self.locate(name)?;
+        let tag = tag.map(str::to_owned);
+        let record = Record::decode(&content);
+
         let work = move |cluster: &Cluster, is_misleading: bool| {
             let result = cluster.objects().replace(&name, tag.as_deref(), &content);
             cluster.checker.note(|| format!("{} becomes {record:?}: {result:?}", &name[33..]));
+
             if let Err(what) = result {
                 cluster.checker.violated(Invariant::RecordKept, what.to_owned());
             }
