@@ -13,30 +13,40 @@ use crate::cluster::Cluster;
 /// What operators know about the existence of groups.
 #[derive(Default)]
 pub(super) struct Existence {
-    /// The number of removals that have begun, and of those that are pending, by group.
-    removals: BTreeMap<u64, (u64, u64)>,
+    /// The removals by group.
+    removals: BTreeMap<u64, Removals>,
     /// The groups whose creation was acknowledged, with the number of removals before it.
     created: BTreeMap<u64, u64>,
 }
 
+/// How many removals of a group have begun, and how many of them have not ended.
+#[derive(Clone, Copy, Default)]
+struct Removals {
+    begun: u64,
+    pending: u64,
+}
+
 impl Existence {
     pub(super) fn removal_began(&mut self, group: u64) {
-        let (begun, pending) = self.removals.entry(group).or_default();
-        (*begun, *pending) = (*begun + 1, *pending + 1);
+        let removals = self.removals.entry(group).or_default();
+        removals.begun += 1;
+        removals.pending += 1;
     }
 
     pub(super) fn removal_ended(&mut self, group: u64) {
-        self.removals.entry(group).or_default().1 -= 1;
+        self.removals.entry(group).or_default().pending -= 1;
     }
 
     /// Records an acknowledged creation. `removals` is the value from before its beginning.
     pub(super) fn created(&mut self, group: u64, removals: Option<u64>) {
-        self.created.extend(removals.map(|removals| (group, removals)));
+        if let Some(removals) = removals {
+            self.created.insert(group, removals);
+        }
     }
 
     /// Returns the number of removals of a group, unless one is pending.
     pub(super) fn removals(&self, group: u64) -> Option<u64> {
-        let (begun, pending) = self.removals.get(&group).copied().unwrap_or_default();
+        let Removals { begun, pending } = self.removals.get(&group).copied().unwrap_or_default();
         (pending == 0).then_some(begun)
     }
 }
@@ -54,10 +64,13 @@ impl Cluster {
         let process = self.sim.process(n);
         let directory = format!("backup-{}", process.random());
         let mut expected = self.groups.lock().existence.created.clone();
+
         self.checker.note(|| format!("operator begins a backup at server {n}"));
         let Ok(results) = host.backup(&directory).await else { return };
         let Ok(files) = process.files(&directory).list().await else { return };
         self.checker.note(|| format!("operator receives for the backup: {results:?}"));
+
+        // A group may be missing if a removal has begun since its creation.
         expected.retain(|group, removals| {
             self.groups.lock().existence.removals(*group) == Some(*removals)
         });

@@ -14,7 +14,7 @@ use kontiki::runtime::{ByteReader, Runtime as _};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxError, Command, GroupId, LogId, Raft, Snapshot, StateMachine};
 
-use crate::cluster::{Cluster, State};
+use crate::cluster::Cluster;
 use crate::machine::Registers;
 
 /// The error of the broken groups.
@@ -39,24 +39,28 @@ impl Cluster {
         Kind::state_machine(KIND, open).configure(move |config| {
             config.scrub_every = scrub_every;
             // A command that is polled once would not get beyond the registration of a session.
-            (config.request_timeout, config.exactly_once) = (MAX_WAIT, false);
+            config.request_timeout = MAX_WAIT;
+            config.exactly_once = false;
         })
     }
 
-    /// Breaks some groups in one of three ways, and removes them again. Returns what this has cost
-    /// the others. All servers must run without faults.
+    /// Breaks some new groups in one of three ways, and removes them again. Returns an error if
+    /// this disturbs the other groups. All servers must run without faults.
     pub(crate) async fn break_groups(self: Arc<Self>) -> Result<(), String> {
-        let Some((n, other)) = self.healthy_replica() else { return Ok(()) };
+        let Some((n, healthy)) = self.healthy_replica() else { return Ok(()) };
         let host = self.groups.host(n).ok_or("a server is off")?;
         let (defect, count) = match self.options.seed % 3 {
             0 => (Defect::Fails, 1),
             1 => (Defect::FailsExceptOn(n), 1),
             _ => (Defect::SnapshotsHang, MAX_SNAPSHOTS),
         };
-        let others = self.options.servers().filter(|server| *server != n);
-        let others = others.take(if defect == Defect::SnapshotsHang { 0 } else { 2 });
-        let servers: Vec<_> = [n].into_iter().chain(others).map(|n| self.id(n)).collect();
-        let (numbers, mut broken) = ((FIRST_NUMBER..FIRST_NUMBER + count).map(GroupId), Vec::new());
+
+        // Create the groups on server `n`, next to the healthy replica.
+        let peer_count = if defect == Defect::SnapshotsHang { 0 } else { 2 };
+        let peers = self.options.servers().filter(|server| *server != n).take(peer_count);
+        let servers: Vec<_> = [n].into_iter().chain(peers).map(|n| self.id(n)).collect();
+        let numbers = (FIRST_NUMBER..FIRST_NUMBER + count).map(GroupId);
+        let mut broken = Vec::new();
         for number in numbers.clone() {
             // The catalog may be changing its leader.
             while let Err(error) = host.create_on(number, KIND, &servers).await
@@ -66,15 +70,18 @@ impl Cluster {
             }
             broken.push(host.group(number).map_err(|error| error.to_string())?);
         }
+
         // Preferred leaders may change because of the new groups.
         let are_asleep = || self.groups.hosts().iter().all(|(_, host)| sleeps(host));
         self.wait("the groups do not sleep", are_asleep).await?;
+
         self.groups.lock().defect = Some(defect);
         let result = match defect {
             Defect::Fails => self.fail_state_machine(&host, &broken[0]).await,
-            Defect::FailsExceptOn(_) => self.flood(&broken[0], n, other).await,
-            Defect::SnapshotsHang => self.hang_snapshots(&broken, n, other).await,
+            Defect::FailsExceptOn(_) => self.flood(&broken[0], n, healthy).await,
+            Defect::SnapshotsHang => self.hang_snapshots(&broken, n, healthy).await,
         };
+
         for number in numbers {
             while let Err(error) = host.remove(number).await
                 && !matches!(error, GroupError::NotFound { .. })
@@ -89,30 +96,36 @@ impl Cluster {
     /// Lets replicas stop again and again. The other groups must continue to sleep.
     async fn fail_state_machine(&self, host: &Host, broken: &Raft) -> Result<(), String> {
         // A host that is short of space wakes all its groups on purpose, so that they compact.
-        for n in self.options.servers().filter(|_| self.options.volume_bytes().is_some()) {
-            self.sim.set_volume_bytes(n, 1 << 30);
+        if self.options.volume_bytes().is_some() {
+            for n in self.options.servers() {
+                self.sim.set_volume_bytes(n, 1 << 30);
+            }
         }
+
         let before = self.group_messages();
         let _ = broken.propose(COMMAND).await;
-        let has_failed = |state: &ReplicaState| matches!(state, ReplicaState::Failed(_));
-        let has_failed = || host.groups().iter().any(|group| has_failed(&group.replica));
+        let has_failed =
+            || host.groups().iter().any(|group| matches!(group.replica, ReplicaState::Failed(_)));
         self.wait("the state machine does not fail", has_failed).await?;
+
         self.sleep(Duration::from_secs(2) + 4 * self.options.election_timeout()).await;
         let after = self.group_messages();
-        match before == after {
-            true => Ok(()),
-            false => Err(format!("a failed group has woken others: {before:?}, {after:?}")),
+        if before != after {
+            return Err(format!("a failed group has woken others: {before:?}, {after:?}"));
         }
+        Ok(())
     }
 
     /// Sends as many commands as possible to a group without a leader. Another group on the same
     /// server must serve.
-    async fn flood(&self, broken: &Raft, n: u64, other: Arc<Self>) -> Result<(), String> {
+    async fn flood(&self, broken: &Raft, n: u64, healthy: Arc<Self>) -> Result<(), String> {
         // This server may not learn of the commit, and would wait for a long time.
         let mut pending = vec![Box::pin(broken.propose(Bytes::from_static(COMMAND)))];
         let _ = pending[0].as_mut().now_or_never();
         let has_no_leader = || broken.status().leader.is_none();
         self.wait("a group without a majority keeps its leader", has_no_leader).await?;
+
+        // Halve the command after each rejection, until not even one byte is accepted.
         let mut command = Bytes::from(vec![0; self.options.config().max_command_bytes]);
         while !command.is_empty() {
             let mut proposal = Box::pin(broken.propose(command.clone()));
@@ -121,21 +134,28 @@ impl Cluster {
                 Some(_) => command.truncate(command.len() / 2),
             }
         }
-        let served = self.within(self.time_to_serve(), other.serve_at(n)).await;
+
+        let served = self.within(self.time_to_serve(), healthy.serve_at(n)).await;
         served.ok_or_else(|| format!("a group without a leader blocks another one at server {n}"))
     }
 
     /// Begins snapshots that never end. Another group on the same server must take one.
-    async fn hang_snapshots(&self, all: &[Raft], n: u64, other: Arc<Self>) -> Result<(), String> {
+    async fn hang_snapshots(
+        &self,
+        groups: &[Raft],
+        n: u64,
+        healthy: Arc<Self>,
+    ) -> Result<(), String> {
         let timeout = self.options.election_timeout();
-        for broken in all {
+        for broken in groups {
             broken.propose(COMMAND).await.map_err(|error| error.to_string())?;
             // The node continues with it after the call is dropped.
             self.within(timeout / 4, broken.snapshot()).await;
         }
+
         let snapshot = async {
-            Arc::clone(&other).serve_at(n).await;
-            other.raft(n)?.snapshot().await.ok()
+            Arc::clone(&healthy).serve_at(n).await;
+            healthy.raft(n)?.snapshot().await.ok()
         };
         match self.within(self.time_to_serve(), snapshot).await.flatten() {
             Some(_) => Ok(()),
@@ -146,9 +166,8 @@ impl Cluster {
     /// Returns a group of the run, and a server with a replica of it.
     fn healthy_replica(&self) -> Option<(u64, Arc<Self>)> {
         let cluster = self.current_groups().into_iter().next()?.cluster;
-        let members = cluster.checker.membership();
-        let mut up = cluster.numbers(|state| state == State::Up).into_iter();
-        Some((up.find(|n| members.member(cluster.id(*n)).is_some())?, cluster))
+        let n = *cluster.running_members().first()?;
+        Some((n, cluster))
     }
 
     async fn wait(&self, otherwise: &str, condition: impl Fn() -> bool) -> Result<(), String> {

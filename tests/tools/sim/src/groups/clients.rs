@@ -27,6 +27,7 @@ impl Cluster {
             if stop.load(Ordering::Relaxed) {
                 return;
             }
+
             let number = rng.u64(1..=self.options.groups);
             if rng.u8(..8) == 0 {
                 self.read_catalog(number, &mut rng).await;
@@ -62,6 +63,7 @@ impl Cluster {
             }
             client.pause(self.options.tick_ms).await;
         }
+
         if self.must_serve(group, n, began) {
             self.checker.sometimes("a group had to serve between faults");
         }
@@ -94,6 +96,7 @@ impl Cluster {
     async fn read_catalog(&self, number: u64, rng: &mut Rng) {
         let hosts = self.groups.hosts();
         let Some((_, host)) = hosts.get(rng.usize(..hosts.len().max(1))) else { return };
+
         let request = Request { client: 0, key: number, call: Call::Read };
         let operation = self.history().invoke(self.sim.elapsed(), request);
         let raft = host.raft();
@@ -101,8 +104,9 @@ impl Cluster {
         if !matches!(read, Some(Ok(_))) {
             return;
         }
-        let found = host.groups().into_iter().find(|group| group.id == GroupId(number));
-        let value = found.and_then(|group| group.kind.parse().ok());
+
+        let group = host.groups().into_iter().find(|group| group.id == GroupId(number));
+        let value = group.and_then(|group| group.kind.parse().ok());
         let response = Response::Found { value };
         let done = Done { at: self.sim.elapsed(), response, index: 0 };
         self.history().done(operation, done);

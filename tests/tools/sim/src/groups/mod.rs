@@ -33,10 +33,10 @@ use self::progress::Contacts;
 
 /// The groups of a run, and the servers on which they run.
 #[derive(Default)]
-pub(crate) struct Groups(Mutex<All>);
+pub(crate) struct Groups(Mutex<GroupsState>);
 
 #[derive(Default)]
-struct All {
+struct GroupsState {
     /// By the number of the server.
     hosts: BTreeMap<u64, Host>,
     /// By the number of the creation.
@@ -67,6 +67,13 @@ impl Group {
     fn is_ending(&self) -> bool {
         self.is_ending.load(Ordering::Relaxed)
     }
+}
+
+/// What an operator does to an existing group.
+#[derive(Clone, Copy, PartialEq)]
+enum GroupChange {
+    Move,
+    Removal,
 }
 
 impl Groups {
@@ -100,10 +107,12 @@ impl Groups {
 
     /// Records that an operator moves or removes the group with this number. Requests at a replica
     /// that leaves the group may have an unknown outcome.
-    fn change(&self, number: u64, is_ending: bool) {
+    fn change(&self, number: u64, change: GroupChange) {
         for group in self.all().into_iter().filter(|group| group.number == number) {
             group.cluster.checker.fault_began();
-            group.is_ending.fetch_or(is_ending, Ordering::Relaxed);
+            if change == GroupChange::Removal {
+                group.is_ending.store(true, Ordering::Relaxed);
+            }
         }
     }
 
@@ -136,17 +145,21 @@ impl Groups {
 
     /// Records that a server has lost all its data.
     pub(crate) fn wiped(&self, n: u64) {
-        self.all().into_iter().for_each(|group| group.cluster.reset_server(n));
+        for group in self.all() {
+            group.cluster.reset_server(n);
+        }
     }
 
     /// Records that the disk of a server, which all its replicas share, was damaged or healed.
     pub(crate) fn set_damaged(&self, n: u64, is_damaged: bool) {
-        for Group { cluster, .. } in
-            self.all().into_iter().filter(|one| one.cluster.state(n) != State::Absent)
-        {
-            match is_damaged {
-                true => cluster.checker.damaged(cluster.id(n)),
-                false => cluster.checker.healed(cluster.id(n)),
+        for Group { cluster, .. } in self.all() {
+            if cluster.state(n) == State::Absent {
+                continue;
+            }
+            if is_damaged {
+                cluster.checker.damaged(cluster.id(n));
+            } else {
+                cluster.checker.healed(cluster.id(n));
             }
         }
     }
@@ -188,7 +201,7 @@ impl Groups {
         drop(host);
     }
 
-    fn lock(&self) -> MutexGuard<'_, All> {
+    fn lock(&self) -> MutexGuard<'_, GroupsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

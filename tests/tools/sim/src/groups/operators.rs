@@ -7,6 +7,7 @@ use kontiki::host::{GroupError, Host};
 use kontiki::runtime::Runtime as _;
 use kontiki::{GroupId, NodeId, ProposeError};
 
+use super::GroupChange;
 use crate::cluster::Cluster;
 use crate::history::{Call, Done, Request, Response};
 use crate::plan::Fault;
@@ -32,13 +33,17 @@ impl Cluster {
         }
     }
 
+    /// Creates a group with a checker of its own. If `servers` is empty, the host selects them.
     async fn create_group(&self, group: u64, servers: &[u64]) {
         let Some(host) = self.any_host() else { return };
         let cluster = self.other_group();
         cluster.checker.members_change_themselves();
         cluster.checker.keep_trace_like(&self.checker);
         let Some(creation) = self.groups.add(group, cluster) else { return };
-        let (kind, servers) = (creation.to_string(), self.ids(servers));
+
+        // The name of the kind tells the servers to which creation a replica belongs.
+        let kind = creation.to_string();
+        let servers = self.ids(servers);
         let creating = async {
             let removals = self.groups.lock().existence.removals(group);
             match &servers[..] {
@@ -48,6 +53,8 @@ impl Cluster {
             self.groups.lock().existence.created(group, removals);
             Ok(())
         };
+
+        // In the history of the catalog, a creation is a compare-and-set on an empty key.
         let call = Call::CompareAndSet { expected: None, value: creation };
         self.change_catalog(&host, group, call, creating, |error| match error {
             GroupError::Exists { .. } => Effect::Done(Response::Refused),
@@ -64,8 +71,9 @@ impl Cluster {
     /// Removes a group.
     pub(crate) async fn remove_group(&self, group: u64) {
         let Some(host) = self.any_host() else { return };
-        self.groups.change(group, true);
+        self.groups.change(group, GroupChange::Removal);
         self.groups.lock().existence.removal_began(group);
+
         let removing = host.remove(GroupId(group));
         self.change_catalog(&host, group, Call::Delete, removing, |error| match error {
             GroupError::NotFound { .. } => Effect::Done(Response::Found { value: None }),
@@ -77,7 +85,8 @@ impl Cluster {
         self.groups.lock().existence.removal_ended(group);
     }
 
-    /// Executes an operation, and records it in the history of the catalog.
+    /// Executes an operation, and records it in the history of the catalog. `effect_of` tells what
+    /// an operation that has returned an error has done to the catalog.
     async fn change_catalog(
         &self,
         host: &Host,
@@ -92,6 +101,7 @@ impl Cluster {
         let recorded = self.history().invoke(self.sim.elapsed(), request);
         let result = self.call_within(MAX_OPERATION, id, "a change of groups", operation).await;
         self.checker.note(|| format!("operator receives for {call} at group {group}: {result:?}"));
+
         let effect = match &result {
             Some(Ok(())) => Effect::Done(Response::Applied),
             Some(Err(error)) => effect_of(error),
@@ -105,6 +115,7 @@ impl Cluster {
             Effect::Nothing => self.history().not_applied(recorded, at),
             Effect::Unknown => {}
         }
+
         self.checker.sometimes(match (call, result) {
             (Call::Delete, Some(Ok(()))) => "a group was removed",
             (_, Some(Ok(()))) => "a group was created",
@@ -123,7 +134,7 @@ impl Cluster {
 
     async fn place_group(&self, group: u64, servers: &[u64]) -> Option<Result<(), GroupError>> {
         let host = self.any_host()?;
-        self.groups.change(group, false);
+        self.groups.change(group, GroupChange::Move);
         let servers = self.ids(servers);
         let placing = host.place(GroupId(group), &servers);
         let placed = self.call_within(MAX_OPERATION, host.raft().id(), "a move", placing).await;
@@ -146,7 +157,11 @@ impl Cluster {
     fn any_host(&self) -> Option<Host> {
         let mut hosts = self.groups.hosts();
         let pick = usize::try_from(self.sim.process(0).random() >> 1).unwrap_or(0);
-        (!hosts.is_empty()).then(|| hosts.swap_remove(pick % hosts.len()).1)
+        if hosts.is_empty() {
+            return None;
+        }
+        let (_, host) = hosts.swap_remove(pick % hosts.len());
+        Some(host)
     }
 
     fn ids(&self, servers: &[u64]) -> Vec<NodeId> {

@@ -12,8 +12,8 @@ impl Options {
     #[must_use]
     pub fn for_groups(seed: u64) -> Self {
         let mut rng = stream(!seed, Stream::Groups);
-        let mut options =
-            Self::of_hosts(seed, Kind::ALL.into_iter().filter(|_| rng.bool()).collect());
+        let kinds = Kind::ALL.into_iter().filter(|_| rng.bool()).collect();
+        let mut options = Self::of_hosts(seed, kinds);
         options.spares = u64::from(options.has(Kind::Membership));
         options.draw_features(&Feature::OF_STATE);
         options
@@ -25,7 +25,9 @@ impl Options {
         let voters = *rng.choice([3, 4, 4, 5].iter()).unwrap_or(&3);
         let has_messages = kinds.contains(&Kind::Message);
         let mut ppm = |max| if has_messages { log_uniform(&mut rng, max) } else { 0 };
-        let (loss_ppm, duplication_ppm) = (ppm(20_000), ppm(100_000));
+        let loss_ppm = ppm(20_000);
+        let duplication_ppm = ppm(100_000);
+
         let mut pick = |from: &[u64]| from[rng.usize(..from.len())];
         Self {
             seed,

@@ -25,25 +25,29 @@ pub(crate) fn draw_operations(options: &Options) -> Vec<Timed> {
 
 /// Draws backups shortly after some operations, and at servers that have just returned.
 fn draw_backups(options: &Options, rng: &mut Rng, operations: &[Timed]) -> Vec<Timed> {
-    let after = |Timed { at_ms, fault }: &Timed| {
+    let mut backups = Vec::new();
+    for Timed { at_ms, fault } in operations {
         let (at_ms, server) = match *fault {
             Fault::Crash { target: Target::Server(server), down_ms } => {
                 (at_ms + down_ms + rng.u64(..200), server)
             }
             _ if rng.u8(..8) == 0 => (at_ms + rng.u64(..500), rng.u64(options.servers())),
-            _ => return None,
+            _ => continue,
         };
-        Some(Timed { at_ms, fault: Fault::BackUpGroups { server } })
-    };
-    operations.iter().filter_map(after).collect()
+        backups.push(Timed { at_ms, fault: Fault::BackUpGroups { server } });
+    }
+    backups
 }
 
+/// Draws a move, a leadership transfer or a removal of one group. A removed group is created again.
 fn draw(options: &Options, rng: &mut Rng, at_ms: u64) -> Vec<Timed> {
     let group = rng.u64(1..=options.groups);
     let mut servers: Vec<u64> = options.servers().collect();
     rng.shuffle(&mut servers);
-    let (via, to) = (servers[0], servers[1 % servers.len()]);
+    let via = servers[0];
+    let to = servers[1 % servers.len()];
     servers.truncate(MAX_REPLICAS);
+
     let place = || Fault::PlaceGroup { group, servers: servers.clone() };
     let later = at_ms + rng.u64(..3_000);
     let mut operations = match rng.u8(..6) {
@@ -52,6 +56,7 @@ fn draw(options: &Options, rng: &mut Rng, at_ms: u64) -> Vec<Timed> {
         3 => vec![(at_ms, Fault::TransferGroup { group, via, to })],
         _ => vec![(at_ms, Fault::RemoveGroup { group })],
     };
+
     if matches!(operations.last(), Some((_, Fault::RemoveGroup { .. }))) {
         // The new group may have the same number while servers still have data of the old one.
         let servers = if rng.bool() { servers } else { Vec::new() };

@@ -27,17 +27,20 @@ impl Cluster {
     pub(super) fn observe_contacts(&self) {
         let now = self.sim.elapsed();
         let servers: Vec<u64> = self.options.servers().collect();
-        let is_broken = self.groups.all().iter().any(|one| one.cluster.application.has_errors());
+        let is_broken =
+            self.groups.all().iter().any(|group| group.cluster.application.has_errors());
         let pairs = servers.iter().flat_map(|&a| servers.iter().map(move |&b| (a, b)));
         let contacts: Vec<_> = pairs
             .filter(|(a, b)| a <= b)
             .map(|(a, b)| ((a, b), self.contact(a, b, is_broken)))
             .collect();
+
         let known = &mut self.groups.lock().contacts;
         for (pair, contact) in contacts {
-            let before = known.entry(pair).or_insert((contact, now));
-            if before.0 != contact || contact == Contact::Unclear {
-                *before = (contact, now);
+            let (before, since) = known.entry(pair).or_insert((contact, now));
+            if *before != contact || contact == Contact::Unclear {
+                *before = contact;
+                *since = now;
             }
         }
     }
@@ -46,9 +49,14 @@ impl Cluster {
         let is_slow = |n| is_broken || self.links.is_disturbed(n) || self.has_slow_disk(n);
         let now = self.sim.elapsed();
         let is_off = |n| self.state(n) != State::Up || self.checker.was_paused(self.id(n), now);
+        if is_off(a) || is_off(b) {
+            return Contact::Broken;
+        }
+        if is_slow(a) || is_slow(b) {
+            return Contact::Unclear;
+        }
+
         match (self.links.is_cut(a, b), self.links.is_cut(b, a)) {
-            _ if is_off(a) || is_off(b) => Contact::Broken,
-            _ if is_slow(a) || is_slow(b) => Contact::Unclear,
             (true, true) => Contact::Broken,
             (false, false) => Contact::Works,
             _ => Contact::Unclear,
@@ -69,17 +77,20 @@ impl Cluster {
         if checker.newest_term() == 0 || group.is_ending() || !servers.contains(&n) {
             return false;
         }
+
         let contacts = self.groups.lock().contacts.clone();
-        let of = |a: u64, b: u64| contacts.get(&(a.min(b), a.max(b))).copied();
-        let is_near = |other: &u64| matches!(of(n, *other), Some((Contact::Works, _)));
-        let near: BTreeSet<u64> = servers.iter().copied().filter(is_near).collect();
+        let contact_of = |a: u64, b: u64| contacts.get(&(a.min(b), a.max(b))).copied();
+        let is_reachable = |peer: &u64| matches!(contact_of(n, *peer), Some((Contact::Works, _)));
+        let reachable: BTreeSet<u64> = servers.iter().copied().filter(is_reachable).collect();
+
+        // These servers must have reached each other, and none of the rest, for long enough.
         let latest = began.saturating_sub(self.time_to_serve());
         let is_settled = |a, b| {
-            let expected = if near.contains(&b) { Contact::Works } else { Contact::Broken };
-            of(a, b).is_some_and(|(contact, since)| contact == expected && since <= latest)
+            let expected = if reachable.contains(&b) { Contact::Works } else { Contact::Broken };
+            contact_of(a, b).is_some_and(|(contact, since)| contact == expected && since <= latest)
         };
-        near.iter().all(|&a| servers.iter().all(|&b| is_settled(a, b)))
-            && is_quorum(&members, |id| near.iter().any(|&n| id_of(n) == id))
+        reachable.iter().all(|&a| servers.iter().all(|&b| is_settled(a, b)))
+            && is_quorum(&members, |id| reachable.iter().any(|&n| id_of(n) == id))
     }
 
     /// Returns the time after a fault in which a group must serve again.

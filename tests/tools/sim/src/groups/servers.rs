@@ -25,9 +25,12 @@ impl Cluster {
         let transport = self.transport(n, process).await?;
         let mut config = self.node_config(n);
         let scrub_every = if self.options.is_short { config.scrub_every } else { Duration::ZERO };
-        let (snapshot_after, release) = (config.snapshot_after_entries, self.release(n));
+        let snapshot_after = config.snapshot_after_entries;
+        let release = self.release(n);
         config.snapshot_after_entries = snapshot_after.min(MAX_CATALOG_ENTRIES);
-        let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
+
+        let cluster = Arc::clone(self);
+        let runtime = Arc::clone(process);
         let mut builder = Host::builder(Arc::clone(process))
             .data_dir(self.data_dir(n))
             .store_config(self.store_config())
@@ -37,20 +40,25 @@ impl Cluster {
         if self.is_single(n) {
             builder = builder.single_server();
         }
+
+        // Each creation of a group has its own kind, which connects its replicas to its checker.
         for creation in 0..MAX_CREATIONS {
-            let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
+            let cluster = Arc::clone(self);
+            let runtime = Arc::clone(process);
             let name = creation.to_string();
+            let is_small = self.options.has_small_groups && creation % 2 == 1;
             let kind = Kind::state_machine(name, |_, _| Box::new(Registers::default()))
-                .replicas(if self.options.has_small_groups && creation % 2 == 1 { 2 } else { 3 })
+                .replicas(if is_small { 2 } else { 3 })
                 .configure(move |config| {
-                    (config.snapshot_after_entries, config.application_version) =
-                        (snapshot_after, release);
-                    // Each pass wakes a group, and some checks need a long sleep.
+                    config.snapshot_after_entries = snapshot_after;
+                    config.application_version = release;
+                    // Each pass of scrubbing wakes a group, and some checks need a long sleep.
                     config.scrub_every = scrub_every;
                 })
                 .wrap_parts(move |parts| cluster.watch_replica(n, &runtime, creation, parts));
             builder = builder.kind(kind);
         }
+
         let host = builder.kind(self.broken_kind(n, scrub_every)).start().await?;
         let raft = host.raft().clone();
         self.groups.lock().hosts.insert(n, host);
@@ -74,13 +82,17 @@ impl Cluster {
     ) -> Parts {
         let group = self.groups.created(creation).expect("an operator has created the group");
         let id = parts.config.id.expect("the id of a replica is chosen before it starts");
-        let (cluster, registers) = (group.cluster, Registers::default());
+        let cluster = group.cluster;
+        let registers = Registers::default();
         cluster.open_replica(n, id, registers.clone());
         cluster.checker.note(|| format!("server {n} opens replica {id}"));
+
         let volume = self.groups.lock().volumes.entry(id).or_default().clone();
         cluster.replace_volume(n, volume);
         cluster.set_release(n, self.release(n));
-        let (id, durable) = (OwnId::fixed(id), cluster.open_durable(n, &registers));
+
+        let id = OwnId::fixed(id);
+        let durable = cluster.open_durable(n, &registers);
         let machine = cluster.watch_machine(n, process, &id, (Box::new(registers), durable));
         cluster.watch_parts(n, process, &id, Parts { state_machine: Box::new(machine), ..parts })
     }

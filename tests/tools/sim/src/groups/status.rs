@@ -21,7 +21,7 @@ impl Cluster {
             for n in self.options.servers() {
                 cluster.copy_disk_failure(n, self.disk_failed(n));
             }
-            // Before the handles of replicas that have ended are replaced.
+            // Check the replicas that have ended before their handles are replaced.
             cluster.observe_status();
             for (n, host) in &hosts {
                 cluster.update_replica(*n, host.group(group.id()).ok());
@@ -43,15 +43,16 @@ impl Cluster {
         let hosts = self.groups.hosts();
         let statuses: Vec<GroupStatus> = hosts.iter().flat_map(|(_, host)| host.groups()).collect();
         let listed: Vec<Group> =
-            statuses.iter().filter_map(|one| self.groups.of_status(one)).collect();
+            statuses.iter().filter_map(|status| self.groups.of_status(status)).collect();
+
         let is_known = hosts.len() == self.numbers(|state| state != State::Absent).len();
         let may_begin = self.operators.load(Ordering::Relaxed) > 0;
-        let mut all = self.groups.all();
-        all.retain(|group| {
-            let is_listed = listed.iter().any(|one| Arc::ptr_eq(&one.cluster, &group.cluster));
-            is_listed || !is_known || may_begin && !group.is_ending()
+        let mut groups = self.groups.all();
+        groups.retain(|group| {
+            let is_listed = listed.iter().any(|known| Arc::ptr_eq(&known.cluster, &group.cluster));
+            is_listed || !is_known || (may_begin && !group.is_ending())
         });
-        all
+        groups
     }
 
     /// Returns a random group, or this cluster if the servers have no others.
@@ -61,7 +62,8 @@ impl Cluster {
         }
         let groups = self.current_groups();
         let pick = usize::try_from(self.sim.process(0).random() >> 1).unwrap_or(0);
-        Some(Arc::clone(&groups.get(pick.checked_rem(groups.len())?)?.cluster))
+        let index = pick.checked_rem(groups.len())?;
+        Some(Arc::clone(&groups[index].cluster))
     }
 
     /// Returns the first server from `n` on that has ever had a node of this group.
@@ -76,6 +78,7 @@ impl Cluster {
         if hosts.len() < self.numbers(|state| state != State::Absent).len() {
             return Err(format!("only {} servers are up", hosts.len()));
         }
+
         let mut agreed = None;
         for (n, host) in &hosts {
             let groups = host.groups();
@@ -91,6 +94,7 @@ impl Cluster {
                 }
             }
         }
+
         let statuses = agreed.unwrap_or_default();
         statuses.iter().map(|status| self.agreed_group(status)).collect()
     }
@@ -138,6 +142,7 @@ impl Cluster {
             .filter(|group| group.cluster.state(n) == State::Up)
             .map(|group| group.cluster.id(n).to_string().replace('-', ""))
             .collect();
+
         let is_left = |name: &String| {
             let is_catalog = name.starts_with(CATALOG_KEY) || name == "lock";
             !is_catalog && !present.iter().any(|key| name.starts_with(key.as_str()))
@@ -151,7 +156,7 @@ impl Cluster {
         self.log_segments(n).iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Returns the names and lengths of those files.
+    /// Returns the names and lengths of the files of a server's log.
     pub(crate) fn log_segments(&self, n: u64) -> Vec<(String, u64)> {
         let [log, _] = self.directories(n, &self.sim.process(n));
         log.list().now_or_never().and_then(Result::ok).unwrap_or_default()

@@ -9,7 +9,8 @@ use crate::cluster::Cluster;
 impl Cluster {
     /// Returns the counters and situations of the run.
     pub(crate) fn totals(&self) -> (Counts, BTreeMap<&'static str, u64>) {
-        let (mut counts, mut sometimes) = (self.checker.counts(), self.checker.all_sometimes());
+        let mut counts = self.checker.counts();
+        let mut sometimes = self.checker.all_sometimes();
         let crashes = counts.crashes;
         for Group { cluster, .. } in self.groups.all() {
             counts.add(&cluster.checker.counts());
@@ -26,14 +27,14 @@ impl Cluster {
     pub(crate) fn take_trace(&self) -> Vec<String> {
         let mut lines = self.checker.take_trace();
         for Group { number, cluster, .. } in self.groups.all() {
-            let own = cluster.checker.take_trace().into_iter();
-            lines.extend(own.map(|line| {
+            for line in cluster.checker.take_trace() {
                 let (time, rest) = line.split_at(TIME_LEN);
-                format!("{time} group {number}:{rest}")
-            }));
+                lines.push(format!("{time} group {number}:{rest}"));
+            }
         }
+
         if !self.groups.all().is_empty() {
-            lines.sort_by(|one, other| one[..TIME_LEN].cmp(&other[..TIME_LEN]));
+            lines.sort_by(|a, b| a[..TIME_LEN].cmp(&b[..TIME_LEN]));
         }
         lines.into_iter().map(|line| self.links.directory.with_labels(line)).collect()
     }

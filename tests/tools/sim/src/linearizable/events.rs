@@ -23,9 +23,9 @@ pub(super) struct Events {
 impl Events {
     pub(super) fn new(steps: &[Step]) -> Self {
         let n = steps.len();
-        let calls = steps.iter().enumerate().map(|(at, step)| (step.call, false, at));
+        let calls = steps.iter().enumerate().map(|(index, step)| (step.call, false, index));
         let ends = steps.iter().enumerate();
-        let ends = ends.filter_map(|(at, step)| step.end.map(|end| (end, true, n + at)));
+        let ends = ends.filter_map(|(index, step)| step.end.map(|end| (end, true, n + index)));
         // Calls precede returns at the same moment, because operations whose order is not known are
         // concurrent.
         let mut order: Vec<_> = calls.chain(ends).collect();

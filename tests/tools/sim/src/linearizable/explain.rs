@@ -2,7 +2,7 @@
 
 use crate::history::{History, Operation, Outcome};
 
-use super::register::{Need, Register, Step};
+use super::register::{EMPTY, Need, Register, Step};
 use super::search::{Progress, Search};
 use super::{Budget, Counterexample};
 
@@ -19,17 +19,19 @@ pub(super) fn explain(
     budget: Budget,
 ) -> Counterexample {
     let steps = shrink(register, budget);
-    let all = history.operations();
-    let mut operations: Vec<Operation> = steps.iter().map(|step| all[step.source]).collect();
-    let on_key = || all.iter().filter(|operation| operation.request.key == key);
+    let recorded = history.operations();
+    let mut operations: Vec<Operation> = steps.iter().map(|step| recorded[step.source]).collect();
+
+    let on_key = || recorded.iter().filter(|operation| operation.request.key == key);
     let not_applied = |operation: &&Operation| {
         // An empty register does not prove a particular delete.
-        let left = operation.request.call.leaves().filter(Option::is_some);
-        let seen = |other: &Operation| left.is_some() && other.previous_value() == left;
+        let written = operation.request.call.leaves().filter(Option::is_some);
+        let seen = |other: &Operation| written.is_some() && other.previous_value() == written;
         matches!(operation.outcome, Outcome::NotApplied { .. }) && operations.iter().any(seen)
     };
     let seen_nevertheless: Vec<Operation> = on_key().filter(not_applied).copied().collect();
     operations.extend(seen_nevertheless);
+
     operations.sort_by_key(|operation| operation.invoked);
     Counterexample { key, operations, out_of: on_key().count() }
 }
@@ -43,22 +45,25 @@ pub(super) enum Part {
     Value(usize),
 }
 
-/// Delta debugging: removes halves, quarters and so on.
+/// Returns few steps that are still not linearizable. Uses delta debugging: it tries to remove
+/// halves of the parts, then quarters, and so on, until the budget is exhausted.
 fn shrink(register: &Register, mut budget: Budget) -> Vec<Step> {
     let mut parts = parts(register);
     let mut best = register.clone();
     let mut size = parts.len();
     while size > 1 {
         size = size.div_ceil(2);
-        let mut at = 0;
-        while at < parts.len() {
-            let end = parts.len().min(at + size);
-            let fewer: Vec<Part> = parts[..at].iter().chain(&parts[end..]).copied().collect();
+        let mut start = 0;
+        while start < parts.len() {
+            let end = parts.len().min(start + size);
+            let fewer: Vec<Part> = parts[..start].iter().chain(&parts[end..]).copied().collect();
             let rest = only(register, &fewer);
+
             // Building the register has a cost too.
             let cost = rest.steps.len() as u64 + 1;
             let Some(left) = budget.steps.checked_sub(cost) else { return best.steps };
             budget.steps = left;
+
             // A single attempt must not use the whole budget.
             let slice = budget.steps / MIN_ATTEMPTS;
             let mut search = Search::new(rest.clone());
@@ -67,7 +72,7 @@ fn shrink(register: &Register, mut budget: Budget) -> Vec<Step> {
                 parts = fewer;
                 best = rest;
             } else {
-                at = end;
+                start = end;
             }
         }
     }
@@ -77,7 +82,7 @@ fn shrink(register: &Register, mut budget: Budget) -> Vec<Step> {
 /// Returns all parts that can be removed.
 pub(super) fn parts(register: &Register) -> Vec<Part> {
     let steps = register.steps.iter().enumerate();
-    let idle = steps.filter(|(_, step)| step.set.is_none()).map(|(at, _)| Part::Step(at));
+    let idle = steps.filter(|(_, step)| step.set.is_none()).map(|(index, _)| Part::Step(index));
     (0..register.values).map(Part::Value).chain(idle).collect()
 }
 
@@ -87,13 +92,14 @@ pub(super) fn only(register: &Register, parts: &[Part]) -> Register {
     let mut idle = vec![false; register.steps.len()];
     for part in parts {
         match *part {
-            Part::Step(at) => idle[at] = true,
+            Part::Step(index) => idle[index] = true,
             Part::Value(value) => values[value] = true,
         }
     }
+
     let whole = values.iter().all(|kept| *kept);
-    let reduce = |(at, step): (usize, &Step)| {
-        let kept = step.set.map_or(idle[at], |value| values[value]);
+    let reduce = |(index, step): (usize, &Step)| {
+        let kept = step.set.map_or(idle[index], |value| values[value]);
         let need = match step.need {
             // Without this value, the previous value of a write is unknown, and a read of it is
             // removed.
@@ -102,8 +108,12 @@ pub(super) fn only(register: &Register, parts: &[Part]) -> Register {
             Need::Other(_) if !whole => None,
             need => Some(need),
         };
-        need.filter(|_| kept).map(|need| Step { need, ..*step })
+        if !kept {
+            return None;
+        }
+        Some(Step { need: need?, ..*step })
     };
+
     let mut steps: Vec<Step> = register.steps.iter().enumerate().filter_map(reduce).collect();
     if !whole {
         drop_idle_deletes(&mut steps);
@@ -114,21 +124,17 @@ pub(super) fn only(register: &Register, parts: &[Part]) -> Register {
 /// Removes deletes without an observable effect: those that ended before the first write, and those
 /// that began after the last operation that found the register empty.
 fn drop_idle_deletes(steps: &mut Vec<Step>) {
-    let writes = steps.iter().filter(|step| step.set.is_some_and(|value| value != 0));
+    let writes = steps.iter().filter(|step| step.set.is_some_and(|value| value != EMPTY));
     let first_write = writes.map(|step| step.call).min();
-    let observations = steps.iter().filter(|step| step.need == Need::Equal(0));
-    // An operation without an end counts as the last one.
-    let last_observation =
-        observations.map(|step| step.end.map_or((true, None), |end| (false, Some(end))));
-    let last_observation = last_observation.max();
+    let observations = || steps.iter().filter(|step| step.need == Need::Equal(EMPTY));
+    // An observation without an end may follow any delete.
+    let have_all_ended = observations().all(|step| step.end.is_some());
+    let last_observation = observations().filter_map(|step| step.end).max();
+
     steps.retain(|step| {
         let early = step.end.is_some_and(|end| first_write.is_none_or(|write| end < write));
-        let late = match last_observation {
-            None => true,
-            Some((true, _)) => false,
-            Some((false, end)) => end < Some(step.call),
-        };
-        step.set != Some(0) || !(early || late)
+        let late = have_all_ended && last_observation.is_none_or(|end| end < step.call);
+        step.set != Some(EMPTY) || !(early || late)
     });
 }
 

@@ -21,6 +21,7 @@ pub fn check_log_order(history: &History) -> Result<(), Violation> {
     // Reads with the same index can be in any order. Sorted by invocation, none follows a read that
     // began after it has ended.
     order.sort_by_key(|placed| (placed.index, !placed.writes(), placed.operation.invoked));
+
     for pair in order.windows(2) {
         if pair[0].index == pair[1].index && pair[0].writes() && pair[1].writes() {
             return Err(Violation::SharedIndex {
@@ -29,8 +30,12 @@ pub fn check_log_order(history: &History) -> Result<(), Violation> {
             });
         }
     }
+
     let mut replay = Replay::new(history);
-    order.iter().try_for_each(|placed| replay.place(placed))
+    for placed in &order {
+        replay.place(placed)?;
+    }
+    Ok(())
 }
 
 /// The reason why the order of the log does not explain a history.
@@ -127,9 +132,10 @@ impl<'a> Replay<'a> {
     fn new(history: &'a History) -> Self {
         let mut unknown = BTreeMap::<_, Vec<&Operation>>::new();
         for operation in history.operations() {
-            let unplaced = operation.outcome == Outcome::Unknown;
-            if let Some(left) = operation.request.call.leaves().filter(|_| unplaced) {
-                unknown.entry((operation.request.key, left)).or_default().push(operation);
+            if operation.outcome == Outcome::Unknown
+                && let Some(value) = operation.request.call.leaves()
+            {
+                unknown.entry((operation.request.key, value)).or_default().push(operation);
             }
         }
         for writes in unknown.values_mut() {
@@ -138,11 +144,13 @@ impl<'a> Replay<'a> {
         Self { state: BTreeMap::new(), newest: None, unknown }
     }
 
+    /// Executes the next operation of the log, and checks its response and its real-time order.
     fn place(&mut self, placed: &PlacedOperation<'a>) -> Result<(), Violation> {
         let key = placed.operation.request.key;
         if let Some(needed) = placed.operation.previous_value() {
             self.place_unknown_writes(key, needed);
         }
+
         let state = self.state(key);
         if !placed.fits(state) {
             return Err(Violation::Response { operation: Box::new(*placed.operation), state });
@@ -161,8 +169,8 @@ impl<'a> Replay<'a> {
     fn place_unknown_writes(&mut self, key: u64, mut needed: Option<u64>) {
         let mut chain = Vec::new();
         while self.state(key) != needed {
-            let found = self.unknown.get_mut(&(key, needed)).and_then(Vec::pop);
-            let Some(operation) = found else { return };
+            let write = self.unknown.get_mut(&(key, needed)).and_then(Vec::pop);
+            let Some(operation) = write else { return };
             chain.push(operation);
             let Call::CompareAndSet { expected, .. } = operation.request.call else { break };
             needed = expected;
@@ -178,8 +186,8 @@ impl<'a> Replay<'a> {
             Call::CompareAndSet { expected, .. } => expected == state,
             Call::Delete | Call::Read | Call::Write { .. } => true,
         };
-        if let Some(left) = operation.request.call.leaves().filter(|_| changes) {
-            self.state.insert(operation.request.key, left);
+        if changes && let Some(value) = operation.request.call.leaves() {
+            self.state.insert(operation.request.key, value);
         }
         if self.newest.is_none_or(|newest| newest.invoked < operation.invoked) {
             self.newest = Some(operation);

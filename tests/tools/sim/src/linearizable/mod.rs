@@ -42,16 +42,20 @@ pub fn check(history: &History, budget: Budget) -> CheckResult {
     let registers = Register::all(history);
     let searches = registers.iter().map(|(key, register)| (*key, Search::new(register.clone())));
     let mut open: Vec<(u64, Search)> = searches.collect();
+
     while !open.is_empty() {
-        let (steps_before, keys_before) = (budget.steps, open.len());
+        let steps_before = budget.steps;
+        let keys_before = open.len();
         open = match continue_searches(open, &mut budget) {
             Ok(still_open) => still_open,
-            Err(bad) => {
-                let found = explain::explain(history, bad, &registers[&bad], budget);
-                return CheckResult::NotLinearizable(found);
+            Err(key) => {
+                let counterexample = explain::explain(history, key, &registers[&key], budget);
+                return CheckResult::NotLinearizable(counterexample);
             }
         };
-        if budget.steps == steps_before && open.len() == keys_before {
+
+        let is_stuck = budget.steps == steps_before && open.len() == keys_before;
+        if is_stuck {
             let limit = if budget.steps == 0 { Limit::Steps } else { Limit::Memory };
             let keys = open.into_iter().map(|(key, _)| key).collect();
             return CheckResult::Unknown(Undecided { keys, limit });
@@ -135,7 +139,10 @@ impl fmt::Display for Counterexample {
             "no order explains the operations on key {key}, such as these {shown} of \
              {out_of}:"
         )?;
-        operations.iter().try_for_each(|operation| write!(f, "\n  {operation}"))
+        for operation in operations {
+            write!(f, "\n  {operation}")?;
+        }
+        Ok(())
     }
 }
 

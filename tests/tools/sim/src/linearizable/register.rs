@@ -41,7 +41,7 @@ impl Register {
         for (source, operation) in history.operations().iter().enumerate() {
             let (register, names) = registers.entry(operation.request.key).or_default();
             let name = |value: Option<u64>| {
-                let Some(value) = value else { return 0 };
+                let Some(value) = value else { return EMPTY };
                 let fresh = names.len() + 1;
                 *names.entry(value).or_insert(fresh)
             };
@@ -84,35 +84,42 @@ impl Default for Register {
     }
 }
 
+/// Converts the operation at position `source` of the history to a step. Returns `None` if it can
+/// neither change nor constrain the register. `number_of` maps each value to a small number.
 fn step(
     operation: &Operation,
     source: usize,
-    mut name: impl FnMut(Option<u64>) -> usize,
+    mut number_of: impl FnMut(Option<u64>) -> usize,
 ) -> Option<Step> {
     let (response, end) = match operation.outcome {
         Outcome::Done { at, response, .. } => (response, Some(at)),
         Outcome::NotApplied { .. } => return None,
+        Outcome::Unknown if operation.request.call == Call::Read => return None,
         // A compare-and-set with an unknown outcome that changes nothing is equivalent to one that
         // never took effect.
-        Outcome::Unknown if operation.request.call == Call::Read => return None,
         Outcome::Unknown => (Response::Applied, None),
     };
-    let found = match response {
+
+    // Derive the value that the register must have had, and the value that the operation leaves.
+    let observed = match response {
         Response::Applied | Response::Refused => Need::Any,
-        Response::Found { value } => Need::Equal(name(value)),
+        Response::Found { value } => Need::Equal(number_of(value)),
     };
     let (need, set) = match operation.request.call {
         Call::CompareAndSet { expected, value } => match response {
-            Response::Applied => (Need::Equal(name(expected)), Some(name(Some(value)))),
+            Response::Applied => (Need::Equal(number_of(expected)), Some(number_of(Some(value)))),
             Response::Found { value: previous_value } if previous_value == expected => {
-                (found, Some(name(Some(value))))
+                (observed, Some(number_of(Some(value))))
             }
-            Response::Found { .. } => (found, None),
-            Response::Refused => (Need::Other(name(expected)), None),
+            Response::Found { .. } => (observed, None),
+            Response::Refused => (Need::Other(number_of(expected)), None),
         },
-        Call::Delete => (found, Some(0)),
-        Call::Read => (found, None),
-        Call::Write { value } => (found, Some(name(Some(value)))),
+        Call::Delete => (observed, Some(EMPTY)),
+        Call::Read => (observed, None),
+        Call::Write { value } => (observed, Some(number_of(Some(value)))),
     };
     Some(Step { call: operation.invoked, end, need, set, source })
 }
+
+/// The number of the value that an empty register has.
+pub(super) const EMPTY: usize = 0;

@@ -70,11 +70,13 @@ impl Search {
         register.drop_unobserved_writes();
         let has_rejections = register.has_rejections();
         let contradiction = zones::contradict(&register);
+
         let steps = register.steps;
         let mut left = vec![Left::default(); register.values];
         for step in &steps {
             count(&mut left, step, |number| *number += 1);
         }
+
         let events = Events::new(&steps);
         let cursor = events.first();
         let open = steps.iter().filter(|step| step.end.is_some()).count();
@@ -99,6 +101,7 @@ impl Search {
         if self.contradiction {
             return Progress::NotLinearizable;
         }
+
         let reserve = budget.saturating_sub(slice);
         while self.open > 0 {
             if *budget == reserve {
@@ -107,14 +110,19 @@ impl Search {
             if !self.visited.reserve(memory_bytes) {
                 return Progress::OutOfMemory;
             }
+
             *budget -= 1;
-            let turn = match self.events.at(self.cursor) {
+            let action = match self.events.at(self.cursor) {
                 Event::Call(step) => self.take(step),
                 Event::End | Event::Return => Action::Backtrack,
             };
-            match turn {
-                Action::Backtrack if !self.back() => return Progress::NotLinearizable,
-                Action::Backtrack => {}
+            match action {
+                Action::Backtrack => {
+                    let has_alternative = self.back();
+                    if !has_alternative {
+                        return Progress::NotLinearizable;
+                    }
+                }
                 Action::Skip => self.cursor = self.events.after(self.cursor),
                 Action::Take => self.cursor = self.events.first(),
             }
@@ -122,40 +130,50 @@ impl Search {
         Progress::Linearizable
     }
 
-    /// Executes the step `at` next, if this can lead to a new state.
-    fn take(&mut self, at: usize) -> Action {
-        let step = self.steps[at];
-        let true_here = match step.need {
+    /// Executes the step `index` next, if this can lead to a new state. Returns how the search
+    /// continues.
+    fn take(&mut self, index: usize) -> Action {
+        let step = self.steps[index];
+        let is_response_correct = match step.need {
             Need::Any => true,
             Need::Equal(value) => self.state == value,
             Need::Other(value) => self.state != value,
         };
-        if !true_here {
+        if !is_response_correct {
             return Action::Skip;
         }
+
+        // Remove the step from the remaining ones on trial, to see what they could still observe.
         let before = self.visible_value(self.state);
         count(&mut self.left, &step, |number| *number -= 1);
         let state = step.set.unwrap_or(self.state);
         let after = self.visible_value(state);
         let left = self.left[self.state];
-        let lost = state != self.state && left.needs > 0 && left.writers == 0;
+        let loses_needed_value = state != self.state && left.needs > 0 && left.writers == 0;
         // A change between two values that no remaining step mentions matters only to a rejected
         // compare-and-set, which such a write may explain later.
         let idle =
             step.set.is_none() || (before == after && after.is_none() && !self.has_rejections);
         let forced = idle && step.end.is_some();
         let useless = before == after && step.end.is_none();
-        let taken = self.taken ^ spread(at as u64);
-        let situation = taken ^ spread(after.map_or(!0, |value| !1 - value as u64));
-        if lost || useless || !self.visited.insert(situation) {
+
+        // Undo the trial if it is a dead end, or leads to a state that was visited before.
+        let taken = self.taken ^ spread(index as u64);
+        // Values count down from the maximum, so that they differ from the indexes of steps.
+        let value_code = after.map_or(u64::MAX, |value| u64::MAX - 1 - value as u64);
+        let fingerprint = taken ^ spread(value_code);
+        if loses_needed_value || useless || !self.visited.insert(fingerprint) {
             count(&mut self.left, &step, |number| *number += 1);
             return if forced { Action::Backtrack } else { Action::Skip };
         }
-        self.path.push(Frame { step: at, state: self.state, forced });
-        self.events.take(at);
+
+        self.path.push(Frame { step: index, state: self.state, forced });
+        self.events.take(index);
         self.state = state;
         self.taken = taken;
-        self.open -= usize::from(step.end.is_some());
+        if step.end.is_some() {
+            self.open -= 1;
+        }
         Action::Take
     }
 
@@ -167,7 +185,9 @@ impl Search {
             self.events.put_back(frame.step);
             self.state = frame.state;
             self.taken ^= spread(frame.step as u64);
-            self.open += usize::from(step.end.is_some());
+            if step.end.is_some() {
+                self.open += 1;
+            }
             count(&mut self.left, step, |number| *number += 1);
             if !frame.forced {
                 self.cursor = self.events.after(frame.step);

@@ -22,6 +22,7 @@ impl VisitedSet {
         if (self.table.len() + doubled).saturating_mul(size_of::<u128>()) > bytes {
             return false;
         }
+
         let old = std::mem::replace(&mut self.table, vec![0; doubled]);
         self.len = 0;
         for fingerprint in old.into_iter().filter(|fingerprint| *fingerprint != 0) {

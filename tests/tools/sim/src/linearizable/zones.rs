@@ -28,22 +28,29 @@ pub(super) fn contradict(register: &Register) -> bool {
             values[value].include(step);
         }
     }
-    // The register is empty at first, without a write.
+
+    // A required value must have a write. Value 0 is exempt: the register is empty at first.
     let values = &values[1..];
     if values.iter().any(|value| value.needed && value.writers == 0) {
         return true;
     }
+
+    // No operation can have seen a value before its only write began.
     let once = values.iter().filter(|value| value.writers == 1);
     let spans: Vec<_> = once.filter_map(Value::span).collect();
     if spans.iter().any(|span| span.first_end < span.written) {
         return true;
     }
+
+    // Zones must not overlap.
     let (mut zones, moments): (Vec<Span>, Vec<Span>) =
         spans.into_iter().partition(|span| span.first_end < span.last_call);
     zones.sort_by_key(|span| span.first_end);
     if zones.windows(2).any(|pair| pair[1].first_end < pair[0].last_call) {
         return true;
     }
+
+    // The interval of any other value must not be inside a zone.
     moments.iter().any(|span| {
         let begun = zones.partition_point(|zone| zone.first_end < span.last_call);
         begun > 0 && span.first_end < zones[begun - 1].last_call
@@ -72,7 +79,7 @@ impl Value {
     fn include(&mut self, step: &Step) {
         if let Some(end) = step.end {
             self.last_call = self.last_call.max(Some(step.call));
-            self.first_end = self.first_end.into_iter().chain([end]).min();
+            self.first_end = Some(self.first_end.map_or(end, |first| first.min(end)));
         }
     }
 
