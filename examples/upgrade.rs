@@ -11,12 +11,10 @@
 //!
 //! Each server can return to release 1 until all of them run release 2.
 
-#[path = "common/signals.rs"]
-mod signals;
-
 use std::{env, time::Duration};
 
 use kontiki::{Chain, LogId, Node, ProposeError, State, runtime::Smol};
+use kontiki_examples::signals;
 use kontiki_transport_tcp::Tcp;
 use serde::{Deserialize, Serialize};
 

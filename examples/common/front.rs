@@ -6,25 +6,23 @@ use async_trait::async_trait;
 use http::{Request, Response, StatusCode};
 use kontiki::http::{Body, Handler};
 
-use crate::service::Service;
-
 /// The handler of the HTTP server. The server starts before the node, because a transport over HTTP
 /// needs its address.
 #[derive(Default)]
-pub(crate) struct Front {
+pub struct Front {
     peers: OnceLock<Arc<dyn Handler>>,
-    service: OnceLock<Service>,
+    service: OnceLock<Box<dyn Handler>>,
 }
 
 impl Front {
     /// Serves the requests of other servers at `/raft` from now on.
-    pub(crate) fn serve_peers(&self, peers: Arc<dyn Handler>) {
+    pub fn serve_peers(&self, peers: Arc<dyn Handler>) {
         let _ = self.peers.set(peers);
     }
 
     /// Serves all other requests from now on.
-    pub(crate) fn serve(&self, service: Service) {
-        let _ = self.service.set(service);
+    pub fn serve(&self, service: impl Handler) {
+        let _ = self.service.set(Box::new(service));
     }
 }
 

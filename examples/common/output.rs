@@ -7,15 +7,16 @@ use std::process::ExitCode;
 
 use kontiki::Chain;
 
-pub(crate) type Failure = Box<dyn Error + Send + Sync>;
+/// Any error that ends an example.
+pub type Failure = Box<dyn Error + Send + Sync>;
 
 /// Prints a line. Unlike `println!`, does not stop the server if the output is closed.
-pub(crate) fn say(line: impl Display) {
+pub fn say(line: impl Display) {
     let _ = writeln!(stdout(), "{line}");
 }
 
 /// Prints an error and its causes on one line. Returns the exit code.
-pub(crate) fn fail(program: &str, error: &(dyn Error + 'static)) -> ExitCode {
+pub fn fail(program: &str, error: &(dyn Error + 'static)) -> ExitCode {
     eprintln!("{program}: {}", Chain(error));
     ExitCode::FAILURE
 }

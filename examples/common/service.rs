@@ -13,15 +13,18 @@ use kontiki::{Chain, Freshness, Node, Outcome, ProposeError, ReadError};
 use percent_encoding::NON_ALPHANUMERIC;
 use serde_json::json;
 
-use crate::store::{Command, Condition, Hex, Store, StoreResponse};
+use crate::store::{Command, Condition, DefaultMap, Hex, Map, Store, StoreResponse};
 
-pub(crate) struct Service {
-    pub(crate) node: Node<Store>,
-    pub(crate) operator: Arc<OperatorApi>,
+/// The HTTP interface of one node.
+pub struct Service<M: Map = DefaultMap> {
+    /// The node that serves `/kv`.
+    pub node: Node<Store<M>>,
+    /// The handler of all other paths.
+    pub operator: Arc<OperatorApi>,
 }
 
 #[async_trait]
-impl Handler for Service {
+impl<M: Map> Handler for Service<M> {
     async fn handle(&self, request: Request<Body>) -> Response<Body> {
         let path = request.uri().path();
         if path == "/kv" || path.starts_with("/kv/") {
@@ -33,7 +36,7 @@ impl Handler for Service {
 
 type KvResult = Result<Response<Body>, Response<Body>>;
 
-impl Service {
+impl<M: Map> Service<M> {
     async fn kv(&self, request: Request<Body>) -> KvResult {
         let (head, body) = request.into_parts();
         let query = Query::parse(head.uri.query().unwrap_or_default());
@@ -49,7 +52,7 @@ impl Service {
 
     async fn list(&self, query: &Query) -> KvResult {
         let prefix = query.value("prefix").unwrap_or_default();
-        let keys = |store: &Store| store.keys(&prefix).map(display_key).collect::<Vec<String>>();
+        let keys = |store: &Store<M>| store.keys(&prefix).map(display_key).collect::<Vec<String>>();
         let keys = self.node.read_with(query.freshness().map_err(bad_request)?, keys).await;
         let keys = keys.map_err(|error| read_error(&error))?;
         Ok(reply(StatusCode::OK, &json!(keys)))
@@ -58,13 +61,14 @@ impl Service {
     /// Returns a value. With the parameter `index`, waits until the key has a higher index, as the
     /// blocking queries of Consul and Nomad do.
     async fn get(&self, key: &[u8], query: &Query) -> KvResult {
-        let value = |store: &Store| (store.value(key).cloned(), store.index(key), store.applied());
+        let value =
+            |store: &Store<M>| (store.value(key).cloned(), store.index(key), store.applied());
         let freshness = query.freshness().map_err(bad_request)?;
         let read = match query.wait().map_err(bad_request)? {
             None => self.node.read_with(freshness, value).await,
             Some((index, timeout)) => {
                 let mut first = None;
-                let newer = |store: &Store| {
+                let newer = |store: &Store<M>| {
                     let first = first.get_or_insert_with(|| Arc::clone(&store.identity));
                     // The index of a restored key can be lower.
                     let is_replaced = !Arc::ptr_eq(first, &store.identity);
@@ -245,7 +249,7 @@ fn display_key(key: &[u8]) -> String {
 
 /// The maximum size of a command: a key, a value and possibly a value to compare with. Base-16 text
 /// doubles their length. The size of a request head limits the key and the value to compare with.
-pub(crate) const MAX_COMMAND_BYTES: usize = 2 * MAX_BODY_BYTES + (512 << 10);
+pub const MAX_COMMAND_BYTES: usize = 2 * MAX_BODY_BYTES + (512 << 10);
 const MAX_BODY_BYTES: usize = 1 << 20;
 /// How long a blocking query waits. These are the limits of Consul. Behind nginx or a load balancer
 /// of AWS, clients must pass a `wait` below 60 seconds, after which these proxies return 504.

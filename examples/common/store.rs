@@ -1,19 +1,18 @@
 //! The replicated map that `kv` and `three_nodes` serve.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki::LogId;
 use kontiki::typed::State;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-// Each program selects an ordered map. All of them have the same encoding.
-use super::Map;
 
 /// A map from bytes to bytes. Commands and snapshots contain them as base-16 text, because JSON
 /// cannot represent bytes compactly.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Store {
-    entries: Map<Hex, Stored>,
+pub struct Store<M = DefaultMap> {
+    entries: M,
     /// The log index of the last command, even if it changed nothing.
     #[serde(default)]
     applied: u64,
@@ -26,63 +25,93 @@ pub(crate) struct Store {
     pub(crate) identity: Arc<()>,
 }
 
+/// A value with its version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Stored {
-    pub(crate) value: Hex,
+pub struct Stored {
+    /// The bytes of the value.
+    pub value: Hex,
     /// The log index of the command that wrote the value.
-    pub(crate) index: u64,
+    pub index: u64,
 }
 
+/// A change of the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Command {
-    Delete { key: Hex },
-    Put { key: Hex, value: Hex, only_if: Option<Condition> },
+pub enum Command {
+    /// Removes a key.
+    Delete {
+        /// The key, which need not exist.
+        key: Hex,
+    },
+    /// Sets the value of a key.
+    Put {
+        /// The key, which need not exist.
+        key: Hex,
+        /// The new value.
+        value: Hex,
+        /// The condition of a compare-and-swap.
+        only_if: Option<Condition>,
+    },
 }
 
+/// What a compare-and-swap requires.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Condition {
+pub enum Condition {
     /// The key was last written at this index. 0 means that the key does not exist.
     Index(u64),
+    /// The key has this value.
     Value(Hex),
 }
 
+/// The result of a [`Command`].
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum StoreResponse {
+pub enum StoreResponse {
+    /// The command has succeeded.
     Done {
+        /// The log index of this command.
         index: u64,
     },
-    /// The comparison failed. `index` is the log index at which the key was last written, or 0.
-    /// `at` is the log index of this command.
+    /// The comparison failed.
     Conflict {
+        /// The log index at which the key was last written, or 0.
         index: u64,
+        /// The log index of this command.
         at: u64,
     },
 }
 
 impl Store {
-    pub(crate) fn value(&self, key: &[u8]) -> Option<&Stored> {
+    /// Creates an empty store with the default map.
+    pub fn new() -> Self {
+        Self::default()
+    }
+}
+
+impl<M: Map> Store<M> {
+    /// Returns the value of a key.
+    pub fn value(&self, key: &[u8]) -> Option<&Stored> {
         self.entries.get(&Hex(key.to_vec()))
     }
 
     /// Returns the log index of the last change of a key. A missing key has the index of the last
     /// deletion of any key, or a higher one if this server does not remember it. It is never 0.
-    pub(crate) fn index(&self, key: &[u8]) -> u64 {
+    pub fn index(&self, key: &[u8]) -> u64 {
         let missing = || self.deleted.unwrap_or(self.applied).max(1);
         self.value(key).map_or_else(missing, |stored| stored.index)
     }
 
     /// Returns the log index of the last applied command.
-    pub(crate) fn applied(&self) -> u64 {
+    pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    pub(crate) fn keys<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-        let from = self.entries.range(Hex(prefix.to_vec())..);
-        from.map(|(key, _)| &key.0[..]).take_while(move |key| key.starts_with(prefix))
+    /// Returns the keys that begin with `prefix`, in order.
+    pub fn keys<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        let keys = self.entries.keys_from(Hex(prefix.to_vec()));
+        keys.map(|key| &key.0[..]).take_while(move |key| key.starts_with(prefix))
     }
 }
 
-impl State for Store {
+impl<M: Map> State for Store<M> {
     type Command = Command;
     type Response = StoreResponse;
 
@@ -114,9 +143,45 @@ impl State for Store {
     }
 }
 
+/// The ordered map in a [`Store`]. All implementations must have the same encoding.
+pub trait Map: Clone + Default + DeserializeOwned + Serialize + Send + Sync + 'static {
+    /// Returns the value of a key.
+    fn get(&self, key: &Hex) -> Option<&Stored>;
+
+    /// Sets the value of a key.
+    fn insert(&mut self, key: Hex, value: Stored);
+
+    /// Removes a key, and returns its value.
+    fn remove(&mut self, key: &Hex) -> Option<Stored>;
+
+    /// Returns the keys from `first` on, in order.
+    fn keys_from(&self, first: Hex) -> impl Iterator<Item = &Hex>;
+}
+
+/// The map for small stores. The example `kv` has one that is faster to clone for a snapshot.
+pub type DefaultMap = BTreeMap<Hex, Stored>;
+
+impl Map for DefaultMap {
+    fn get(&self, key: &Hex) -> Option<&Stored> {
+        self.get(key)
+    }
+
+    fn insert(&mut self, key: Hex, value: Stored) {
+        self.insert(key, value);
+    }
+
+    fn remove(&mut self, key: &Hex) -> Option<Stored> {
+        self.remove(key)
+    }
+
+    fn keys_from(&self, first: Hex) -> impl Iterator<Item = &Hex> {
+        self.range(first..).map(|(key, _)| key)
+    }
+}
+
 /// Bytes that are serialized as base-16 text.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) struct Hex(pub(crate) Vec<u8>);
+pub struct Hex(pub Vec<u8>);
 
 impl Serialize for Hex {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {

@@ -3,12 +3,11 @@
 use std::net::ToSocketAddrs as _;
 use std::sync::OnceLock;
 
+use kontiki_examples::output::Failure;
 use kontiki_transport_grpc::Grpc;
 use tokio::runtime::Runtime;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-
-use crate::output::Failure;
 
 /// Starts the server at the first call, and returns the transport that it serves. It runs until the
 /// process ends, because a node that was removed starts again.

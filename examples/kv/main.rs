@@ -26,19 +26,10 @@
 //! curl -i '127.0.0.1:4646/kv/greeting?index=7&wait=30s'
 //! ```
 
-#[path = "../common/front.rs"]
-mod front;
 #[cfg(feature = "grpc")]
 mod grpc;
+mod map;
 mod options;
-#[path = "../common/output.rs"]
-mod output;
-#[path = "../common/service.rs"]
-mod service;
-#[path = "../common/signals.rs"]
-mod signals;
-#[path = "../common/store.rs"]
-mod store;
 
 use std::mem::discriminant;
 use std::path::{Path, PathBuf};
@@ -60,19 +51,17 @@ use kontiki::{
     Chain, Config, EventKind, Events, JoinError, JoinPolicy, LostDiskStep, Member, Node, Raft,
     recovery,
 };
+use kontiki_examples::front::Front;
+use kontiki_examples::output::{self, Failure, say};
+use kontiki_examples::service::{MAX_COMMAND_BYTES, Service};
+use kontiki_examples::signals;
+use kontiki_examples::store::Store;
 use kontiki_transport_http::Http;
 use kontiki_transport_quic::Quic;
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
-use self::front::Front;
-use self::output::{Failure, say};
-use self::service::{MAX_COMMAND_BYTES, Service};
-use self::store::Store;
-
-/// The map of the store. Commands wait while the state is cloned for a snapshot. A persistent map
-/// shares its data with its clones, so that takes no time, however many keys it has.
-type Map<K, V> = imbl::OrdMap<K, V>;
+use self::map::PersistentMap;
 
 /// A replicated key-value server.
 #[derive(Parser)]
@@ -291,7 +280,7 @@ async fn node<R>(
     runtime: &R,
     options: &Options,
     transport: Box<dyn Bind>,
-) -> Result<Node<Store>, Failure>
+) -> Result<Node<Store<PersistentMap>>, Failure>
 where
     R: Runtime + Net + Clone,
 {

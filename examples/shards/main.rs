@@ -8,8 +8,6 @@
 //! Almost every program needs only one group. The page `groups` of the guide explains why.
 
 mod servers;
-#[path = "../common/signals.rs"]
-mod signals;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,6 +17,7 @@ use futures::future::{try_join, try_join_all};
 use kontiki::host::{GroupError, Host};
 use kontiki::runtime::{Runtime as _, Smol};
 use kontiki::{Error, GroupId, LogId, Node, NodeId, State};
+use kontiki_examples::signals;
 
 use self::servers::{Servers, retry};
 

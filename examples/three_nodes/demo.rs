@@ -2,9 +2,9 @@
 
 use kontiki::Status;
 use kontiki::runtime::{Runtime as _, Smol};
+use kontiki_examples::output::{Failure, say};
+use kontiki_examples::store::{Command, Hex, Store};
 
-use crate::output::{Failure, say};
-use crate::store::{Command, Hex, Store};
 use crate::{Cluster, table};
 
 pub(crate) async fn run(cluster: &mut Cluster) -> Result<(), Failure> {

@@ -2,13 +2,13 @@
 
 use kontiki::tls::Tls;
 use kontiki::transport::Bind;
+use kontiki_examples::output::Failure;
 use kontiki_transport_quic::Quic;
 use kontiki_transport_tcp::Tcp;
 use tempfile::TempDir;
 
 use crate::NodeSettings;
 use crate::certificates::Authority;
-use crate::output::Failure;
 
 pub(crate) struct Encrypted {
     certificates: TempDir,

@@ -1,14 +1,14 @@
 //! The transports between the nodes.
 
 use kontiki::transport::Bind;
+use kontiki_examples::front::Front;
+use kontiki_examples::output::Failure;
 use kontiki_transport_http::Http;
 use kontiki_transport_tcp::Tcp;
 
 use crate::NodeSettings;
 #[cfg(feature = "encryption")]
 use crate::encrypted::Encrypted;
-use crate::front::Front;
-use crate::output::Failure;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Transport {

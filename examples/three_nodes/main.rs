@@ -16,16 +16,6 @@
 #[cfg(feature = "encryption")]
 #[path = "../../cli/src/certificates.rs"]
 mod certificates;
-#[path = "../common/front.rs"]
-mod front;
-#[path = "../common/output.rs"]
-mod output;
-#[path = "../common/service.rs"]
-mod service;
-#[path = "../common/signals.rs"]
-mod signals;
-#[path = "../common/store.rs"]
-mod store;
 
 mod demo;
 #[cfg(feature = "encryption")]
@@ -36,7 +26,6 @@ mod process;
 #[cfg(not(feature = "encryption"))]
 mod recompile;
 
-use std::collections::BTreeMap as Map;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -47,14 +36,15 @@ use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 use kontiki::storage::FileStoreConfig;
 use kontiki::transport::Bound;
 use kontiki::{Member, Node, Raft, Role, Status};
+use kontiki_examples::front::Front;
+use kontiki_examples::output::{self, Failure, say};
+use kontiki_examples::service::{MAX_COMMAND_BYTES, Service};
+use kontiki_examples::signals;
+use kontiki_examples::store::Store;
 
-use self::front::Front;
 use self::link::Links;
 use self::options::Options;
-use self::output::{Failure, say};
 use self::process::Process;
-use self::service::{MAX_COMMAND_BYTES, Service};
-use self::store::Store;
 
 /// A running node.
 pub(crate) struct RunningNode {
@@ -256,7 +246,7 @@ impl Cluster {
         let peers: Vec<String> =
             self.settings.iter().map(|settings| settings.peer.clone()).collect();
         let settings = &mut self.settings[number];
-        let node = Node::builder(ports.process.clone(), Store::default())
+        let node = Node::builder(ports.process.clone(), Store::new())
             .data_dir(&settings.directory)
             .transport(ports.transport)
             .cluster(peers)

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::{env, io};
 
-use crate::output::Failure;
+use kontiki_examples::output::Failure;
 
 /// Compiles this program with the feature `encryption`, and runs it with the same arguments.
 /// Returns only if that fails.

@@ -5,11 +5,6 @@
 // Some helpers have users only in the second tier.
 #![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 
-#[path = "../../examples/common/service.rs"]
-mod service;
-#[path = "../../examples/common/store.rs"]
-mod store;
-
 mod backups;
 mod blocking;
 mod outcomes;
@@ -18,7 +13,6 @@ mod released_groups;
 mod released_witness;
 mod table;
 
-use std::collections::BTreeMap as Map;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,10 +24,9 @@ use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::{Sim, SimProcess};
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::{Config, GroupId, Member, Node, Parts, Raft, typed};
+use kontiki_examples::service::{MAX_COMMAND_BYTES, Service};
+use kontiki_examples::store::Store;
 use kontiki_transport_memory::Network;
-
-use self::service::{MAX_COMMAND_BYTES, Service};
-use self::store::Store;
 
 /// Three servers. Server 1 is the leader.
 pub(crate) struct Cluster {
@@ -68,7 +61,7 @@ impl Cluster {
             config.id = Some((n as u64).into());
             config.address = address(n);
             config.max_command_bytes = MAX_COMMAND_BYTES;
-            let (state_machine, store) = typed::machine(Store::default());
+            let (state_machine, store) = typed::machine(Store::new());
             let parts = Parts {
                 config,
                 group: GroupId::default(),

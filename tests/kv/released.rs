@@ -13,9 +13,8 @@ use kontiki::storage::{
     MemorySnapshotStore, SnapshotStore,
 };
 use kontiki::{Config, GroupId, Node, Parts, Raft, Role, recovery, typed};
+use kontiki_examples::store::{Command, Hex, Store};
 use kontiki_transport_memory::Network;
-
-use crate::store::{Command, Hex, Store};
 
 const COMMITS: [&str; 6] = ["3420978", "0b3a334", "de1bf6b", "276ef79", "96d5771", "a75416e"];
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,7 +56,7 @@ async fn start(
         min_snapshot_interval: Duration::ZERO,
         ..Config::default()
     };
-    let (state_machine, store) = typed::machine(Store::default());
+    let (state_machine, store) = typed::machine(Store::new());
     let (transport, group) = (network.endpoint(address), GroupId::default());
     let parts = Parts { config, group, runtime: process, transport, log, snapshots, state_machine };
     Node::new(Raft::start(parts).await.unwrap(), store)

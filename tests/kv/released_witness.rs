@@ -15,11 +15,11 @@ use kontiki::storage::{
 };
 use kontiki::witness::{MemoryWitness, Witness as _};
 use kontiki::{Node, StopReason, WitnessStatus};
+use kontiki_examples::store::Store;
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::released::{check, copy, folder, put};
-use crate::store::Store;
 
 const DATA: &str = "de1bf6b-witness";
 const OBJECT: &str = "e99ee774ef0d417b8d71747300b34675-8034acbed88aeabe";
@@ -48,7 +48,7 @@ fn with_pair<F: Future<Output = ()> + Send + 'static>(test: fn(Pair) -> F) {
 
 impl Pair {
     async fn start(&self, n: u64) -> Node<Store> {
-        let node = Node::builder(self.sim.process(n), Store::default()).data_dir("data");
+        let node = Node::builder(self.sim.process(n), Store::new()).data_dir("data");
         let node = node.name(format!("n{n}")).transport(Tcp::listen(format!("127.0.0.1:1710{n}")));
         node.store_config(SEGMENTS).witness(self.store.clone()).start().await.unwrap()
     }

@@ -1,6 +1,6 @@
 //! Everything that a log can contain has the same effect as on a server.
 
-use std::collections::{BTreeMap, BTreeMap as Map};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
@@ -9,15 +9,12 @@ use kontiki::runtime::Smol;
 use kontiki::transport::Bound;
 use kontiki::{Change, ClusterId, CommandId, LogId, Node, State, recovery, typed};
 use kontiki_conformance::{Rehearsal, RehearsalError, TestRuntime};
+use kontiki_examples::store::Store;
 use kontiki_transport_memory::Network;
 use serde::{Deserialize, Serialize};
 use smol::block_on;
 
 use super::{Server, Stock, TIMEOUT, contents, fast_forward, propose, small_files};
-
-#[path = "../../../examples/common/store.rs"]
-#[expect(dead_code, reason = "only its commands and snapshots are used")]
-mod store;
 
 fn tea(change: i64) -> (String, i64) {
     ("tea".to_owned(), change)
@@ -138,7 +135,7 @@ fn data_of_released_nodes_is_rehearsed() {
     for (commit, folder, commands) in earlier.into_iter().chain([("de1bf6b", "1", 10..=20)]) {
         let (server, data) = (Server::new(), released(commit).join(folder));
         let before = contents(&data);
-        let open = || typed::machine(store::Store::default()).0;
+        let open = || typed::machine(Store::new()).0;
         let rehearsal = Rehearsal::state_machine(Smol::new(), open, &data);
         let recorded = block_on(rehearsal.record(server.recording())).unwrap();
         assert!(commands.contains(&recorded.commands), "{commit}: {recorded}");

@@ -2,14 +2,12 @@
 //!
 //! `cargo run --bin tide`, then open `http://127.0.0.1:8080/ui/raft`.
 
-#[path = "../../../common/signals.rs"]
-mod signals;
-
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use futures::future::{Either, select};
 use futures::io::{AsyncRead, BufReader};
 use kontiki::http::{Body, Handler as _};
 use kontiki::operator::OperatorApi;
@@ -74,7 +72,11 @@ fn app(api: Arc<OperatorApi>) -> tide::Server<Arc<OperatorApi>> {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut shutdown = kontiki::shutdown_signal()?;
     let (node, api) = kontiki_frameworks::start(AsyncStd::new()).await?;
-    signals::until(&mut shutdown, app(api).listen("127.0.0.1:8080")).await.transpose()?;
+
+    let server = Box::pin(app(api).listen("127.0.0.1:8080"));
+    if let Either::Right((served, _)) = select(&mut shutdown, server).await {
+        served?;
+    }
     Ok(node.shutdown().await?)
 }
 

@@ -14,13 +14,13 @@ use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 use kontiki::runtime::Smol;
 use kontiki::storage::FileStoreConfig;
 use kontiki::{Config, Error, GroupId};
+use kontiki_examples::service::{MAX_COMMAND_BYTES, Service};
+use kontiki_examples::store::Store;
 use kontiki_transport_tcp::Tcp;
 use serde_json::json;
 
 use crate::kv::Client;
 use crate::server::Server;
-use crate::service::{MAX_COMMAND_BYTES, Service};
-use crate::store::Store;
 
 /// Creates the groups of a cluster.
 pub(crate) fn create_groups(server: &Server) -> Result<(), String> {
@@ -43,7 +43,7 @@ async fn serve(words: &[&str]) -> Result<(), Error> {
         .data_dir(required("--data")?)
         .transport(Tcp::listen(required("--peer")?))
         .name(required("--name")?)
-        .kind(Kind::new(KIND, |_| Store::default()).replicas(MAX_SERVERS))
+        .kind(Kind::new(KIND, |_| Store::new()).replicas(MAX_SERVERS))
         .store_config(FileStoreConfig { segment_bytes: 64 << 10 })
         .configure(set_scale);
     let builder = match value("--join") {
@@ -106,7 +106,8 @@ impl Handler for Front {
         match self.host.node(group_of(key, self.groups)) {
             Ok(node) => {
                 let operator = Arc::clone(&self.operator);
-                Service { node, operator }.handle(request).await
+                let service: Service = Service { node, operator };
+                service.handle(request).await
             }
             Err(error) => unavailable(&error.to_string()),
         }

@@ -25,17 +25,12 @@ mod nomad_clients;
 mod ports;
 mod replace;
 mod server;
-#[path = "../../../../examples/common/service.rs"]
-mod service;
-#[path = "../../../../examples/common/store.rs"]
-mod store;
 mod stores;
 #[cfg(target_os = "linux")]
 mod tools;
 mod upgrade;
 mod wall;
 
-use std::collections::BTreeMap as Map;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
