@@ -1,5 +1,8 @@
 //! Transports with certificates.
 
+#[path = "../../cli/src/certificates.rs"]
+mod certificates;
+
 use kontiki::tls::Tls;
 use kontiki::transport::Bind;
 use kontiki_examples::output::Failure;
@@ -7,8 +10,8 @@ use kontiki_transport_quic::Quic;
 use kontiki_transport_tcp::Tcp;
 use tempfile::TempDir;
 
-use crate::NodeSettings;
-use crate::certificates::Authority;
+use self::certificates::Authority;
+use crate::cluster::NodeSettings;
 
 pub(crate) struct Encrypted {
     certificates: TempDir,
@@ -24,7 +27,7 @@ impl Encrypted {
         Ok(Self { certificates: issue_certificates()?, is_quic: false })
     }
 
-    pub(crate) fn settings(&self, node: &NodeSettings) -> Box<dyn Bind> {
+    pub(crate) fn transport(&self, node: &NodeSettings) -> Box<dyn Bind> {
         let tls = Tls::new("demo", self.certificates.path().join(&node.name));
         if self.is_quic {
             Box::new(Quic::listen(&node.listen, tls))
@@ -36,7 +39,8 @@ impl Encrypted {
 
 /// Creates a directory with a certificate for each node.
 fn issue_certificates() -> Result<TempDir, Failure> {
-    let (directory, authority) = (tempfile::tempdir()?, Authority::new("three_nodes")?);
+    let directory = tempfile::tempdir()?;
+    let authority = Authority::new("three_nodes")?;
     for name in ["n1", "n2", "n3"] {
         let issued =
             authority.issue(&directory.path().join(name), vec![format!("{name}.demo")], 2099);

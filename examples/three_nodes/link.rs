@@ -6,7 +6,7 @@ use kontiki_examples::output::Failure;
 use kontiki_transport_http::Http;
 use kontiki_transport_tcp::Tcp;
 
-use crate::NodeSettings;
+use crate::cluster::NodeSettings;
 #[cfg(feature = "encryption")]
 use crate::encrypted::Encrypted;
 
@@ -41,11 +41,11 @@ impl Links {
         })
     }
 
-    /// Returns the settings for a node, whose HTTP server uses `front`.
-    pub(crate) fn settings(&self, node: &NodeSettings, front: &Front) -> Box<dyn Bind> {
+    /// Returns the transport for a node, whose HTTP server uses `front`.
+    pub(crate) fn transport(&self, node: &NodeSettings, front: &Front) -> Box<dyn Bind> {
         match self {
             #[cfg(feature = "encryption")]
-            Self::Encrypted(encrypted) => encrypted.settings(node),
+            Self::Encrypted(encrypted) => encrypted.transport(node),
             Self::Http => {
                 // In production, read the secret from a file.
                 let http = Http::new("the secret of the demo").advertise(&node.http);

@@ -1,14 +1,16 @@
 //! The command line.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use lexopt::prelude::{Long, Short, ValueExt as _};
+use tempfile::TempDir;
 
 use crate::link::Transport;
 
 pub(crate) struct Options {
-    pub(crate) data: Option<PathBuf>,
+    data: Option<PathBuf>,
     pub(crate) demo: bool,
     pub(crate) port: u16,
     pub(crate) transport: Transport,
@@ -31,7 +33,16 @@ impl Options {
         }
     }
 
-    /// Returns nothing if the arguments request the help.
+    /// Returns the directory for the data of all nodes.
+    pub(crate) fn data_directory(&self) -> io::Result<DataDirectory> {
+        Ok(match &self.data {
+            Some(path) => DataDirectory::Kept(path.clone()),
+            None if self.port == 0 => DataDirectory::Temporary(tempfile::tempdir()?),
+            None => DataDirectory::Kept("target/three_nodes".into()),
+        })
+    }
+
+    /// Returns `None` if the arguments request the help.
     fn from_arguments(mut arguments: lexopt::Parser) -> Result<Option<Self>, lexopt::Error> {
         let mut options = Self { data: None, demo: false, port: 4646, transport: Transport::Tcp };
         while let Some(argument) = arguments.next()? {
@@ -47,6 +58,21 @@ impl Options {
             }
         }
         Ok(Some(options))
+    }
+}
+
+pub(crate) enum DataDirectory {
+    Kept(PathBuf),
+    /// The directory is deleted when this value is dropped.
+    Temporary(TempDir),
+}
+
+impl DataDirectory {
+    pub(crate) fn path(&self) -> &Path {
+        match self {
+            Self::Kept(path) => path,
+            Self::Temporary(directory) => directory.path(),
+        }
     }
 }
 

@@ -12,25 +12,27 @@ use smol::channel::{Receiver, Sender, bounded};
 #[derive(Clone, Debug)]
 pub(crate) struct Process {
     smol: Smol,
-    /// Carries nothing, and is closed by a crash.
-    alive: (Sender<()>, Receiver<()>),
+    /// The ends of a channel that carries nothing, and is closed by a crash.
+    sender: Sender<()>,
+    receiver: Receiver<()>,
 }
 
 impl Process {
-    pub(crate) fn new() -> Self {
-        Self { smol: Smol::new(), alive: bounded(1) }
+    pub(crate) fn new(smol: Smol) -> Self {
+        let (sender, receiver) = bounded(1);
+        Self { smol, sender, receiver }
     }
 
     /// Drops all tasks wherever they are, and with them their sockets and files.
     pub(crate) fn crash(&self) {
-        self.alive.0.close();
+        self.sender.close();
     }
 }
 
 impl Runtime for Process {
     fn spawn(&self, task: BoxFuture<'static>) {
-        let alive = self.alive.1.clone();
-        let crashed = async move { alive.recv().await.unwrap_or_default() };
+        let receiver = self.receiver.clone();
+        let crashed = async move { receiver.recv().await.unwrap_or_default() };
         self.smol.spawn(Box::pin(smol::future::or(crashed, task)));
     }
 
