@@ -20,7 +20,8 @@ impl kontiki::State for Counter {
 }
 
 fn main() -> Result<(), kontiki::Error> {
-    let (executor, local) = (Arc::new(Executor::new()), LocalExecutor::new());
+    let executor = Arc::new(Executor::new());
+    let local = LocalExecutor::new();
     let application = async {
         let builder = Node::builder(Smol::on(Arc::clone(&executor)), Counter::default());
         let builder = builder.in_memory().transport(Tcp::listen("127.0.0.1:0"));
@@ -28,7 +29,8 @@ fn main() -> Result<(), kontiki::Error> {
         node.propose(&5).await?;
 
         let cache = Rc::new(Cell::new(0));
-        let (reader, copy) = (node.clone(), Rc::clone(&cache));
+        let reader = node.clone();
+        let copy = Rc::clone(&cache);
         local.spawn(async move { reader.read(|counter| copy.set(counter.0)).await }).await?;
         println!("the counter is {}", cache.get());
 

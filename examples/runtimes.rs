@@ -41,11 +41,14 @@ async fn run_cluster(
         let node = Node::builder(Arc::clone(runtime), Count::default()).in_memory();
         nodes.push(node.transport(transport).cluster(addresses).exactly_once().start().await?);
     }
+
+    // Each node accepts commands, whether or not it leads.
     let mut sum = 0;
     for node in &nodes {
         node.ready(Duration::from_secs(60)).await?;
         sum = node.propose(&14).await?;
     }
+
     // An election may have begun since the last command.
     let leader = loop {
         if let Some(position) = nodes.iter().position(|node| node.status().can_serve) {
@@ -54,6 +57,7 @@ async fn run_cluster(
         sum = nodes[0].propose(&0).await?;
     };
     println!("{name}: node {leader} was elected, and the count is {sum}");
+
     for node in nodes {
         node.shutdown().await?;
     }

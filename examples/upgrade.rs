@@ -85,9 +85,12 @@ async fn run<S: State<Response = u64> + Default>(
         .exactly_once()
         .start()
         .await?;
+
     let ready = signals::until(&mut shutdown, node.ready(Duration::from_secs(60))).await;
-    let (mut is_running, mut added) = (ready.transpose()?.is_some(), 0);
+    let mut is_running = ready.transpose()?.is_some();
+    let mut added = 0;
     while is_running {
+        // Use the first command that the cluster supports.
         for command in commands {
             match node.propose(command).await {
                 // Another server still has the old release.
@@ -101,10 +104,12 @@ async fn run<S: State<Response = u64> + Default>(
             }
             break;
         }
+
         // A command is not interrupted, so that its outcome is known.
         let pause = smol::Timer::after(Duration::from_millis(20));
         is_running = signals::until(&mut shutdown, pause).await.is_some();
     }
+
     println!("this server has added {added}");
     Ok(node.shutdown().await?)
 }

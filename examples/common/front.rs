@@ -29,12 +29,15 @@ impl Front {
 #[async_trait]
 impl Handler for Front {
     async fn handle(&self, request: Request<Body>) -> Response<Body> {
-        if let (Some(peers), "/raft") = (self.peers.get(), request.uri().path()) {
+        if request.uri().path() == "/raft"
+            && let Some(peers) = self.peers.get()
+        {
             return peers.handle(request).await;
         }
         if let Some(service) = self.service.get() {
             return service.handle(request).await;
         }
+
         let mut response = Response::new(Body::from("the server is starting"));
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         response

@@ -13,7 +13,7 @@ use kontiki::{Chain, Freshness, Node, Outcome, ProposeError, ReadError};
 use percent_encoding::NON_ALPHANUMERIC;
 use serde_json::json;
 
-use crate::store::{Command, Condition, DefaultMap, Hex, Map, Store, StoreResponse};
+use crate::store::{Command, Condition, DefaultMap, Hex, Map, Store, StoreResponse, Stored};
 
 /// The HTTP interface of one node.
 pub struct Service<M: Map = DefaultMap> {
@@ -61,28 +61,13 @@ impl<M: Map> Service<M> {
     /// Returns a value. With the parameter `index`, waits until the key has a higher index, as the
     /// blocking queries of Consul and Nomad do.
     async fn get(&self, key: &[u8], query: &Query) -> KvResult {
-        let value =
-            |store: &Store<M>| (store.value(key).cloned(), store.index(key), store.applied());
         let freshness = query.freshness().map_err(bad_request)?;
         let read = match query.wait().map_err(bad_request)? {
-            None => self.node.read_with(freshness, value).await,
-            Some((index, timeout)) => {
-                let mut first = None;
-                let newer = |store: &Store<M>| {
-                    let first = first.get_or_insert_with(|| Arc::clone(&store.identity));
-                    // The index of a restored key can be lower.
-                    let is_replaced = !Arc::ptr_eq(first, &store.identity);
-                    (is_replaced || store.index(key) > index).then(|| value(store))
-                };
-                match self.node.wait_until_with(freshness, timeout, newer).await {
-                    Err(ReadError::ConditionNotMet) => {
-                        self.node.read_with(Freshness::AtIndex(0), value).await
-                    }
-                    found => found,
-                }
-            }
+            None => self.node.read_with(freshness, |store| Lookup::new(store, key)).await,
+            Some((index, timeout)) => self.wait_for_change(key, index, freshness, timeout).await,
         };
-        let (stored, index, applied) = read.map_err(|error| read_error(&error))?;
+        let Lookup { stored, index, applied } = read.map_err(|error| read_error(&error))?;
+
         let mut response = match stored {
             None => failure(StatusCode::NOT_FOUND, "key not found"),
             Some(stored) => {
@@ -91,11 +76,36 @@ impl<M: Map> Service<M> {
                 response
             }
         };
+
         response.headers_mut().insert("x-kv-index", index.into());
         // The log index of the state that was read. A consistency checker needs it, also for keys
         // that do not exist.
         response.headers_mut().insert("x-kv-applied", applied.into());
         Ok(response)
+    }
+
+    /// Looks up a key as soon as its index exceeds `index`, or else after `timeout`.
+    async fn wait_for_change(
+        &self,
+        key: &[u8],
+        index: u64,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Lookup, ReadError> {
+        let mut first_identity = None;
+        let changed = |store: &Store<M>| {
+            // A restore counts as a change, because the index of a restored key can be lower.
+            let identity = first_identity.get_or_insert_with(|| Arc::clone(&store.identity));
+            let is_replaced = !Arc::ptr_eq(identity, &store.identity);
+            (is_replaced || store.index(key) > index).then(|| Lookup::new(store, key))
+        };
+
+        match self.node.wait_until_with(freshness, timeout, changed).await {
+            Err(ReadError::ConditionNotMet) => {
+                self.node.read_with(Freshness::AtIndex(0), |store| Lookup::new(store, key)).await
+            }
+            result => result,
+        }
     }
 
     async fn put(&self, key: Vec<u8>, query: &Query, body: Body) -> KvResult {
@@ -106,6 +116,7 @@ impl<M: Map> Service<M> {
             (None, Some(index)) => Some(Condition::Index(index)),
             _ => return Err(failure(StatusCode::BAD_REQUEST, "use cas or cas_index, not both")),
         };
+
         let value = body.collect(MAX_BODY_BYTES).await.map_err(|error| match error {
             BodyError::TooLarge { .. } => {
                 failure(StatusCode::PAYLOAD_TOO_LARGE, &error.to_string())
@@ -129,6 +140,25 @@ impl<M: Map> Service<M> {
                 Err(reply(StatusCode::CONFLICT, &text))
             }
             Err(error) => Err(propose_error(&error)),
+        }
+    }
+}
+
+/// What a read has found for one key.
+struct Lookup {
+    stored: Option<Stored>,
+    /// The log index of the last change of the key.
+    index: u64,
+    /// The log index of the last applied command.
+    applied: u64,
+}
+
+impl Lookup {
+    fn new<M: Map>(store: &Store<M>, key: &[u8]) -> Self {
+        Self {
+            stored: store.value(key).cloned(),
+            index: store.index(key),
+            applied: store.applied(),
         }
     }
 }
@@ -190,7 +220,7 @@ impl Query {
     }
 
     fn value(&self, key: &str) -> Option<Vec<u8>> {
-        self.0.iter().find(|(found, _)| found == key.as_bytes()).map(|(_, value)| value.clone())
+        self.0.iter().find(|(name, _)| name == key.as_bytes()).map(|(_, value)| value.clone())
     }
 
     fn text(&self, key: &str) -> Option<String> {
@@ -243,8 +273,10 @@ fn percent_decode(text: &str) -> Vec<u8> {
 
 /// Returns a key as text for JSON. A key that is not UTF-8 is written with percent escapes.
 fn display_key(key: &[u8]) -> String {
-    let escaped = || percent_encoding::percent_encode(key, NON_ALPHANUMERIC).to_string();
-    std::str::from_utf8(key).map_or_else(|_| escaped(), str::to_owned)
+    match std::str::from_utf8(key) {
+        Ok(text) => text.to_owned(),
+        Err(_) => percent_encoding::percent_encode(key, NON_ALPHANUMERIC).to_string(),
+    }
 }
 
 /// The maximum size of a command: a key, a value and possibly a value to compare with. Base-16 text

@@ -95,8 +95,10 @@ impl<M: Map> Store<M> {
     /// Returns the log index of the last change of a key. A missing key has the index of the last
     /// deletion of any key, or a higher one if this server does not remember it. It is never 0.
     pub fn index(&self, key: &[u8]) -> u64 {
-        let missing = || self.deleted.unwrap_or(self.applied).max(1);
-        self.value(key).map_or_else(missing, |stored| stored.index)
+        match self.value(key) {
+            Some(stored) => stored.index,
+            None => self.deleted.unwrap_or(self.applied).max(1),
+        }
     }
 
     /// Returns the log index of the last applied command.
@@ -119,6 +121,7 @@ impl<M: Map> State for Store<M> {
         // Every key that is missing now may have been deleted by an earlier command.
         self.deleted.get_or_insert(self.applied);
         self.applied = at.index;
+
         match command {
             Command::Delete { key } => {
                 if self.entries.remove(&key).is_some() {
@@ -126,12 +129,14 @@ impl<M: Map> State for Store<M> {
                 }
             }
             Command::Put { key, value, only_if } => {
-                let now = self.entries.get(&key);
-                let index = now.map_or(0, |stored| stored.index);
+                let current = self.entries.get(&key);
+                let index = current.map_or(0, |stored| stored.index);
                 let holds = match only_if {
                     None => true,
                     Some(Condition::Index(wanted)) => wanted == index,
-                    Some(Condition::Value(wanted)) => now.is_some_and(|s| s.value == wanted),
+                    Some(Condition::Value(wanted)) => {
+                        current.is_some_and(|stored| stored.value == wanted)
+                    }
                 };
                 if !holds {
                     return StoreResponse::Conflict { index, at: at.index };
@@ -200,6 +205,7 @@ impl<'de> Deserialize<'de> for Hex {
         let invalid = || serde::de::Error::custom("invalid base-16 text");
         let text = String::deserialize(from)?;
         let (pairs, []) = text.as_bytes().as_chunks() else { return Err(invalid()) };
+
         let mut bytes = Vec::with_capacity(pairs.len());
         for &[high, low] in pairs {
             let (Some(high), Some(low)) = (digit(high), digit(low)) else { return Err(invalid()) };

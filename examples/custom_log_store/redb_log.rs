@@ -18,7 +18,9 @@ use kontiki::storage::{
 };
 use kontiki::{ClusterId, GroupId, LogId, NodeId};
 use redb::backends::FileBackend;
-use redb::{Database, Durability, ReadableTable as _, StorageBackend, TableDefinition};
+use redb::{
+    Database, Durability, ReadableTable as _, StorageBackend, TableDefinition, WriteTransaction,
+};
 
 /// The encoded entries by index.
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
@@ -90,9 +92,12 @@ impl LogStore for RedbLog {
     }
 
     async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
-        if std::mem::replace(&mut self.failed, true) {
+        if self.failed {
             return Err(StorageError::Poisoned);
         }
+
+        // The flag stays set if the write fails, or if this future is dropped.
+        self.failed = true;
         let database = Arc::clone(&self.database);
         blocking(&*self.runtime, move || write(&database, batch)).await?;
         self.failed = false;
@@ -100,7 +105,8 @@ impl LogStore for RedbLog {
     }
 
     fn reader(&self) -> Arc<dyn LogReader> {
-        let (database, runtime) = (Arc::clone(&self.database), Arc::clone(&self.runtime));
+        let database = Arc::clone(&self.database);
+        let runtime = Arc::clone(&self.runtime);
         Arc::new(Reader { database, runtime })
     }
 }
@@ -168,50 +174,61 @@ fn write(database: &Database, batch: WriteBatch) -> Result<(), StorageError> {
     let mut write = database.begin_write().map_err(failed)?;
     // A batch without `sync` becomes durable with the next batch that has it.
     write.set_durability(if batch.sync { Durability::Immediate } else { Durability::None });
-    {
-        let mut entries = write.open_table(ENTRIES).map_err(failed)?;
-        let mut metadata = write.open_table(METADATA).map_err(failed)?;
-        let mut base = base_of(&metadata)?;
-        if let Some(identity) = batch.identity {
-            metadata.insert("identity", &encode_identity(&identity)[..]).map_err(failed)?;
-        }
-        if let Some(to) = batch.reset_to {
-            entries.retain(|_, _| false).map_err(failed)?;
-            base = to;
-        }
-        if let Some(to) = batch.compact_to {
-            if to.log_id.index < base.log_id.index {
-                return Err(invalid_batch("the batch moves the base of the log back"));
-            }
-            entries.retain_in(..=to.log_id.index, |_, _| false).map_err(failed)?;
-            base = to;
-        }
-        if let Some(first) = batch.entries.first() {
-            // The new entries replace all existing entries from the first new index on.
-            entries.retain_in(first.log_id().index.., |_, _| false).map_err(failed)?;
-        }
-        let last = entries.last().map_err(failed)?.map(|(index, _)| index.value());
-        let next = last.unwrap_or(base.log_id.index) + 1;
-        for (index, entry) in (next..).zip(batch.entries) {
-            if entry.log_id().index != index {
-                return Err(invalid_batch("the entries do not continue the log"));
-            }
-            entries.insert(index, &entry.encode()[..]).map_err(failed)?;
-        }
-        if let Some(hard_state) = batch.hard_state {
-            metadata.insert("hard state", &hard_state.encode()[..]).map_err(failed)?;
-        }
-        metadata.insert("base", &encode_base(&base)[..]).map_err(failed)?;
-    }
-    // An error before this line drops the transaction, which then has no effect.
+
+    // An error drops the transaction, which then has no effect.
+    update_tables(&write, batch)?;
     write.commit().map_err(failed)
+}
+
+/// Applies the parts of a batch to the tables, in an open transaction.
+fn update_tables(transaction: &WriteTransaction, batch: WriteBatch) -> Result<(), StorageError> {
+    let mut entries = transaction.open_table(ENTRIES).map_err(failed)?;
+    let mut metadata = transaction.open_table(METADATA).map_err(failed)?;
+    let mut base = base_of(&metadata)?;
+    if let Some(identity) = batch.identity {
+        metadata.insert("identity", &encode_identity(&identity)[..]).map_err(failed)?;
+    }
+
+    // Remove all entries, or a prefix of them.
+    if let Some(new_base) = batch.reset_to {
+        entries.retain(|_, _| false).map_err(failed)?;
+        base = new_base;
+    }
+    if let Some(new_base) = batch.compact_to {
+        if new_base.log_id.index < base.log_id.index {
+            return Err(invalid_batch("the batch moves the base of the log back"));
+        }
+        entries.retain_in(..=new_base.log_id.index, |_, _| false).map_err(failed)?;
+        base = new_base;
+    }
+
+    // Append the new entries, which must leave no gap.
+    if let Some(first) = batch.entries.first() {
+        // The new entries replace all existing entries from the first new index on.
+        entries.retain_in(first.log_id().index.., |_, _| false).map_err(failed)?;
+    }
+    let last = entries.last().map_err(failed)?.map(|(index, _)| index.value());
+    let next = last.unwrap_or(base.log_id.index) + 1;
+    for (index, entry) in (next..).zip(batch.entries) {
+        if entry.log_id().index != index {
+            return Err(invalid_batch("the entries do not continue the log"));
+        }
+        entries.insert(index, &entry.encode()[..]).map_err(failed)?;
+    }
+
+    if let Some(hard_state) = batch.hard_state {
+        metadata.insert("hard state", &hard_state.encode()[..]).map_err(failed)?;
+    }
+    metadata.insert("base", &encode_base(&base)[..]).map_err(failed)?;
+    Ok(())
 }
 
 /// Returns the data that a node needs when it starts.
 fn recover(database: &Database) -> Result<Recovered, StorageError> {
     let read = database.begin_read().map_err(failed)?;
-    let (entries, metadata) = (read.open_table(ENTRIES), read.open_table(METADATA));
-    let (entries, metadata) = (entries.map_err(failed)?, metadata.map_err(failed)?);
+    let entries = read.open_table(ENTRIES).map_err(failed)?;
+    let metadata = read.open_table(METADATA).map_err(failed)?;
+
     let base = base_of(&metadata)?;
     let mut recovered = Recovered { last: base.log_id, base, ..Recovered::default() };
     if let Some(identity) = metadata.get("identity").map_err(failed)? {
@@ -220,8 +237,10 @@ fn recover(database: &Database) -> Result<Recovered, StorageError> {
     if let Some(hard_state) = metadata.get("hard state").map_err(failed)? {
         recovered.hard_state = HardState::decode(hard_state.value()).map_err(|_| damaged())?;
     }
-    for found in entries.iter().map_err(failed)? {
-        let entry = decode(found.map_err(failed)?.1.value())?;
+
+    for row in entries.iter().map_err(failed)? {
+        let (_, encoded) = row.map_err(failed)?;
+        let entry = decode(encoded.value())?;
         // Collect the first entry of each term, and all membership changes.
         if recovered.terms.last().is_none_or(|run| run.term != entry.log_id().term) {
             recovered.terms.push(entry.log_id());
@@ -245,17 +264,20 @@ fn read(
     if indexes.start < first {
         return Err(StorageError::Compacted { first });
     }
-    let (mut all, mut bytes) = (Vec::new(), 0);
+
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     let entries = read.open_table(ENTRIES).map_err(failed)?;
-    for found in entries.range(indexes).map_err(failed)? {
-        let entry = decode(found.map_err(failed)?.1.value())?;
+    for row in entries.range(indexes).map_err(failed)? {
+        let (_, encoded) = row.map_err(failed)?;
+        let entry = decode(encoded.value())?;
         bytes += entry.encoded_len() as u64;
-        if bytes > max_bytes && !all.is_empty() {
+        if bytes > max_bytes && !batch.is_empty() {
             break;
         }
-        all.push(entry);
+        batch.push(entry);
     }
-    Ok(all)
+    Ok(batch)
 }
 
 /// Runs `work` on a thread that may block. A commit waits for the disk, which must not block the

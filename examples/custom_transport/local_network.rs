@@ -67,18 +67,20 @@ impl LocalNetwork {
         message: &Message,
     ) -> Result<(Arc<dyn Inbox>, StreamGuard), TransportError> {
         let nodes = self.nodes();
-        let found = nodes.get(&(peer.address.clone(), message.group()));
+        let receiver = nodes.get(&(peer.address.clone(), message.group()));
         // A joining server does not know the ids of its peers, so it accepts any node.
         let expected =
             |node: &&AttachedNode| peer.id.is_none_or(|id| id == node.inbox.local().node);
-        let found = found.filter(expected).map(|node| (node.inbox.clone(), node.guard.clone()));
+        let receiver =
+            receiver.filter(expected).map(|node| (node.inbox.clone(), node.guard.clone()));
         let sender = nodes.get(&(sender.to_owned(), message.group()));
         let sender = sender.map(|node| Arc::clone(&node.inbox));
         drop(nodes);
+
         let unreachable = || TransportError::Unreachable {
             reason: format!("the expected node is not at {}", peer.address),
         };
-        let (inbox, guard) = found.ok_or_else(unreachable)?;
+        let (inbox, guard) = receiver.ok_or_else(unreachable)?;
         match (inbox.accepts(message.cluster(), message.from()), sender, peer.id) {
             (Admission::Rejected, ..) => return Err(unreachable()),
             // Inform the sender that the cluster has removed it. Its message is still delivered.
@@ -122,19 +124,21 @@ impl Transport for LocalTransport {
         head: Message,
         body: ByteReader,
     ) -> Result<(), TransportError> {
-        let own = (self.address.clone(), head.group());
-        let here = self.network.nodes().get(&own).map(|own| own.guard.clone());
-        let here = here.ok_or(TransportError::Detached)?;
-        let (inbox, there) = self.network.find(&self.address, peer, &head)?;
-        let detached = select(here.detached.clone(), there.detached.clone());
+        let key = (self.address.clone(), head.group());
+        let sender_guard = self.network.nodes().get(&key).map(|node| node.guard.clone());
+        let sender_guard = sender_guard.ok_or(TransportError::Detached)?;
+        let (inbox, receiver_guard) = self.network.find(&self.address, peer, &head)?;
+
+        let detached = select(sender_guard.detached.clone(), receiver_guard.detached.clone());
         let receiving = Box::pin(async move { inbox.receive_stream(head, body).await });
         let result = match select(receiving, detached).await {
             Either::Left((result, _)) => result.map_err(TransportError::Rejected),
             Either::Right(_) => Err(TransportError::Detached),
         };
+
         // Drop these last: `detach` may return as soon as they are dropped, and nothing may use the
         // nodes after that.
-        drop((here, there));
+        drop((sender_guard, receiver_guard));
         result
     }
 

@@ -28,20 +28,26 @@ impl Net for UnixSockets {
         if is_socket && UnixStream::connect(path).await.is_err_and(is_refused) {
             std::fs::remove_file(path)?;
         }
-        Ok(Box::new(UnixSocket(UnixListener::bind(path)?, path.to_owned())))
+
+        let listener = UnixListener::bind(path)?;
+        Ok(Box::new(UnixSocket { listener, path: path.to_owned() }))
     }
 }
 
-struct UnixSocket(UnixListener, String);
+struct UnixSocket {
+    listener: UnixListener,
+    path: String,
+}
 
 #[async_trait::async_trait]
 impl Listener for UnixSocket {
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
         // Clients have no address.
-        Ok((boxed_stream(self.0.accept().await?.0), "a local process".to_owned()))
+        let (stream, _) = self.listener.accept().await?;
+        Ok((boxed_stream(stream), "a local process".to_owned()))
     }
 
     fn local_address(&self) -> io::Result<String> {
-        Ok(self.1.clone())
+        Ok(self.path.clone())
     }
 }

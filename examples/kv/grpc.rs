@@ -16,13 +16,16 @@ pub(crate) fn serve(address: &str, secret: &str) -> Result<Grpc, Failure> {
     if let Some((_, grpc)) = SERVER.get() {
         return Ok(grpc.clone());
     }
+
     let failed = |error| format!("cannot listen on {address}: {error}");
     let listen =
         address.to_socket_addrs().map_err(failed)?.next().ok_or("--peer has no address")?;
     let listener = std::net::TcpListener::bind(listen).map_err(failed)?;
     listener.set_nonblocking(true)?;
+
     // The node may use another runtime.
-    let (tokio, grpc) = (Runtime::new()?, Grpc::new(secret).advertise(address));
+    let tokio = Runtime::new()?;
+    let grpc = Grpc::new(secret).advertise(address);
     let server = Server::builder().add_service(grpc.service());
     let listener = {
         let _entered = tokio.enter();

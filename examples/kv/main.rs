@@ -49,7 +49,7 @@ use kontiki::transport::Bind;
 use kontiki::witness::SharedFolder;
 use kontiki::{
     Chain, Config, EventKind, Events, JoinError, JoinPolicy, LostDiskStep, Member, Node, Raft,
-    recovery,
+    Status, recovery,
 };
 use kontiki_examples::front::Front;
 use kontiki_examples::output::{self, Failure, say};
@@ -183,7 +183,10 @@ fn main() -> ExitCode {
             Err(error) => Err(error.into()),
         },
     };
-    ended.map_or_else(|failure| output::fail("kv", &*failure), |()| ExitCode::SUCCESS)
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => output::fail("kv", &*failure),
+    }
 }
 
 /// Runs the server until it fails or a signal arrives. If the leader has removed it, it joins again
@@ -213,14 +216,19 @@ async fn serve<R: Runtime + Net + Clone>(
 ) -> Result<bool, Failure> {
     let authorizer = authorizer(options)?;
     let tls = options.tls.as_ref().map(|directory| Tls::new(&options.tls_cluster, directory));
-    let (shared, front) = (Arc::new(runtime.clone()), Arc::<Front>::default());
-    let net: Arc<dyn Net> = match tls.clone().filter(|_| options.https) {
-        Some(tls) => tls.wrap_for_clients(shared.clone())?,
-        None => shared.clone(),
+
+    // Open the HTTP port first, because the transport may use it.
+    let shared = Arc::new(runtime.clone());
+    let front = Arc::<Front>::default();
+    let net: Arc<dyn Net> = match tls.clone() {
+        Some(tls) if options.https => tls.wrap_for_clients(shared.clone())?,
+        _ => shared.clone(),
     };
     let bound = Server::bind(shared, net, &options.http, front.clone(), ServerConfig::default());
     let server = bound.await?;
-    let starting = node(runtime, options, transport(options, tls, &front)?);
+
+    // Start the node, and then serve the store and the operator API.
+    let starting = start_node(runtime, options, transport(options, tls, &front)?);
     let Some(node) = signals::until(shutdown, starting).await.transpose()? else {
         return Ok(false);
     };
@@ -229,21 +237,26 @@ async fn serve<R: Runtime + Net + Clone>(
     let operator = OperatorApi::new(raft.clone(), authorizer, api);
     let operator = Arc::new(operator.with_prometheus(move || metrics.render()));
     front.serve(Service { node, operator });
+
     let work = async {
         // With a list, the node forms or joins the cluster by itself.
         if options.cluster.is_empty() {
             form_or_join(runtime, &raft, options).await?;
         }
-        let (name, id, http) = (&options.name, raft.id(), server.local_address());
+        let name = &options.name;
+        let id = raft.id();
+        let http = server.local_address();
         say(format_args!("{name} is {id}; HTTP on {http}, peers on {}", raft.address()));
         runtime.spawn(Box::pin(report_failures(raft.events())));
         report(&raft, options).await
     };
     let ended = signals::until(shutdown, work).await.transpose();
+
     // The HTTP transport needs the server until the node has transferred its leadership. Requests
     // that wait for a change end with the node.
     let stopped = raft.run_until(async {}).await;
     select(Box::pin(server.shutdown()), runtime.timer(runtime.now() + DRAIN_TIMEOUT)).await;
+
     let was_removed = ended?.is_some();
     stopped?;
     Ok(was_removed)
@@ -263,10 +276,9 @@ fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<d
             let secret = secret(options)?.ok_or("--transport http needs a --join-secret-file")?;
             let http = Http::new(secret).advertise(&options.peer);
             front.serve_peers(http.handler());
-            let authorities = options.tls.as_ref().filter(|_| options.https);
-            match authorities {
-                Some(directory) => Box::new(http.https(directory.join("ca.crt"))),
-                None => Box::new(http),
+            match &options.tls {
+                Some(directory) if options.https => Box::new(http.https(directory.join("ca.crt"))),
+                _ => Box::new(http),
             }
         }
         (TransportKind::Quic, Some(tls)) => Box::new(Quic::listen(&options.peer, tls)),
@@ -276,7 +288,8 @@ fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<d
     })
 }
 
-async fn node<R>(
+/// Configures and starts the node. It need not be a member of a cluster yet.
+async fn start_node<R>(
     runtime: &R,
     options: &Options,
     transport: Box<dyn Bind>,
@@ -284,8 +297,9 @@ async fn node<R>(
 where
     R: Runtime + Net + Clone,
 {
-    let (scale, secret) = (&options.scale, secret(options)?);
-    let node = Node::builder(runtime.clone(), Store::default())
+    let scale = &options.scale;
+    let secret = secret(options)?;
+    let mut builder = Node::builder(runtime.clone(), Store::default())
         .data_dir(&options.data)
         .transport(transport)
         .name(&options.name)
@@ -303,22 +317,27 @@ where
             config.election_timeout = Duration::from_millis(scale.election_timeout_ms);
             config.replace_lost_after = Duration::from_millis(scale.replace_lost_after_ms);
         });
-    let node = if options.require_mount { node.require_mount() } else { node };
-    let node = match &options.witness {
+    if options.require_mount {
+        builder = builder.require_mount();
+    }
+
+    // A witness is either behind a URL, or in a shared directory.
+    match &options.witness {
         Some(url) if url.contains("://") => {
-            let witness = HttpWitness::new(runtime.clone(), url)?;
-            node.witness(match &options.witness_token_file {
-                Some(path) => witness.with_token(witness_token(path)?),
-                None => witness,
-            })
+            let mut witness = HttpWitness::new(runtime.clone(), url)?;
+            if let Some(path) = &options.witness_token_file {
+                witness = witness.with_token(witness_token(path)?);
+            }
+            builder = builder.witness(witness);
         }
         Some(_) if options.witness_token_file.is_some() => {
             return Err("--witness-token-file needs a URL in --witness".into());
         }
-        Some(folder) => node.witness(SharedFolder::new(folder)),
-        None => node,
-    };
-    Ok(node.start().await?)
+        Some(directory) => builder = builder.witness(SharedFolder::new(directory)),
+        None => {}
+    }
+
+    Ok(builder.start().await?)
 }
 
 fn secret(options: &Options) -> Result<Option<String>, Failure> {
@@ -360,6 +379,7 @@ async fn form_or_join(
     if !raft.status().cluster.is_nil() {
         return check_options(raft, options, me).map_err(Into::into);
     }
+
     if raft.status().lost_disks.iter().any(|lost| lost.step == LostDiskStep::KeepsOldData) {
         // The node looks for its old members itself. They may all have other addresses now.
         while raft.wait_until(SEARCH_TIME, |status| !status.cluster.is_nil()).await.is_err() {
@@ -369,10 +389,12 @@ async fn form_or_join(
         }
         return Ok(());
     }
+
     if options.bootstrap {
         raft.bootstrap(vec![me], "").await?;
         return Ok(std::fs::write(options.data.join(FOUNDER), raft.id().to_string())?);
     }
+
     if options.join.is_empty() {
         let data = options.data.display();
         return Err(format!(
@@ -394,12 +416,16 @@ async fn join(runtime: &dyn Runtime, raft: &Raft, options: &Options) -> Result<(
                 say(format_args!("{} is still catching up", options.name));
                 return Ok(());
             }
+            Err(error @ JoinError::Stopped(_)) => return Err(error.into()),
             Err(error) => error,
         };
+
         match raft.status().lost_disks.first() {
-            _ if matches!(error, JoinError::Stopped(_)) => return Err(error.into()),
             Some(lost) if !matches!(lost.step, HasWitness | SwitchedOff | Unsuitable) => {
-                if shown.replace(discriminant(&lost.step)) != shown {
+                // Print each step of the replacement once.
+                let step = discriminant(&lost.step);
+                if shown != Some(step) {
+                    shown = Some(step);
                     say(lost);
                 }
             }
@@ -413,14 +439,17 @@ async fn join(runtime: &dyn Runtime, raft: &Raft, options: &Options) -> Result<(
 
 /// Checks that the options match the state in the data directory.
 fn check_options(raft: &Raft, options: &Options, me: Member) -> Result<(), String> {
-    let (status, data) = (raft.status(), options.data.display());
+    let status = raft.status();
+    let data = options.data.display();
     let cluster = status.cluster;
-    let other = |peer: &String| status.membership.member_at(peer).is_some_and(|m| m.id != me.id);
+    let is_other_member =
+        |peer: &String| status.membership.member_at(peer).is_some_and(|member| member.id != me.id);
     // A server that was killed while it joined does not know the members of its cluster yet.
     let joining = status.membership.members().next().is_none();
-    if !options.join.is_empty() && !joining && !options.join.iter().any(other) {
+    if !options.join.is_empty() && !joining && !options.join.iter().any(is_other_member) {
         return Err(format!("{data} belongs to cluster {cluster}, but no --join address does"));
     }
+
     if options.bootstrap && !has_formed_cluster(raft, options, me) {
         let text = "which this server did not form: omit --bootstrap";
         return Err(format!("{data} belongs to cluster {cluster}, {text}"));
@@ -430,15 +459,18 @@ fn check_options(raft: &Raft, options: &Options, me: Member) -> Result<(), Strin
 
 /// Returns whether this server has formed its cluster, maybe with another address or name.
 fn has_formed_cluster(raft: &Raft, options: &Options, me: Member) -> bool {
-    let (id, membership) = (me.id, raft.status().membership);
+    let id = me.id;
+    let membership = raft.status().membership;
     let file = options.data.join(FOUNDER);
     if std::fs::read_to_string(&file).is_ok_and(|founder| founder == id.to_string()) {
         return true;
     }
+
     // The membership has the old address and name until the server finds the leader.
     let old = membership.member(id).map(|old| Member::voter(id, &old.address).with_name(&old.name));
-    let is_founder = old.is_some() && membership.members().count() == 1
-        || [Some(me), old].into_iter().flatten().any(|one| raft.matches_bootstrap(vec![one], ""));
+    let is_only_member = old.is_some() && membership.members().count() == 1;
+    let has_bootstrapped = |member| raft.matches_bootstrap(vec![member], "");
+    let is_founder = is_only_member || has_bootstrapped(me) || old.is_some_and(has_bootstrapped);
     if is_founder {
         // If this fails, the next start with the same address and name writes the file.
         let _ = std::fs::write(file, id.to_string());
@@ -452,38 +484,46 @@ fn has_formed_cluster(raft: &Raft, options: &Options, me: Member) -> bool {
 async fn report(raft: &Raft, options: &Options) -> Result<(), Failure> {
     let mut watch = raft.watch();
     let mut last = String::new();
-    let mut served = false;
+    let mut has_seen_leader = false;
     loop {
         let status = raft.status();
         if let Some(reason) = status.stop_reason {
             return Err(format!("the node has stopped: {}", Chain(&reason)).into());
         }
-        served |= status.leader.is_some();
+
+        has_seen_leader |= status.leader.is_some();
         match status.removed {
             // With `--bootstrap`, a restart without data would form a second cluster.
             Some(removed) if removed.by_autopilot && !options.bootstrap => {
                 say(removed);
                 return Ok(());
             }
-            Some(removed) if !options.join.is_empty() && !served => return Err(removed.into()),
+            Some(removed) if !options.join.is_empty() && !has_seen_leader => {
+                return Err(removed.into());
+            }
             _ => {}
         }
-        let leader = status.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
-        let voters = status.membership.voters().count();
-        let members = status.membership.members().count();
-        let line = match (status.removed, &status.join_error) {
-            (Some(removed), _) => removed.to_string(),
-            (None, Some(error)) if members == 0 => format!("not in a cluster: {}", Chain(error)),
-            (None, _) => {
-                let term = status.term;
-                format!("term {term}, leader: {leader}, members: {members}, voters: {voters}")
-            }
-        };
+
+        let line = describe(&status);
         if line != last {
             say(&line);
             last = line;
         }
         watch.changed().await;
+    }
+}
+
+fn describe(status: &Status) -> String {
+    let leader = status.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
+    let voters = status.membership.voters().count();
+    let members = status.membership.members().count();
+    match (status.removed, &status.join_error) {
+        (Some(removed), _) => removed.to_string(),
+        (None, Some(error)) if members == 0 => format!("not in a cluster: {}", Chain(error)),
+        (None, _) => {
+            let term = status.term;
+            format!("term {term}, leader: {leader}, members: {members}, voters: {voters}")
+        }
     }
 }
 

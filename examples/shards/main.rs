@@ -66,6 +66,7 @@ async fn demonstrate(servers: &Servers) -> Result<(), Error> {
     servers.wait_until("the preferred leaders lead", Servers::lead_as_preferred).await?;
     println!("1. {SHARDS} shards were created. The servers lead {:?} of them.", servers.leaders());
 
+    // The users write and read while the cluster changes.
     let is_done = Cell::new(false);
     let users = try_join_all((0..USERS).map(|user| write_and_read(servers, user, &is_done)));
     let changes = async {
@@ -76,6 +77,7 @@ async fn demonstrate(servers: &Servers) -> Result<(), Error> {
     };
     let (counts, ()) = try_join(users, changes).await?;
 
+    // Compare the shards with what the users have written.
     let written = (0..).zip(counts).flat_map(|(user, count)| values(user).take(count));
     let written: BTreeMap<String, u64> = written.collect();
     let mut stored = BTreeMap::new();
@@ -83,7 +85,8 @@ async fn demonstrate(servers: &Servers) -> Result<(), Error> {
         stored.extend(servers.request(shard, async |node| node.read(|s| s.0.clone()).await).await?);
     }
     if stored != written {
-        let (stored, written) = (stored.len(), written.len());
+        let stored = stored.len();
+        let written = written.len();
         return Err(format!("{written} values were written, but {stored} are stored").into());
     }
     println!("5. The shards contain all {} values that the users have written.", written.len());
@@ -112,13 +115,17 @@ async fn write_and_read(
 ) -> Result<usize, Error> {
     let mut count = 0;
     for (key, value) in values(user).take_while(|_| !is_done.get()) {
-        let (shard, command, start) = (shard_of(&key), (key.clone(), value), Smol::new().now());
+        let shard = shard_of(&key);
+        let command = (key.clone(), value);
+        let start = Smol::new().now();
         servers.request(shard, async |node| node.propose(&command).await).await?;
+
         let read = async |node: Node<_>| node.read(|s: &Shard| s.0.get(&key).copied()).await;
         if servers.request(shard, read).await? != Some(value) {
             return Err(format!("{key} was written, but not found").into());
         }
         count += 1;
+
         // Users back off if the machine is busy, so that they leave time for the changes.
         smol::Timer::after((10 * start.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
@@ -127,12 +134,15 @@ async fn write_and_read(
 
 /// Moves the shard of a user from the server that leads it to the one without a replica.
 async fn move_shard(servers: &Servers) -> Result<(), Error> {
-    let (host, shard) = (servers.host(0)?, shard_of("user-0"));
+    let host = servers.host(0)?;
+    let shard = shard_of("user-0");
     let group = host.groups().into_iter().find(|group| group.id == shard);
     let mut replicas = group.ok_or("the shard does not exist")?.servers;
+
     let ids: Vec<NodeId> = servers.running().iter().map(|host| host.raft().id()).collect();
     let new = ids.iter().position(|id| !replicas.contains(id)).ok_or("no server is free")?;
     let old = ids.iter().position(|id| *id == replicas[0]).ok_or("the leader does not run")?;
+
     replicas[0] = ids[new];
     retry(async || host.place(shard, &replicas).await).await?;
     println!("2. Shard {shard} has moved from server {old} to server {new}.");
@@ -143,6 +153,7 @@ async fn restart_server(servers: &Servers) -> Result<(), Error> {
     servers.shut_down(1).await?;
     servers.wait_until("the other servers lead", Servers::lead_all).await?;
     println!("3. Server 1 was shut down. The others lead {:?} shards.", servers.leaders());
+
     servers.restart(1).await?;
     servers.wait_until("the preferred leaders lead again", Servers::lead_as_preferred).await?;
     println!("4. Server 1 was started again. The servers lead {:?} shards.", servers.leaders());

@@ -27,7 +27,9 @@ impl Servers {
         // Each server needs the addresses of all servers.
         let ports = try_join_all((0..COUNT).map(|_| listen())).await?;
         let addresses: Vec<String> = ports.iter().map(|port| port.address.clone()).collect();
-        let (data, hosts) = (tempfile::tempdir()?, RefCell::new(vec![None; COUNT]));
+
+        let data = tempfile::tempdir()?;
+        let hosts = RefCell::new(vec![None; COUNT]);
         let servers = Self { data, hosts, next: Cell::new(0) };
         for (number, port) in ports.into_iter().enumerate() {
             servers.start_one(number, port, &addresses).await?;
@@ -79,23 +81,26 @@ impl Servers {
         send: impl AsyncFn(Node<Shard>) -> Result<T, E>,
     ) -> Result<T, Error> {
         retry(async || {
-            let server = self.next.replace((self.next.get() + 1) % COUNT);
+            let server = self.next.get();
+            self.next.set((server + 1) % COUNT);
             send(self.find(server, shard)?).await.map_err(Into::into)
         })
         .await
     }
 
-    /// Returns the replica of a server, or one of those that it names if it has none. In
-    /// production, it would pass on the request, for example to an address in `Member::metadata`.
+    /// Returns a server's replica of a shard. A server without one names the servers that have one.
+    /// In production, it would forward the request, for example to an address in
+    /// `Member::metadata`.
     fn find(&self, server: usize, shard: GroupId) -> Result<Node<Shard>, Error> {
         match self.host(server)?.node(shard) {
             Err(GroupError::Elsewhere { servers, .. }) => {
-                let is_named = |host: &Host| servers.iter().any(|one| one.id == host.raft().id());
+                let is_named =
+                    |host: &Host| servers.iter().any(|member| member.id == host.raft().id());
                 let mut named = self.running().into_iter().filter(is_named);
-                let found = named.find_map(|host| host.node(shard).ok());
-                Ok(found.ok_or("no server with the shard is running")?)
+                let replica = named.find_map(|host| host.node(shard).ok());
+                Ok(replica.ok_or("no server with the shard is running")?)
             }
-            found => Ok(found?),
+            replica => Ok(replica?),
         }
     }
 

@@ -44,10 +44,13 @@ struct Scan {
 fn main() -> Result<(), kontiki::Error> {
     tracing_subscriber::fmt::init();
     let Options { server, database, http, token } = Options::parse();
-    let (signal, store) = (kontiki::shutdown_signal()?, Store::open(database)?);
+    let signal = kontiki::shutdown_signal()?;
+    let store = Store::open(database)?;
+
     smol::block_on(async {
         let raft = server.apply(Raft::builder(Smol::new(), store.machine()));
         let raft = raft.exactly_once().start().await?;
+
         let routes = move |raft, request| routes(raft, store.clone(), request);
         let service = raft.http_service(http).routes(routes).reject_cross_site();
         let service = service.operator_api(TokenList::new(token));
@@ -74,6 +77,7 @@ async fn routes(raft: Raft, store: Store, request: Request) -> HttpResult {
 async fn put(raft: &Raft, put: &Put) -> HttpResult {
     let applied = raft.propose(serde_json::to_vec(put).map_err(BoxError::from)?).await?;
     let reply: Reply = serde_json::from_slice(&applied.response).map_err(BoxError::from)?;
+
     let mut response = json(&reply)?;
     *response.status_mut() = match reply {
         Reply::Conflict { .. } => StatusCode::CONFLICT,
@@ -91,7 +95,10 @@ async fn watch(raft: &Raft, store: &Store, after: u64) -> HttpResult {
         None
     };
     let next = store.changes.subscribe(raft, after).next().or(timeout).await.transpose()?;
-    let (position, entries) = next.map_or((after, Vec::new()), |it| (it.position, it.events));
+    let (position, entries) = match next {
+        Some(change) => (change.position, change.events),
+        None => (after, Vec::new()),
+    };
     json(&store::Page { entries, position })
 }
 

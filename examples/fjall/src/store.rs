@@ -87,14 +87,17 @@ impl Store {
         let db = Database::builder(path).open()?;
         let meta = db.keyspace("kontiki", KeyspaceCreateOptions::default)?;
         let number = load(&db.snapshot(), &meta, "generation")?.unwrap_or(0_u64);
+
         // A crash during a restore leaves the next or the previous generation behind.
         Generation::delete(&db, number + 1)?;
         Generation::delete_obsolete(&db, &meta)?;
+
         let is_own =
             |name: &str| name == "kontiki" || Generation::names(number).contains(&name.into());
         if let Some(other) = db.list_keyspace_names().iter().find(|name| !is_own(name)) {
             return Err(format!("the keyspace `{other}` would not be replicated").into());
         }
+
         let current = Arc::new(RwLock::new(Generation::open(&db, number)?));
         Ok(Self { db, meta, current, changes: Publisher::default() })
     }
@@ -108,20 +111,24 @@ impl Store {
     pub fn scan(&self, prefix: &str, after: &str, limit: usize) -> BoxResult<Page> {
         // A restore must not delete the generation during the scan.
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        let (view, mut entries) = (self.db.snapshot(), Vec::new());
+        let view = self.db.snapshot();
+        let mut entries = Vec::new();
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
         if prefix.len().max(after.len()) > usize::from(u16::MAX) {
             return Err("no key is so long".into());
         }
+
         for row in view.range::<&str, _>(&current.data, (start, Bound::Unbounded)).take(limit) {
             let (key, value) = row.into_inner()?;
             if !key.starts_with(prefix.as_bytes()) {
                 break;
             }
-            let (key, value) = (str::from_utf8(&key)?, str::from_utf8(&value)?);
+            let key = str::from_utf8(&key)?;
+            let value = str::from_utf8(&value)?;
             let (version, _) = current.stamp(&view, key)?;
             entries.push(Entry { key: key.into(), value: Some(value.into()), version });
         }
+
         let position: LogId = load(&view, &self.meta, "position")?.unwrap_or_default();
         Ok(Page { entries, position: position.index })
     }
@@ -134,22 +141,36 @@ impl Store {
         if put.if_version.is_some_and(|wanted| wanted != version) {
             return self.commit(at, None).map(|()| Reply::Conflict { version });
         }
+
         self.commit(at, Some(put))?;
         Ok(Reply::Stored { version: at.index, previous_version: version })
     }
 
     /// Stores changes of different keys, and their position, in one batch.
     fn commit(&self, at: LogId, changes: impl IntoIterator<Item = Put>) -> BoxResult<()> {
-        let (current, view, mut batch) = (self.current(), self.db.snapshot(), self.db.batch());
+        let current = self.current();
+        let view = self.db.snapshot();
+        let mut batch = self.db.batch();
         let Generation { data, index, .. } = &current;
+
         for Put { key, value, ttl_ms, .. } in changes {
-            let ttl = ttl_ms.filter(|_| value.is_some()).map(|ms| Duration::from_millis(ms.into()));
-            let deadline = ttl.map(|ttl| (LogTime::now() + ttl).as_nanos());
+            // Move the key to its new place among the deadlines. A deleted key has none.
+            let deadline = match ttl_ms {
+                Some(ms) if value.is_some() => {
+                    Some((LogTime::now() + Duration::from_millis(ms.into())).as_nanos())
+                }
+                _ => None,
+            };
             let (_, old) = current.stamp(&view, &key)?;
             if old != deadline {
-                old.into_iter().for_each(|old| batch.remove(index, deadline_row(old, &key)));
-                deadline.into_iter().for_each(|it| batch.insert(index, deadline_row(it, &key), []));
+                if let Some(old) = old {
+                    batch.remove(index, deadline_row(old, &key));
+                }
+                if let Some(deadline) = deadline {
+                    batch.insert(index, deadline_row(deadline, &key), []);
+                }
             }
+
             if let Some(value) = &value {
                 batch.insert(data, &key, value);
                 batch.insert(index, format!("v{key}"), serde_json::to_vec(&(at.index, deadline))?);
@@ -159,6 +180,7 @@ impl Store {
             }
             self.changes.publish(at, Entry { key, value, version: at.index });
         }
+
         batch.insert(&self.meta, "position", at.to_string());
         Ok(batch.commit()?)
     }
@@ -242,7 +264,8 @@ impl BlockingStateMachine for Store {
     }
 
     fn expire(&mut self, at: LogId, now: LogTime) -> BoxResult<()> {
-        let (due, mut expired) = (b"t".to_vec()..deadline_row(now.as_nanos() + 1, ""), Vec::new());
+        let due = b"t".to_vec()..deadline_row(now.as_nanos() + 1, "");
+        let mut expired = Vec::new();
         for row in self.current().index.range(due).take(MAX_EXPIRED) {
             expired.push(Put { key: str::from_utf8(&row.key()?[9..])?.into(), ..Put::default() });
         }
@@ -272,7 +295,7 @@ impl Generation {
 
     fn names(number: u64) -> [String; 2] {
         [DATA, "kontiki-index"]
-            .map(|it| if number == 0 { it.into() } else { format!("{it}#{number}") })
+            .map(|name| if number == 0 { name.into() } else { format!("{name}#{number}") })
     }
 
     /// Returns the version of a key, and its deadline.
@@ -296,13 +319,15 @@ impl Generation {
 /// fjall cannot open a database whose creation was interrupted, so that happens under another name.
 fn create_if_missing(path: &Path) -> BoxResult<()> {
     if !path.try_exists()? {
-        let (path, new) = (std::path::absolute(path)?, path.with_extension("kontiki-new"));
+        let new = path.with_extension("kontiki-new");
+        let path = std::path::absolute(path)?;
         if new.try_exists()? {
             std::fs::remove_dir_all(&new)?;
         }
         drop(Database::builder(&new).open()?);
         std::fs::rename(new, &path)?;
-        if let Some(parent) = path.parent().filter(|_| cfg!(unix)) {
+        #[cfg(unix)]
+        if let Some(parent) = path.parent() {
             std::fs::File::open(parent)?.sync_all()?;
         }
     }

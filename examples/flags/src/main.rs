@@ -35,6 +35,7 @@ async fn main() -> Result<(), Error> {
     let mut signal = kontiki::shutdown_signal()?;
     // A node publishes its metrics only if the exporter exists when it starts.
     let metrics = collect_metrics()?;
+
     while run(&settings, &mut signal, metrics.clone()).await? {
         // Keeps the old data until this server votes again.
         while let Err(error) = join_again(&settings.data).await {
@@ -61,6 +62,7 @@ async fn run(
         () = &mut *signal => return Ok(false),
     };
     let app = routes::router(&node, settings.operator_token.as_deref(), metrics);
+
     let is_replaced = |status: &Status| status.removed.is_some_and(|removed| removed.by_autopilot);
     let mut joins_again = false;
     let stop = async {
@@ -71,6 +73,7 @@ async fn run(
         }
     };
     let served = serve(app, settings, stop).await;
+
     // Transfers the leadership. If the node has failed, returns the reason, so that the exit status
     // is not 0.
     node.shutdown().await?;
@@ -87,6 +90,7 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
     if let Some(directory) = &settings.tls {
         transport = transport.tls(Tls::new("flags", directory));
     }
+
     let mut builder = Node::builder(Tokio::current(), Flags::default())
         .data_dir(&settings.data)
         .transport(transport)
@@ -102,6 +106,8 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
         let policy = JoinPolicy::new().with_secret(secret);
         builder = builder.configure(|config| config.join_policy = policy);
     }
+
+    // A witness is either behind a URL, or in a shared directory.
     match &settings.witness {
         Some(url) if url.contains("://") => {
             let mut store = HttpWitness::new(Tokio::current(), url)?;
@@ -113,6 +119,7 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
         Some(directory) => builder = builder.witness(SharedFolder::new(directory)),
         None => {}
     }
+
     Ok(builder.start().await?)
 }
 
@@ -121,6 +128,7 @@ async fn serve(app: Router, settings: &Settings, stop: impl Future) -> Result<()
     let listener = TcpListener::bind(&settings.http).await;
     let listener = listener.map_err(|e| format!("cannot serve HTTP on {}: {e}", settings.http))?;
     tracing::info!(address = %listener.local_addr()?, "serving HTTP");
+
     let (close, closed) = oneshot::channel::<()>();
     let server = axum::serve(listener, app).with_graceful_shutdown(async {
         let _ = closed.await;

@@ -35,26 +35,29 @@ impl Settings {
                 .map_err(|source| SettingsError::Syntax { path, source: Box::new(source) })?,
             None => Options::default(),
         };
+
         let listed = variable::<String>("FLAGS_CLUSTER")?.map(|list| vec![list]);
-        let cluster = options.cluster.or(listed).or(file.cluster).unwrap_or_default();
-        let cluster = cluster.iter().flat_map(|list| list.split(',')).map(str::trim);
-        let cluster: Vec<_> = cluster.filter(|one| !one.is_empty()).map(str::to_owned).collect();
+        let lists = options.cluster.or(listed).or(file.cluster).unwrap_or_default();
+        let cluster = split_addresses(&lists);
+
         // A missing list does not imply a single server: each server would form its own cluster.
         let single_server = pick(options.single_server, "FLAGS_SINGLE_SERVER", file.single_server)?;
         let single_server = single_server.unwrap_or(false);
         if cluster.is_empty() != single_server {
             return Err(SettingsError::Cluster);
         }
+
         let require_mount = pick(options.require_mount, "FLAGS_REQUIRE_MOUNT", file.require_mount)?;
         let http = pick(options.http, "FLAGS_HTTP", file.http)?;
         let listen = pick(options.listen, "FLAGS_LISTEN", file.listen)?;
         let drain = pick(options.drain_seconds, "FLAGS_DRAIN_SECONDS", file.drain_seconds)?;
         let log = pick(options.log, "FLAGS_LOG", file.log)?;
         let data = pick(options.data, "FLAGS_DATA", file.data)?;
-        let (option, in_file) = (options.operator_token_file, file.operator_token_file);
-        let operator_token = token(option, "FLAGS_OPERATOR_TOKEN", in_file)?;
-        let (option, in_file) = (options.witness_token_file, file.witness_token_file);
-        let witness_token = token(option, "FLAGS_WITNESS_TOKEN", in_file)?;
+        let operator_token =
+            token(options.operator_token_file, "FLAGS_OPERATOR_TOKEN", file.operator_token_file)?;
+        let witness_token =
+            token(options.witness_token_file, "FLAGS_WITNESS_TOKEN", file.witness_token_file)?;
+
         Ok(Self {
             data: not_empty("data", data)?.ok_or(SettingsError::NoData)?,
             require_mount: require_mount.unwrap_or(false),
@@ -73,7 +76,10 @@ impl Settings {
             witness: not_empty("witness", pick(options.witness, "FLAGS_WITNESS", file.witness)?)?,
             witness_token,
             drain: Duration::from_secs(drain.unwrap_or(10)),
-            log: log.map_or(Ok(LevelFilter::INFO), |level| parse("log", &level))?,
+            log: match log {
+                Some(level) => parse("log", &level)?,
+                None => LevelFilter::INFO,
+            },
         })
     }
 }
@@ -152,6 +158,17 @@ struct Options {
     /// off, error, warn, info, debug or trace [default: info]
     #[arg(long, value_name = "LEVEL")]
     log: Option<String>,
+}
+
+/// Returns the addresses in comma-separated lists.
+fn split_addresses(lists: &[String]) -> Vec<String> {
+    lists
+        .iter()
+        .flat_map(|list| list.split(','))
+        .map(str::trim)
+        .filter(|address| !address.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns the option, or else the variable `name`, or else the value in the file.

@@ -37,7 +37,8 @@ pub async fn start<R: Runtime + Net + Clone>(
         .start()
         .await?;
     node.ready(Duration::from_secs(10)).await?;
-    let (raft, everyone) = (node.raft().clone(), Arc::new(AllowAll::new()));
+    let raft = node.raft().clone();
+    let everyone = Arc::new(AllowAll::new());
     let api = OperatorApi::new(raft, everyone, ApiConfig::default());
     Ok((node, Arc::new(api)))
 }

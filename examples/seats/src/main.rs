@@ -40,6 +40,7 @@ async fn routes(node: Node<Seats>, request: Request) -> HttpResult {
     let path: Vec<&str> = request.uri().path().split('/').collect();
     let ["", "seats", seat, ref action @ ..] = path[..] else { return Err(HttpError::not_found()) };
     let seat = seat.parse().map_err(HttpError::bad_request)?;
+
     let view = |seats: &Seats| seats.view(seat, node.log_time());
     let command = match (request.method().as_str(), action) {
         ("GET", []) => return json(&node.read(view).await?),
@@ -51,11 +52,13 @@ async fn routes(node: Node<Seats>, request: Request) -> HttpResult {
             };
         }
         ("POST", ["hold"]) => {
-            read_json(request).await.map(|(by, seconds)| Command::Hold { seat, by, seconds })?
+            let (by, seconds) = read_json(request).await?;
+            Command::Hold { seat, by, seconds }
         }
         ("POST", ["book"]) => Command::Book { seat, by: read_json(request).await? },
         _ => return Err(HttpError::not_found()),
     };
+
     node.propose(&command).await?.map_err(|reason| HttpError::new(StatusCode::CONFLICT, reason))?;
     json(&"ok")
 }

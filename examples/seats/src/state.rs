@@ -44,10 +44,10 @@ impl State for Seats {
                 self.holds.insert((end, seat));
             }
             Command::Book { seat, by } => {
-                let own = self.taken.get_mut(&seat).filter(|taken| taken.owner == by);
-                let own = own.ok_or_else(|| format!("{by} does not hold seat {seat}"))?;
+                let held = self.taken.get_mut(&seat).filter(|taken| taken.owner == by);
+                let held = held.ok_or_else(|| format!("{by} does not hold seat {seat}"))?;
                 // A client may repeat the request.
-                if let Some(end) = own.held_until.take() {
+                if let Some(end) = held.held_until.take() {
                     self.holds.remove(&(end, seat));
                     self.unconfirmed.insert(seat);
                 }
@@ -79,12 +79,10 @@ pub enum View {
 
 impl Seats {
     pub fn view(&self, seat: u16, now: LogTime) -> View {
-        match self.taken.get(&seat).map(|taken| taken.held_until) {
-            None => View::Free,
-            Some(None) => View::Booked,
-            Some(Some(end)) => {
-                View::Held { seconds_left: end.saturating_duration_since(now).as_secs() }
-            }
+        let Some(taken) = self.taken.get(&seat) else { return View::Free };
+        match taken.held_until {
+            None => View::Booked,
+            Some(end) => View::Held { seconds_left: end.saturating_duration_since(now).as_secs() },
         }
     }
 

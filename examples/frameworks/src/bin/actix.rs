@@ -27,7 +27,9 @@ async fn operate(
         converted = converted.header(name.as_str(), value.as_bytes());
     }
     let converted = converted.body(Body::Stream(reader(body))).map_err(ErrorBadRequest)?;
+
     let (head, body) = api.handle(converted).await.into_parts();
+
     let status = StatusCode::from_u16(head.status.as_u16()).expect("both crates have the same");
     let mut response = HttpResponse::build(status);
     for (name, value) in &head.headers {

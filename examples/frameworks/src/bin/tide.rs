@@ -27,7 +27,9 @@ async fn operate(mut request: Request) -> tide::Result {
         }
     }
     let body = Body::Stream(Box::pin(request.take_body()));
+
     let (head, body) = request.state().handle(converted.body(body)?).await.into_parts();
+
     let mut response = tide::Response::new(head.status.as_u16());
     for (name, value) in &head.headers {
         response.append_header(name.as_str(), value.to_str()?);
@@ -40,6 +42,7 @@ async fn operate(mut request: Request) -> tide::Result {
         }
         _ => {}
     }
+
     // tide sets another content type together with the body.
     if let Some(content_type) = head.headers.get("content-type") {
         response.insert_header("content-type", content_type.to_str()?);
