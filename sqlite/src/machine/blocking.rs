@@ -29,8 +29,10 @@ pub(super) struct BlockingMachine {
     side_channel: Arc<Mutex<ApplySideChannel>>,
     /// The size of the last snapshot in bytes.
     snapshot_bytes: u64,
-    /// The schema version that was last checked, and the warnings for its default values.
-    checked_schema: (Option<u32>, Vec<String>),
+    /// The schema version that was last checked.
+    checked_version: Option<u32>,
+    /// The warnings for the default values of that schema, which have been logged.
+    logged_warnings: Vec<String>,
 }
 
 /// Additional arguments and results of the blocking `apply`, whose signature has only commands and
@@ -59,16 +61,18 @@ impl BlockingMachine {
             generation,
             side_channel,
             snapshot_bytes: 0,
-            checked_schema: Default::default(),
+            checked_version: None,
+            logged_warnings: Vec::new(),
         }
     }
 
     /// Fails if a later state machine uses the database. Two nodes that write to one file would
     /// apply each command twice.
     fn ensure_not_superseded(&self) -> Result<(), BoxError> {
-        match self.files.machine_generation.load(Ordering::Relaxed) == self.generation {
-            true => Ok(()),
-            false => Err("another node uses the database; give each server its own".into()),
+        if self.files.machine_generation.load(Ordering::Relaxed) == self.generation {
+            Ok(())
+        } else {
+            Err("another node uses the database; give each server its own".into())
         }
     }
 
@@ -89,70 +93,80 @@ impl BlockingMachine {
     ) -> Result<BatchEnd, BoxError> {
         let ApplySideChannel { has_envelopes, mut resolution, .. } =
             std::mem::take(&mut *lock(&self.side_channel));
-        let (files, apply, is_typed) = (&self.files, &*self.apply, self.is_typed);
+        let context = ApplyContext { apply: &*self.apply, is_typed: self.is_typed, has_envelopes };
+
         // A scan, such as a snapshot transfer, keeps WAL checkpoints from completing. SQLite would
         // still sort the growing WAL at each commit, so disable automatic WAL checkpoints.
-        writer.set_wal_autocheckpoint(if files.readers.has_scans() {
-            0
-        } else {
-            WAL_AUTOCHECKPOINT_PAGES
-        })?;
-        let maintenance_of = |command: &'_ Command| {
-            let envelope = Envelope::decode(&command.data).filter(|_| has_envelopes)?;
-            match envelope.operation {
-                Operation::CompareContent => Some(Operation::CompareContent),
-                Operation::Vacuum => Some(Operation::Vacuum),
-                Operation::Command(_) | Operation::Migrate { .. } | Operation::Record(_) => None,
-            }
-        };
+        let pages = if self.files.readers.has_scans() { 0 } else { WAL_AUTOCHECKPOINT_PAGES };
+        writer.set_wal_autocheckpoint(pages)?;
+
         // A vacuum or a comparison runs outside a transaction, so it splits the batch.
-        for batch in commands.split_inclusive(|command| maintenance_of(command).is_some()) {
-            let maintenance = batch.last().and_then(|last| Some((last, maintenance_of(last)?)));
-            let (context, batch) = (
-                ApplyContext { apply, is_typed, has_envelopes },
-                &batch[..batch.len() - maintenance.iter().len()],
-            );
-            if let BatchEnd::Ambiguous(ambiguous_error) =
-                writer.apply(context, batch, resolution.take(), responses)?
-            {
-                return Ok(BatchEnd::Ambiguous(ambiguous_error));
+        let maintenance_of =
+            |command: &Command| if has_envelopes { Maintenance::decode(command) } else { None };
+        for part in commands.split_inclusive(|command| maintenance_of(command).is_some()) {
+            let (last, before_last) = part.split_last().expect("a split has no empty parts");
+            let maintenance = maintenance_of(last);
+            let batch = if maintenance.is_some() { before_last } else { part };
+
+            let end = writer.apply(context, batch, resolution.take(), responses)?;
+            if matches!(end, BatchEnd::Ambiguous(_)) {
+                return Ok(end);
             }
-            let Some((command, operation)) = maintenance else { continue };
-            command.started();
-            if operation == Operation::CompareContent {
-                files.server.content.register(command.log_id.index);
+            if let Some(maintenance) = maintenance {
+                let response = self.run_maintenance(writer, last, maintenance)?;
+                responses.push(response);
             }
-            writer.advance_position(command.log_id)?;
-            // Neither operation changes the content, so a local failure causes no divergence.
-            let result = match operation {
-                Operation::Vacuum => files.vacuum(&writer.connection),
-                _ => hashing::start_hashing(files, command.log_id.index),
-            };
-            responses.push(result.map_or_else(
-                |error| self.report_maintenance_failure(&*error),
-                |()| response::applied(&[]),
-            ));
         }
-        files.limit_wal(&writer.connection)?;
+
+        self.files.limit_wal(&writer.connection)?;
         Ok(BatchEnd::Complete)
+    }
+
+    /// Runs a vacuum, or starts a comparison. Returns the response to its command.
+    fn run_maintenance(
+        &self,
+        writer: &Writer,
+        command: &Command,
+        maintenance: Maintenance,
+    ) -> Result<Bytes, BoxError> {
+        let index = command.log_id.index;
+        command.started();
+        if maintenance == Maintenance::CompareContent {
+            self.files.server.content.register(index);
+        }
+        writer.advance_position(command.log_id)?;
+
+        // Neither operation changes the content, so a local failure causes no divergence.
+        let result = match maintenance {
+            Maintenance::CompareContent => hashing::start_hashing(&self.files, index),
+            Maintenance::Vacuum => self.files.vacuum(&writer.connection),
+        };
+        match result {
+            Ok(()) => Ok(response::applied(&[])),
+            Err(error) => Ok(self.report_maintenance_failure(&*error)),
+        }
     }
 
     /// Fails if the history contradicts this release, and warns of unusable default values.
     fn check_new_schema(&mut self) -> Result<(), BoxError> {
         let version = self.files.server.progress().schema_version;
-        if self.checked_schema.0.replace(version) == Some(version) {
+        if self.checked_version == Some(version) {
             return Ok(());
         }
+        self.checked_version = Some(version);
+
         // A server that joins had no history at its start. It must still halt the rollout.
         let server = &self.files.server;
         let checked = server.progress().history.check(&server.options.checksums, version);
         checked.map_err(|error| local_failure(error.to_string()))?;
+
         // If the schema is unreadable, the next command reports that.
-        let found = self.with_writer(|writer| Ok(writer.refused_defaults()?)).unwrap_or_default();
-        for new in found.iter().filter(|it| !self.checked_schema.1.contains(it)) {
-            tracing::warn!("{new}");
+        let warnings =
+            self.with_writer(|writer| Ok(writer.refused_defaults()?)).unwrap_or_default();
+        for warning in warnings.iter().filter(|warning| !self.logged_warnings.contains(warning)) {
+            tracing::warn!("{warning}");
         }
-        self.checked_schema.1 = found;
+        self.logged_warnings = warnings;
         Ok(())
     }
 
@@ -191,12 +205,12 @@ impl BlockingStateMachine for BlockingMachine {
     /// commands in the [`ApplySideChannel`].
     fn apply(&mut self, mut commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
-        if let BatchEnd::Ambiguous(ambiguous_error) =
-            self.with_writer(|writer| self.apply_batch(writer, &commands, &mut responses))?
-        {
-            lock(&self.side_channel).ambiguous_error =
-                Some((ambiguous_error, commands.split_off(responses.len())));
+        let end = self.with_writer(|writer| self.apply_batch(writer, &commands, &mut responses))?;
+        if let BatchEnd::Ambiguous(error) = end {
+            let unapplied = commands.split_off(responses.len());
+            lock(&self.side_channel).ambiguous_error = Some((error, unapplied));
         }
+
         self.check_new_schema()?;
         Ok(responses)
     }
@@ -226,7 +240,8 @@ impl BlockingStateMachine for BlockingMachine {
         files.with_scratch_file(|file, path| {
             let backup = copy::load(from, file, path, &files.server.options)?;
             // With such a database, no server of this release could start again.
-            let (history, version) = (History::load(&backup)?, schema::user_version(&backup)?);
+            let history = History::load(&backup)?;
+            let version = schema::user_version(&backup)?;
             Ok(history.check(&files.server.options.checksums, version)?)
         })
     }
@@ -234,7 +249,9 @@ impl BlockingStateMachine for BlockingMachine {
     fn restore(&mut self, meta: &SnapshotMeta, from: &mut dyn Read) -> Result<(), BoxError> {
         self.ensure_not_superseded()?;
         // The node passes a size of 0 for a backup, and the real size for a snapshot.
-        let (files, is_backup) = (&self.files, meta.size_bytes == 0);
+        let is_backup = meta.size_bytes == 0;
+        let files = &self.files;
+
         let replaced = files.replace(|file, path| {
             let connection = copy::load(from, file, path, &files.server.options)?;
             let transaction = connection.unchecked_transaction()?;
@@ -246,6 +263,7 @@ impl BlockingStateMachine for BlockingMachine {
                 let functions = files.server.progress().history.functions.clone();
                 History { functions, ..History::load(&transaction)? }.store(&transaction)?;
             }
+
             // Change the new file before it replaces the database, so that content, position and
             // owner change atomically. With the sender as its owner, this server could not restart.
             position::reset(&transaction, meta.log_id)?;
@@ -253,8 +271,10 @@ impl BlockingStateMachine for BlockingMachine {
             copy::close(connection)
         });
         replaced.map_err(with_operator_advice)?;
+
+        // Earlier comparisons and checks describe the old content.
         files.server.comparisons.clear(files.server.peers().ok());
-        self.checked_schema.0 = None;
+        self.checked_version = None;
         self.check_new_schema()
     }
 }
@@ -268,6 +288,24 @@ impl Drop for BlockingMachine {
     }
 }
 
+/// An operation that runs outside a transaction.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Maintenance {
+    CompareContent,
+    Vacuum,
+}
+
+impl Maintenance {
+    /// Returns `None` if the envelope of the command has another operation.
+    fn decode(command: &Command) -> Option<Self> {
+        match Envelope::decode(&command.data)?.operation {
+            Operation::CompareContent => Some(Self::CompareContent),
+            Operation::Vacuum => Some(Self::Vacuum),
+            Operation::Command(_) | Operation::Migrate { .. } | Operation::Record(_) => None,
+        }
+    }
+}
+
 /// Classifies an error as local to this server, and adds advice for the operator. Otherwise, the
 /// node would advise skipping a command that is valid. Only disk errors get the advice to repair
 /// the disk.
@@ -276,6 +314,7 @@ fn with_operator_advice(error: BoxError) -> BoxError {
         Some(Error::Sqlite(error)) => Some(error),
         _ => error.downcast_ref::<rusqlite::Error>(),
     };
+
     let advice = match sqlite.and_then(extended_code).map(primary_code) {
         _ if sqlite.is_some_and(is_corruption) => crate::error::RESET_ADVICE,
         Some(ffi::SQLITE_BUSY | ffi::SQLITE_PROTOCOL) => {

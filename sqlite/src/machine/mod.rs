@@ -28,7 +28,8 @@ pub(crate) struct SqliteMachine {
 
 impl SqliteMachine {
     pub(crate) fn new(files: Arc<DatabaseFiles>, apply: Arc<ApplyFn>, is_typed: bool) -> Self {
-        let (server, side_channel) = (Arc::clone(&files.server), Arc::default());
+        let server = Arc::clone(&files.server);
+        let side_channel = Arc::default();
         server.disconnect();
         let blocking = kontiki::blocking::machine(BlockingMachine::new(
             files,
@@ -39,16 +40,20 @@ impl SqliteMachine {
         Self { blocking, side_channel, server }
     }
 
+    /// Applies all commands. After an ambiguous error, queries the peers, and resumes with the
+    /// command that has failed.
     async fn apply_all(
         &mut self,
         mut commands: Vec<Command>,
         has_envelopes: bool,
     ) -> Result<Vec<Bytes>, BoxError> {
-        let (mut responses, mut resolution) = (Vec::new(), None);
+        let mut responses = Vec::new();
+        let mut resolution = None;
         loop {
             *lock(&self.side_channel) =
                 ApplySideChannel { has_envelopes, resolution, ambiguous_error: None };
             responses.extend(self.blocking.apply(commands).await?);
+
             let Some((ambiguous_error, rest)) = lock(&self.side_channel).ambiguous_error.take()
             else {
                 return Ok(responses);
@@ -56,7 +61,8 @@ impl SqliteMachine {
             let decided =
                 cluster::ambiguous::resolve(&self.server, rest[0].log_id.index, ambiguous_error)
                     .await;
-            (resolution, commands) = (Some(decided.map_err(local_failure)?), rest);
+            resolution = Some(decided.map_err(local_failure)?);
+            commands = rest;
         }
     }
 }

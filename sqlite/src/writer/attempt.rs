@@ -70,8 +70,10 @@ pub(super) struct Attempt<'a> {
     pub(super) has_prepared_ddl: bool,
     /// Whether a command has left state in the connection that a newly opened connection lacks.
     pub(super) has_changed_connection: bool,
-    /// Whether a migration has run, successfully or not, and whether under version 8.
-    pub(super) migration_is_version_8: Option<bool>,
+    /// Whether a migration has run, successfully or not.
+    pub(super) has_migrated: bool,
+    /// Whether that migration has followed the rules of data version 8.
+    pub(super) is_version_8_migration: bool,
     /// The history, if the transaction has written it.
     pub(super) history: Option<History>,
 }
@@ -83,6 +85,14 @@ struct StateBeforeCommand<'a> {
     migration: Option<Migration<'a>>,
     /// The violated foreign keys, if SQLite does not check them during the command.
     violations: Option<ForeignKeyViolations>,
+}
+
+/// The unchecked result of an operation, and the rules and the step limit under which it has run.
+struct SandboxRun {
+    result: Result<Vec<u8>, Error>,
+    rules: Rules,
+    effects: Effects,
+    max_steps: u64,
 }
 
 /// The schema at the end of a transaction.
@@ -117,7 +127,8 @@ impl<'a> Attempt<'a> {
             must_commit: false,
             has_prepared_ddl: false,
             has_changed_connection: false,
-            migration_is_version_8: None,
+            has_migrated: false,
+            is_version_8_migration: false,
             history: None,
         }
     }
@@ -131,44 +142,66 @@ impl<'a> Attempt<'a> {
     ) -> Result<AttemptOutcome, BoxError> {
         // With deferred foreign keys, commit after each command. Only the commit checks them, so
         // the next command could repair a violation on just those servers that batch both commands.
-        self.must_commit = match self.context.has_envelopes {
-            true => self.schema_cache.has_deferred_keys,
-            false => commands.len() > 1 && has_deferred_keys(connection)?,
+        self.must_commit = if self.context.has_envelopes {
+            self.schema_cache.has_deferred_keys
+        } else {
+            commands.len() > 1 && has_deferred_keys(connection)?
         };
-        let (mut responses, mut row_queries) = (Vec::new(), RowQueries::new(connection));
-        let (mut counter_reset, mut reprepare_count) =
-            (position::prepare_counter_reset(connection)?, None);
-        responses.reserve(commands.len());
+
+        let mut responses = Vec::with_capacity(commands.len());
+        let mut row_queries = RowQueries::new(connection);
+        let mut counter_reset = position::prepare_counter_reset(connection)?;
+        let mut reprepare_count = None;
         for command in commands {
             command.started();
+            // A command must not see the `last_insert_rowid()` and `changes()` of the previous one.
             counter_reset.execute([])?;
+
             // Changing a connection flag makes SQLite prepare all statements again. So a new count
             // reveals that the previous command may have changed a flag.
             let count = counter_reset.get_status(StatementStatus::RePrepare);
-            self.foreign_keys_flag.take_if(|_| reprepare_count.replace(count) != Some(count));
-            let executed = match self.context.has_envelopes {
-                true => self.execute_envelope(&transaction, command, &mut row_queries),
-                false => self.execute_legacy(&transaction, command),
+            if self.foreign_keys_flag.is_some() && reprepare_count != Some(count) {
+                reprepare_count = Some(count);
+                self.foreign_keys_flag = None;
+            }
+
+            let executed = if self.context.has_envelopes {
+                self.execute_envelope(&transaction, command, &mut row_queries)
+            } else {
+                self.execute_legacy(&transaction, command)
             };
             match executed? {
                 Ok(response) => responses.push(response::applied(&response)),
                 // SQLite has rolled back the whole batch during this command. The command may then
                 // have read a state without its predecessors, so its error depends on the batching.
                 Err(_) if connection.is_autocommit() && !responses.is_empty() => {
-                    return Ok(
-                        self.failed_at(responses.len(), Failure::Retry(Retry::FirstInTransaction))
-                    );
+                    let retry = Failure::Retry(Retry::FirstInTransaction);
+                    return Ok(self.failed_at(responses.len(), retry));
                 }
                 Err(failure) => return Ok(self.failed_at(responses.len(), failure)),
             }
+
             if self.must_commit || self.has_changed_connection {
                 break;
             }
         }
         drop((row_queries, counter_reset));
+
+        self.commit(connection, transaction, commands, responses)
+    }
+
+    /// Commits the executed commands, which are those with a response, and publishes the progress.
+    fn commit(
+        &mut self,
+        connection: &Connection,
+        transaction: Transaction<'_>,
+        commands: &[Command],
+        responses: Vec<Bytes>,
+    ) -> Result<AttemptOutcome, BoxError> {
         let last = responses.len() - 1;
         let SchemaUpdate { schema_version, has_tables } =
             self.store_position(connection, &commands[last])?;
+
         if let Err(error) = transaction.commit() {
             // A constraint error at the commit is a deferred foreign key of the last command. Other
             // errors may come from any command, because FTS flushes its index for the whole batch.
@@ -181,11 +214,16 @@ impl<'a> Attempt<'a> {
             };
             return Ok(self.failed_at(last, failure));
         }
+
         let mut progress = self.server.progress();
         progress.record_commit(commands[last].log_id.index, &self.hashes);
         progress.schema_version = schema_version;
-        self.history.iter().for_each(|new| progress.history = new.clone());
-        progress.has_tables = has_tables.unwrap_or(progress.has_tables);
+        if let Some(history) = &self.history {
+            progress.history = history.clone();
+        }
+        if let Some(has_tables) = has_tables {
+            progress.has_tables = has_tables;
+        }
         Ok(AttemptOutcome::Committed(responses))
     }
 
@@ -193,13 +231,16 @@ impl<'a> Attempt<'a> {
         // After a rollback of DDL, the connection's in-memory schema may have another order than on
         // a server that has restarted, so the connection needs a reset.
         self.has_changed_connection |= self.has_prepared_ddl && self.context.has_envelopes;
+
         let is_missing = |reason: &str| {
             reason.contains("no such table")
                 && self.server.progress().missing_functions().is_named_in(reason)
         };
         let failure = match failure {
-            // It is a table-valued function that other servers may have.
-            Failure::Rejected(it) if is_missing(&it.reason) => Failure::Ambiguous(it),
+            // The missing table is a table-valued function that other servers may have.
+            Failure::Rejected(rejection) if is_missing(&rejection.reason) => {
+                Failure::Ambiguous(rejection)
+            }
             failure => failure,
         };
         AttemptOutcome::Failed { offset, failure }
@@ -211,8 +252,11 @@ impl<'a> Attempt<'a> {
         // The position must commit together with the commands. After a crash between two separate
         // commits, the node would apply the commands twice.
         position::set(db, last.log_id)?;
-        self.hashes.last().map_or(Ok(()), |newest| position::set_hash(db, newest.hash))?;
-        let has_tables = self.has_prepared_ddl.then(|| schema::has_tables(db)).transpose()?;
+        if let Some(newest) = self.hashes.last() {
+            position::set_hash(db, newest.hash)?;
+        }
+
+        let has_tables = if self.has_prepared_ddl { Some(schema::has_tables(db)?) } else { None };
         Ok(SchemaUpdate { schema_version: schema::user_version(db)?, has_tables })
     }
 
@@ -223,10 +267,14 @@ impl<'a> Attempt<'a> {
         self.has_prepared_ddl |= effects.has_ddl;
         let result = check_result(db, result, &Rules::Legacy, &effects)?;
         self.has_changed_connection |= effects.changes_connection;
-        self.must_commit |= result.is_ok() && effects.has_ddl && has_deferred_keys(db)?;
+        if result.is_ok() && effects.has_ddl && has_deferred_keys(db)? {
+            self.must_commit = true;
+        }
         Ok(result)
     }
 
+    /// Executes the operation in an envelope, checks that all servers get the same result, and adds
+    /// its changes to the running hash.
     fn execute_envelope(
         &mut self,
         db: &Transaction<'_>,
@@ -234,38 +282,15 @@ impl<'a> Attempt<'a> {
         row_queries: &mut RowQueries<'_>,
     ) -> CommandResult {
         let unknown = || Error::Encoding("the envelope of the command is unknown".to_owned());
-        let Envelope { operation, inputs } = Envelope::decode(&command.data).ok_or_else(unknown)?;
-        let before = self.state_before(db, operation, &inputs)?;
-        let is_migration = before.migration.is_some();
-        let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
-        let has_foreign_keys = inputs.has_foreign_keys && !checks_keys_afterwards;
-        // A migration bypasses the statement cache, so stale statements cannot affect it.
-        let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
-        let rules = Rules::Envelope { inputs, is_migration, has_foreign_keys, has_warm_cache };
-        // Step counts vary slightly with each server's caches. So the first attempt gets only half
-        // of the limit, and a command that exceeds it is retried with empty caches and the full
-        // limit. Otherwise, one server could accept a command that another one interrupts.
-        let max_steps = inputs.max_steps / if self.mode.has_own_transaction { 1 } else { 2 };
-        let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
-        self.set_flags(db, has_foreign_keys)?;
-        self.sandbox.install_hooks(db);
-        self.sandbox.limit_steps(db, is_limited.then_some(max_steps));
-        let (result, effects) = self.sandbox.run(rules, || match (operation, &before.migration) {
-            (Operation::Command(data), _) => {
-                (self.context.apply)(db, command.log_id, data, inputs.is_version_8)
-            }
-            (_, Some(migration)) => {
-                Ok(migration.run(db, self.mode.cascades).map(|()| Vec::new())?)
-            }
-            _ => Ok(Vec::new()),
-        });
-        // Remove the progress handler even without a step limit. The command may have installed its
-        // own handler, which would interrupt later statements.
-        self.sandbox.limit_steps(db, None);
-        self.record_effects(db, &effects, is_migration);
+        let envelope = Envelope::decode(&command.data).ok_or_else(unknown)?;
+        let before = self.state_before(db, envelope.operation, &envelope.inputs)?;
+
+        let SandboxRun { result, rules, effects, max_steps } =
+            self.run_in_sandbox(db, command.log_id, &envelope, &before)?;
         if let Some(failure) = self.interruption(&effects, max_steps) {
             return Ok(Err(failure));
         }
+
         // In a table that contains the largest rowid, SQLite picks new rowids at random, so an
         // insert would make the servers diverge.
         let has_inserts = |table: &&String| self.sandbox.execution().rows.has_inserts(table);
@@ -274,54 +299,112 @@ impl<'a> Attempt<'a> {
                 format!("the table {table} has the largest rowid, so {RANDOM_ROWID_MESSAGE}");
             return Ok(Err(Failure::Rejected(Rejection::new(reason))));
         }
+
         let response = match check_result(db, result, &rules, &effects)? {
             Ok(response) => response,
             failed => return Ok(failed),
         };
-        match self.check_and_hash_changes(db, command, &effects, &before, row_queries) {
-            Ok(()) => self.extend_history(db, operation, &before).map(|()| Ok(response)),
-            // Only now, so that a script that succeeds has the same effect as in version 7.
-            Err(error)
-                if error.is_constraint()
-                    && !self.mode.cascades
-                    && before.migration.is_some_and(|it| it.asks_for_cascades()) =>
-            {
-                Ok(Err(Failure::Retry(Retry::WithCascades)))
-            }
-            Err(error) => classify(error, &rules, &effects).map(Err),
+
+        if let Err(error) = self.check_and_hash_changes(db, command, &effects, &before, row_queries)
+        {
+            // A migration gets its cascades only after it has left a violation without them, so
+            // that a script that succeeds has the same effect as in data version 7.
+            let needs_cascades = error.is_constraint()
+                && !self.mode.cascades
+                && before.migration.is_some_and(|migration| migration.asks_for_cascades());
+            let failure = if needs_cascades {
+                Failure::Retry(Retry::WithCascades)
+            } else {
+                classify(error, &rules, &effects)?
+            };
+            return Ok(Err(failure));
         }
+
+        self.extend_history(db, envelope.operation, &before)?;
+        Ok(Ok(response))
     }
 
+    /// Sets the flags and the step limit of the connection, and runs the operation of an envelope.
+    fn run_in_sandbox(
+        &mut self,
+        db: &Transaction<'_>,
+        log_id: LogId,
+        envelope: &Envelope<'_>,
+        before: &StateBeforeCommand<'_>,
+    ) -> rusqlite::Result<SandboxRun> {
+        let Envelope { operation, inputs } = *envelope;
+        let is_migration = before.migration.is_some();
+        let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
+        let has_foreign_keys = inputs.has_foreign_keys && !checks_keys_afterwards;
+        // A migration bypasses the statement cache, so stale statements cannot affect it.
+        let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
+        let rules = Rules::Envelope { inputs, is_migration, has_foreign_keys, has_warm_cache };
+
+        // Step counts vary slightly with each server's caches. So the first attempt gets only half
+        // of the limit, and a command that exceeds it is retried with empty caches and the full
+        // limit. Otherwise, one server could accept a command that another one interrupts.
+        let max_steps =
+            if self.mode.has_own_transaction { inputs.max_steps } else { inputs.max_steps / 2 };
+        let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
+
+        self.set_flags(db, has_foreign_keys)?;
+        self.sandbox.install_hooks(db);
+        self.sandbox.limit_steps(db, is_limited.then_some(max_steps));
+        let (result, effects) = self.sandbox.run(rules, || match (operation, &before.migration) {
+            (Operation::Command(data), _) => {
+                (self.context.apply)(db, log_id, data, inputs.is_version_8)
+            }
+            (_, Some(migration)) => {
+                migration.run(db, self.mode.cascades)?;
+                Ok(Vec::new())
+            }
+            // A record, or a migration that is not due, executes no SQL here.
+            _ => Ok(Vec::new()),
+        });
+
+        // Remove the progress handler even without a step limit. The command may have installed its
+        // own handler, which would interrupt later statements.
+        self.sandbox.limit_steps(db, None);
+        self.record_effects(db, &effects, is_migration);
+        Ok(SandboxRun { result, rules, effects, max_steps })
+    }
+
+    /// Collects what the checks after an operation need, and prepares its migration if that is due.
     fn state_before<'b>(
         &mut self,
         db: &Connection,
         operation: Operation<'b>,
         inputs: &ProposerInputs,
     ) -> rusqlite::Result<StateBeforeCommand<'b>> {
-        let (is_version_8, mut migration) = (inputs.is_version_8, None);
-        // Several servers may propose a migration, and one server may repeat its proposal.
+        let is_version_8 = inputs.is_version_8;
+        let mut migration = None;
+
+        // Run only the next attempt of the next migration: several servers may propose it, and one
+        // server may repeat its proposal.
         if let Operation::Migrate { number, failed_attempts, sql } = operation
             && schema::user_version(db)?.checked_add(1) == Some(number)
             && (!is_version_8
                 || self.server.progress().history.failed_attempts(number) == failed_attempts)
         {
-            self.migration_is_version_8 = Some(is_version_8);
+            self.has_migrated = true;
+            self.is_version_8_migration = is_version_8;
             // The faults of the schema must not depend on the flags of the previous command.
             self.set_flags(db, false)?;
             migration = Some(Migration::new(db, number, sql, is_version_8)?);
         }
+
+        let max_rowid_tables = self.schema_cache.max_rowid_tables(db)?;
+
+        // If SQLite does not enforce the foreign keys, the violations are counted before and after.
         let checks_keys =
             inputs.has_foreign_keys && (migration.is_some() || self.mode.is_without_foreign_keys);
-        Ok(StateBeforeCommand {
-            is_version_8,
-            max_rowid_tables: self.schema_cache.max_rowid_tables(db)?,
-            migration,
-            violations: checks_keys.then(|| ForeignKeyViolations::count(db)).transpose()?,
-        })
+        let violations = if checks_keys { Some(ForeignKeyViolations::count(db)?) } else { None };
+        Ok(StateBeforeCommand { is_version_8, max_rowid_tables, migration, violations })
     }
 
     fn set_flags(&mut self, db: &Connection, has_foreign_keys: bool) -> rusqlite::Result<()> {
-        if self.foreign_keys_flag.replace(has_foreign_keys) != Some(has_foreign_keys) {
+        if self.foreign_keys_flag != Some(has_foreign_keys) {
+            self.foreign_keys_flag = Some(has_foreign_keys);
             let is_defensive = !self.schema_cache.schema.has_false_shadow_table;
             self.settings.set_flags(db, is_defensive, has_foreign_keys)?;
         }
@@ -335,17 +418,21 @@ impl<'a> Attempt<'a> {
         operation: Operation<'_>,
         before: &StateBeforeCommand<'_>,
     ) -> Result<(), Error> {
-        let migration = before.migration.as_ref().filter(|it| it.is_version_8);
+        let migration = before.migration.as_ref().filter(|migration| migration.is_version_8);
         if migration.is_none() && !matches!(operation, Operation::Record(_)) {
             return Ok(());
         }
+
         let history = self.history.insert(self.server.progress().history.clone());
-        migration.iter().for_each(|it| history.add_success(it.number, it.sql));
+        if let Some(migration) = migration {
+            history.add_success(migration.number, migration.sql);
+        }
         if let Operation::Record(json) = operation {
             let agreement =
                 serde_json::from_slice(json).map_err(|error| Error::Encoding(error.to_string()))?;
             history.add_agreement(agreement, schema::user_version(db)?);
         }
+
         // The next command needs a connection with the new functions.
         self.must_commit = true;
         Ok(history.store(db)?)
@@ -356,13 +443,18 @@ impl<'a> Attempt<'a> {
     fn interruption(&self, effects: &Effects, max_steps: u64) -> Option<Failure> {
         if effects.disables_foreign_keys {
             return Some(Failure::Retry(Retry::WithoutForeignKeys));
-        } else if effects.needs_empty_cache
-            || effects.exceeds_step_limit && !self.mode.has_own_transaction
-        {
+        }
+
+        let needs_full_limit = effects.exceeds_step_limit && !self.mode.has_own_transaction;
+        if effects.needs_empty_cache || needs_full_limit {
             return Some(Failure::Retry(Retry::AloneInTransaction));
         }
-        let reason = || format!("the command has exceeded the limit of {max_steps} steps");
-        effects.exceeds_step_limit.then(|| ambiguous_error(STEP_LIMIT_EXCEEDED, reason()))
+
+        if effects.exceeds_step_limit {
+            let reason = format!("the command has exceeded the limit of {max_steps} steps");
+            return Some(ambiguous_error(STEP_LIMIT_EXCEEDED, reason));
+        }
+        None
     }
 
     fn record_effects(&mut self, db: &Connection, effects: &Effects, is_migration: bool) {
@@ -370,9 +462,11 @@ impl<'a> Attempt<'a> {
         // Reset after a migration, too. Statements that only a migration may use must not stay
         // cached, because a cached statement is not authorized again.
         self.has_changed_connection |= effects.changes_connection || is_migration;
+
         // FTS5 caches its configuration in the connection, even if the change is rolled back.
         let is_virtual = |name| self.schema_cache.schema.virtual_tables.contains(name);
         self.has_changed_connection |= effects.reconfigured_tables.iter().any(is_virtual);
+
         if effects.reads_current_time && self.schema_cache.has_stat4 {
             // With `sqlite_stat4`, the planner evaluates `'now'` when it prepares a statement. A
             // cached plan could then differ from the plan on a server that has restarted.
@@ -390,12 +484,17 @@ impl<'a> Attempt<'a> {
         row_queries: &mut RowQueries<'_>,
     ) -> Result<(), Error> {
         let changes = db.changes();
-        before.migration.iter().try_for_each(|migration| migration.finish(db))?;
+        if let Some(migration) = &before.migration {
+            migration.finish(db)?;
+        }
+
+        // Read the schema again if the command has changed it.
         let has_new_schema =
             self.has_prepared_ddl && schema_cookie(db)? != self.schema_cache.schema_cookie;
         self.has_changed_connection |= has_new_schema;
-        let new_schema = has_new_schema.then(|| Schema::load(db)).transpose()?;
+        let new_schema = if has_new_schema { Some(Schema::load(db)?) } else { None };
         let schema = new_schema.as_ref().unwrap_or(&self.schema_cache.schema);
+
         if !schema.virtual_tables.is_empty() {
             // A savepoint makes FTS flush its pending changes. Otherwise, the index that the next
             // command sees would depend on whether this server has committed in between.
@@ -403,7 +502,11 @@ impl<'a> Attempt<'a> {
                 db.prepare_cached(sql)?.execute([])?;
             }
         }
-        before.violations.iter().try_for_each(|old| old.check(db, before.is_version_8))?;
+
+        if let Some(old_violations) = &before.violations {
+            old_violations.check(db, before.is_version_8)?;
+        }
+
         // Take the rows out of the mutex. The queries below may call SQL functions that lock it.
         let mut rows = std::mem::take(&mut self.sandbox.execution().rows);
         if effects.reads_current_time
@@ -414,52 +517,63 @@ impl<'a> Attempt<'a> {
                 "non-deterministic use of 'now' in {place}: {call}"
             )));
         }
-        let (rows_hash, schema_hash) = match has_new_schema {
-            true => (rows.hash(&mut RowQueries::new(db), schema)?, schema::hash(db)?),
-            false => (rows.hash(row_queries, schema)?, 0),
+
+        // Hash the changed rows. The queries of this transaction fit only the old schema.
+        let (rows_hash, schema_hash) = if has_new_schema {
+            (rows.hash(&mut RowQueries::new(db), schema)?, schema::hash(db)?)
+        } else {
+            (rows.hash(row_queries, schema)?, 0)
         };
         self.sandbox.execution().rows = rows;
-        let last = self.hashes.last().map_or_else(|| self.server.progress().hash(), |it| it.hash);
+
+        // Extend the running hash.
+        let previous_hash = match self.hashes.last() {
+            Some(previous) => previous.hash,
+            None => self.server.progress().hash(),
+        };
         let outcome = [command.log_id.index, changes, rows_hash, schema_hash].map(u64::to_le_bytes);
-        let hash = chain(last, outcome.as_flattened());
+        let hash = chain(previous_hash, outcome.as_flattened());
         self.hashes.push(IndexedHash { index: command.log_id.index, hash });
         Ok(())
     }
 }
 
-/// Applies the checks that concern commands with and without an envelope.
+/// Turns the result of `apply` into the command's response, or into the failure for which it is
+/// rolled back. The outer error is local to this server, and stops it.
 fn check_result(
     db: &Connection,
     result: Result<Vec<u8>, Error>,
     rules: &Rules,
     effects: &Effects,
 ) -> CommandResult {
-    match result {
-        // After the largest rowid, SQLite picks rowids at random, so the servers would diverge.
-        _ if effects.writes_max_rowid => {
-            let reason = format!("after the largest rowid, {RANDOM_ROWID_MESSAGE}");
-            Ok(Err(Failure::Rejected(Rejection::new(reason))))
-        }
+    // After the largest rowid, SQLite picks rowids at random, so the servers would diverge.
+    if effects.writes_max_rowid {
+        let reason = format!("after the largest rowid, {RANDOM_ROWID_MESSAGE}");
+        return Ok(Err(Failure::Rejected(Rejection::new(reason))));
+    }
+
+    let failure = match result {
         // `apply` has ignored an error that rolled back the transaction. That error may be
         // deterministic (`ON CONFLICT ROLLBACK`) or local (the disk).
         Ok(_) if db.is_autocommit() => {
             let reason = "`apply` has ignored an error that ended the transaction".to_owned();
+            return Ok(Err(ambiguous_error(ENDED_TRANSACTION, reason)));
+        }
+        Ok(response) => return Ok(Ok(response)),
+        Err(error) => classify(error, rules, effects)?,
+    };
+
+    // Only a constraint violation rolls back the transaction on all servers. Any other rejection
+    // has followed an error that `apply` ignored, and that may be a local disk error.
+    let is_rolled_back = db.is_autocommit();
+    let has_envelope = matches!(rules, Rules::Envelope { .. });
+    match failure {
+        Failure::Rejected(Rejection { reason, code })
+            if is_rolled_back && has_envelope && !is_constraint_violation(code) =>
+        {
             Ok(Err(ambiguous_error(ENDED_TRANSACTION, reason)))
         }
-        Ok(response) => Ok(Ok(response)),
-        Err(error) => Ok(Err(match classify(error, rules, effects)? {
-            // Only a constraint violation rolls back the transaction on all servers. Any other
-            // rejection has followed an error that `apply` ignored, and that may be a local disk
-            // error.
-            Failure::Rejected(Rejection { reason, code })
-                if db.is_autocommit()
-                    && matches!(rules, Rules::Envelope { .. })
-                    && !is_constraint_violation(code) =>
-            {
-                ambiguous_error(ENDED_TRANSACTION, reason)
-            }
-            failure => failure,
-        })),
+        failure => Ok(Err(failure)),
     }
 }
 

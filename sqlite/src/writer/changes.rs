@@ -35,7 +35,8 @@ impl ChangedRows {
         self.0.retain(|(_, keys)| !keys.is_empty() && keys.rowids.capacity() <= MAX_REUSED_RANGES);
         for (_, keys) in &mut self.0 {
             keys.rowids.clear();
-            (keys.primary_keys, keys.has_inserts) = Default::default();
+            keys.primary_keys = Vec::new();
+            keys.has_inserts = false;
         }
     }
 
@@ -64,13 +65,16 @@ impl ChangedRows {
         schema: &Schema,
     ) -> Result<u64> {
         let mut sum = 0_u64;
-        // Skip `sqlite_stat*`, which also describes tables that differ between servers.
-        for (name, keys) in self.0.iter_mut().filter(|(name, _)| !name.starts_with("sqlite_stat")) {
-            let Some(table) = schema.tables.get(name).filter(|_| !keys.is_empty()) else {
+        for (name, keys) in &mut self.0 {
+            // Skip `sqlite_stat*`, which also describes tables that differ between servers.
+            if name.starts_with("sqlite_stat") || keys.is_empty() {
                 continue;
-            };
+            }
+            let Some(table) = schema.tables.get(name) else { continue };
+
             keys.merge_ranges();
-            let (select, mut hash) = (row_queries.for_table(name, table)?, 0_u64);
+            let select = row_queries.for_table(name, table)?;
+            let mut hash = 0_u64;
             keys.for_each(table, |key| {
                 let rows = hash_rows(select, params_from_iter(key))?;
                 let row = key.iter().fold(rows, |hash, value| chain_value(hash, value.into()));
@@ -91,33 +95,29 @@ impl ChangedRows {
         schema: &Schema,
         has_new_schema: bool,
     ) -> Result<Option<String>> {
-        let changed = self.0.iter().filter(|(_, keys)| !keys.is_empty());
-        let tables: Vec<(&Table, Option<&ChangedKeys>)> = match has_new_schema {
-            true => schema.tables.values().map(|table| (table, None)).collect(),
-            false => changed
-                .filter_map(|(it, keys)| Some((schema.tables.get(it)?, Some(keys))))
-                .collect(),
+        // The tables to check, each with its changed keys, or with `None` for all rows.
+        let tables: Vec<(&Table, Option<&ChangedKeys>)> = if has_new_schema {
+            schema.tables.values().map(|table| (table, None)).collect()
+        } else {
+            self.0
+                .iter()
+                .filter(|(_, keys)| !keys.is_empty())
+                .filter_map(|(name, keys)| Some((schema.tables.get(name)?, Some(keys))))
+                .collect()
         };
+
+        // Evaluate each call again. Outside of a command, it fails if it uses `'now'`.
         for (table, keys) in tables {
             for call in table.definitions.iter().flat_map(|sql| time_calls(sql)) {
-                let filter = keys.map(|_| key_filter(table)).unwrap_or_default();
-                let select = format!("SELECT {call} FROM {} {filter}", table.name);
-                let evaluated = connection.prepare_cached(&select).and_then(|mut select| {
-                    let mut evaluate =
-                        |key: &[Value]| hash_rows(&mut select, params_from_iter(key));
-                    match keys {
-                        Some(keys) => keys.for_each(table, |key| evaluate(key).map(drop)),
-                        None => evaluate(&[]).map(drop),
-                    }
-                });
-                match evaluated {
+                match evaluate_call(connection, call, table, keys) {
+                    Ok(()) => {}
                     Err(error) if error.to_string().contains(NONDETERMINISTIC_MESSAGE) => {
                         return Ok(Some(format!("{call} in the table {}", table.name)));
                     }
                     // The call is evaluated out of context, for example without its `CASE`. Other
                     // SQL errors therefore say nothing about the command.
                     Err(error) if is_deterministic(&error) => {}
-                    evaluated => evaluated?,
+                    Err(error) => return Err(error),
                 }
             }
         }
@@ -125,20 +125,22 @@ impl ChangedRows {
     }
 
     fn keys(&mut self, table: &str) -> &mut ChangedKeys {
-        let at = self.0.iter().position(|(name, _)| name == table).unwrap_or_else(|| {
+        let index = self.0.iter().position(|(name, _)| name == table).unwrap_or_else(|| {
             self.0.push((table.to_owned(), ChangedKeys::default()));
             self.0.len() - 1
         });
-        &mut self.0[at].1
+        &mut self.0[index].1
     }
 }
 
 impl ChangedKeys {
     fn merge_ranges(&mut self) {
         self.rowids.sort_unstable();
-        self.rowids.dedup_by(|RowidRange { first, last }, RowidRange { last: end, .. }| {
-            let continues = *first <= end.saturating_add(1);
-            *end = if continues { *last.max(end) } else { *end };
+        self.rowids.dedup_by(|next, previous| {
+            let continues = next.first <= previous.last.saturating_add(1);
+            if continues {
+                previous.last = previous.last.max(next.last);
+            }
             continues
         });
     }
@@ -146,13 +148,16 @@ impl ChangedKeys {
     /// Calls `visit` with the parameters of [`key_filter`] for each rowid range or primary key.
     fn for_each(&self, table: &Table, mut visit: impl FnMut(&[Value]) -> Result<()>) -> Result<()> {
         // The command may have replaced the table by one with another key.
-        let ranges = self.rowids.iter().filter(|_| table.has_rowid && !table.key.is_empty());
-        ranges
-            .map(|range| [range.first, range.last].map(Value::Integer))
-            .try_for_each(|range| visit(&range))?;
-        let keys = self.primary_keys.iter();
-        keys.filter(|key| !table.has_rowid && key.len() == table.key.len())
-            .try_for_each(|it| visit(it))
+        if !table.has_rowid {
+            for key in self.primary_keys.iter().filter(|key| key.len() == table.key.len()) {
+                visit(key)?;
+            }
+        } else if !table.key.is_empty() {
+            for range in &self.rowids {
+                visit(&[Value::Integer(range.first), Value::Integer(range.last)])?;
+            }
+        }
+        Ok(())
     }
 
     fn is_empty(&self) -> bool {
@@ -181,6 +186,25 @@ impl<'a> RowQueries<'a> {
     }
 }
 
+/// Evaluates an SQL expression for the rows with these keys, or else for all rows of the table.
+fn evaluate_call(
+    connection: &Connection,
+    call: &str,
+    table: &Table,
+    keys: Option<&ChangedKeys>,
+) -> Result<()> {
+    let filter = if keys.is_some() { key_filter(table) } else { String::new() };
+    let mut select =
+        connection.prepare_cached(&format!("SELECT {call} FROM {} {filter}", table.name))?;
+
+    let mut evaluate = |key: &[Value]| hash_rows(&mut select, params_from_iter(key)).map(drop);
+    match keys {
+        Some(keys) => keys.for_each(table, evaluate),
+        None => evaluate(&[]),
+    }
+}
+
+/// Returns the `WHERE` clause that selects a range of rowids, or one primary key.
 fn key_filter(table: &Table) -> String {
     match (&table.key[..], table.has_rowid) {
         ([], _) => "WHERE 0".to_owned(),
@@ -200,9 +224,11 @@ pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) 
     for name in schema::names(connection, "temp", "name GLOB '_kontiki_*'")? {
         connection.execute_batch(&format!("DROP TRIGGER temp.{}", quote(&name)))?;
     }
+
     // SQLite forbids triggers on shadow tables, such as the configuration table of FTS5.
     let is_watched = |(_, table): &(&String, &Table)| !table.has_rowid && !table.is_shadow;
     for (number, (name, table)) in schema.tables.iter().filter(is_watched).enumerate() {
+        // Builds the call that reports the key of the `old` or the `new` row.
         let report = |row: &&str| {
             let key = table.key.iter().map(|column| format!(", {row}.{column}"));
             format!(
@@ -211,6 +237,7 @@ pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) 
                 key.collect::<String>()
             )
         };
+
         let events = [("DELETE", &["old"][..]), ("INSERT", &["new"]), ("UPDATE", &["old", "new"])];
         for (event, rows) in events {
             let calls = rows.iter().map(report).collect::<Vec<_>>().join(", ");

@@ -7,29 +7,39 @@ use super::sandbox::Sandbox;
 use crate::envelope::ProposerInputs;
 use crate::schema;
 
-/// Returns a warning for each such default. The table still works if commands set the column.
+/// Returns a warning for each default value that commands cannot evaluate. The table still works if
+/// commands set the column.
 pub(super) fn refused_defaults(db: &Connection, sandbox: &Sandbox) -> Result<Vec<String>> {
+    // Collect the defaults that may call a function.
     let mut calls = Vec::new();
     for table in schema::names(db, "main", "type = 'table' AND rootpage > 0")? {
         db.pragma(None, "table_info", &table, |row| {
-            let (column, default) = (schema::text(row, 1)?, schema::text(row, 4)?);
-            calls.extend(default.contains('(').then(|| (format!("{table}.{column}"), default)));
+            let column = schema::text(row, 1)?;
+            let default = schema::text(row, 4)?;
+            if default.contains('(') {
+                calls.push((format!("{table}.{column}"), default));
+            }
             Ok(())
         })?;
     }
+
+    // Evaluate each of them as a command would.
     let rules = Rules::Envelope {
         inputs: ProposerInputs::default(),
         is_migration: false,
         has_foreign_keys: false,
         has_warm_cache: false,
     };
-    let warning = |(column, default): (String, String)| {
+    let mut warnings = Vec::new();
+    for (column, default) in calls {
         let evaluate = || db.query_row(&format!("SELECT {default}"), [], |_| Ok(()));
-        let error = sandbox.run(rules, evaluate).0.err()?;
-        Some(format!(
-            "the default of {column} cannot be evaluated ({error}), so commands that need it are \
-             rejected; set the column in each insert, or change the default"
-        ))
-    };
-    Ok(calls.into_iter().filter_map(warning).collect())
+        let (result, _) = sandbox.run(rules, evaluate);
+        if let Err(error) = result {
+            warnings.push(format!(
+                "the default of {column} cannot be evaluated ({error}), so commands that need it \
+                 are rejected; set the column in each insert, or change the default"
+            ));
+        }
+    }
+    Ok(warnings)
 }

@@ -47,6 +47,7 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
         Error::Rejected(reason) => return Ok(Failure::Rejected(Rejection::new(reason))),
         // A peer with another release may decode and apply the command.
         Error::Encoding(_) => return Ok(ambiguous_error(UNDECODABLE, error.to_string())),
+        // Report the error that a connection without the hidden module would have given.
         Error::Sqlite(error) if effects.hidden_module.is_some() && is_deterministic(&error) => {
             rusqlite::Error::SqliteFailure(
                 ffi::Error::new(ffi::SQLITE_ERROR),
@@ -56,16 +57,9 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
         Error::Sqlite(error) => error,
         other => return Err(other),
     };
-    let (code, mut reason) = (extended_code(&error).unwrap_or(0), error.to_string());
-    if let Some(refusal) = &effects.refusal
-        && ["not authorized", "is prohibited", "authorization denied"]
-            .iter()
-            .any(|it| reason.contains(it))
-    {
-        reason = format!("not authorized: {refusal}");
-    } else if reason.contains("cannot VACUUM") && matches!(rules, Rules::Envelope { .. }) {
-        reason = format!("{reason}; call `Database::vacuum` instead");
-    }
+
+    let code = extended_code(&error).unwrap_or(0);
+    let reason = describe(&error, rules, effects);
     match primary_code(code) {
         // A peer may have the missing function, and apply the command. Without an envelope, the
         // command is still rejected at once, because a peer with the first release does that.
@@ -105,6 +99,21 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
         // The peers apply the command, so rejecting it here would make the replicas diverge.
         _ => Err(error.into()),
     }
+}
+
+/// Returns the message of an error, with the reason for a refusal or with advice.
+fn describe(error: &rusqlite::Error, rules: &Rules, effects: &Effects) -> String {
+    let reason = error.to_string();
+    let denials = ["not authorized", "is prohibited", "authorization denied"];
+    if let Some(refusal) = &effects.refusal
+        && denials.iter().any(|denial| reason.contains(denial))
+    {
+        return format!("not authorized: {refusal}");
+    }
+    if reason.contains("cannot VACUUM") && matches!(rules, Rules::Envelope { .. }) {
+        return format!("{reason}; call `Database::vacuum` instead");
+    }
+    reason
 }
 
 pub(super) fn ambiguous_error(code: i32, reason: String) -> Failure {

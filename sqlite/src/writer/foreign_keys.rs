@@ -24,9 +24,9 @@ impl ForeignKeyViolations {
         for table in &tables {
             let mut add = |description, rowid| rows.entry(description).or_default().push(rowid);
             let mut check = || {
-                let mut check =
+                let mut pragma =
                     db.prepare(&format!("PRAGMA main.foreign_key_check({})", quote(table)))?;
-                for row in check.query_map([], |row| Ok((row.get(1)?, schema::text(row, 2)?)))? {
+                for row in pragma.query_map([], |row| Ok((row.get(1)?, schema::text(row, 2)?)))? {
                     let (rowid, parent) = row?;
                     add(format!("a row of {table} has none in {parent}"), rowid);
                 }
@@ -38,37 +38,58 @@ impl ForeignKeyViolations {
                 checked => checked?,
             }
         }
-        rows.values_mut().for_each(|rowids| rowids.sort_unstable());
+
+        for rowids in rows.values_mut() {
+            rowids.sort_unstable();
+        }
         Ok(Self { rows, tables })
     }
 
     /// Returns an error if the database has more violations of any kind than were counted in
     /// `self`. With `follows_renames`, old violations may have moved to a table with a new name.
     pub(super) fn check(&self, db: &Connection, follows_renames: bool) -> Result<()> {
-        let now = Self::count(db)?;
-        let mut vanished: Vec<_> =
-            self.rows.iter().filter(|(it, _)| !now.rows.contains_key(*it)).collect();
-        // The smallest that fits, so that a larger one stays for its own table.
-        vanished.sort_by_key(|(_, rowids)| rowids.len());
-        let is_new = |&(description, rowids): &(&String, &Vec<_>)| {
-            if let Some(old) = self.rows.get(description) {
-                return rowids.len() > old.len();
+        let current = Self::count(db)?;
+
+        // Violations whose description has vanished may belong to a renamed table. Try the smallest
+        // group first, so that a larger one stays for its own table.
+        let mut vanished: Vec<_> = self
+            .rows
+            .iter()
+            .filter(|(description, _)| !current.rows.contains_key(*description))
+            .map(|(_, rowids)| rowids)
+            .collect();
+        vanished.sort_by_key(|rowids| rowids.len());
+
+        for (description, rowids) in &current.rows {
+            if let Some(old_rowids) = self.rows.get(description) {
+                if rowids.len() > old_rowids.len() {
+                    return Err(violation(description));
+                }
+                continue;
             }
-            let has_new_name =
-                now.tables.iter().any(|it| description.contains(it) && !self.tables.contains(it));
-            let before_rename = vanished.iter().position(|(_, old)| {
-                rowids.len() <= old.len() && rowids.iter().all(|it| old.binary_search(it).is_ok())
-            });
-            before_rename
-                .filter(|_| follows_renames && has_new_name)
-                .map(|at| vanished.remove(at))
-                .is_none()
-        };
-        let Some((description, _)) = now.rows.iter().find(is_new) else { return Ok(()) };
-        let code = ffi::Error::new(ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
-        Err(Error::SqliteFailure(
-            code,
-            Some(format!("FOREIGN KEY constraint failed: {description}")),
-        ))
+
+            // The description is new, which only a rename can excuse.
+            let names_new_table = current
+                .tables
+                .iter()
+                .any(|table| description.contains(table) && !self.tables.contains(table));
+            if !follows_renames || !names_new_table {
+                return Err(violation(description));
+            }
+            let Some(renamed) = vanished.iter().position(|old| is_subset(rowids, old)) else {
+                return Err(violation(description));
+            };
+            vanished.remove(renamed);
+        }
+        Ok(())
     }
+}
+
+fn is_subset(rowids: &[Option<i64>], sorted: &[Option<i64>]) -> bool {
+    rowids.len() <= sorted.len() && rowids.iter().all(|rowid| sorted.binary_search(rowid).is_ok())
+}
+
+fn violation(description: &str) -> Error {
+    let code = ffi::Error::new(ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
+    Error::SqliteFailure(code, Some(format!("FOREIGN KEY constraint failed: {description}")))
 }

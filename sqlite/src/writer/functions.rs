@@ -3,6 +3,7 @@
 //! The replacements use the time and the random seed in the command's envelope, and fail if there
 //! is none. They also apply in triggers and in default values.
 
+use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 
@@ -18,6 +19,7 @@ use super::sandbox::Sandbox;
 use crate::error::{extended_code, is_deterministic};
 use crate::lock::lock;
 
+/// Replaces SQLite's non-deterministic functions on this connection.
 pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
     // The replacements hide SQLite's built-in functions, so they call those on a second connection.
     let builtins = Mutex::new(Connection::open_in_memory()?);
@@ -26,10 +28,11 @@ pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result
         |name, flags, call: fn(&DeterministicFunctions, &str, &Context<'_>) -> Result<Value>| {
             let functions = AssertUnwindSafe(Arc::clone(&functions));
             let flags = flags | FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-            connection.create_scalar_function(name, -1, flags, move |context| {
+            connection.create_scalar_function(name, ANY_ARGUMENTS, flags, move |context| {
                 call(&functions, name, context).map_err(preserve_local_error_code)
             })
         };
+
     let nondeterministic = FunctionFlags::empty();
     for name in ["sqlite_source_id", "sqlite_version", "total_changes"] {
         add(name, nondeterministic, |_, name, _| Err(nondeterministic_error(name)))?;
@@ -39,11 +42,13 @@ pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result
     for name in TIME_KEYWORDS {
         add(name, nondeterministic, DeterministicFunctions::time_keyword)?;
     }
+
     // Indexes and generated columns need this flag. `pure.rs` keeps the current time out of them.
     let deterministic = FunctionFlags::SQLITE_DETERMINISTIC;
-    TIME_FUNCTIONS
-        .into_iter()
-        .try_for_each(|name| add(name, deterministic, DeterministicFunctions::time))
+    for name in TIME_FUNCTIONS {
+        add(name, deterministic, DeterministicFunctions::time)?;
+    }
+    Ok(())
 }
 
 /// Adds the function with which the triggers of `changes.rs` report a row.
@@ -51,7 +56,7 @@ pub(super) fn install_row_changed(connection: &Connection, sandbox: &Arc<Sandbox
     let sandbox = AssertUnwindSafe(Arc::clone(sandbox));
     connection.create_scalar_function(
         ROW_CHANGED_FUNCTION,
-        -1,
+        ANY_ARGUMENTS,
         FunctionFlags::SQLITE_UTF8,
         move |context| {
             let mut execution = sandbox.execution();
@@ -60,7 +65,9 @@ pub(super) fn install_row_changed(connection: &Connection, sandbox: &Arc<Sandbox
                     format!("{ROW_CHANGED_FUNCTION} is internal").into(),
                 ));
             }
-            let key = (1..context.len()).map(|at| match context.get_raw(at) {
+
+            // The first argument is the table, and the others are the primary key.
+            let key = (1..context.len()).map(|index| match context.get_raw(index) {
                 // rusqlite's conversion to `Value` would panic on invalid UTF-8.
                 ValueRef::Text(text) => String::from_utf8_lossy(text).into_owned().into(),
                 ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
@@ -90,16 +97,20 @@ impl DeterministicFunctions {
     }
 
     fn randomblob(&self, name: &str, context: &Context<'_>) -> Result<Value> {
+        // Outside of an envelope, fail before the arguments are checked.
         self.fill_random(name, &mut [])?;
         check_arguments(name, context, 1)?;
+
         let len = match context.get_raw(0) {
             ValueRef::Integer(len) => len,
             other => {
-                let (builtins, other) = (lock(&self.builtins), ToSqlOutput::Borrowed(other));
+                let builtins = lock(&self.builtins);
+                let other = ToSqlOutput::Borrowed(other);
                 let cast = "SELECT coalesce(CAST(?1 AS INTEGER), 0)";
                 builtins.query_row(cast, [other], |row| row.get(0))?
             }
         };
+
         let len = usize::try_from(len.max(1)).ok().filter(|len| *len <= MAX_BLOB_BYTES);
         let too_big = || Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_TOOBIG), None);
         let mut bytes = vec![0; len.ok_or_else(too_big)?];
@@ -117,47 +128,47 @@ impl DeterministicFunctions {
     fn time_keyword(&self, name: &str, context: &Context<'_>) -> Result<Value> {
         let now = self.now()?.ok_or_else(|| nondeterministic_error(name))?;
         check_arguments(name, context, 0)?;
-        let function = name.strip_prefix("current_").filter(|it| *it != "timestamp");
-        self.call_builtin(function.unwrap_or("datetime"), vec![now.as_str().into()])
+        let function = match name {
+            "current_date" => "date",
+            "current_time" => "time",
+            _ => "datetime",
+        };
+        self.call_builtin(function, vec![now.as_str().into()])
     }
 
     /// Calls a function for dates and times with the time of the envelope in the place of `'now'`.
     fn time(&self, name: &str, context: &Context<'_>) -> Result<Value> {
-        let mut arguments: Vec<_> = (0..context.len()).map(|at| context.get_raw(at)).collect();
+        let mut arguments: Vec<_> =
+            (0..context.len()).map(|index| context.get_raw(index)).collect();
+
+        // The positions of the arguments that are time values.
         let times = match name {
             "strftime" => 1..2,
             "timediff" => 0..2,
             _ => 0..1,
         };
-        let is_now = |time: &ValueRef<'_>| matches_any(time, &["now", "subsec", "subsecond"]);
-        let uses_clock = arguments.get(times.clone()).is_none_or(|it| it.iter().any(is_now));
+
+        // Without a time value, SQLite uses the current time, too.
+        let uses_clock =
+            arguments.get(times.clone()).is_none_or(|values| values.iter().any(is_now));
         let now = if uses_clock { self.now()? } else { None };
         if let Some(now) = &now {
-            if name != "timediff" && arguments.len() == times.start {
-                arguments.push("now".into());
-            }
-            // Drop the modifier `'utc'`, because the envelope's time is in UTC already.
-            arguments.retain(|modifier| name == "timediff" || !matches_any(modifier, &["utc"]));
-            for at in times {
-                let Some(time) = arguments.get_mut(at).filter(|time| is_now(time)) else {
-                    continue;
-                };
-                let has_fraction = !matches_any(time, &["now"]) && name != "timediff";
-                *time = now.as_str().into();
-                arguments.extend(has_fraction.then_some(ValueRef::from("subsec")));
-            }
+            replace_now(name, &mut arguments, times, now);
         }
+
+        // Refuse the time zone, and outside of an envelope also the clock.
         let uses_zone =
             arguments.iter().any(|modifier| matches_any(modifier, &["localtime", "utc"]));
         if uses_zone && self.sandbox.execution().inputs().is_some() {
             let reason = "'localtime' and 'utc' depend on the time zone of each server";
             return Err(Error::UserFunctionError(format!("{name} is refused: {reason}").into()));
         }
-        if uses_zone || uses_clock && now.is_none() {
+        if uses_zone || (uses_clock && now.is_none()) {
             return Err(nondeterministic_error(&format!(
                 "{name} with the current time or the time zone"
             )));
         }
+
         self.call_builtin(name, arguments)
     }
 
@@ -180,13 +191,50 @@ impl DeterministicFunctions {
     }
 }
 
+/// Puts `now` in the place of the current time in the arguments of the function `name`. `times`
+/// has the positions of its time values.
+fn replace_now<'a>(
+    name: &str,
+    arguments: &mut Vec<ValueRef<'a>>,
+    times: Range<usize>,
+    now: &'a str,
+) {
+    let has_modifiers = name != "timediff";
+    if has_modifiers {
+        if arguments.len() == times.start {
+            arguments.push("now".into());
+        }
+        // Drop the modifier `'utc'`, because the envelope's time is in UTC already.
+        arguments.retain(|modifier| !matches_any(modifier, &["utc"]));
+    }
+
+    for index in times {
+        if let Some(time) = arguments.get_mut(index)
+            && is_now(time)
+        {
+            // As a time value, `'subsec'` means the current time with the modifier `'subsec'`.
+            let has_fraction = !matches_any(time, &["now"]);
+            *time = now.into();
+            if has_fraction && has_modifiers {
+                arguments.push("subsec".into());
+            }
+        }
+    }
+}
+
+fn is_now(time: &ValueRef<'_>) -> bool {
+    matches_any(time, &["now", "subsec", "subsecond"])
+}
+
 /// Strips the message from a local error, such as `SQLITE_NOMEM`, so that its result code survives.
 /// With a message, rusqlite would report an ordinary SQL error, and only this server would reject
 /// the command.
 fn preserve_local_error_code(error: Error) -> Error {
-    match extended_code(&error).filter(|_| !is_deterministic(&error)) {
-        Some(code) => Error::SqliteFailure(ffi::Error::new(code), None),
-        None => error,
+    match extended_code(&error) {
+        Some(code) if !is_deterministic(&error) => {
+            Error::SqliteFailure(ffi::Error::new(code), None)
+        }
+        _ => error,
     }
 }
 
@@ -207,6 +255,8 @@ fn nondeterministic_error(what: &str) -> Error {
     )
 }
 
+/// The argument count of a function that accepts any number of arguments.
+const ANY_ARGUMENTS: i32 = -1;
 const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
 /// SQLite's default limit for the size of a blob (`SQLITE_MAX_LENGTH`).
 const MAX_BLOB_BYTES: usize = 1_000_000_000;

@@ -34,28 +34,33 @@ impl<'a> Migration<'a> {
     /// ignores that inside a transaction.
     pub(super) fn run(&self, db: &Connection, cascades: bool) -> Result<()> {
         let enforce = |is_on| db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on);
-        let (mut done, mut has_foreign_keys) = (0, false);
-        for statement in if self.is_version_8 { statements(self.sql) } else { Vec::new() } {
-            let before = done..statement.range.start;
+        let mut executed_bytes = 0;
+        let mut has_foreign_keys = false;
+
+        // Since data version 8, a few statements are intercepted. The text between them runs as is.
+        let statements = if self.is_version_8 { statements(self.sql) } else { Vec::new() };
+        for statement in statements {
+            let preceding = executed_bytes..statement.range.start;
             match statement.words()[..] {
-                // It cannot run in a transaction, and would change no content.
-                ["vacuum"] => self.execute(db, before)?,
+                // Skip `VACUUM`: it cannot run in a transaction, and would change no content.
+                ["vacuum"] => self.execute(db, preceding)?,
                 ["pragma", "foreign_keys", value] if cascades => {
-                    self.execute(db, before)?;
+                    self.execute(db, preceding)?;
                     has_foreign_keys = enforce(!is_off(value))?;
                 }
                 // The rebuild of a table would otherwise delete all rows that refer to it.
                 ["drop", "table", ..] if has_foreign_keys => {
-                    self.execute(db, before)?;
+                    self.execute(db, preceding)?;
                     enforce(false)?;
                     self.execute(db, statement.range.clone())?;
                     enforce(true)?;
                 }
                 _ => continue,
             }
-            done = statement.range.end;
+            executed_bytes = statement.range.end;
         }
-        self.execute(db, done..self.sql.len())?;
+
+        self.execute(db, executed_bytes..self.sql.len())?;
         enforce(false)?;
         db.pragma_update(None, "user_version", self.number)
     }
@@ -63,15 +68,19 @@ impl<'a> Migration<'a> {
     /// Drops the temporary objects of the script, and fails if it has left something unusable.
     pub(super) fn finish(&self, db: &Connection) -> Result<()> {
         drop_temp_objects(db, &self.temp_objects)?;
-        let (old, now) =
-            (&self.unusable, if self.is_version_8 { schema::unusable(db)? } else { Vec::new() });
+        if !self.is_version_8 {
+            return Ok(());
+        }
+
         // An old fault may have been renamed, or partly repaired.
+        let faults = schema::unusable(db)?;
+        let may_be_renamed = faults.len() <= self.unusable.len();
         let is_old = |fault: &Unusable| {
-            old.iter().any(|it| {
-                it.name == fault.name || it.error == fault.error && now.len() <= old.len()
-            })
+            self.unusable
+                .iter()
+                .any(|old| old.name == fault.name || (may_be_renamed && old.error == fault.error))
         };
-        if let Some(new) = now.iter().find(|fault| !is_old(fault)) {
+        if let Some(new) = faults.iter().find(|fault| !is_old(fault)) {
             let code = ffi::Error::new(ffi::SQLITE_ERROR);
             return Err(Error::SqliteFailure(code, Some(new.to_string())));
         }
@@ -80,7 +89,7 @@ impl<'a> Migration<'a> {
 
     pub(super) fn asks_for_cascades(&self) -> bool {
         self.is_version_8 && statements(self.sql).iter().any(|statement| {
-            matches!(statement.words()[..], ["pragma", "foreign_keys", it] if !is_off(it))
+            matches!(statement.words()[..], ["pragma", "foreign_keys", value] if !is_off(value))
         })
     }
 
@@ -101,7 +110,8 @@ impl<'a> Migration<'a> {
 fn drop_temp_objects(db: &Connection, except: &[String]) -> Result<()> {
     for kind in ["trigger", "view", "table"] {
         let condition = format!("type = '{kind}' AND name NOT GLOB 'sqlite_*'");
-        for name in schema::names(db, "temp", &condition)?.iter().filter(|it| !except.contains(it))
+        for name in
+            schema::names(db, "temp", &condition)?.iter().filter(|name| !except.contains(name))
         {
             db.execute_batch(&format!("DROP {kind} IF EXISTS temp.{}", schema::quote(name)))?;
         }

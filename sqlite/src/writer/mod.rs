@@ -82,6 +82,13 @@ enum RejectionKind {
     Deterministic,
 }
 
+/// A command that has rolled back its transaction.
+struct FailedCommand {
+    /// The offset of the command in its batch.
+    offset: usize,
+    failure: Failure,
+}
+
 impl Writer {
     /// Opens the database of a server, and loads its progress.
     pub(crate) fn open(server: Arc<Server>) -> Result<Self, BoxError> {
@@ -105,15 +112,15 @@ impl Writer {
         let settings = ConnectionSettings::read(&connection)?;
         functions::install(&connection, &sandbox)?;
         functions::install_row_changed(&connection, &sandbox)?;
-        let (schema_cache, wal_autocheckpoint_pages, has_prepared_ddl) = Default::default();
+
         Ok(Self {
             connection,
             server,
             sandbox,
             settings,
-            schema_cache,
-            has_prepared_ddl,
-            wal_autocheckpoint_pages,
+            schema_cache: None,
+            has_prepared_ddl: false,
+            wal_autocheckpoint_pages: None,
             usable_functions,
             has_migrated: false,
             must_reopen: false,
@@ -141,13 +148,12 @@ impl Writer {
         resolution: Option<Resolution>,
         responses: &mut Vec<Bytes>,
     ) -> Result<BatchEnd, BoxError> {
-        let (mut done, mut mode) = (0, RetryMode::default());
-        // The offset and the failure of a command that has rolled back its batch. The failure is
-        // handled after the preceding commands were executed again and committed.
-        let mut failed: Option<(usize, Failure)> = None;
+        let mut done = 0;
+        let mut mode = RetryMode::default();
         match resolution {
             Some(Resolution::IgnoreStepLimit) => {
-                (mode.has_own_transaction, mode.ignores_step_limit) = (true, true)
+                mode.has_own_transaction = true;
+                mode.ignores_step_limit = true;
             }
             Some(Resolution::Reject(rejection)) => {
                 self.reject(context, &commands[0], &rejection, RejectionKind::ConfirmedByQuorum)?;
@@ -156,21 +162,35 @@ impl Writer {
             }
             None => {}
         }
+
+        // A failed command rolls back its whole transaction. So its failure is kept here until the
+        // commands before it have been executed again and committed.
+        let mut failed: Option<FailedCommand> = None;
         while done < commands.len() {
-            let Some((_, failure)) = failed.take_if(|(at, _)| *at == done) else {
-                let end = failed.as_ref().map_or(commands.len(), |(at, _)| *at);
-                let end = if mode.has_own_transaction { done + 1 } else { end };
+            let due_failure = failed.take_if(|failed| failed.offset == done);
+            let Some(FailedCommand { failure, .. }) = due_failure else {
+                // Execute as many commands as possible in one transaction.
+                let end = if mode.has_own_transaction {
+                    done + 1
+                } else if let Some(failed) = &failed {
+                    failed.offset
+                } else {
+                    commands.len()
+                };
                 match self.attempt(context, &commands[done..end], mode)? {
-                    AttemptOutcome::Committed(new) => {
-                        (done, mode) = (done + new.len(), RetryMode::default());
-                        responses.extend(new);
+                    AttemptOutcome::Committed(committed) => {
+                        done += committed.len();
+                        mode = RetryMode::default();
+                        responses.extend(committed);
                     }
                     AttemptOutcome::Failed { offset, failure } => {
-                        failed = Some((done + offset, failure))
+                        failed = Some(FailedCommand { offset: done + offset, failure });
                     }
                 }
                 continue;
             };
+
+            // All commands before the failed one are committed, so handle its failure.
             commands[done].started();
             match failure {
                 Failure::Ambiguous(ambiguous_error) => {
@@ -183,19 +203,15 @@ impl Writer {
                         let reason = "an AUTOINCREMENT column has no numbers left".to_owned();
                         let rejection = Rejection { reason, code: ffi::SQLITE_FULL };
                         return Ok(BatchEnd::Ambiguous(rejection));
-                    } else if std::mem::replace(&mut mode.has_moved_temporary_files, true) {
-                        return Err(error.into());
                     }
-                    // A large sort may have filled a small temporary directory, so retry once with
-                    // the directory of the database.
-                    temporary::use_directory_of(&self.server.options.path)?;
-                    mode.has_own_transaction = true;
+                    mode = self.retry_after_full_disk(mode, error)?;
                 }
                 Failure::Rejected(rejection) => {
                     let kind = RejectionKind::Deterministic;
                     self.reject(context, &commands[done], &rejection, kind)?;
                     responses.push(rejection.encode(context.is_typed));
-                    (done, mode) = (done + 1, RetryMode::default());
+                    done += 1;
+                    mode = RetryMode::default();
                 }
                 Failure::Retry(retry) => mode = mode.for_retry(retry),
             }
@@ -223,57 +239,91 @@ impl Writer {
         mode: RetryMode,
     ) -> Result<AttemptOutcome, BoxError> {
         if self.must_reopen {
-            let pages = self.wal_autocheckpoint_pages;
-            *self = Self::new(Self::connect(&self.server)?, Arc::clone(&self.server))?;
-            pages.map_or(Ok(()), |pages| self.set_wal_autocheckpoint(pages))?;
+            self.reopen()?;
         }
+
         // Take the cached schema out, so that an error or a panic forces a reset of the connection.
-        let mut schema_cache =
-            self.schema_cache.take().filter(|it| it.has_envelopes == context.has_envelopes);
-        schema_cache.take_if(|_| context.has_envelopes && mode.has_own_transaction);
-        loop {
-            let current = match schema_cache.take() {
-                Some(schema_cache) => schema_cache,
+        let mut cached =
+            self.schema_cache.take().filter(|cache| cache.has_envelopes == context.has_envelopes);
+        if context.has_envelopes && mode.has_own_transaction {
+            cached = None;
+        }
+
+        // Begin the transaction. Start over if another process has changed the schema.
+        let (schema_cache, transaction) = loop {
+            let cache = match cached.take() {
+                Some(cache) => cache,
                 None => {
                     self.has_prepared_ddl = false;
-                    let reset_connection = || {
-                        self.settings.reset_connection(
-                            &self.connection,
-                            &self.sandbox,
-                            context.has_envelopes,
-                        )
-                    };
-                    self.server.retry_while_locked(reset_connection)?
+                    self.reset_connection(context.has_envelopes)?
                 }
             };
             let transaction = begin_immediate(&self.connection, &self.server)?;
-            if context.has_envelopes && state::schema_cookie(&transaction)? != current.schema_cookie
-            {
-                // Another process has changed the schema, so the cached schema is stale.
-                continue;
+            let is_stale =
+                context.has_envelopes && state::schema_cookie(&transaction)? != cache.schema_cookie;
+            if !is_stale {
+                break (cache, transaction);
             }
-            let (sandbox, settings, server) = (&self.sandbox, &self.settings, &*self.server);
-            let mut attempt = Attempt::new(context, mode, &current, sandbox, settings, server);
-            attempt.has_prepared_ddl = self.has_prepared_ddl;
-            let outcome = attempt.run(&self.connection, transaction, commands)?;
-            self.has_prepared_ddl = attempt.has_prepared_ddl;
-            self.has_migrated |= attempt.migration_is_version_8.is_some();
-            // Before version 8, the connection stays, as on a peer with an earlier release.
-            if attempt.migration_is_version_8 == Some(true) || attempt.history.is_some() {
-                self.must_reopen = self.has_migrated
-                    || *server.progress().usable_functions() != self.usable_functions;
-            }
-            let is_rolled_back = matches!(outcome, AttemptOutcome::Failed { .. });
-            if attempt.has_changed_connection && is_rolled_back && !context.has_envelopes {
-                // Reload the schema, because the connection keeps the statistics of an `ANALYZE`
-                // that was rolled back. Do not reset anything else: a peer with the first release
-                // does not, and must get the same results for commands without an envelope.
-                self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
-            }
-            let is_valid = !attempt.has_changed_connection || !context.has_envelopes;
-            self.schema_cache = is_valid.then_some(current);
-            return Ok(outcome);
+        };
+
+        let mut attempt =
+            Attempt::new(context, mode, &schema_cache, &self.sandbox, &self.settings, &self.server);
+        attempt.has_prepared_ddl = self.has_prepared_ddl;
+        let outcome = attempt.run(&self.connection, transaction, commands)?;
+        self.has_prepared_ddl = attempt.has_prepared_ddl;
+
+        // After a migration or a change of the usable functions, the next command needs a new
+        // connection. Before data version 8, the connection stays, as in earlier releases.
+        self.has_migrated |= attempt.has_migrated;
+        if attempt.is_version_8_migration || attempt.history.is_some() {
+            self.must_reopen = self.has_migrated
+                || *self.server.progress().usable_functions() != self.usable_functions;
         }
+
+        let is_rolled_back = matches!(outcome, AttemptOutcome::Failed { .. });
+        if attempt.has_changed_connection && is_rolled_back && !context.has_envelopes {
+            // Reload the schema, because the connection keeps the statistics of an `ANALYZE`
+            // that was rolled back. Do not reset anything else: a peer with the first release
+            // does not, and must get the same results for commands without an envelope.
+            self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
+        }
+
+        let needs_reset = attempt.has_changed_connection && context.has_envelopes;
+        if !needs_reset {
+            self.schema_cache = Some(schema_cache);
+        }
+        Ok(outcome)
+    }
+
+    /// Replaces the connection by a new one, with the same setting for automatic WAL checkpoints.
+    fn reopen(&mut self) -> Result<(), BoxError> {
+        let pages = self.wal_autocheckpoint_pages;
+        let connection = Self::connect(&self.server)?;
+        *self = Self::new(connection, Arc::clone(&self.server))?;
+        if let Some(pages) = pages {
+            self.set_wal_autocheckpoint(pages)?;
+        }
+        Ok(())
+    }
+
+    fn reset_connection(&self, has_envelopes: bool) -> rusqlite::Result<SchemaCache> {
+        self.server.retry_while_locked(|| {
+            self.settings.reset_connection(&self.connection, &self.sandbox, has_envelopes)
+        })
+    }
+
+    /// Prepares one retry with the temporary files beside the database, because a large sort may
+    /// have filled a small temporary directory. Returns `error` if that retry has failed, too.
+    fn retry_after_full_disk(
+        &self,
+        mode: RetryMode,
+        error: rusqlite::Error,
+    ) -> rusqlite::Result<RetryMode> {
+        if mode.has_moved_temporary_files {
+            return Err(error);
+        }
+        temporary::use_directory_of(&self.server.options.path)?;
+        Ok(RetryMode { has_moved_temporary_files: true, has_own_transaction: true, ..mode })
     }
 
     /// Advances the position and the running hash past a rejected command.
@@ -284,34 +334,44 @@ impl Writer {
         rejection: &Rejection,
         kind: RejectionKind,
     ) -> rusqlite::Result<()> {
-        let (at, envelope) = (command.log_id, Envelope::decode(&command.data));
-        let history = envelope
-            .filter(|_| context.has_envelopes)
-            .and_then(|it| self.note_failure(&it, rejection));
+        let log_id = command.log_id;
+        let history = match Envelope::decode(&command.data) {
+            Some(envelope) if context.has_envelopes => self.note_failure(&envelope, rejection),
+            _ => None,
+        };
+
+        // Store the rejection. Only commands with an envelope extend the running hash.
         let transaction = begin_immediate(&self.connection, &self.server)?;
-        position::set(&transaction, at)?;
-        let hash = chain(self.server.progress().hash(), &at.index.to_le_bytes());
-        let hashes =
-            if context.has_envelopes { &[IndexedHash { index: at.index, hash }][..] } else { &[] };
-        hashes.iter().try_for_each(|new| position::set_hash(&transaction, new.hash))?;
+        position::set(&transaction, log_id)?;
+        let mut new_hash = None;
+        if context.has_envelopes {
+            let hash = chain(self.server.progress().hash(), &log_id.index.to_le_bytes());
+            position::set_hash(&transaction, hash)?;
+            new_hash = Some(IndexedHash { index: log_id.index, hash });
+        }
         if kind == RejectionKind::ConfirmedByQuorum {
             // A lagging peer will get the same error, and query the outcome. Without this record,
             // it would learn that this server had no error, and stop or diverge.
-            position::add_rejection(&transaction, at.index)?;
+            position::add_rejection(&transaction, log_id.index)?;
             if self.server.progress().has_max_rejections() {
                 position::remove_oldest_rejection(&transaction)?;
             }
         }
-        history.iter().try_for_each(|history| history.store(&transaction))?;
+        if let Some(history) = &history {
+            history.store(&transaction)?;
+        }
         transaction.commit()?;
+
+        // Update the summary in memory, from which this server responds to its peers.
         let mut progress = self.server.progress();
         if let Some(history) = history {
-            (progress.history, progress.unrecorded_failure) = (history, None);
+            progress.history = history;
+            progress.unrecorded_failure = None;
         }
         if kind == RejectionKind::ConfirmedByQuorum {
-            progress.add_rejection(at.index);
+            progress.add_rejection(log_id.index);
         }
-        progress.record_commit(at.index, hashes);
+        progress.record_commit(log_id.index, new_hash.as_slice());
         Ok(())
     }
 
@@ -334,7 +394,8 @@ impl Writer {
     fn has_exhausted_sequence(&self) -> rusqlite::Result<bool> {
         let select = format!("SELECT 1 FROM sqlite_sequence WHERE seq = {}", i64::MAX);
         // `sqlite_sequence` exists only if a table has had an AUTOINCREMENT column.
-        self.connection.prepare(&select).map_or(Ok(false), |mut select| select.exists([]))
+        let Ok(mut select) = self.connection.prepare(&select) else { return Ok(false) };
+        select.exists([])
     }
 }
 

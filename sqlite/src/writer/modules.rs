@@ -21,8 +21,10 @@ impl HiddenModules {
         Ok(Self { modules: modules.to_vec(), tables })
     }
 
+    /// Returns whether the action uses a hidden module, and then stores the error in `effects`.
     pub(super) fn refuse(&mut self, action: &AuthAction<'_>, effects: &mut Effects) -> bool {
-        let has = |all: &[String], name| all.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let has =
+            |names: &[String], name| names.iter().any(|known| known.eq_ignore_ascii_case(name));
         let error = match *action {
             AuthAction::CreateVtable { module_name: name, .. } if has(&self.modules, name) => {
                 format!("no such module: {name}")

@@ -7,41 +7,64 @@
 //! `CURRENT_TIMESTAMP` needs no such check: SQLite itself permits it in a `CHECK` constraint, and
 //! refuses it elsewhere.
 
+use std::ops::Range;
+
 use crate::sql::tokens;
 
 /// Returns the time function calls in the index expressions, `CHECK` constraints and generated
 /// columns of a `CREATE TABLE` or `CREATE INDEX` statement.
 pub(super) fn time_calls(sql: &str) -> Vec<&str> {
     let tokens = tokens(sql);
-    let text = |at: usize| tokens.get(at).map_or("", |range| &sql[range.clone()]);
-    let is_word =
-        |at, word: &str| text(at).trim_matches(['"', '`', '[', ']']).eq_ignore_ascii_case(word);
-    let closing = |opening: usize| {
-        let mut depth = 0;
-        (opening..tokens.len()).find(|at| {
-            depth += i32::from(text(*at) == "(") - i32::from(text(*at) == ")");
-            depth == 0
-        })
-    };
+    let text = |index: usize| tokens.get(index).map_or("", |range| &sql[range.clone()]);
+
     // SQLite normalizes the leading keywords in `sqlite_schema`, so this comparison is reliable.
     let is_index = !sql.starts_with("CREATE TABLE");
-    let (mut calls, mut expression_ends) = (Vec::new(), 0);
-    for at in 0..tokens.len() {
-        let has_arguments = text(at + 1) == "(";
+    let mut calls = Vec::new();
+    // The index of the token that ends the current expression.
+    let mut expression_end = 0;
+
+    for index in 0..tokens.len() {
+        // Only a word before an opening parenthesis begins a call or an expression.
+        if text(index + 1) != "(" {
+            continue;
+        }
+        let word = text(index);
+
         // Outside an expression, `date(…)` may be the name of a table or a type.
-        if at < expression_ends {
-            if has_arguments && TIME_FUNCTIONS.iter().any(|name| is_word(at, name)) {
-                calls.extend(closing(at + 1).map(|last| &sql[tokens[at].start..tokens[last].end]));
+        if index < expression_end {
+            if is_time_function(word)
+                && let Some(last) = closing_parenthesis(sql, &tokens, index + 1)
+            {
+                calls.push(&sql[tokens[index].start..tokens[last].end]);
             }
-        } else if has_arguments && is_index {
-            expression_ends = tokens.len();
-        } else if has_arguments
-            && ["as", "check"].iter().any(|it| text(at).eq_ignore_ascii_case(it))
-        {
-            expression_ends = closing(at + 1).unwrap_or(at);
+        } else if is_index {
+            expression_end = tokens.len();
+        } else if word.eq_ignore_ascii_case("as") || word.eq_ignore_ascii_case("check") {
+            expression_end = closing_parenthesis(sql, &tokens, index + 1).unwrap_or(index);
         }
     }
     calls
+}
+
+fn is_time_function(word: &str) -> bool {
+    let unquoted = word.trim_matches(['"', '`', '[', ']']);
+    TIME_FUNCTIONS.iter().any(|name| unquoted.eq_ignore_ascii_case(name))
+}
+
+/// Returns the index of the token that closes the parenthesis at the index `opening`.
+fn closing_parenthesis(sql: &str, tokens: &[Range<usize>], opening: usize) -> Option<usize> {
+    let mut depth = 0;
+    for (index, token) in tokens.iter().enumerate().skip(opening) {
+        match &sql[token.clone()] {
+            "(" => depth += 1,
+            ")" => depth -= 1,
+            _ => {}
+        }
+        if depth == 0 {
+            return Some(index);
+        }
+    }
+    None
 }
 
 /// The text by which the error of a refused non-deterministic function is recognized.

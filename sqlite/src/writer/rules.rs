@@ -61,6 +61,7 @@ pub(super) struct Effects {
     pub(super) hidden_module: Option<String>,
 }
 
+/// Decides whether a command may prepare an action, and records its consequences in `effects`.
 pub(super) fn authorize(
     rules: &Rules,
     context: &AuthContext<'_>,
@@ -70,18 +71,26 @@ pub(super) fn authorize(
     let &Rules::Envelope { is_migration, has_foreign_keys, has_warm_cache, .. } = rules else {
         return if legacy_permits(context) { Authorization::Allow } else { Authorization::Deny };
     };
+
+    // An `Err` denies the action, with a reason for the proposer.
     let decision = match context.action {
         // rusqlite keeps the old columns of a cached statement until its next step, and a server
         // that has restarted lacks that statement. So the command runs again with an empty cache.
         AlterTable { .. } | DropTable { .. } | DropView { .. } | DropVtable { .. } => {
             effects.changes_connection = true;
-            effects.needs_empty_cache |= has_warm_cache;
-            if has_warm_cache { DENY } else { authorize_action(context, is_migration) }
+            if has_warm_cache {
+                effects.needs_empty_cache = true;
+                DENY
+            } else {
+                authorize_action(context, is_migration)
+            }
         }
         Pragma { pragma_name, pragma_value } => {
             match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
                 ("foreign_keys", Some(value)) => {
-                    effects.disables_foreign_keys |= has_foreign_keys && is_off(value);
+                    if has_foreign_keys && is_off(value) {
+                        effects.disables_foreign_keys = true;
+                    }
                     // The pragma has no effect inside a transaction. So abort the command, and let
                     // the writer retry it with foreign keys off.
                     if effects.disables_foreign_keys { DENY } else { IGNORE }
@@ -102,10 +111,14 @@ pub(super) fn authorize(
         Transaction { operation: Begin | Unknown } if is_migration => IGNORE,
         _ => authorize_action(context, is_migration),
     };
-    decision.unwrap_or_else(|refusal| {
-        effects.refusal = Some(refusal);
-        Authorization::Deny
-    })
+
+    match decision {
+        Ok(authorization) => authorization,
+        Err(refusal) => {
+            effects.refusal = Some(refusal);
+            Authorization::Deny
+        }
+    }
 }
 
 /// Records whether a statement may change the schema, or leave state in the connection.
@@ -127,9 +140,9 @@ fn record_effects(context: &AuthContext<'_>, effects: &mut Effects) {
         // write, only servers that restart would plan queries with the new statistics.
         Delete { table_name } | Insert { table_name } | Update { table_name, .. } => {
             effects.changes_connection |= table_name.starts_with("sqlite_stat");
-            effects
-                .reconfigured_tables
-                .extend(table_name.strip_suffix("_config").map(String::from));
+            if let Some(name) = table_name.strip_suffix("_config") {
+                effects.reconfigured_tables.push(name.to_owned());
+            }
         }
         _ => {}
     }
@@ -140,8 +153,9 @@ fn legacy_permits(context: &AuthContext<'_>) -> bool {
     match context.action {
         Attach { .. } | Detach { .. } | Savepoint { .. } | Transaction { .. } => false,
         Pragma { pragma_name, pragma_value } => {
-            let is = |name: &&str| name.eq_ignore_ascii_case(pragma_name);
-            LEGACY_PRAGMAS.iter().any(is) || pragma_value.is_none() && MODULE_PRAGMAS.iter().any(is)
+            let is_pragma = |name: &&str| name.eq_ignore_ascii_case(pragma_name);
+            LEGACY_PRAGMAS.iter().any(is_pragma)
+                || (pragma_value.is_none() && MODULE_PRAGMAS.iter().any(is_pragma))
         }
         _ => !is_temporary(context) && !uses_metadata_table(context),
     }

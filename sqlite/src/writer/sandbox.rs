@@ -54,13 +54,12 @@ impl Sandbox {
         let mut modules = HiddenModules::new(connection, &self.hidden_modules)?;
         assume_installed(&connection.authorizer(Some(move |context: AuthContext<'_>| {
             let execution = &mut *sandbox.execution();
-            match &execution.rules {
-                Some(_) if modules.refuse(&context.action, &mut execution.effects) => {
-                    Authorization::Deny
-                }
-                Some(rules) => rules::authorize(rules, &context, &mut execution.effects),
-                None => Authorization::Allow,
+            let Some(rules) = &execution.rules else { return Authorization::Allow };
+            let is_refused = modules.refuse(&context.action, &mut execution.effects);
+            if is_refused {
+                return Authorization::Deny;
             }
+            rules::authorize(rules, &context, &mut execution.effects)
         })));
         Ok(())
     }
@@ -71,15 +70,19 @@ impl Sandbox {
         if Arc::strong_count(&self.hook_token) == 3 {
             return;
         }
+
         // Veto commits during a command. If `apply` ignores an error that has rolled back the
         // transaction, its next statements would otherwise autocommit, without the applied
         // position.
-        let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
+        let sandbox = Arc::clone(self);
+        let token = Arc::clone(&self.hook_token);
         assume_installed(&connection.commit_hook(Some(move || {
             let _until_the_hook_is_replaced = &token;
             sandbox.execution().rules.is_some()
         })));
-        let (sandbox, token) = (Arc::clone(self), Arc::clone(&self.hook_token));
+
+        let sandbox = Arc::clone(self);
+        let token = Arc::clone(&self.hook_token);
         assume_installed(&connection.update_hook(Some(
             move |action, database: &str, table: &str, rowid| {
                 let _until_the_hook_is_replaced = &token;
@@ -94,17 +97,21 @@ impl Sandbox {
         let Some(steps) = steps else {
             return assume_installed(&connection.progress_handler(0, None::<fn() -> bool>));
         };
+
         self.execution().steps_left = steps;
         let sandbox = Arc::clone(self);
         let is_exceeded = move || {
             let execution = &mut *sandbox.execution();
-            if execution.rules.is_some() {
-                execution.effects.exceeds_step_limit |=
-                    execution.steps_left < PROGRESS_HANDLER_STEPS.into();
-                execution.steps_left =
-                    execution.steps_left.saturating_sub(PROGRESS_HANDLER_STEPS.into());
+            if execution.rules.is_none() {
+                return false;
             }
-            execution.rules.is_some() && execution.effects.exceeds_step_limit
+
+            let steps = u64::from(PROGRESS_HANDLER_STEPS);
+            if execution.steps_left < steps {
+                execution.effects.exceeds_step_limit = true;
+            }
+            execution.steps_left = execution.steps_left.saturating_sub(steps);
+            execution.effects.exceeds_step_limit
         };
         assume_installed(
             &connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded)),
@@ -119,11 +126,14 @@ impl Sandbox {
                 self.0.execution().rules = None;
             }
         }
+
         {
             let execution = &mut *self.execution();
-            (execution.rules, execution.rng) = (Some(rules), None);
+            execution.rules = Some(rules);
+            execution.rng = None;
             execution.rows.clear();
         }
+
         let clear_rules = ClearRulesOnDrop(self);
         let result = command();
         drop(clear_rules);

@@ -41,7 +41,8 @@ pub(super) struct SchemaCache {
 impl ConnectionSettings {
     pub(super) fn read(connection: &Connection) -> Result<Self> {
         // An older SQLite lacks some flags.
-        let flags = FLAGS.into_iter().filter_map(|it| Some((it, connection.db_config(it).ok()?)));
+        let flags =
+            FLAGS.into_iter().filter_map(|flag| Some((flag, connection.db_config(flag).ok()?)));
         let pragma =
             |name| Ok((name, connection.pragma_query_value(None, name, |row| row.get(0))?));
         let pragmas = PER_COMMAND_PRAGMAS.into_iter().map(pragma).collect::<Result<_>>()?;
@@ -77,23 +78,33 @@ impl ConnectionSettings {
         sandbox: &Arc<Sandbox>,
         has_envelopes: bool,
     ) -> Result<SchemaCache> {
+        // Restore the callbacks and pragmas, which a command may have changed.
         sandbox.install_authorizer(connection)?;
         sandbox.install_hooks(connection);
         sandbox.limit_steps(connection, None);
-        self.pragmas.iter().try_for_each(|(name, on)| connection.pragma_update(None, name, on))?;
+        for (name, is_on) in &self.pragmas {
+            connection.pragma_update(None, name, is_on)?;
+        }
+
         // Read the schema cookie before the schema. If another process changes the schema in
         // between, the writer then finds the cookie stale, and resets again.
         let schema_cookie = schema_cookie(connection)?;
         let schema = if has_envelopes { Schema::load(connection)? } else { Schema::default() };
-        self.set_flags(connection, has_envelopes && !schema.has_false_shadow_table, true)?;
+        let is_defensive = has_envelopes && !schema.has_false_shadow_table;
+        let has_foreign_keys = true;
+        self.set_flags(connection, is_defensive, has_foreign_keys)?;
         install_change_triggers(connection, &schema)?;
+
+        // Drop the prepared statements, and make SQLite reload the schema.
         connection.flush_prepared_statement_cache();
         connection.execute_batch("PRAGMA writable_schema = RESET")?;
+
         let samples = "SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_stat4'";
         let has_stat4 = connection.prepare(samples)?.exists([])?;
-        let (has_deferred_keys, max_rowid_tables) =
-            (has_deferred_keys(connection)?, schema.tables.keys().cloned());
-        let max_rowid_tables = max_rowid_tables.collect();
+        let has_deferred_keys = has_deferred_keys(connection)?;
+
+        // Begin with all tables, and keep those that contain the largest rowid.
+        let max_rowid_tables = schema.tables.keys().cloned().collect();
         let mut schema_cache = SchemaCache {
             has_envelopes,
             schema_cookie,
@@ -112,16 +123,21 @@ impl SchemaCache {
     /// random.
     pub(super) fn max_rowid_tables(&self, connection: &Connection) -> Result<Vec<String>> {
         let mut tables = Vec::new();
-        for (name, table) in
-            self.max_rowid_tables.iter().map(|name| (name, &self.schema.tables[name]))
-        {
-            let ([rowid], true) = (&table.key[..], table.has_rowid) else { continue };
+        for name in &self.max_rowid_tables {
+            let table = &self.schema.tables[name];
+            if !table.has_rowid {
+                continue;
+            }
+            let [rowid] = &table.key[..] else { continue };
+
             let select = format!("SELECT 1 FROM {} WHERE {rowid} = {}", table.name, i64::MAX);
             match connection.prepare(&select).and_then(|mut select| select.exists([])) {
+                Ok(true) => tables.push(name.clone()),
+                Ok(false) => {}
                 // Skip an unreadable table, so that commands on the other tables still work.
                 Err(error) if has_code(&error, ffi::SQLITE_CORRUPT) || is_deterministic(&error) => {
                 }
-                exists => tables.extend(exists?.then(|| name.clone())),
+                Err(error) => return Err(error),
             }
         }
         Ok(tables)
