@@ -15,7 +15,7 @@ use crate::cluster::migrations::too_large;
 use crate::compat::unsigned_pragma;
 use crate::error::has_code;
 use crate::files::copy;
-use crate::files::scratch::{ScratchCopy, copy_database};
+use crate::files::scratch::{Purpose, ScratchCopy, copy_database};
 use crate::{Error, Options, connect};
 
 /// A migration that has succeeded in [`Options::check_migrations`].
@@ -48,37 +48,35 @@ impl Options {
     #[doc(alias("dry run"))]
     pub fn check_migrations(&self, file: impl AsRef<Path>) -> Result<Vec<CheckedMigration>, Error> {
         let path = file.as_ref().to_owned();
-        run(self, &path).map_err(|error| {
-            error.downcast().map_or_else(|source| Error::Open { path, source }, |error| *error)
+        run(self, &path).map_err(|error| match error.downcast() {
+            Ok(error) => *error,
+            Err(source) => Error::Open { path, source },
         })
     }
 }
 
+/// Runs and measures the pending migrations on a temporary copy of `file`.
 #[expect(clippy::disallowed_methods, reason = "there is no node, and the real time is the result")]
 fn run(options: &Options, file: &Path) -> Result<Vec<CheckedMigration>, BoxError> {
-    #[cfg_attr(not(unix), expect(unused_mut, reason = "only Unix sets permissions"))]
-    let mut directory = tempfile::Builder::new();
-    // Other users must not read the copy.
-    #[cfg(unix)]
-    directory.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
-    let directory = directory.tempdir()?;
+    let directory = private_directory()?;
     let path = directory.path().join("copy.db");
-    // SQLite comes first: closing another handle of a database releases the locks of this process.
-    match copy_database(file, &path) {
-        Err(error) if has_code(&error, ffi::SQLITE_NOTADB) => {
-            let backup = Box::pin(AllowStdIo::new(File::open(file)?));
-            let mut state = BlockingReader(block_on(kontiki::recovery::backup_state(backup))?);
-            copy::close(copy::load(&mut state, File::create(&path)?, &path, options)?)?;
-        }
-        copied => copied?,
-    }
-    let (mut copy, mut checked) = (ScratchCopy::open(&path, options, false)?, Vec::new());
+    copy_file_or_backup(file, &path, options)?;
+
+    let mut copy = ScratchCopy::open(&path, options, Purpose::DryRun)?;
+    let mut checked = Vec::new();
     while let Some(sql) = options.migrations.get(copy.schema_version() as usize) {
-        let (old_warnings, began) = (copy.writer.refused_defaults()?, Instant::now());
+        let old_warnings = copy.writer.refused_defaults()?;
+        let began = Instant::now();
         copy.migrate(SystemTime::now())?;
-        let (duration, mut warnings) = (began.elapsed(), copy.writer.refused_defaults()?);
+        let duration = began.elapsed();
+
+        // Report only the warnings that this migration has added.
+        let mut warnings = copy.writer.refused_defaults()?;
         warnings.retain(|warning| !old_warnings.contains(warning));
-        warnings.extend((sql.len() > DEFAULT_MAX_SCRIPT_BYTES).then(|| too_large(sql)));
+        if sql.len() > DEFAULT_MAX_SCRIPT_BYTES {
+            warnings.push(too_large(sql));
+        }
+
         let db = &copy.writer.connection;
         checked.push(CheckedMigration {
             number: copy.schema_version(),
@@ -89,6 +87,31 @@ fn run(options: &Options, file: &Path) -> Result<Vec<CheckedMigration>, BoxError
         });
     }
     Ok(checked)
+}
+
+/// Creates a temporary directory for the copy.
+fn private_directory() -> io::Result<tempfile::TempDir> {
+    #[cfg_attr(not(unix), expect(unused_mut, reason = "only Unix sets permissions"))]
+    let mut directory = tempfile::Builder::new();
+    // Other users must not read the copy.
+    #[cfg(unix)]
+    directory.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    directory.tempdir()
+}
+
+/// Copies the database in `from`, which is a SQLite file or a backup.
+fn copy_file_or_backup(from: &Path, to: &Path, options: &Options) -> Result<(), BoxError> {
+    // Let SQLite try first: closing another handle of a database would release the locks of this
+    // process.
+    match copy_database(from, to) {
+        Err(error) if has_code(&error, ffi::SQLITE_NOTADB) => {}
+        copied => return Ok(copied?),
+    }
+
+    let backup = Box::pin(AllowStdIo::new(File::open(from)?));
+    let mut state = BlockingReader(block_on(kontiki::recovery::backup_state(backup))?);
+    let connection = copy::load(&mut state, File::create(to)?, to, options)?;
+    copy::close(connection)
 }
 
 struct BlockingReader(ByteReader);

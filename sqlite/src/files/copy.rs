@@ -62,32 +62,31 @@ impl PinnedSnapshot {
 
     /// Returns `None` if another process has committed or run a WAL checkpoint at the same time.
     fn try_pin(files: &Arc<DatabaseFiles>, writer: &Connection) -> Result<Option<Self>, BoxError> {
-        let wal_checkpoint = || {
-            let frames = |row: &rusqlite::Row<'_>| {
-                Ok(FrameCounts { checkpointed: row.get(2)?, total: row.get(1)? })
-            };
-            writer.query_row("PRAGMA main.wal_checkpoint(PASSIVE)", [], frames)
-        };
         let data_version = unsigned_pragma(writer, "data_version")?;
+
         // Checkpoint first: a reader that begins on a fully checkpointed WAL does not keep SQLite
         // from resetting the WAL.
-        wal_checkpoint()?;
+        passive_checkpoint(writer)?;
         let mut reader = Reader::new(files, ReaderKind::Scan, Arc::default())?;
         let page_bytes = connect::page_size(reader.connection())?;
         let pages = unsigned_pragma(reader.connection(), "page_count")?;
+
         // A second WAL checkpoint tells which frames the file still lacks. SQLite returns -1 for
         // both counts while another process runs a WAL checkpoint.
-        let FrameCounts { checkpointed, total } = wal_checkpoint()?;
+        let FrameCounts { checkpointed, total } = passive_checkpoint(writer)?;
         let [Ok(first), Ok(end)] = [checkpointed, total].map(u64::try_from) else {
             return Ok(None);
         };
+
         // If another process has committed meanwhile, the frames could include a transaction that
         // the page count does not, and the snapshot would be corrupt.
         if unsigned_pragma(writer, "data_version")? != data_version {
             return Ok(None);
         }
+
         reader.park();
-        let (files, at) = (Arc::clone(files), position::get(writer)?);
+        let files = Arc::clone(files);
+        let at = position::get(writer)?;
         Ok(Some(Self { files, reader, at, page_bytes, pages, frames: first..end }))
     }
 
@@ -99,7 +98,8 @@ impl PinnedSnapshot {
     /// for the check. So the transfer starts at once, but a file that fails the check never arrives
     /// completely.
     pub(crate) fn write(&self, to: &mut dyn Write) -> Result<(), BoxError> {
-        let (files, cancel_token) = (&self.files, Arc::<CancelToken>::default());
+        let files = &self.files;
+        let cancel_token = Arc::<CancelToken>::default();
         let check = || {
             let reader = Reader::new(files, ReaderKind::Scan, Arc::clone(&cancel_token))?;
             integrity::check(reader.connection()).inspect_err(|error| {
@@ -109,14 +109,17 @@ impl PinnedSnapshot {
                 }
             })
         };
+
         thread::scope(|scope| {
             let name = "kontiki-sqlite-check".to_owned();
             let mut check = Some(thread::Builder::new().name(name).spawn_scoped(scope, check)?);
             let written = self.write_pages(to, |is_last| {
-                let check = check.take_if(|check| is_last || check.is_finished());
-                check.map_or(Ok(()), |it| {
-                    it.join().unwrap_or_else(|_| Err("the check has panicked".into()))
-                })
+                match check.take_if(|check| is_last || check.is_finished()) {
+                    Some(check) => {
+                        check.join().unwrap_or_else(|_| Err("the check has panicked".into()))
+                    }
+                    None => Ok(()),
+                }
             });
             cancel_token.cancel();
             written
@@ -132,31 +135,48 @@ impl PinnedSnapshot {
     ) -> Result<(), BoxError> {
         to.write_all(&header(self.at, self.pages * self.page_bytes))?;
         let mut wal = self.unless_cancelled(self.open_wal())?;
-        let (page_bytes, mut block) = (usize::try_from(self.page_bytes)?, Vec::new());
+
+        let page_bytes = usize::try_from(self.page_bytes)?;
+        let mut block = Vec::new();
         let mut first = 0;
         while first < self.pages {
             let pages = first..self.pages.min(first + BLOCK_BYTES / self.page_bytes);
             block.clear();
             block.resize(usize::try_from(pages.end - first)? * page_bytes, 0);
-            self.with_file(|file| {
-                // Skip SQLite's lock-byte page, which Windows does not permit reading. A short read
-                // is fine: pages beyond the end of the file are in the WAL.
-                let skip = if first * self.page_bytes == LOCK_PAGE_OFFSET { page_bytes } else { 0 };
-                file.seek(SeekFrom::Start(first * self.page_bytes + skip as u64))?;
-                let len = (block.len() - skip) as u64;
-                io::copy(&mut file.take(len), &mut &mut block[skip..])?;
-                // Without the newer pages from the WAL, the snapshot would lack the last commits.
-                let Some(WalPages { wal, offsets }) = &mut wal else { return Ok(()) };
-                for (page, offset) in offsets.range(pages.clone()) {
-                    wal.seek(SeekFrom::Start(*offset))?;
-                    let at = usize::try_from(page - first)? * page_bytes;
-                    wal.read_exact(&mut block[at..at + page_bytes])?;
-                }
-                Ok(())
-            })?;
+            self.with_file(|file| self.read_block(file, wal.as_mut(), pages.clone(), &mut block))?;
+
             before_block(pages.end == self.pages)?;
             to.write_all(&block)?;
             first = pages.end;
+        }
+        Ok(())
+    }
+
+    /// Fills the zeroed `block` with these pages, from the database file and from the WAL.
+    fn read_block(
+        &self,
+        file: &mut File,
+        wal: Option<&mut WalPages>,
+        pages: Range<u64>,
+        block: &mut [u8],
+    ) -> Result<(), BoxError> {
+        let page_bytes = usize::try_from(self.page_bytes)?;
+        let block_offset = pages.start * self.page_bytes;
+
+        // Skip SQLite's lock-byte page, which Windows does not permit reading.
+        let skip = if block_offset == LOCK_PAGE_OFFSET { page_bytes } else { 0 };
+        file.seek(SeekFrom::Start(block_offset + skip as u64))?;
+
+        // A short read is fine: pages beyond the end of the file are in the WAL.
+        let mut target = &mut block[skip..];
+        io::copy(&mut file.take(target.len() as u64), &mut target)?;
+
+        // Without the newer pages from the WAL, the snapshot would lack the last commits.
+        let Some(WalPages { wal, offsets }) = wal else { return Ok(()) };
+        for (page, offset) in offsets.range(pages.clone()) {
+            wal.seek(SeekFrom::Start(*offset))?;
+            let start = usize::try_from(page - pages.start)? * page_bytes;
+            wal.read_exact(&mut block[start..start + page_bytes])?;
         }
         Ok(())
     }
@@ -167,9 +187,11 @@ impl PinnedSnapshot {
         if self.frames.is_empty() {
             return Ok(None);
         }
-        let (mut wal, mut offsets) =
-            (File::open(self.files.path_with_suffix(WAL_SUFFIX))?, BTreeMap::new());
+
+        let mut wal = File::open(self.files.path_with_suffix(WAL_SUFFIX))?;
+        let mut offsets = BTreeMap::new();
         for frame in self.frames.clone() {
+            // A frame begins with its page number, which SQLite counts from 1.
             let offset = WAL_HEADER_BYTES + frame * (FRAME_HEADER_BYTES + self.page_bytes);
             let mut page = [0; 4];
             wal.seek(SeekFrom::Start(offset))?;
@@ -184,7 +206,10 @@ impl PinnedSnapshot {
         &self,
         read: impl FnOnce(&mut File) -> Result<(), BoxError>,
     ) -> Result<(), BoxError> {
-        let result = lock(&self.files.file).as_mut().map_or(Ok(()), read);
+        let result = match lock(&self.files.file).as_mut() {
+            Some(file) => read(file),
+            None => Ok(()),
+        };
         self.unless_cancelled(result)
     }
 
@@ -194,8 +219,16 @@ impl PinnedSnapshot {
     fn unless_cancelled<T>(&self, read: Result<T, BoxError>) -> Result<T, BoxError> {
         let reason = "the database was replaced while it was copied, or the copy has stalled while \
                       the WAL grew by `max_wal_bytes`";
-        self.reader.cancel_token.check_cancelled().map_err(|_| reason.into()).and(read)
+        self.reader.cancel_token.check_cancelled().map_err(|_| reason)?;
+        read
     }
+}
+
+/// Checkpoints as many WAL frames as possible without waiting for other connections.
+fn passive_checkpoint(writer: &Connection) -> rusqlite::Result<FrameCounts> {
+    writer.query_row("PRAGMA main.wal_checkpoint(PASSIVE)", [], |row| {
+        Ok(FrameCounts { checkpointed: row.get(2)?, total: row.get(1)? })
+    })
 }
 
 /// The numbers of WAL frames that `PRAGMA wal_checkpoint` reports.
@@ -225,6 +258,7 @@ pub(crate) fn load(
 ) -> Result<Connection, BoxError> {
     let announced = extract_database(from, &mut file)?;
     drop(file);
+
     let open = || {
         let connection = connect::open(path, options)?;
         // Earlier releases send their file unchecked. A corrupt file must not replace this
@@ -234,15 +268,16 @@ pub(crate) fn load(
         position::create(&connection)?;
         Ok((position::get(&connection)?, connection))
     };
-    let (found, connection) = open().map_err(|error: BoxError| {
+    let (stored, connection) = open().map_err(|error: BoxError| {
         let is_corrupt =
             error.is::<Corrupt>() || error.downcast_ref().is_some_and(integrity::is_corruption);
         if is_corrupt { InvalidSnapshot(error.to_string()).into() } else { error }
     })?;
+
     // A file that lacks its last transactions passes the integrity check. The restore would give it
     // the snapshot's position, and this server would silently miss those commands.
-    if found != announced {
-        return Err(InvalidSnapshot(format!("its position is {found}, not {announced}")).into());
+    if stored != announced {
+        return Err(InvalidSnapshot(format!("its position is {stored}, not {announced}")).into());
     }
     Ok(connection)
 }
@@ -265,10 +300,11 @@ fn extract_database(from: &mut dyn Read, to: &mut dyn Write) -> Result<LogId, Bo
         return Err(InvalidSnapshot("it has another header".to_owned()).into());
     };
     let [term, index, len] = [term, index, len].map(u64::from_le_bytes);
-    let found = io::copy(&mut SQLITE_MAGIC.chain(from), to)?;
+
+    let copied = io::copy(&mut SQLITE_MAGIC.chain(from), to)?;
     // A truncated stream must not replace the database.
-    if found != len {
-        return Err(InvalidSnapshot(format!("its file is {found} bytes long, not {len}")).into());
+    if copied != len {
+        return Err(InvalidSnapshot(format!("its file is {copied} bytes long, not {len}")).into());
     }
     Ok(LogId { term, index })
 }

@@ -19,14 +19,18 @@ use crate::schema::{self, Schema};
 /// An earlier computation is cancelled. Otherwise, a server that catches up would be busy with an
 /// old comparison, and miss the one for which its peers wait.
 pub(crate) fn start_hashing(files: &Arc<DatabaseFiles>, index: u64) -> Result<(), BoxError> {
-    let (content, server) = (&files.server.content, Arc::clone(&files.server));
+    let content = &files.server.content;
+    let server = Arc::clone(&files.server);
     content.cancel();
+
     let start = || {
         let cancel_token = Arc::<CancelToken>::default();
         let reader = Reader::new(files, ReaderKind::Scan, Arc::clone(&cancel_token))?;
         let hash = move || {
             let hashes = reader.run(hash_content);
-            if let (Err(error), false) = (&hashes, reader.cancel_token.is_cancelled()) {
+            if let Err(error) = &hashes
+                && !reader.cancel_token.is_cancelled()
+            {
                 server.report(format!("the content of this server cannot be compared: {error}"));
             }
             drop(reader);
@@ -44,18 +48,18 @@ fn hash_content(connection: &Connection) -> Result<TableHashes> {
     let mut hashes = TableHashes::new();
     let tables = Schema::load(connection)?.tables;
     for (name, table) in &tables {
-        let select = match name.starts_with("sqlite_stat") {
+        let select = if name.starts_with("sqlite_stat") {
             // `ANALYZE` also stores statistics for tables that differ between servers, such as
             // `_kontiki`. Hashing those rows would report a false divergence.
-            true => {
-                let names = tables.keys().map(|name| format!("'{}'", name.replace('\'', "''")));
-                let names = names.collect::<Vec<_>>().join(", ");
-                format!("SELECT * FROM {} WHERE tbl IN ({names})", table.name)
-            }
-            false => format!("SELECT {} FROM {}", table.columns, table.name),
+            let names = tables.keys().map(|name| format!("'{}'", name.replace('\'', "''")));
+            let names = names.collect::<Vec<_>>().join(", ");
+            format!("SELECT * FROM {} WHERE tbl IN ({names})", table.name)
+        } else {
+            format!("SELECT {} FROM {}", table.columns, table.name)
         };
         hashes.insert(name.clone(), hash(&select)?);
     }
+
     let header = hash("SELECT * FROM pragma_user_version, pragma_application_id")?;
     hashes.insert("sqlite_schema".to_owned(), schema::hash(connection)?.wrapping_add(header));
     Ok(hashes)

@@ -60,15 +60,19 @@ impl Drop for LockFile {
 }
 
 impl DatabaseFiles {
+    /// Locks the database, removes the scratch files that a crash has left, and opens the writer.
     pub(crate) fn open(options: Options) -> Result<Self, Error> {
         let path = options.path.clone();
         let failed = |source: BoxError| Error::Open { path: path.clone(), source };
         let (resolved, file) = open_lock_file(&path).map_err(|error| failed(error.into()))?;
+
         // Two servers with the same path would apply each command twice. The lock has its own file,
         // because a restore replaces the database file.
-        if !FileExt::try_lock_exclusive(&file).map_err(|error| failed(error.into()))? {
+        let has_lock = FileExt::try_lock_exclusive(&file).map_err(|error| failed(error.into()))?;
+        if !has_lock {
             return Err(Error::InUse { path });
         }
+
         let files = Self {
             server: Arc::new(Server::new(Options { path: resolved, ..options })),
             readers: ReaderPool::default(),
@@ -79,10 +83,11 @@ impl DatabaseFiles {
             next_truncation_bytes: AtomicU64::default(),
             _lock: LockFile(file),
         };
+
         let open = || {
-            SCRATCH_SUFFIXES
-                .into_iter()
-                .try_for_each(|it| remove_database(&files.path_with_suffix(it)))?;
+            for suffix in SCRATCH_SUFFIXES {
+                remove_database(&files.path_with_suffix(suffix))?;
+            }
             temporary::ensure_directory(files.path())?;
             files.open_writer(&mut lock(&files.writer))
         };

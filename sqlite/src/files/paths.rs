@@ -21,6 +21,7 @@ pub(super) fn open_lock_file(path: &Path) -> io::Result<(PathBuf, File)> {
         fs::create_dir_all(directory)?;
         sync_parent(directory)?;
     }
+
     // `canonicalize` would fail for a target that does not exist yet. The target's directory is not
     // created: if it is missing, its disk is probably not mounted.
     for _ in 0..MAX_SYMLINKS {
@@ -28,6 +29,7 @@ pub(super) fn open_lock_file(path: &Path) -> io::Result<(PathBuf, File)> {
         path.pop();
         path.push(target);
     }
+
     let lock = File::options()
         .create(true)
         .append(true)
@@ -52,9 +54,10 @@ pub(super) fn remove_database(path: &Path) -> io::Result<()> {
 }
 
 pub(super) fn remove_journals(path: &Path) -> io::Result<()> {
-    [WAL_SUFFIX, "-shm", "-journal"]
-        .into_iter()
-        .try_for_each(|suffix| remove(&path_with_suffix(path, suffix)))
+    for suffix in [WAL_SUFFIX, "-shm", "-journal"] {
+        remove(&path_with_suffix(path, suffix))?;
+    }
+    Ok(())
 }
 
 fn remove(path: &Path) -> io::Result<()> {
@@ -67,7 +70,12 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Fsyncs the parent directory, which makes a creation, rename or removal of `path` durable. Only
 /// Unix supports that.
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().filter(|_| cfg!(unix)).map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    if cfg!(unix)
+        && let Some(parent) = path.parent()
+    {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 pub(super) const WAL_SUFFIX: &str = "-wal";

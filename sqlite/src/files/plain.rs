@@ -13,7 +13,7 @@ use super::paths::{
 };
 use super::reader::Reader;
 use super::readers::ReaderKind;
-use super::scratch::{ScratchCopy, copy_database};
+use super::scratch::{Purpose, ScratchCopy, copy_database};
 use super::{DatabaseFiles, copy, integrity};
 use crate::cancel::CancelToken;
 use crate::history::History;
@@ -45,16 +45,20 @@ fn write_export(
     let partial = ScratchDatabase(path_with_suffix(path, "-kontiki-export"));
     remove_database(&partial.0)?;
     drop(files.create_private(&partial.0)?);
+
     let reader = Reader::new(files, ReaderKind::Scan, cancel_token)?;
     // `on_connect` may enable WAL mode, in which the copy could not take over the page size.
     let mut copy = Connection::open(&partial.0)?;
     reader
         .run(|db| connect::copy_pages(db, &mut copy, || reader.cancel_token.check_cancelled()))?;
     drop((reader, copy));
+
+    // Turn the copy into a plain file.
     let copy = connect::open(&partial.0, &files.server.options)?;
     integrity::check(&copy)?;
     copy.execute_batch("PRAGMA journal_mode = delete; DROP TABLE _kontiki")?;
     copy.close().map_err(|(_, error)| error)?;
+
     File::options().write(true).open(&partial.0)?.sync_all()?;
     fs::rename(&partial.0, path)?;
     Ok(sync_parent(path)?)
@@ -70,33 +74,47 @@ impl Import {
     /// Copies the file, which stays unchanged, and may be in use. The copy gets the migrations that
     /// the current database has.
     pub(crate) fn new(files: &DatabaseFiles, path: &Path) -> Result<Self, BoxError> {
-        let (options, name) = (&files.server.options, files.path_with_suffix(IMPORT_SUFFIX));
-        let created = files.create_private(&name).map_err(|error| match error.kind() {
-            io::ErrorKind::AlreadyExists => BoxError::from("another import is running"),
-            _ => error.into(),
-        });
-        drop(created?);
+        let options = &files.server.options;
+        let name = files.path_with_suffix(IMPORT_SUFFIX);
+
+        // The working copy has a fixed name, so only one import can run at a time.
+        match files.create_private(&name) {
+            Ok(file) => drop(file),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                return Err("another import is running".into());
+            }
+            Err(error) => return Err(error.into()),
+        }
         let file = ScratchDatabase(name);
         copy_database(path, &file.0)?;
-        let mut copy = ScratchCopy::open(&file.0, options, true)?;
+        let mut copy = ScratchCopy::open(&file.0, options, Purpose::Import)?;
+
         // SQLite treats an empty file, such as a failed download, as a valid database. Importing it
         // would erase the content on all servers.
         if !schema::has_tables(&copy.writer.connection)? {
             return Err("it has no tables".into());
         }
+
         // If the migrations ran after the import, a failure would leave the cluster without its old
         // content, and with a schema that the application cannot use.
-        let last = files.server.progress().schema_version.min(options.schema_version());
-        while copy.schema_version() < last {
+        let target_version = files.server.progress().schema_version.min(options.schema_version());
+        while copy.schema_version() < target_version {
             let now = files.server.runtime()?.wall_clock();
             copy.migrate(now).map_err(|error| format!("{error}; {VERSION_ADVICE}"))?;
         }
-        let copy = copy.writer.connection;
-        files.server.progress().restrict_functions(&copy)?;
-        schema::unusable(&copy)?.into_iter().try_for_each(Err)?;
-        // The cluster may not have version 8 yet. If it has, its members record the checksums.
-        History::default().store(&copy)?;
-        copy::close(copy)?;
+
+        // The schema must work with the functions that the cluster may use.
+        let connection = copy.writer.connection;
+        files.server.progress().restrict_functions(&connection)?;
+        if let Some(fault) = schema::unusable(&connection)?.into_iter().next() {
+            return Err(fault.into());
+        }
+
+        // Clear the history, because the cluster may not have data version 8 yet. If it has, its
+        // members record the checksums again.
+        History::default().store(&connection)?;
+        copy::close(connection)?;
+
         let content = File::open(&file.0)?;
         let header = copy::header(LogId::default(), content.metadata()?.len());
         Ok(Self { content: io::Cursor::new(header).chain(content), _file: file })

@@ -28,17 +28,23 @@ impl Reader {
         kind: ReaderKind,
         cancel_token: Arc<CancelToken>,
     ) -> Result<Self, Error> {
-        let (readers, server) = (&files.readers, &files.server);
+        let readers = &files.readers;
+        let server = &files.server;
         let (id, idle) = readers.register(kind, &cancel_token)?;
         let mut reader =
             Self { files: Arc::clone(files), id, kind, connection: None, cancel_token };
-        let open = || connect::open_read_only(files.path(), &server.options);
-        let connection = reader.connection.insert(idle.map_or_else(open, Ok)?);
+        let connection = match idle {
+            Some(connection) => connection,
+            None => connect::open_read_only(files.path(), &server.options)?,
+        };
+        let connection = reader.connection.insert(connection);
+
         let cancel_token = AssertUnwindSafe(Arc::clone(&reader.cancel_token));
         assume_installed(&connection.progress_handler(
             STEPS_PER_CANCEL_CHECK,
             Some(move || cancel_token.check_cancelled().is_err()),
         ));
+
         connection.execute_batch("BEGIN")?;
         // `BEGIN` is deferred: the transaction gets its view of the database with its first read.
         // Without this query, a snapshot or hash could include later commands.
@@ -71,16 +77,23 @@ impl Reader {
     pub(super) fn park(&mut self) {
         self.files.readers.park(self.id, self.connection.take());
     }
+
+    /// Ends the transaction. Returns the connection if another read can use it, or else closes it.
+    fn recycle(&self, connection: Connection) -> Option<Connection> {
+        assume_installed(&connection.progress_handler(0, None::<fn() -> bool>));
+        if self.kind != ReaderKind::Read {
+            return None;
+        }
+        if !connection.is_autocommit() {
+            connection.execute_batch("COMMIT").ok()?;
+        }
+        Some(connection)
+    }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        let is_reusable = |connection: &Connection| {
-            assume_installed(&connection.progress_handler(0, None::<fn() -> bool>));
-            self.kind == ReaderKind::Read
-                && (connection.is_autocommit() || connection.execute_batch("COMMIT").is_ok())
-        };
-        let connection = self.connection.take().filter(is_reusable);
+        let connection = self.connection.take().and_then(|connection| self.recycle(connection));
         self.files.readers.release(self.id, connection);
     }
 }

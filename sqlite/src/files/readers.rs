@@ -64,6 +64,7 @@ impl ReaderPool {
         if state.is_closed {
             return Err(Error::Closed);
         }
+
         let id = state.next_id;
         state.next_id += 1;
         cancel_token.has_progressed.store(true, Ordering::Relaxed);
@@ -74,6 +75,7 @@ impl ReaderPool {
             wal_bytes: 0,
         };
         state.active.insert(id, active);
+
         let idle = if kind == ReaderKind::Read { state.idle.pop() } else { None };
         Ok((id, idle))
     }
@@ -89,8 +91,12 @@ impl ReaderPool {
         let mut state = lock(&self.state);
         // Pool or close the connection before the reader leaves `active`. Otherwise, a writer that
         // waits in `pause` could replace the file while this connection is still open.
-        let has_room = state.idle.len() < MAX_IDLE_READERS;
-        state.idle.extend(connection.filter(|_| has_room));
+        if state.idle.len() < MAX_IDLE_READERS {
+            state.idle.extend(connection);
+        } else {
+            drop(connection);
+        }
+
         state.active.remove(&id);
         if state.is_paused {
             self.changed.notify_all();
@@ -120,20 +126,22 @@ impl ReaderPool {
     pub(super) fn pause(&self, timeout: Duration) -> Option<ReadPause<'_>> {
         let mut state = lock(&self.state);
         // Do not stall commands again for a reader that has already caused a timeout.
-        if state
-            .active
-            .range(..state.first_id_after_pause)
-            .any(|(_, it)| !it.cancel_token.is_cancelled())
-        {
+        let mut slow_readers = state.active.range(..state.first_id_after_pause);
+        if slow_readers.any(|(_, reader)| !reader.cancel_token.is_cancelled()) {
             return None;
         }
+
         state.is_paused = true;
-        let waited = self.changed.wait_timeout_while(state, timeout, |it| !it.active.is_empty());
+        let waited =
+            self.changed.wait_timeout_while(state, timeout, |state| !state.active.is_empty());
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let is_idle = state.active.is_empty();
         state.first_id_after_pause = state.next_id;
         drop(state);
-        Some(ReadPause(self)).filter(|_| is_idle)
+
+        // After a timeout, the pause is dropped here, which lets new reads continue.
+        let pause = ReadPause(self);
+        if is_idle { Some(pause) } else { None }
     }
 }
 

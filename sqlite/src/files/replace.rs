@@ -35,6 +35,7 @@ impl DatabaseFiles {
             // Without this fsync, a power failure after the rename could leave a partly written
             // database, with the old one already gone.
             File::options().write(true).open(new)?.sync_all()?;
+
             let mut writer = lock(&self.writer);
             writer.as_ref().ok_or(Error::Closed)?;
             // A snapshot that is being sent would otherwise mix pages of the old and the new file.
@@ -57,59 +58,77 @@ impl DatabaseFiles {
     /// Makes the file `new` the database, with the first method that works: a rename under an
     /// exclusive lock, a copy into the old file, or that rename after all reads were cancelled.
     fn install_file(&self, new: &Path, writer: &mut Option<Writer>) -> Result<(), BoxError> {
+        // The rename is fastest, but needs all connections to be closed, also in other processes.
         if let Some(pause) = self.readers.pause(wal::READER_DRAIN_TIMEOUT) {
             pause.close_connections();
             *writer = None;
-            if let Some(old) = RetiredFileLock::lock(self.path()) {
-                return self.rename(new, old, &pause, writer);
+            if let Some(file_lock) = RetiredFileLock::lock(self.path()) {
+                return self.rename(new, file_lock, &pause, writer);
             }
             self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
         }
+
         // Copying in place would overwrite what may be the only copy of the user's data.
         if self.server.progress().is_imported() {
             return Err("the database has content that is not from this cluster, and is open \
                         elsewhere; close it there, or give this server an empty database"
                 .into());
         }
-        let old = &writer.as_ref().ok_or(Error::Closed)?.connection;
+
         // Copying in place needs equal page sizes, because WAL mode cannot change the page size.
+        let old = &writer.as_ref().ok_or(Error::Closed)?.connection;
         if connect::page_size(old)? == connect::page_size(&Connection::open(new)?)? {
             match self.copy_in_place(new) {
                 // SQLite cannot write to a corrupt old file, so fall back to the rename.
                 Err(error) if integrity::is_corruption(&error) => {}
-                copied => {
-                    copied?;
+                Err(error) => return Err(error.into()),
+                Ok(()) => {
                     *writer = None;
                     return self.open_writer(writer);
                 }
             }
         }
+
+        self.cancel_reads_and_rename(new, writer)
+    }
+
+    /// Cancels all reads of this process, and renames `new` over the database. Fails if another
+    /// process has the database open.
+    fn cancel_reads_and_rename(
+        &self,
+        new: &Path,
+        writer: &mut Option<Writer>,
+    ) -> Result<(), BoxError> {
+        let old = &writer.as_ref().ok_or(Error::Closed)?.connection;
         let pause = loop {
-            [ReaderKind::Read, ReaderKind::Scan]
-                .into_iter()
-                .for_each(|kind| self.readers.cancel(kind));
+            self.readers.cancel(ReaderKind::Read);
+            self.readers.cancel(ReaderKind::Scan);
             if let Some(pause) = self.readers.pause(wal::READER_DRAIN_TIMEOUT) {
                 break pause;
             }
         };
         pause.close_connections();
+
         // The rename deletes the old WAL first. If that WAL still had commits, a crash before the
         // new file is in place would leave the old database without them.
         if !wal::checkpoint_and_truncate(old)? {
             return Err("another program reads the database; end its transaction".into());
         }
         *writer = None;
+
         // Without the lock, the other process would use the WAL of the new file, and corrupt it.
-        let Some(old) =
+        let Some(file_lock) =
             RetiredFileLock::lock_even_if_corrupt(self.path(), wal::READER_DRAIN_TIMEOUT)
         else {
-            self.open_writer(writer).unwrap_or_else(|_| pause.fail_future_reads());
+            if self.open_writer(writer).is_err() {
+                pause.fail_future_reads();
+            }
             return Err("another program has the database open, and the file must be replaced, \
                         because it is corrupt or gets another page size; stop that program, and \
                         start this server again"
                 .into());
         };
-        self.rename(new, old, &pause, writer)
+        self.rename(new, file_lock, &pause, writer)
     }
 
     /// Renames `new` over the database, and reopens the writer. All connections must be closed.
@@ -122,27 +141,47 @@ impl DatabaseFiles {
     ) -> Result<(), BoxError> {
         let is_imported = self.server.progress().is_imported();
         old.handles.extend(lock(&self.file).take());
+
         // Only Unix needs the lock during the rename. Windows refuses to replace an open file.
-        let old = Some(old).filter(|_| cfg!(unix));
-        let mut rename = || {
-            // The removal of the WAL must be durable before the rename. Otherwise, SQLite could
-            // apply the old WAL to the new file after a power failure, and corrupt it.
-            remove_journals(self.path())?;
-            sync_parent(self.path())?;
-            if is_imported {
-                self.preserve_imported_file()?;
-            }
-            // The rename must be durable on return, because the node later deletes the snapshot
-            // from which it could repeat the restore.
-            fs::rename(new, self.path())?;
-            sync_parent(self.path())?;
-            self.open_writer(writer)
+        let old = if cfg!(unix) {
+            Some(old)
+        } else {
+            drop(old);
+            None
         };
+
         // After a failure, the path may name the old file, the new file or none, so reads must
         // fail.
-        rename().inspect_err(|_| pause.fail_future_reads())?;
-        // An imported file was preserved under another name, so unlock it for the user.
-        *lock(&self.retired) = old.filter(|_| !is_imported).inspect(RetiredFileLock::shrink);
+        self.rename_durably(new, is_imported).inspect_err(|_| pause.fail_future_reads())?;
+        self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
+
+        // Keep the old file locked, unless it was imported and now has another name for the user.
+        let retired = if is_imported {
+            drop(old);
+            None
+        } else {
+            old
+        };
+        if let Some(retired) = &retired {
+            retired.shrink();
+        }
+        *lock(&self.retired) = retired;
+        Ok(())
+    }
+
+    fn rename_durably(&self, new: &Path, is_imported: bool) -> Result<(), BoxError> {
+        // The removal of the WAL must be durable before the rename. Otherwise, SQLite could
+        // apply the old WAL to the new file after a power failure, and corrupt it.
+        remove_journals(self.path())?;
+        sync_parent(self.path())?;
+        if is_imported {
+            self.preserve_imported_file()?;
+        }
+
+        // The rename must be durable on return, because the node later deletes the snapshot
+        // from which it could repeat the restore.
+        fs::rename(new, self.path())?;
+        sync_parent(self.path())?;
         Ok(())
     }
 
@@ -150,8 +189,10 @@ impl DatabaseFiles {
     /// data.
     fn preserve_imported_file(&self) -> Result<(), BoxError> {
         let names = (1_u64..).map(|number| self.path_with_suffix(&format!(".kept-{number}")));
-        let kept =
-            names.into_iter().find(|it| it.symlink_metadata().is_err()).ok_or("no free name")?;
+        let kept = names
+            .into_iter()
+            .find(|name| name.symlink_metadata().is_err())
+            .ok_or("no free name")?;
         fs::rename(self.path(), &kept)?;
         sync_parent(self.path())?;
         tracing::warn!(
@@ -164,8 +205,8 @@ impl DatabaseFiles {
 
     /// Overwrites the database with the pages of `new`, in one transaction that is fsynced.
     pub(super) fn copy_in_place(&self, new: &Path) -> rusqlite::Result<()> {
-        let (from, mut to) =
-            (Connection::open(new)?, connect::open(self.path(), &self.server.options)?);
+        let from = Connection::open(new)?;
+        let mut to = connect::open(self.path(), &self.server.options)?;
         to.pragma_update(None, "synchronous", "full")?;
         self.server.retry_while_locked(|| connect::copy_pages(&from, &mut to, || Ok(())))
     }

@@ -33,6 +33,7 @@ impl RetiredFileLock {
             Err(error) if is_corruption(&error) => {}
             locked => return locked.ok(),
         }
+
         let file = File::options().write(true).open(path).ok()?;
         // In WAL mode, each connection keeps a shared lock on a part of the file.
         #[cfg(unix)]
@@ -58,7 +59,9 @@ impl RetiredFileLock {
     pub(super) fn shrink(&self) {
         #[cfg(unix)]
         if let Some(file) = self.handles.first()
-            && file.metadata().is_ok_and(|it| std::os::unix::fs::MetadataExt::nlink(&it) == 0)
+            && file
+                .metadata()
+                .is_ok_and(|metadata| std::os::unix::fs::MetadataExt::nlink(&metadata) == 0)
         {
             // If the truncation fails, the space is freed when the lock is dropped.
             let _ = file.set_len(512);

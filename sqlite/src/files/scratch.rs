@@ -19,6 +19,13 @@ pub(crate) struct ScratchCopy {
     server: Arc<Server>,
 }
 
+/// Why a database was copied.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Purpose {
+    DryRun,
+    Import,
+}
+
 /// Copies a database that may be in use. `on_connect` must not touch the original.
 pub(crate) fn copy_database(from: &Path, to: &Path) -> rusqlite::Result<()> {
     let original = Connection::open_with_flags(from, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
@@ -30,17 +37,21 @@ pub(crate) fn copy_database(from: &Path, to: &Path) -> rusqlite::Result<()> {
 
 impl ScratchCopy {
     /// Checks that the copy at `path` fits the migrations, and removes its metadata.
-    pub(crate) fn open(path: &Path, options: &Options, is_import: bool) -> Result<Self, BoxError> {
+    pub(crate) fn open(path: &Path, options: &Options, purpose: Purpose) -> Result<Self, BoxError> {
         let copy = connect::open(path, options)?;
         integrity::check(&copy)?;
+
         let version = schema::user_version(&copy)?;
         options.check_imported_version(version)?;
         position::create(&copy)?;
         // A cluster trusts the version of its own file. An imported one may be a dump of that file.
-        if schema::has_tables(&copy)? && (is_import || position::get(&copy)?.index == 0) {
+        if schema::has_tables(&copy)?
+            && (purpose == Purpose::Import || position::get(&copy)?.index == 0)
+        {
             options.check_doubtful_version(version)?;
         }
         History::load(&copy)?.check(&options.checksums, version)?;
+
         copy.execute_batch("DROP TABLE _kontiki")?;
         drop(copy);
         let server = Arc::new(Server::new(Options { path: path.to_owned(), ..options.clone() }));
@@ -53,8 +64,12 @@ impl ScratchCopy {
 
     /// Runs the next migration, which the options must have. Its failure is [`Error::Migration`].
     pub(crate) fn migrate(&mut self, now: SystemTime) -> Result<(), BoxError> {
-        let (options, version) = (&self.server.options, self.schema_version());
-        let (number, sql) = (version + 1, &options.migrations[version as usize]);
+        let options = &self.server.options;
+        let version = self.schema_version();
+        let number = version + 1;
+        let sql = &options.migrations[version as usize];
+
+        // Build the envelope that a server would propose.
         let inputs = ProposerInputs {
             has_foreign_keys: options.has_foreign_keys,
             is_version_8: true,
@@ -65,6 +80,8 @@ impl ScratchCopy {
         let operation = Operation::Migrate { number, failed_attempts: 0, sql };
         let command =
             Command { log_id: LogId::default(), data: Envelope { operation, inputs }.encode() };
+
+        // A migration never calls the application's `apply`.
         let context = ApplyContext {
             apply: &|_, _, _, _| Ok(Vec::new()),
             is_typed: false,
@@ -72,8 +89,13 @@ impl ScratchCopy {
         };
         let reason = match self.writer.apply(context, &[command], None, &mut Vec::new())? {
             BatchEnd::Ambiguous(error) => Some(error.reason),
-            BatchEnd::Complete => self.server.progress().history.failure.take().map(|it| it.reason),
+            BatchEnd::Complete => {
+                self.server.progress().history.failure.take().map(|failure| failure.reason)
+            }
         };
-        reason.map_or(Ok(()), |reason| Err(Error::Migration { number, reason }.into()))
+        match reason {
+            Some(reason) => Err(Error::Migration { number, reason }.into()),
+            None => Ok(()),
+        }
     }
 }

@@ -41,12 +41,16 @@ fn schema_rows(connection: &Connection) -> Result<SchemaRows> {
 fn restore_schema(new: &Connection, old: &SchemaRows) -> Result<()> {
     new.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     new.execute_batch("PRAGMA synchronous = off; BEGIN")?;
+
+    // A table with `AUTOINCREMENT` makes SQLite create `sqlite_sequence` again.
     if old.contains_key(&("table".to_owned(), "sqlite_sequence".to_owned())) {
         new.execute_batch(
             "CREATE TABLE _kontiki_vacuum (id INTEGER PRIMARY KEY AUTOINCREMENT);
              DROP TABLE _kontiki_vacuum",
         )?;
     }
+
+    // Negate all rowids first, so that the old rowids are free.
     let rows = schema_rows(new)?;
     new.execute_batch("PRAGMA writable_schema = on; UPDATE sqlite_schema SET rowid = -rowid")?;
     let mut update = new.prepare("UPDATE sqlite_schema SET rowid = ?1 WHERE rowid = -?2")?;

@@ -19,18 +19,30 @@ impl DatabaseFiles {
     /// Empties the WAL if it has become large. Call this with the writer's connection.
     pub(crate) fn limit_wal(&self, connection: &Connection) -> Result<()> {
         let max_bytes = self.server.options.max_wal_bytes;
-        let (bytes, threshold) = (self.wal_bytes(), WAL_TRUNCATE_BYTES.min(max_bytes / 2));
+        let bytes = self.wal_bytes();
+        let threshold = WAL_TRUNCATE_BYTES.min(max_bytes / 2);
         if bytes <= threshold {
             self.next_truncation_bytes.store(0, Ordering::Relaxed);
             return Ok(());
-        } else if bytes < self.next_truncation_bytes.load(Ordering::Relaxed) {
+        }
+
+        // After an attempt, let the WAL grow by another `threshold` before the next one.
+        if bytes < self.next_truncation_bytes.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.next_truncation_bytes.store(bytes + threshold, Ordering::Relaxed);
+
+        // A scan that makes progress may finish, however large the WAL becomes.
         self.readers.cancel_stalled(bytes, max_bytes);
-        if self.readers.has_scans() || self.try_truncate_wal(connection)? || bytes <= max_bytes {
+        if self.readers.has_scans() {
             return Ok(());
         }
+        let is_empty = self.try_truncate_wal(connection)?;
+        if is_empty || bytes <= max_bytes {
+            return Ok(());
+        }
+
+        // The WAL is above its limit, so cancel the reads that prevent the truncation.
         self.readers.cancel(ReaderKind::Read);
         if !self.try_truncate_wal(connection)? {
             tracing::warn!(
