@@ -15,14 +15,18 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce(Arc<CancelToken>) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let (cancel_token, (sender, result)) = (CancelOnDrop(Arc::default()), oneshot::channel());
+    let cancel_token = CancelOnDrop(Arc::default());
+    let (sender, receiver) = oneshot::channel();
     let shared = Arc::clone(&cancel_token.0);
+
     // Dropping the result of `spawn_blocking` detaches the task. The channel delivers its result.
     drop(runtime.spawn_blocking(Box::new(move || {
         let _ = sender.send(catch_unwind(AssertUnwindSafe(|| work(shared))));
     })));
+
     // The channel closes without a result only if the runtime shuts down before it runs `work`.
-    result.await.map_err(|_| Error::NotStarted)?.unwrap_or_else(|panic| resume_unwind(panic))
+    let result = receiver.await.map_err(|_| Error::NotStarted)?;
+    result.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 struct CancelOnDrop(Arc<CancelToken>);

@@ -19,9 +19,13 @@ impl CancelToken {
     /// Records progress. Returns an error if the reader must stop.
     pub(crate) fn check_cancelled(&self) -> rusqlite::Result<()> {
         self.has_progressed.store(true, Ordering::Relaxed);
-        let interrupted =
-            || rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None);
-        if self.is_cancelled() { Err(interrupted()) } else { Ok(()) }
+        if self.is_cancelled() {
+            return Err(rusqlite::Error::SqliteFailure(
+                ffi::Error::new(ffi::SQLITE_INTERRUPT),
+                None,
+            ));
+        }
+        Ok(())
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {

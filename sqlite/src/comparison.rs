@@ -30,14 +30,20 @@ pub struct Comparison {
 
 impl Comparison {
     /// Compares the hash of this server with those of the others.
-    pub(crate) fn new(peers: &Peers, at: u64, own: u64, others: &BTreeMap<NodeId, u64>) -> Self {
+    pub(crate) fn new(
+        peers: &Peers,
+        at: u64,
+        own_hash: u64,
+        hashes: &BTreeMap<NodeId, u64>,
+    ) -> Self {
         let status = peers.raft().status();
         let members =
             status.membership.members().map(|member| member.id).filter(|id| *id != status.id);
-        let (responded, missing): (Vec<_>, _) = members.partition(|id| others.contains_key(id));
+        let (responded, missing): (Vec<_>, _) = members.partition(|id| hashes.contains_key(id));
         let (equal, different): (_, Vec<_>) =
-            responded.into_iter().partition(|id| others[id] == own);
-        let has_quorum = |one: &NodeId| peers.is_quorum(|id| others.get(&id) == others.get(one));
+            responded.into_iter().partition(|id| hashes[id] == own_hash);
+
+        let has_quorum = |peer: &NodeId| peers.is_quorum(|id| hashes.get(&id) == hashes.get(peer));
         let is_outvoted = different.iter().any(has_quorum);
         Self { at, equal, different, missing, tables: Vec::new(), is_outvoted }
     }
@@ -47,6 +53,12 @@ impl Comparison {
     pub fn is_equal(&self) -> bool {
         self.different.is_empty() && self.missing.is_empty()
     }
+
+    /// Returns whether this comparison has already found all the divergence that `later` shows.
+    fn covers(&self, later: &Self) -> bool {
+        let is_newly_outvoted = later.is_outvoted && !self.is_outvoted;
+        !is_newly_outvoted && later.different.iter().all(|id| self.different.contains(id))
+    }
 }
 
 impl fmt::Display for Comparison {
@@ -54,9 +66,10 @@ impl fmt::Display for Comparison {
         let list =
             |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         write!(f, "at position {}, the database of this server ", self.at)?;
-        match self.different.is_empty() {
-            true => write!(f, "is equal to {} others", self.equal.len())?,
-            false => write!(f, "differs from that of {}", list(&self.different))?,
+        if self.different.is_empty() {
+            write!(f, "is equal to {} others", self.equal.len())?;
+        } else {
+            write!(f, "differs from that of {}", list(&self.different))?;
         }
         if !self.tables.is_empty() {
             write!(f, " in {}", self.tables.join(", "))?;
@@ -94,12 +107,15 @@ impl ComparisonHistory {
     pub(crate) fn clear(&self, peers: Option<Peers>) {
         let mut comparisons = lock(&self.0);
         comparisons.clear();
-        peers.iter().for_each(|peers| peers.set_diverged(false));
+        if let Some(peers) = peers {
+            peers.set_diverged(false);
+        }
     }
 
     pub(crate) fn divergence(&self, members: &Membership) -> Option<Comparison> {
-        let is_current =
-            |it: &Comparison| it.different.iter().any(|id| members.member(*id).is_some());
+        let is_current = |comparison: &Comparison| {
+            comparison.different.iter().any(|id| members.member(*id).is_some())
+        };
         lock(&self.0).values().filter_map(|last| last.divergence.clone()).find(is_current)
     }
 
@@ -113,35 +129,44 @@ impl ComparisonHistory {
         new: &Comparison,
     ) {
         let mut comparisons = lock(&self.0);
-        let was_outvoted = comparisons.get(&kind).is_some_and(|last| last.is_outvoted);
+        let last = comparisons.remove(&kind);
+        let is_different = !new.different.is_empty();
+        let is_repeated = last.as_ref().is_some_and(|last| last.comparison == *new);
+
+        // This server stays outvoted until a quorum agrees with it.
+        let was_outvoted = last.as_ref().is_some_and(|last| last.is_outvoted);
         let agrees = |id| id == peers.raft().id() || new.equal.contains(&id);
-        let is_outvoted = new.is_outvoted || was_outvoted && !peers.is_quorum(agrees);
-        let (last, known) =
-            comparisons.remove(&kind).map(|it| (it.comparison, it.divergence)).unzip();
-        let (mut known, is_different) = (known.flatten(), !new.different.is_empty());
-        let is_known = known.as_ref().is_some_and(|it| {
-            new.different.iter().all(|id| it.different.contains(id))
-                && it.is_outvoted >= new.is_outvoted
-        });
-        // Keep an earlier divergence while a diverged peer is missing from the new comparison:
-        // silence does not prove that the peer was repaired.
-        known.take_if(|it| !it.different.iter().any(|id| new.missing.contains(id)));
-        let divergence = if is_different { Some(new.clone()) } else { known };
+        let is_outvoted = new.is_outvoted || (was_outvoted && !peers.is_quorum(agrees));
+
+        let old_divergence = last.and_then(|last| last.divergence);
+        let is_known = old_divergence.as_ref().is_some_and(|old| old.covers(new));
+        let divergence = if is_different {
+            Some(new.clone())
+        } else {
+            // Keep an earlier divergence while a diverged peer is missing from the new comparison:
+            // silence does not prove that the peer was repaired.
+            old_divergence.filter(|old| old.different.iter().any(|id| new.missing.contains(id)))
+        };
+
         comparisons.insert(kind, LastResults { comparison: new.clone(), divergence, is_outvoted });
         if is_outvoted != was_outvoted {
             peers.set_diverged(comparisons.values().any(|last| last.is_outvoted));
         }
         drop(comparisons);
-        if last.as_ref() != Some(new) && (is_different || !new.equal.is_empty()) {
+
+        let has_responses = is_different || !new.equal.is_empty();
+        if has_responses && !is_repeated {
             peers.count_comparison(is_different);
         }
         if is_different && !is_known {
-            let advice = match new.is_outvoted {
-                true => format!("a quorum agrees against this server; {RESET_ADVICE}"),
-                false => "run `kontiki data reset` for each server that is outvoted".to_owned(),
+            let advice = if new.is_outvoted {
+                format!("a quorum agrees against this server; {RESET_ADVICE}")
+            } else {
+                "run `kontiki data reset` for each server that is outvoted".to_owned()
             };
             peers.report(format!("replicas have diverged: {new}; {advice}"));
         }
+
         // Both sides see a difference, so stopping without a quorum against this server would also
         // stop the healthy servers.
         if new.is_outvoted && options.stops_on_divergence {

@@ -37,6 +37,8 @@ fn prepare(
     options: &Options,
     ignored: &'static [&'static str],
 ) -> Result<()> {
+    // Filter the pragmas with an authorizer. It owns `token`, so `installed` shows whether the
+    // authorizer still exists.
     let token = Arc::new(());
     let installed = Arc::downgrade(&token);
     let authorize = move |context: AuthContext<'_>| {
@@ -44,16 +46,14 @@ fn prepare(
         let AuthAction::Pragma { pragma_name, pragma_value } = context.action else {
             return Authorization::Allow;
         };
-        let is_ignored = match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
-            // It would change the statistics, and so the query plans, on this server only.
-            ("optimize", _) => true,
-            ("journal_mode", Some(mode)) => !mode.eq_ignore_ascii_case("wal"),
-            ("locking_mode", Some(mode)) => mode.eq_ignore_ascii_case("exclusive"),
-            (name, value) => value.is_some() && ignored.contains(&name),
-        };
-        if is_ignored { Authorization::Ignore } else { Authorization::Allow }
+        if is_ignored(pragma_name, pragma_value, ignored) {
+            Authorization::Ignore
+        } else {
+            Authorization::Allow
+        }
     };
     assume_installed(&connection.authorizer(Some(authorize)));
+
     (options.on_connect)(connection).map_err(|error| {
         if !has_code(&error, ffi::SQLITE_READONLY) {
             return error;
@@ -61,11 +61,24 @@ fn prepare(
         let message = format!("{error} in `on_connect`, which must not change the database");
         Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_READONLY), Some(message))
     })?;
-    // An authorizer of the application stays.
+
+    // Remove the authorizer, unless the application has replaced it with its own.
     if installed.strong_count() > 0 {
         assume_installed(&connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>));
     }
     Ok(())
+}
+
+/// Returns whether a pragma in `on_connect` must have no effect. `ignored` names further pragmas
+/// that must not be set.
+fn is_ignored(pragma_name: &str, pragma_value: Option<&str>, ignored: &[&str]) -> bool {
+    match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
+        // It would change the statistics, and so the query plans, on this server only.
+        ("optimize", _) => true,
+        ("journal_mode", Some(mode)) => !mode.eq_ignore_ascii_case("wal"),
+        ("locking_mode", Some(mode)) => mode.eq_ignore_ascii_case("exclusive"),
+        (name, value) => value.is_some() && ignored.contains(&name),
+    }
 }
 
 /// Enables WAL mode, with commits that do not fsync. If a power failure loses the last commits, the
@@ -80,7 +93,8 @@ pub(crate) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// The bug needs a second process that writes or makes checkpoints. Only Litestream leaves a trace.
+/// Warns if SQLite's WAL-reset bug can corrupt this database. The bug needs a second process that
+/// writes or runs WAL checkpoints. Only Litestream can be detected, by its table.
 pub(crate) fn warn_of_wal_reset_bug(connection: &Connection) -> Result<()> {
     let litestream = "SELECT 1 FROM sqlite_schema WHERE name = '_litestream_seq'";
     if rusqlite::version_number() < 3_051_003 && connection.prepare(litestream)?.exists([])? {

@@ -60,8 +60,9 @@ impl ContentHasher {
 
     pub(crate) fn finish(&self, index: u64, hashes: Option<TableHashes>) {
         let mut results = lock(&self.results);
-        if results.remove(&index).is_some() {
-            results.extend(hashes.map(|hashes| (index, HashState::Done(Arc::new(hashes)))));
+        let was_registered = results.remove(&index).is_some();
+        if was_registered && let Some(hashes) = hashes {
+            results.insert(index, HashState::Done(Arc::new(hashes)));
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::TryStreamExt as _;
-use kontiki::runtime::{Net, Runtime};
+use kontiki::runtime::{ByteReader, Net, Runtime};
 use kontiki::{BoxError, Builder, LogId, Raft, StateMachine};
 use rusqlite::{Connection, Transaction};
 
@@ -193,8 +193,10 @@ impl Database {
     /// Returns [`Error::File`] if the file exists or cannot be written, or if the database is
     /// corrupt.
     pub async fn export(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
+        let files = Arc::clone(&self.files);
+        let path = path.as_ref().to_owned();
         files.server.peers()?.raft().ensure_linearizable().await?;
+
         let export = move |cancel_token| {
             plain::export(&files, &path, cancel_token)
                 .map_err(|source| Error::File { path, source })
@@ -214,28 +216,21 @@ impl Database {
     /// Returns [`Error::File`] if the file is corrupt, has no tables, needs a missing function, or
     /// does not fit the migrations. Otherwise see [`Error::Restore`].
     pub async fn import(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        let (files, path) = (Arc::clone(&self.files), path.as_ref().to_owned());
-        let (peers, runtime) = (files.server.peers()?, files.server.runtime()?);
+        let files = Arc::clone(&self.files);
+        let path = path.as_ref().to_owned();
+        let peers = files.server.peers()?;
+        let runtime = files.server.runtime()?;
         peers.raft().ensure_linearizable().await?;
+
         // Ignore the result: a migration that fails on the current content may succeed on the
         // imported content.
         let _ = migrations::ensure_schema(&files.server, 0).await;
+
         let copy =
             move |_| Import::new(&files, &path).map_err(|source| Error::File { path, source });
         let import = run_blocking(&*runtime, copy).await?;
-        let next_chunk = move |mut import: Import| {
-            let (runtime, mut chunk) = (Arc::clone(&runtime), Vec::new());
-            let read = move |_| {
-                Ok(((&mut import).take(IMPORT_CHUNK_BYTES).read_to_end(&mut chunk), chunk, import))
-            };
-            async move {
-                let (len, chunk, import) =
-                    run_blocking(&*runtime, read).await.map_err(io::Error::other)?;
-                Ok::<_, io::Error>((len? > 0).then_some((chunk, import)))
-            }
-        };
-        let chunks = Box::pin(futures::stream::try_unfold(import, next_chunk));
-        peers.replace_state(Box::pin(chunks.into_async_read())).await?;
+        peers.replace_state(read_in_background(runtime, import)).await?;
+
         // The node rejects commands until it has noticed the end, which comes after the response.
         // The import has succeeded even if this read fails.
         let _ = peers.raft().ensure_linearizable().await;
@@ -264,6 +259,7 @@ impl Database {
             let history = History::load(&writer.connection)?;
             History { functions: None, ..history }.store(&writer.connection)?;
             position::sync(&writer.connection)?;
+
             let failed = |source| Error::Open { path: self.files.path().to_owned(), source };
             *writer = Writer::open(Arc::clone(&self.files.server)).map_err(failed)?;
             Ok(())
@@ -283,23 +279,29 @@ impl Database {
             ),
             Ok(()) => {}
         }
+
+        // Find the tables and views that need a missing function, collation or module.
         let reader = Reader::new(&self.files, ReaderKind::Scan, Arc::default())?;
         let unusable = schema::unusable(reader.connection())?;
         let views = schema::names(reader.connection(), "main", "type = 'view'")?;
+
+        // The scripts of this release must match the migrations that have run.
         let progress = server.progress();
         progress.history.check(&server.options.checksums, progress.schema_version)?;
+
         for fault in unusable {
-            // If the other servers have the same fault, only a running cluster can repair it.
-            let may_be_everywhere = match progress.history.functions {
-                Some(_) => !progress.missing_functions().is_named_in(&fault.error),
-                None if views.contains(&fault.name) || fault.error.contains(WRONG_ARGUMENTS) => {
-                    true
-                }
-                None => {
-                    !progress.is_imported()
-                        && progress.schema_version < server.options.schema_version()
-                }
+            // Start despite a fault that the other servers may have, too, because only a running
+            // cluster can repair it.
+            let may_be_everywhere = if progress.history.functions.is_some() {
+                !progress.missing_functions().is_named_in(&fault.error)
+            } else {
+                let awaits_migration = !progress.is_imported()
+                    && progress.schema_version < server.options.schema_version();
+                views.contains(&fault.name)
+                    || fault.error.contains(WRONG_ARGUMENTS)
+                    || awaits_migration
             };
+
             // A table cannot have been created without its module or tokenizer.
             let is_module = ["module:", "tokenizer"].iter().any(|kind| fault.error.contains(kind));
             if is_module || !may_be_everywhere {
@@ -315,6 +317,29 @@ impl fmt::Debug for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Database").field(&self.files.path()).finish()
     }
+}
+
+/// Turns an import into an async reader, which reads each chunk on a thread that may block.
+fn read_in_background(runtime: Arc<dyn Runtime>, import: Import) -> ByteReader {
+    let chunks =
+        futures::stream::try_unfold(import, move |import| read_chunk(Arc::clone(&runtime), import));
+    Box::pin(Box::pin(chunks).into_async_read())
+}
+
+/// Returns the next chunk and the rest of the import, or `None` at its end.
+async fn read_chunk(
+    runtime: Arc<dyn Runtime>,
+    mut import: Import,
+) -> io::Result<Option<(Vec<u8>, Import)>> {
+    let read = move |_| {
+        let mut chunk = Vec::new();
+        let result = import.by_ref().take(IMPORT_CHUNK_BYTES).read_to_end(&mut chunk);
+        Ok((result, chunk, import))
+    };
+    let (result, chunk, import) = run_blocking(&*runtime, read).await.map_err(io::Error::other)?;
+
+    let len = result?;
+    Ok((len > 0).then_some((chunk, import)))
 }
 
 /// The size of the parts in which an imported file is read.

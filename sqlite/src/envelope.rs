@@ -65,45 +65,70 @@ impl<'a> Envelope<'a> {
         let (time, rest) = rest.split_first_chunk()?;
         let (seed, rest) = rest.split_first_chunk()?;
         let (max_steps, rest) = rest.split_first_chunk()?;
-        let (has_foreign_keys, is_version_8) = (flags & 1 != 0, flags & 2 != 0);
+
+        if flags & !KNOWN_FLAGS != 0 {
+            return None;
+        }
+        let has_foreign_keys = flags & FLAG_FOREIGN_KEYS != 0;
+        let is_version_8 = flags & FLAG_VERSION_8 != 0;
+
         let operation = match (kind, rest) {
-            (0, command) => Operation::Command(command),
-            (1, rest) => {
+            (KIND_COMMAND, command) => Operation::Command(command),
+            (KIND_MIGRATE, rest) => {
                 let (number, rest) = rest.split_first_chunk()?;
                 let (failed_attempts, sql) =
                     if is_version_8 { rest.split_first_chunk()? } else { (&[0; 4], rest) };
-                let [number, failed_attempts] = [*number, *failed_attempts].map(u32::from_le_bytes);
-                Operation::Migrate { number, failed_attempts, sql: str::from_utf8(sql).ok()? }
+                Operation::Migrate {
+                    number: u32::from_le_bytes(*number),
+                    failed_attempts: u32::from_le_bytes(*failed_attempts),
+                    sql: str::from_utf8(sql).ok()?,
+                }
             }
-            (2, []) => Operation::Vacuum,
-            (3, []) => Operation::CompareContent,
-            (4, agreement) if is_version_8 => Operation::Record(agreement),
+            (KIND_VACUUM, []) => Operation::Vacuum,
+            (KIND_COMPARE_CONTENT, []) => Operation::CompareContent,
+            (KIND_RECORD, agreement) if is_version_8 => Operation::Record(agreement),
             _ => return None,
         };
-        let [time, max_steps] = [*time, *max_steps].map(u64::from_le_bytes);
-        let inputs =
-            ProposerInputs { has_foreign_keys, is_version_8, time, seed: *seed, max_steps };
-        (flags <= 3).then_some(Self { operation, inputs })
+
+        let inputs = ProposerInputs {
+            has_foreign_keys,
+            is_version_8,
+            time: u64::from_le_bytes(*time),
+            seed: *seed,
+            max_steps: u64::from_le_bytes(*max_steps),
+        };
+        Some(Self { operation, inputs })
     }
 
+    /// Encodes the kind of the operation, the inputs, and then the content of the operation.
     pub(crate) fn encode(&self) -> Bytes {
         let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps } = &self.inputs;
-        let mut numbers = Vec::new();
+
+        let mut migration_fields = Vec::new();
         let (kind, content) = match self.operation {
-            Operation::Command(command) => (0, command),
+            Operation::Command(command) => (KIND_COMMAND, command),
             Operation::Migrate { number, failed_attempts, sql } => {
-                numbers.extend(number.to_le_bytes());
+                migration_fields.extend(number.to_le_bytes());
                 if *is_version_8 {
-                    numbers.extend(failed_attempts.to_le_bytes());
+                    migration_fields.extend(failed_attempts.to_le_bytes());
                 }
-                (1, sql.as_bytes())
+                (KIND_MIGRATE, sql.as_bytes())
             }
-            Operation::Vacuum => (2, &[][..]),
-            Operation::CompareContent => (3, &[][..]),
-            Operation::Record(agreement) => (4, agreement),
+            Operation::Vacuum => (KIND_VACUUM, &[][..]),
+            Operation::CompareContent => (KIND_COMPARE_CONTENT, &[][..]),
+            Operation::Record(agreement) => (KIND_RECORD, agreement),
         };
-        let head = [kind, u8::from(*has_foreign_keys) | u8::from(*is_version_8) << 1];
-        [&head, &time.to_le_bytes()[..], seed, &max_steps.to_le_bytes(), &numbers, content]
+
+        let mut flags = 0;
+        if *has_foreign_keys {
+            flags |= FLAG_FOREIGN_KEYS;
+        }
+        if *is_version_8 {
+            flags |= FLAG_VERSION_8;
+        }
+
+        let head = [kind, flags];
+        [&head, &time.to_le_bytes()[..], seed, &max_steps.to_le_bytes(), &migration_fields, content]
             .concat()
             .into()
     }
@@ -113,6 +138,18 @@ impl<'a> Envelope<'a> {
 pub(crate) const VERSION: u32 = 8;
 /// The bytes of an envelope before the script of a migration.
 pub(crate) const MIGRATION_HEAD_BYTES: usize = 58;
+
+// The first byte of an envelope.
+const KIND_COMMAND: u8 = 0;
+const KIND_MIGRATE: u8 = 1;
+const KIND_VACUUM: u8 = 2;
+const KIND_COMPARE_CONTENT: u8 = 3;
+const KIND_RECORD: u8 = 4;
+
+// The bits of the second byte.
+const FLAG_FOREIGN_KEYS: u8 = 1;
+const FLAG_VERSION_8: u8 = 2;
+const KNOWN_FLAGS: u8 = FLAG_FOREIGN_KEYS | FLAG_VERSION_8;
 
 #[cfg(test)]
 mod tests {

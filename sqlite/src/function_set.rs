@@ -23,30 +23,33 @@ pub(crate) struct FunctionSet(pub(crate) BTreeSet<Function>);
 pub(crate) type Function = (String, i32);
 
 impl FunctionSet {
+    /// Lists the functions, modules and collations of a connection.
     pub(crate) fn of(connection: &Connection) -> Result<Self> {
-        let mut all = BTreeSet::new();
+        let mut functions = BTreeSet::new();
         connection.pragma_query(None, "function_list", |row| {
             // Versions of SQLite describe the arguments of their own functions differently.
             let arguments = if row.get("builtin")? { BUILT_IN } else { ANY.max(row.get("narg")?) };
-            all.insert((text(row, 0)?.to_ascii_lowercase(), arguments));
+            functions.insert((text(row, 0)?.to_ascii_lowercase(), arguments));
             Ok(())
         })?;
+
         connection.pragma_query(None, "module_list", |row| {
             let name = text(row, 0)?.to_ascii_lowercase();
             // SQLite registers these at their first use.
-            if !["json_", "jsonb_", "pragma_"].iter().any(|it| name.starts_with(it)) {
-                all.insert((name, MODULE));
+            if !["json_", "jsonb_", "pragma_"].iter().any(|prefix| name.starts_with(prefix)) {
+                functions.insert((name, MODULE));
             }
             Ok(())
         })?;
+
         let mut collations = connection.prepare("PRAGMA collation_list")?;
         for name in collations.query_map([], |row| text(row, 1))?.collect::<Result<Vec<_>>>()? {
             // The list also has the missing collations that the schema names.
             if connection.prepare(&format!("SELECT ?1 < ?2 COLLATE {}", quote(&name))).is_ok() {
-                all.insert((name.to_ascii_lowercase(), COLLATION));
+                functions.insert((name.to_ascii_lowercase(), COLLATION));
             }
         }
-        Ok(Self(all))
+        Ok(Self(functions))
     }
 
     pub(crate) fn has(&self, function: &Function) -> bool {
@@ -70,11 +73,11 @@ impl FunctionSet {
                 MODULE => &["such module: ", "such table: ", "such table: main."],
                 _ => &["function: ", "arguments to function "],
             };
-            let end = |label| message.split_once(label)?.1.strip_prefix(name);
-            labels
-                .iter()
-                .filter_map(end)
-                .any(|end| !end.starts_with(|c: char| c.is_alphanumeric() || c == '_'))
+
+            // The name must follow a label, and must not be only the start of a longer name.
+            let after_name = |label| message.split_once(label)?.1.strip_prefix(name);
+            let is_in_name = |c: char| c.is_alphanumeric() || c == '_';
+            labels.iter().filter_map(after_name).any(|rest| !rest.starts_with(is_in_name))
         })
     }
 
@@ -98,7 +101,8 @@ impl FunctionSet {
                 }
                 // A built-in function cannot be removed, but a removed replacement hides it.
                 (name, kind) => {
-                    let (arguments, flags) = (kind.max(ANY), FunctionFlags::SQLITE_UTF8);
+                    let arguments = kind.max(ANY);
+                    let flags = FunctionFlags::SQLITE_UTF8;
                     connection.create_scalar_function(name, arguments, flags, |_| Ok(0))?;
                     connection.remove_function(name, arguments)?;
                 }
@@ -117,7 +121,7 @@ fn restore_built_in(connection: &Connection, name: &str, arguments: i32) -> Resu
         | FunctionFlags::SQLITE_DETERMINISTIC
         | FunctionFlags::SQLITE_INNOCUOUS;
     connection.create_scalar_function(name, arguments, flags, move |call| {
-        let values = (0..call.len()).map(|at| ToSqlOutput::Borrowed(call.get_raw(at)));
+        let values = (0..call.len()).map(|index| ToSqlOutput::Borrowed(call.get_raw(index)));
         let plain = lock(&plain);
         plain.prepare_cached(&select)?.query_row(params_from_iter(values), |row| {
             Ok(match row.get_ref(0)? {

@@ -23,7 +23,8 @@ pub(crate) fn chain_value(before: u64, value: ValueRef<'_>) -> u64 {
 /// Returns the sum of the hashes of all rows, which does not depend on their order.
 pub(crate) fn hash_rows(select: &mut Statement<'_>, parameters: impl Params) -> Result<u64> {
     let columns = select.column_count();
-    let (mut rows, mut sum) = (select.query(parameters)?, 0_u64);
+    let mut rows = select.query(parameters)?;
+    let mut sum = 0_u64;
     while let Some(row) = rows.next()? {
         let mut hash = 0;
         for column in 0..columns {

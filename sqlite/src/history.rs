@@ -43,8 +43,8 @@ impl History {
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
         let select = "SELECT owner FROM main._kontiki WHERE owner GLOB '{*'";
         let json = connection.query_row(select, [], |row| row.get::<_, String>(0)).optional()?;
-        let history = json.map_or_else(|| Ok(Self::default()), |it| serde_json::from_str(&it));
-        history
+        let Some(json) = json else { return Ok(Self::default()) };
+        serde_json::from_str(&json)
             .map_err(|error| rusqlite::Error::FromSqlConversionFailure(0, Type::Text, error.into()))
     }
 
@@ -67,7 +67,9 @@ impl History {
         for (number, checksum) in (1..=schema_version).zip(agreement.checksums) {
             self.checksums.entry(number).or_insert(checksum);
         }
-        self.functions = agreement.functions.or_else(|| self.functions.take());
+        if let Some(functions) = agreement.functions {
+            self.functions = Some(functions);
+        }
     }
 
     pub(crate) fn store(&self, connection: &Connection) -> Result<()> {
@@ -95,11 +97,12 @@ impl History {
     /// Returns an error if a release with these checksums has another script for a migration that
     /// is part of the schema. Its later scripts may then be ones that have run already.
     pub(crate) fn check(&self, checksums: &[u64], schema_version: u32) -> Result<(), Error> {
-        let differs = |(number, own): &_| self.checksums.get(number).is_some_and(|it| it != *own);
-        match (1..=schema_version).zip(checksums).find(differs) {
-            Some((number, _)) => Err(Error::ChangedMigration { number }),
-            None => Ok(()),
+        for (number, checksum) in (1..=schema_version).zip(checksums) {
+            if self.checksums.get(&number).is_some_and(|recorded| recorded != checksum) {
+                return Err(Error::ChangedMigration { number });
+            }
         }
+        Ok(())
     }
 }
 

@@ -7,19 +7,30 @@ use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer, ser};
 use serde_json::{Error, Result};
 
-/// Returns an error if `json`, the encoding of `value`, decodes to something else. Unless
-/// `is_exact` is set, only floats count.
+/// Which values must survive the round trip.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Preserve {
+    Floats,
+    FloatsAndOptions,
+}
+
+/// Returns an error if `json`, the encoding of `value`, loses a value that it must `preserve`.
 pub(crate) fn check<T: Serialize + DeserializeOwned>(
     value: &T,
     json: &[u8],
-    is_exact: bool,
+    preserve: Preserve,
 ) -> Result<()> {
     let count = |value: &T| {
-        let mut counter = Counter { count: 0, is_exact };
+        let mut counter = Counter { count: 0, preserve };
         value.serialize(&mut counter).map(|_| counter.count)
     };
     let before = count(value)?;
-    if before == 0 || serde_json::from_slice(json).and_then(|it| count(&it)).ok() == Some(before) {
+    if before == 0 {
+        return Ok(());
+    }
+
+    let after = serde_json::from_slice(json).and_then(|decoded| count(&decoded));
+    if after.ok() == Some(before) {
         return Ok(());
     }
     Err(ser::Error::custom("JSON cannot represent NaN, infinity or `Some(None)`"))
@@ -29,12 +40,14 @@ pub(crate) fn check<T: Serialize + DeserializeOwned>(
 /// whether its value becomes `null`.
 struct Counter {
     count: usize,
-    is_exact: bool,
+    preserve: Preserve,
 }
 
 impl Counter {
     fn add(&mut self, is_lost: bool) -> bool {
-        self.count += usize::from(is_lost);
+        if is_lost {
+            self.count += 1;
+        }
         is_lost
     }
 }
@@ -101,7 +114,7 @@ impl Serializer for &mut Counter {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<bool> {
         let is_null = value.serialize(&mut *self)?;
-        Ok(self.add(is_null && self.is_exact))
+        Ok(self.add(is_null && self.preserve == Preserve::FloatsAndOptions))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Result<bool> {

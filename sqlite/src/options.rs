@@ -139,7 +139,7 @@ impl Options {
         if version > 0 || self.migrates_unversioned_files {
             return Ok(());
         }
-        match (1_u32..).zip(&self.migrations).find(|(_, it)| sql::may_change_data(it)) {
+        match (1_u32..).zip(&self.migrations).find(|(_, script)| sql::may_change_data(script)) {
             None => Ok(()),
             Some((number, _)) => Err(format!(
                 "the file has tables, but its user_version is 0, as after a SQL dump, so migration \

@@ -22,27 +22,38 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
          CREATE TABLE IF NOT EXISTS _kontiki
              (term INTEGER, position INTEGER, owner TEXT, syncs INTEGER);",
     )?;
-    let is_intact = "SELECT count(*) = 2 FROM _kontiki WHERE rowid = 1 AND term + syncs NOT NULL
-                         OR rowid = 2 AND term IS NULL AND owner = 'hash'";
-    if !connection.query_row(is_intact, [], |row| row.get(0))? {
-        let (rejections, hash) = (rejections(connection)?, hash(connection)?);
-        let history = History::load(connection)?;
-        // A server that was running during such a `VACUUM` has written later positions to the new
-        // row 1, while the owner has moved to row 2. So take each value from its own row.
-        let select = "WITH own AS (SELECT * FROM _kontiki WHERE term NOT NULL ORDER BY rowid)
-                      SELECT coalesce((SELECT term FROM own), 0),
-                             coalesce((SELECT position FROM own), 0), (SELECT max(owner) FROM own)";
-        let position_row: (i64, i64, Option<String>) =
-            connection.query_row(select, [], |row| row.try_into())?;
-        connection.execute("DELETE FROM _kontiki", [])?;
-        connection.execute("INSERT INTO _kontiki VALUES (?1, ?2, ?3, 0)", position_row)?;
-        let insert = "INSERT INTO _kontiki VALUES (NULL, ?1, 'hash', NULL)";
-        connection.execute(insert, [hash.cast_signed()])?;
-        set_rejections(connection, &rejections)?;
-        history.store(connection)?;
+
+    let select = "SELECT count(*) = 2 FROM _kontiki WHERE rowid = 1 AND term + syncs NOT NULL
+                      OR rowid = 2 AND term IS NULL AND owner = 'hash'";
+    let is_intact: bool = connection.query_row(select, [], |row| row.get(0))?;
+    if !is_intact {
+        rebuild(connection)?;
     }
+
     remove_scratch_row(connection)?;
     connection.execute_batch("COMMIT")
+}
+
+/// Writes all rows of the table again, with the position in row 1 and the hash in row 2.
+fn rebuild(connection: &Connection) -> Result<()> {
+    let rejections = rejections(connection)?;
+    let hash = hash(connection)?;
+    let history = History::load(connection)?;
+
+    // A server that was running during an external `VACUUM` has written later positions to the new
+    // row 1, while the owner has moved to row 2. So take each value from its own row.
+    let select = "WITH own AS (SELECT * FROM _kontiki WHERE term NOT NULL ORDER BY rowid)
+                  SELECT coalesce((SELECT term FROM own), 0),
+                         coalesce((SELECT position FROM own), 0), (SELECT max(owner) FROM own)";
+    let position_row: (i64, i64, Option<String>) =
+        connection.query_row(select, [], |row| row.try_into())?;
+
+    connection.execute("DELETE FROM _kontiki", [])?;
+    connection.execute("INSERT INTO _kontiki VALUES (?1, ?2, ?3, 0)", position_row)?;
+    let insert = "INSERT INTO _kontiki VALUES (NULL, ?1, 'hash', NULL)";
+    connection.execute(insert, [hash.cast_signed()])?;
+    set_rejections(connection, &rejections)?;
+    history.store(connection)
 }
 
 /// Returns the log position up to which the database has applied commands.
@@ -100,7 +111,10 @@ pub(crate) fn rejections(connection: &Connection) -> Result<Vec<u64>> {
 
 pub(crate) fn set_rejections(connection: &Connection, positions: &[u64]) -> Result<()> {
     connection.execute("DELETE FROM _kontiki WHERE owner = 'rejected'", [])?;
-    positions.iter().try_for_each(|index| add_rejection(connection, *index))
+    for index in positions {
+        add_rejection(connection, *index)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn add_rejection(connection: &Connection, index: u64) -> Result<()> {

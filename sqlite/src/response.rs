@@ -22,9 +22,10 @@ impl Rejection {
     /// byte API expect [`Error::Rejected`] for a violated constraint, too.
     pub(crate) fn encode(&self, is_typed: bool) -> Bytes {
         let reason = self.reason.as_bytes();
-        match is_typed && Constraint::from_code(self.code).is_some() {
-            true => [&[CONSTRAINT], &self.code.to_le_bytes()[..], reason].concat().into(),
-            false => [&[REJECTED], reason].concat().into(),
+        if is_typed && Constraint::from_code(self.code).is_some() {
+            [&[CONSTRAINT], &self.code.to_le_bytes()[..], reason].concat().into()
+        } else {
+            [&[REJECTED], reason].concat().into()
         }
     }
 }

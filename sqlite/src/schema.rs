@@ -43,25 +43,36 @@ impl Schema {
     /// Reads the schema. Skips a table that cannot be queried, for example because a column name is
     /// not valid UTF-8, so that commands on the other tables still work.
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
+        // Collect the `CREATE` statements of each table. A virtual table has no root page.
         let select = format!(
             "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql
              FROM main.sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_APP}"
         );
-        let (mut definitions, mut modules) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut definitions = BTreeMap::<_, Vec<_>>::new();
+        let mut virtual_definitions = BTreeMap::new();
         let mut select = connection.prepare(&select)?;
         for row in select.query_map([], |row| Ok((text(row, 0)?, row.get(1)?, text(row, 2)?)))? {
-            match row? {
-                (name, true, sql) => drop(modules.insert(name, sql.to_lowercase())),
-                (name, false, sql) => definitions.entry(name).or_default().push(sql),
+            let (name, is_virtual, sql) = row?;
+            if is_virtual {
+                virtual_definitions.insert(name, sql.to_lowercase());
+            } else {
+                definitions.entry(name).or_default().push(sql);
             }
         }
-        let mut shadows = if modules.is_empty() { Vec::new() } else { shadow_tables(connection)? };
-        let all = shadows.len();
+
+        // Find the shadow tables, in which the virtual tables store their data.
+        let mut shadows =
+            if virtual_definitions.is_empty() { Vec::new() } else { shadow_tables(connection)? };
+        let reported_shadows = shadows.len();
         // A table that the definition of the virtual table names belongs to the application.
         shadows.retain(|name| {
-            let module = name.rsplit_once('_').and_then(|(module, _)| modules.get(module));
-            module.is_none_or(|sql| !sql.contains(&name.to_lowercase()))
+            let definition =
+                name.rsplit_once('_').and_then(|(owner, _)| virtual_definitions.get(owner));
+            definition.is_none_or(|sql| !sql.contains(&name.to_lowercase()))
         });
+        let has_false_shadow_table = shadows.len() < reported_shadows;
+
+        // Describe each table, except for full-text indexes.
         let mut tables = BTreeMap::new();
         for (name, definitions) in definitions {
             let is_shadow = shadows.contains(&name);
@@ -69,52 +80,84 @@ impl Schema {
                 continue;
             }
             match Table::load(connection, &name, definitions) {
+                Ok(table) => {
+                    tables.insert(name, Table { is_shadow, ..table });
+                }
                 Err(error) if is_deterministic(&error) => {}
-                table => drop(tables.insert(name, Table { is_shadow, ..table? })),
+                Err(error) => return Err(error),
             }
         }
-        let (virtual_tables, has_false_shadow_table) =
-            (modules.into_keys().collect(), shadows.len() < all);
+
+        let virtual_tables = virtual_definitions.into_keys().collect();
         Ok(Self { tables, virtual_tables, has_false_shadow_table })
     }
 }
 
 impl Table {
+    /// Reads the key and the stored columns of a table.
     fn load(connection: &Connection, name: &str, definitions: Vec<String>) -> Result<Self> {
-        let mut all: Vec<(String, u8)> = Vec::new();
-        let mut columns =
-            connection.prepare(&format!("PRAGMA main.table_xinfo({})", quote(name)))?;
-        for column in columns.query_map([], |row| Ok((row.get("name")?, row.get("hidden")?)))? {
-            all.push(column?);
-        }
-        if all.is_empty() {
+        let declared = declared_columns(connection, name)?;
+        if declared.is_empty() {
             return Err(rusqlite::Error::QueryReturnedNoRows);
         }
+
         // Given a table name, this pragma returns the primary key of a `WITHOUT ROWID` table, and
         // no rows for other tables.
-        let mut key = connection.prepare(&format!("PRAGMA main.index_xinfo({})", quote(name)))?;
-        let mut rows = key.query([])?;
-        let (mut key, mut collations) = (Vec::new(), Vec::new());
+        let mut index_info =
+            connection.prepare(&format!("PRAGMA main.index_xinfo({})", quote(name)))?;
+        let mut rows = index_info.query([])?;
+        let mut key = Vec::new();
+        let mut collations = Vec::new();
         while let Some(row) = rows.next()? {
             if row.get("key")? {
                 key.push(quote(&row.get::<_, String>("name")?));
                 collations.push(quote(&row.get::<_, String>("coll")?));
             }
         }
-        let (has_rowid, mut columns) = (key.is_empty(), Vec::new());
-        if has_rowid {
-            let is_free = |alias: &&str| !all.iter().any(|(it, _)| it.eq_ignore_ascii_case(alias));
-            key.extend(["rowid", "_rowid_", "oid"].into_iter().find(is_free).map(String::from));
-            columns.clone_from(&key);
+
+        // Any other table is keyed by its rowid, under a name that no column hides.
+        let has_rowid = key.is_empty();
+        let is_free =
+            |alias: &&str| !declared.iter().any(|column| column.name.eq_ignore_ascii_case(alias));
+        let mut columns = Vec::new();
+        if has_rowid && let Some(alias) = ["rowid", "_rowid_", "oid"].into_iter().find(is_free) {
+            key.push(alias.to_owned());
+            columns.push(alias.to_owned());
         }
-        let stored = all.iter().filter(|(_, hidden)| *hidden != VIRTUAL_COLUMN);
-        columns.extend(stored.map(|(name, _)| quote(name)));
+
+        let stored = declared.iter().filter(|column| column.is_stored);
+        columns.extend(stored.map(|column| quote(&column.name)));
         if columns.len() > MAX_COLUMNS {
+            // A result has no room for the rowid beside so many columns.
             columns.remove(0);
         }
-        let (name, columns) = (format!("main.{}", quote(name)), columns.join(", "));
-        Ok(Self { name, key, collations, has_rowid, is_shadow: false, columns, definitions })
+
+        Ok(Self {
+            name: format!("main.{}", quote(name)),
+            key,
+            collations,
+            has_rowid,
+            is_shadow: false,
+            columns: columns.join(", "),
+            definitions,
+        })
     }
+}
+
+struct Column {
+    name: String,
+    is_stored: bool,
+}
+
+fn declared_columns(connection: &Connection, table: &str) -> Result<Vec<Column>> {
+    let mut table_info =
+        connection.prepare(&format!("PRAGMA main.table_xinfo({})", quote(table)))?;
+    let columns = table_info.query_map([], |row| {
+        let name = row.get("name")?;
+        let hidden: u8 = row.get("hidden")?;
+        Ok(Column { name, is_stored: hidden != VIRTUAL_COLUMN })
+    })?;
+    columns.collect()
 }
 
 /// Returns whether the database has a table or a view of the application.
@@ -147,17 +190,21 @@ pub(crate) struct Unusable {
     pub(crate) error: String,
 }
 
-/// Finds them all. SQLite looks for extensions only when it prepares a statement that uses them.
+/// Returns the tables and views that need a missing function, collation or module. SQLite looks for
+/// these only when it prepares a statement that uses them.
 pub(crate) fn unusable(connection: &Connection) -> Result<Vec<Unusable>> {
-    let mut all = Vec::new();
+    let mut faults = Vec::new();
     for name in names(connection, "main", &format!("type IN ('table', 'view') AND {IS_APP}"))? {
         let table = quote(&name);
-        // A trigger may watch any column. These statements are never executed.
+
+        // A trigger may watch any column, so the `UPDATE` below sets all of them.
         let mut assignments = Vec::new();
         let _ = connection.pragma(None, "table_info", &name, |column| {
             assignments.push(format!("{0} = {0}", quote(&column.get::<_, String>("name")?)));
             Ok(())
         });
+
+        // These statements are only prepared, and never executed.
         let statements = [
             format!("SELECT * FROM {table}"),
             format!("INSERT INTO {table} DEFAULT VALUES"),
@@ -166,12 +213,12 @@ pub(crate) fn unusable(connection: &Connection) -> Result<Vec<Unusable>> {
         ];
         for error in statements.iter().filter_map(|sql| connection.prepare(sql).err()) {
             if lacks_extension(&error) || message(&error).contains(WRONG_ARGUMENTS) {
-                all.push(Unusable { name, error: message(&error).to_owned() });
+                faults.push(Unusable { name, error: message(&error).to_owned() });
                 break;
             }
         }
     }
-    Ok(all)
+    Ok(faults)
 }
 
 /// Returns the names in the schema of a database for which `condition` is true.
@@ -187,7 +234,9 @@ pub(crate) fn names(
 fn shadow_tables(connection: &Connection) -> Result<Vec<String>> {
     let mut shadows = Vec::new();
     connection.pragma_query(None, "table_list", |row| {
-        shadows.extend((text(row, 2)? == "shadow").then_some(text(row, 1)?));
+        if text(row, 2)? == "shadow" {
+            shadows.push(text(row, 1)?);
+        }
         Ok(())
     })?;
     Ok(shadows)

@@ -55,8 +55,15 @@ pub(crate) struct Migrations {
 
 impl Server {
     pub(crate) fn new(options: Options) -> Self {
-        let (content, comparisons, migrations, progress, node, is_corrupt) = Default::default();
-        Self { options, content, comparisons, migrations, progress, node, is_corrupt }
+        Self {
+            options,
+            content: ContentHasher::default(),
+            comparisons: ComparisonHistory::default(),
+            migrations: Migrations::default(),
+            progress: Mutex::default(),
+            node: Mutex::default(),
+            is_corrupt: AtomicBool::new(false),
+        }
     }
 
     /// Drops the handles of the previous node, before a new node starts with this database.
@@ -112,12 +119,15 @@ impl Server {
             |error: &_| has_code(error, ffi::SQLITE_BUSY) || has_code(error, ffi::SQLITE_PROTOCOL);
         let mut has_warned = false;
         loop {
-            match write() {
-                Err(error) if is_busy(&error) && self.peers().is_ok_and(|it| !it.is_stopping()) => {
-                }
-                result => return result,
+            let result = write();
+            let should_retry = result.as_ref().is_err_and(is_busy)
+                && self.peers().is_ok_and(|peers| !peers.is_stopping());
+            if !should_retry {
+                return result;
             }
-            if !std::mem::replace(&mut has_warned, true) {
+
+            if !has_warned {
+                has_warned = true;
                 let database = self.options.path.display();
                 tracing::warn!(%database, "another program has locked the database; waiting");
             }
@@ -160,10 +170,11 @@ impl Server {
         peers.raft().spawn(|raft| async move {
             let status = raft.status();
             let is_voter =
-                |id| status.membership.member(id).is_some_and(|it| it.role == Role::Voter);
-            let others = status.progress.iter().filter(|it| it.id != status.id && is_voter(it.id));
-            let ready = others.filter(|it| it.recently_active && !it.snapshot);
-            if let Some(successor) = ready.max_by_key(|it| it.matched) {
+                |id| status.membership.member(id).is_some_and(|peer| peer.role == Role::Voter);
+            let others =
+                status.progress.iter().filter(|peer| peer.id != status.id && is_voter(peer.id));
+            let ready = others.filter(|peer| peer.recently_active && !peer.snapshot);
+            if let Some(successor) = ready.max_by_key(|peer| peer.matched) {
                 // If this fails, the next failed snapshot transfer triggers another attempt.
                 let _ = raft.transfer_leadership(successor.id).await;
             }
@@ -176,18 +187,21 @@ impl Server {
         Ok(())
     }
 
+    /// Encodes an operation with the current time, a new random seed, and this server's settings.
     pub(crate) fn envelope(
         &self,
         operation: Operation<'_>,
         max_steps: u64,
     ) -> Result<Bytes, BoxError> {
-        let (now, seed, is_version_8) = {
-            let node = &mut *lock(&self.node);
-            node.is_version_8 =
-                node.is_version_8 || node.peers.as_ref().is_some_and(uses_version_8);
-            let now = node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock();
-            (now, node.seeds.take()?, node.is_version_8)
-        };
+        let mut node = lock(&self.node);
+        if !node.is_version_8 {
+            node.is_version_8 = node.peers.as_ref().is_some_and(uses_version_8);
+        }
+        let is_version_8 = node.is_version_8;
+        let now = node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock();
+        let seed = node.seeds.take()?;
+        drop(node);
+
         let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
         let inputs = ProposerInputs {
             has_foreign_keys: self.options.has_foreign_keys,

@@ -39,12 +39,14 @@ impl Statement {
 /// Splits SQL into words, quoted texts and single characters. Drops comments and white space.
 pub(crate) fn tokens(sql: &str) -> Vec<Range<usize>> {
     let is_in_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$') || !c.is_ascii();
-    let (mut tokens, mut start) = (Vec::new(), 0);
+    let mut tokens = Vec::new();
+    let mut start = 0;
     while let Some(first) = sql[start..].chars().next() {
         let rest = &sql[start..];
         let until = |skip: usize, end: &str| {
             rest[skip..].find(end).map_or(rest.len(), |at| skip + at + end.len())
         };
+
         let (len, is_token) = match first {
             _ if rest.starts_with("--") => (until(2, "\n"), false),
             _ if rest.starts_with("/*") => (until(2, "*/"), false),
@@ -54,7 +56,9 @@ pub(crate) fn tokens(sql: &str) -> Vec<Range<usize>> {
             _ if is_in_word(first) => (rest.find(|c| !is_in_word(c)).unwrap_or(rest.len()), true),
             _ => (1, !first.is_ascii_whitespace()),
         };
-        tokens.extend(is_token.then_some(start..start + len));
+        if is_token {
+            tokens.push(start..start + len);
+        }
         start += len;
     }
     tokens

@@ -15,7 +15,8 @@ use crate::background::run_blocking;
 use crate::cluster::migrations;
 use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
-use crate::{Database, Error, Options, json};
+use crate::json::{self, Preserve};
+use crate::{Database, Error, Options};
 
 /// A change of the database. It is stored in the log as JSON. A command with a value that JSON
 /// would change is refused, and so is one whose response has a float that is not finite.
@@ -73,12 +74,13 @@ impl<C: Command> Sqlite<C> {
             let json = serde_json::to_vec(&response).map_err(encoding_error)?;
             if is_version_8 {
                 // Queries often return `Some(None)`, which must not undo their commands.
-                json::check(&response, &json, false).map_err(|error| {
+                json::check(&response, &json, Preserve::Floats).map_err(|error| {
                     Error::rejected(format!("its response is invalid: {error}"))
                 })?;
             }
             Ok(json)
         };
+
         let database = Database { is_typed: true, ..Database::checked(options, Arc::new(apply))? };
         let read_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_READS));
         Ok(database.builder(runtime).map(|raft| Self {
@@ -100,19 +102,21 @@ impl<C: Command> Sqlite<C> {
     /// [`Error::Migration`].
     pub async fn propose(&self, command: &C) -> Result<C::Response, Error> {
         let command = self.prepare(command).await?;
-        match response_of::<C>(self.raft.propose(command.clone()).await?) {
-            Err(Error::Rejected(reason))
-                if ["no such", "wrong number"].iter().any(|it| reason.contains(it))
-                    && Box::pin(migrations::has_got_function(
-                        &self.database.files.server,
-                        &reason,
-                    ))
-                    .await =>
-            {
-                response_of::<C>(self.raft.propose(command).await?)
+        let applied = self.raft.propose(command.clone()).await?;
+        let reason = match response_of::<C>(applied) {
+            Err(Error::Rejected(reason)) => reason,
+            result => return result,
+        };
+
+        // Retry once if the command was rejected for a function that has become usable since.
+        if reason.contains("no such") || reason.contains("wrong number") {
+            let server = &self.database.files.server;
+            let is_usable = Box::pin(migrations::has_got_function(server, &reason)).await;
+            if is_usable {
+                return response_of::<C>(self.raft.propose(command).await?);
             }
-            result => result,
         }
+        Err(Error::Rejected(reason))
     }
 
     /// Like [`propose`](Self::propose), but a client may repeat the call with the same id, also on
@@ -154,8 +158,8 @@ impl<C: Command> Sqlite<C> {
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
-        let (files, permit) =
-            (Arc::clone(&self.database.files), self.read_permits.acquire_arc().await);
+        let files = Arc::clone(&self.database.files);
+        let permit = self.read_permits.acquire_arc().await;
         let read = move |cancel_token| {
             let _until_the_query_has_ended = permit;
             Reader::new(&files, ReaderKind::Read, cancel_token)?.run(read)
@@ -177,9 +181,10 @@ impl<C: Command> Sqlite<C> {
 
     async fn prepare(&self, command: &C) -> Result<Bytes, Error> {
         let json = serde_json::to_vec(command).map_err(encoding_error)?;
-        json::check(command, &json, true).map_err(encoding_error)?;
+        json::check(command, &json, Preserve::FloatsAndOptions).map_err(encoding_error)?;
         // Keep a command that no server can decode out of the log.
         decode::<C>(&json)?;
+
         migrations::ensure_schema(&self.database.files.server, command.needs()).await?;
         // The schema version does not prove that all servers can decode the command: an imported
         // file may have a schema that is newer than the release of some servers.
@@ -190,8 +195,9 @@ impl<C: Command> Sqlite<C> {
 
 impl<C> Clone for Sqlite<C> {
     fn clone(&self) -> Self {
-        let (raft, database, read_permits) =
-            (self.raft.clone(), self.database.clone(), Arc::clone(&self.read_permits));
+        let raft = self.raft.clone();
+        let database = self.database.clone();
+        let read_permits = Arc::clone(&self.read_permits);
         Self { raft, database, read_permits, command: PhantomData }
     }
 }

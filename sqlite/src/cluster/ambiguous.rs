@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki::NodeId;
+use kontiki::{NodeId, Peers};
 
 use super::queries::{self, Outcome, Query};
 use crate::error::RESET_ADVICE;
@@ -17,7 +17,8 @@ use crate::response::Rejection;
 use crate::server::Server;
 use crate::writer::{Resolution, STEP_LIMIT_EXCEEDED};
 
-/// Waits until the outcome of a command is certain. Returns the reason if this server must stop.
+/// Polls the peers until they show whether the `error` of the command at `index` is deterministic
+/// or local. Returns how the writer continues, or the reason why this server must stop.
 pub(crate) async fn resolve(
     server: &Server,
     index: u64,
@@ -27,22 +28,25 @@ pub(crate) async fn resolve(
     let unconfirmed_error =
         |_| format!("{reason}; the other servers have not confirmed this error");
     let runtime = server.runtime().map_err(unconfirmed_error)?;
+
+    // Peers that are blocked at the same command query this error code.
     server.progress().blocked_command = Some(BlockedCommand { index, code: error.code });
-    let (began, mut backoff, mut has_warned) = (runtime.now(), INITIAL_BACKOFF, false);
+
+    let began = runtime.now();
+    let mut backoff = INITIAL_BACKOFF;
+    let mut has_warned = false;
     loop {
         // At startup, the node applies commands before the peers are available, so keep polling.
         if let Ok(peers) = server.peers() {
             let outcomes =
                 queries::send(&peers, Query::Outcome(index)).await.map_err(unconfirmed_error)?;
-            let (own_id, has_timed_out) =
-                (peers.raft().id(), runtime.now() >= began + LAGGING_PEER_TIMEOUT);
-            let has_error =
-                |id| id == own_id || outcomes.get(&id) == Some(&Outcome::Ambiguous(error.code));
-            // A member that is off may have this function, and would later apply the command.
+            let has_timed_out = runtime.now() >= began + LAGGING_PEER_TIMEOUT;
+
+            // If this release lacks a function, a quorum is not enough: a member that is down may
+            // have the function, and would later apply the command.
             let needs_all = server.progress().missing_functions().is_named_in(&reason);
-            let has_quorum = peers.is_quorum(has_error)
-                && (!needs_all
-                    || peers.raft().status().membership.members().all(|it| has_error(it.id)));
+            let has_quorum = is_error_shared(&peers, &outcomes, error.code, needs_all);
+
             match evaluate_outcomes(&outcomes, has_quorum, has_timed_out) {
                 PeerEvidence::Confirmed => return Ok(Resolution::Reject(error)),
                 // A peer has finished within the step limit, so this server must finish, too.
@@ -50,9 +54,9 @@ pub(crate) async fn resolve(
                     server.progress().blocked_command = None;
                     return Ok(Resolution::IgnoreStepLimit);
                 }
-                PeerEvidence::Contradicted(other) => {
+                PeerEvidence::Contradicted(peer) => {
                     return Err(format!(
-                        "{reason}; server {other} did not get this error, so start this server \
+                        "{reason}; server {peer} did not get this error, so start this server \
                          with the same release, functions and version of SQLite; if it has these, \
                          its database is corrupt: {RESET_ADVICE}"
                     ));
@@ -62,20 +66,37 @@ pub(crate) async fn resolve(
                         "{reason}; the others have forgotten this command; {RESET_ADVICE}"
                     ));
                 }
-                PeerEvidence::Inconclusive
-                    if has_timed_out && !std::mem::replace(&mut has_warned, true) =>
-                {
-                    peers.report(waiting_message(index, &reason, needs_all));
+                PeerEvidence::Inconclusive => {
+                    if has_timed_out && !has_warned {
+                        has_warned = true;
+                        peers.report(waiting_message(index, &reason, needs_all));
+                    }
                 }
-                PeerEvidence::Inconclusive => {}
             }
         } else if !server.expects_peers() {
             // Without a companion, the peers never become available, so the wait would not end.
             return Err(unconfirmed_error(crate::Error::NotStarted));
         }
+
         runtime.timer(runtime.now() + backoff).await;
         backoff = MAX_BACKOFF.min(2 * backoff);
     }
+}
+
+/// Returns whether a quorum, counting this server, has the ambiguous error `code`. With
+/// `needs_all`, each member must have it.
+fn is_error_shared(
+    peers: &Peers,
+    outcomes: &BTreeMap<NodeId, Outcome>,
+    code: i32,
+    needs_all: bool,
+) -> bool {
+    let own_id = peers.raft().id();
+    let has_error = |id| id == own_id || outcomes.get(&id) == Some(&Outcome::Ambiguous(code));
+    if !peers.is_quorum(has_error) {
+        return false;
+    }
+    !needs_all || peers.raft().status().membership.members().all(|member| has_error(member.id))
 }
 
 fn waiting_message(index: u64, reason: &str, needs_all: bool) -> String {
@@ -107,22 +128,23 @@ fn evaluate_outcomes(
     has_quorum: bool,
     has_timed_out: bool,
 ) -> PeerEvidence {
-    let peer_with = |outcome| outcomes.iter().find(|(_, it)| **it == outcome).map(|(id, _)| *id);
+    let peer_with =
+        |wanted| outcomes.iter().find(|(_, outcome)| **outcome == wanted).map(|(id, _)| *id);
+    let have_all_forgotten =
+        !outcomes.is_empty() && outcomes.values().all(|outcome| *outcome == Outcome::Forgotten);
+
     if peer_with(Outcome::Rejected).is_some() {
         // A quorum has confirmed the error earlier, and its servers have moved on to later
         // commands.
         PeerEvidence::Confirmed
-    } else if let Some(other) = peer_with(Outcome::Passed) {
+    } else if let Some(peer) = peer_with(Outcome::Passed) {
         // That peer may have told a client that the command has succeeded, so a rejection could
         // lose an acknowledged write. This outweighs a quorum with the error, whose servers may all
         // have received the same corrupt file.
-        PeerEvidence::Contradicted(other)
+        PeerEvidence::Contradicted(peer)
     } else if has_quorum && (has_timed_out || peer_with(Outcome::Pending).is_none()) {
         PeerEvidence::Confirmed
-    } else if has_timed_out
-        && !outcomes.is_empty()
-        && outcomes.values().all(|it| *it == Outcome::Forgotten)
-    {
+    } else if has_timed_out && have_all_forgotten {
         PeerEvidence::Forgotten
     } else {
         PeerEvidence::Inconclusive

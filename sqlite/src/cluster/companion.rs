@@ -18,19 +18,22 @@ impl Companion for ServerCompanion {
     fn start(&self, peers: Peers) {
         let Some(server) = self.0.upgrade() else { return };
         server.connect(peers.clone());
-        let [for_outcomes, for_tables, for_migrations] = [(); 3].map(|()| Arc::clone(&server));
-        // The tasks fail only if the node stops.
-        peers
-            .raft()
-            .spawn(|_| async move { drop(outcomes::compare_periodically(&for_outcomes).await) });
-        peers
-            .raft()
-            .spawn(|_| async move { drop(tables::compare_periodically(&for_tables).await) });
+
+        // The tasks fail only if the node stops, so their results are ignored.
+        let task_server = Arc::clone(&server);
+        peers.raft().spawn(|_| async move {
+            let _ = outcomes::compare_periodically(&task_server).await;
+        });
+        let task_server = Arc::clone(&server);
+        peers.raft().spawn(|_| async move {
+            let _ = tables::compare_periodically(&task_server).await;
+        });
+
         // Commands that need a new function would be rejected until the history has it.
         peers.delay_first_commands(releases::has_news(&server));
-        peers
-            .raft()
-            .spawn(|_| async move { drop(migrations::run_when_possible(&for_migrations).await) });
+        peers.raft().spawn(|_| async move {
+            let _ = migrations::run_when_possible(&server).await;
+        });
     }
 
     fn wrap(&self, command: &[u8]) -> Result<Bytes, BoxError> {
@@ -48,18 +51,22 @@ impl Companion for ServerCompanion {
 
     fn check(&self, start: &Starting) -> Result<(), BoxError> {
         let server = self.0.upgrade().ok_or(Error::Closed)?;
-        let (options, progress) = (&server.options, server.progress());
+        let options = &server.options;
+        let progress = server.progress();
         if progress.is_imported() && start.may_found {
             options.check_doubtful_version(progress.schema_version)?;
         }
+
         // A server that joins may receive a schema that has all migrations. And once the version of
         // a migration is active, the previous release could not start either.
         if start.version.is_unknown() && !start.may_found {
             return Ok(());
         }
+
+        // Each pending migration must fit into a command.
         let known = progress.schema_version.max(start.version.application);
-        let mut new = (1_u32..).zip(&options.migrations).skip(known as usize);
-        match new.find(|(_, sql)| MIGRATION_HEAD_BYTES + sql.len() > start.max_envelope_bytes) {
+        let mut pending = (1_u32..).zip(&options.migrations).skip(known as usize);
+        match pending.find(|(_, sql)| MIGRATION_HEAD_BYTES + sql.len() > start.max_envelope_bytes) {
             Some((number, sql)) => {
                 Err(format!("migration {number} is refused: {}", migrations::too_large(sql)).into())
             }
@@ -75,7 +82,7 @@ impl Companion for ServerCompanion {
 impl fmt::Debug for ServerCompanion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Database")
-            .field(&self.0.upgrade().map(|it| it.options.path.clone()))
+            .field(&self.0.upgrade().map(|server| server.options.path.clone()))
             .finish()
     }
 }

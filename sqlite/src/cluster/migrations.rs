@@ -31,13 +31,17 @@ struct Attempt {
 /// Runs all pending migrations, and retries a failed one. Returns the schema version.
 pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
     server.progress().unrecorded_failure = None;
-    let (peers, requested) = (server.peers()?, next_attempt(server));
+    let peers = server.peers()?;
+    let requested = next_attempt(server);
     loop {
         let applied = server.progress().applied;
         let result = run_pending(server, &peers, Some(requested)).await;
+
+        // A slow migration makes the round time out. Keep waiting while entries are being applied.
+        let has_timed_out = matches!(result, Err(Error::Read(ReadError::TimedOut)));
         let status = peers.raft().status();
         let is_applying = status.applied < status.commit || applied < server.progress().applied;
-        if !is_applying || !matches!(result, Err(Error::Read(ReadError::TimedOut))) {
+        if !is_applying || !has_timed_out {
             return result.map(|()| server.progress().schema_version);
         }
     }
@@ -49,6 +53,8 @@ pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(
     if server.progress().schema_version >= server.options.schema_version().max(min_version) {
         return Ok(());
     }
+
+    // Do not wait for a migration that cannot run now, if the current schema is sufficient.
     let peers = server.peers()?;
     let can_serve = || {
         let progress = server.progress();
@@ -57,6 +63,7 @@ pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(
     if can_serve() && (runnable(server, &peers).is_none() || obstacle(server).is_some()) {
         return Ok(());
     }
+
     match run_pending(server, &peers, None).await {
         // The command itself would wait in vain, too.
         Err(Error::Read(error)) => Err(error.into()),
@@ -74,7 +81,9 @@ pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(
 /// rollout, commands can be faster than the entry that records the function.
 pub(crate) async fn has_got_function(server: &Server, reason: &str) -> bool {
     let is_hidden = || server.progress().hidden_functions().is_named_in(reason);
-    if let Some(peers) = server.peers().ok().filter(|_| is_hidden()) {
+    if let Ok(peers) = server.peers()
+        && is_hidden()
+    {
         // After an error, the function stays hidden.
         let _ = round(server, &peers, 0, None).await;
     }
@@ -85,18 +94,23 @@ pub(crate) async fn has_got_function(server: &Server, reason: &str) -> bool {
 /// after a restore of an older schema.
 pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Error> {
     let peers = server.peers()?;
-    // A new server does not know the version of its cluster yet.
-    while releases::has_news(server)
-        && matches!(round(server, &peers, 0, None).await, Err(Error::Read(_)))
-    {
+
+    // The first commands wait until the history has this release. A new server does not know the
+    // version of its cluster yet, so retry until a round has reached the cluster.
+    while releases::has_news(server) {
+        let result = round(server, &peers, 0, None).await;
+        if !matches!(result, Err(Error::Read(_))) {
+            break;
+        }
         publish_error(server, &peers);
         server.sleep(POLL_INTERVAL).await?;
     }
     peers.delay_first_commands(false);
+
     loop {
         publish_error(server, &peers);
         let number = runnable(server, &peers);
-        if number.is_some() || uses_version_8(&peers) && releases::has_news(server) {
+        if number.is_some() || (uses_version_8(&peers) && releases::has_news(server)) {
             // After an error, the next round tries again.
             let _ = round(server, &peers, number.unwrap_or(0), None).await;
         }
@@ -104,6 +118,8 @@ pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Err
     }
 }
 
+/// Runs rounds until the schema is up to date, or until the next migration cannot run. `requested`
+/// is an attempt that may run although the same script has failed before.
 async fn run_pending(
     server: &Server,
     peers: &Peers,
@@ -116,15 +132,20 @@ async fn run_pending(
             (Ok(None), _) => return Ok(()),
             (Err(error), _) | (_, Some(error)) if is_current => return Err(error),
             (due, _) => {
-                let version = due.ok().flatten().map_or(0, |attempt| attempt.number);
-                is_current = round(server, peers, version, requested).await? || requested.is_none();
+                let version = match due {
+                    Ok(Some(attempt)) => attempt.number,
+                    _ => 0,
+                };
+                let has_run = round(server, peers, version, requested).await?;
+                is_current = has_run || requested.is_none();
             }
         }
     }
 }
 
 /// Waits for a `version` of the application, and proposes what is due. Returns `false` if another
-/// task has just done so. An error never has an unknown outcome, so a command can pass it on.
+/// task has just run a round, or if a failed proposal may have been applied. An error therefore
+/// never has an unknown outcome, so a command can pass it on.
 async fn round(
     server: &Server,
     peers: &Peers,
@@ -133,13 +154,17 @@ async fn round(
 ) -> Result<bool, Error> {
     let finished_rounds = &server.migrations.finished_rounds;
     let before = finished_rounds.load(Ordering::Relaxed);
-    // The log may have the outcome. Inside the lock, the timeouts of all callers would add up.
+
+    // Catch up first, because the log may already have the outcome. Do so before taking the lock,
+    // or the timeouts of all callers would add up.
     peers.raft().ensure_linearizable().await?;
     peers.ensure_version(version).await?;
+
     let _guard = server.migrations.round.lock().await;
     if finished_rounds.load(Ordering::Relaxed) != before {
         return Ok(false);
     }
+
     let result = propose_due(server, peers, requested).await;
     finished_rounds.fetch_add(1, Ordering::Relaxed);
     publish_error(server, peers);
@@ -149,33 +174,46 @@ async fn round(
     }
 }
 
+/// Proposes the due migrations in order, until one fails or must wait for other members.
 async fn propose_due(
     server: &Server,
     peers: &Peers,
     requested: Option<Attempt>,
 ) -> Result<(), Error> {
     // A server with an older release must not get a schema that its commands do not expect.
-    let last = peers.version().application;
-    let due = || due_attempt(server, requested).ok().flatten().filter(|it| it.number <= last);
+    let active_version = peers.version().application;
+    let due = || match due_attempt(server, requested) {
+        Ok(Some(attempt)) if attempt.number <= active_version => Some(attempt),
+        _ => None,
+    };
+
+    // Since data version 8, the members compare their scripts and functions first.
     let mut releases = None;
     if uses_version_8(peers) && (due().is_some() || releases::has_news(server)) {
-        let compared = last.max(server.progress().schema_version);
+        let compared = active_version.max(server.progress().schema_version);
         releases = Some(Releases::compare(server, peers, compared).await?);
     }
+
     while let Some(Attempt { number, failed_attempts }) = due() {
+        // Version 8 may have become active meanwhile. The next round then compares the releases.
         if releases.is_none() && uses_version_8(peers) {
             break;
         }
-        let obstacle = releases.as_ref().and_then(|it| it.obstacle(failed_attempts > 0));
+
+        // Wait while the members have different releases, and keep the reason for the status.
+        let is_retry = failed_attempts > 0;
+        let obstacle = releases.as_ref().and_then(|releases| releases.obstacle(is_retry));
         *lock(&server.migrations.obstacle) = obstacle.clone().map(|reason| (number, reason));
         if obstacle.is_some() {
             break;
         }
+
         let sql = &server.options.migrations[number as usize - 1];
         match server.propose(Operation::Migrate { number, failed_attempts, sql }).await {
             Ok(_) if server.progress().schema_version >= number => {
                 tracing::info!(number, "a migration has run")
             }
+            // The writer records the outcome, which the next call of `due` reads.
             Ok(_) | Err(Error::Constraint { .. } | Error::Rejected(_)) => {}
             Err(Error::Propose(ProposeError::TooLarge { .. })) => {
                 server.progress().unrecorded_failure = Some((number, too_large(sql)));
@@ -197,7 +235,8 @@ pub(crate) fn too_large(sql: &str) -> String {
 
 /// Returns the number of the next migration, if it is due, and if all members have announced it.
 fn runnable(server: &Server, peers: &Peers) -> Option<u32> {
-    Some(due_attempt(server, None).ok()??.number).filter(|number| peers.may_use_version(*number))
+    let Ok(Some(Attempt { number, .. })) = due_attempt(server, None) else { return None };
+    peers.may_use_version(number).then_some(number)
 }
 
 fn next_attempt(server: &Server) -> Attempt {
@@ -209,26 +248,39 @@ fn next_attempt(server: &Server) -> Attempt {
 /// Returns `None` if the schema is up to date, and an error if the next migration must not run.
 fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Attempt>, Error> {
     let progress = server.progress();
-    let (history, number) = (&progress.history, progress.schema_version.saturating_add(1));
+    let history = &progress.history;
+    let number = progress.schema_version.saturating_add(1);
     history.check(&server.options.checksums, progress.schema_version)?;
     let Some(checksum) = server.options.checksum(number) else { return Ok(None) };
     let attempt = Attempt { number, failed_attempts: history.failed_attempts(number) };
-    let recorded = history.failure_of(number).filter(|failure| {
-        requested != Some(attempt)
-            && (failure.checksum, failure.functions) == (checksum, history.functions_hash())
-    });
-    let unrecorded = progress.unrecorded_failure.as_ref().filter(|(it, _)| *it == number);
-    match unrecorded.map(|(_, reason)| reason).or_else(|| recorded.map(|failure| &failure.reason)) {
-        Some(reason) => Err(Error::Migration { number, reason: reason.clone() }),
-        None => Ok(Some(attempt)),
+
+    if let Some((failed_number, reason)) = &progress.unrecorded_failure
+        && *failed_number == number
+    {
+        return Err(Error::Migration { number, reason: reason.clone() });
     }
+
+    // A failed migration runs again only on request, or with another script or other functions.
+    if let Some(failure) = history.failure_of(number)
+        && requested != Some(attempt)
+        && failure.checksum == checksum
+        && failure.functions == history.functions_hash()
+    {
+        return Err(Error::Migration { number, reason: failure.reason.clone() });
+    }
+    Ok(Some(attempt))
 }
 
 /// Returns the error for a migration that waits for other members.
 fn obstacle(server: &Server) -> Option<Error> {
     let next = next_attempt(server).number;
-    let (number, obstacle) = lock(&server.migrations.obstacle).clone().filter(|it| it.0 == next)?;
-    let failure = server.progress().history.failure_of(number).map(|it| it.reason.clone() + "; ");
+    let (number, obstacle) = lock(&server.migrations.obstacle).clone()?;
+    if number != next {
+        return None;
+    }
+
+    let failure =
+        server.progress().history.failure_of(number).map(|failure| failure.reason.clone() + "; ");
     let reason = format!(
         "{}it waits until all members have the same release, but {obstacle}",
         failure.unwrap_or_default()
@@ -240,9 +292,11 @@ fn obstacle(server: &Server) -> Option<Error> {
 fn publish_error(server: &Server, peers: &Peers) {
     let mut published = lock(&server.migrations.published);
     let attempt @ Attempt { number, failed_attempts } = next_attempt(server);
-    let failure = server.progress().history.failure_of(number).map(|it| it.reason.clone());
+    let failure =
+        server.progress().history.failure_of(number).map(|failure| failure.reason.clone());
     let failure = failure.map(|reason| Error::Migration { number, reason });
     let error = due_attempt(server, None).err().or(failure).or_else(|| obstacle(server));
+
     let new = error.as_ref().map(|error| (error.to_string(), failed_attempts));
     // If an attempt has ended in between, the next call would log its error a second time.
     if *published == new || attempt != next_attempt(server) {
@@ -250,6 +304,7 @@ fn publish_error(server: &Server, peers: &Peers) {
     }
     peers.set_migration_error(error.as_ref().map(Error::to_string));
     *published = new;
+
     let Some(error) = error else { return };
     let mut report = error.to_string();
     if let Error::Migration { reason, .. } = error {

@@ -13,19 +13,24 @@ use kontiki::{NodeId, Peers};
 use super::queries::{self, Query, RunningHash};
 use crate::Error;
 use crate::comparison::{Comparison, ComparisonKind};
+use crate::progress::IndexedHash;
 use crate::server::Server;
 
 /// Compares the hashes periodically, but only after new commands, so that an idle Raft group sends
 /// no queries and can quiesce.
 pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, Error> {
-    let (peers, mut versions) = (server.peers()?, BTreeMap::new());
-    let (mut compared, mut attempts) = (None, 0);
+    let peers = server.peers()?;
+    let mut versions = BTreeMap::new();
+    let mut compared = None;
+    let mut attempts = 0;
     loop {
         server.sleep(COMPARISON_INTERVAL).await?;
         let applied = server.progress().applied;
-        if compared.replace(applied) != Some(applied) {
+        if compared != Some(applied) {
+            compared = Some(applied);
             attempts = 0;
         }
+
         if attempts < MAX_ATTEMPTS {
             let is_complete = compare(server, &peers, &mut versions).await?;
             attempts = if is_complete { MAX_ATTEMPTS } else { attempts + 1 };
@@ -33,40 +38,59 @@ pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, 
     }
 }
 
-/// Returns whether all members were compared at the last position of this server.
+/// Compares the running hash with the hashes of the peers, and records the result. Returns whether
+/// all members were compared at the last position of this server.
 async fn compare(
     server: &Server,
     peers: &Peers,
     versions: &mut BTreeMap<NodeId, String>,
 ) -> Result<bool, Error> {
     let applied = server.progress().applied;
-    let (mut at, mut own) = (applied, server.progress().hash_at(applied));
-    let mut others: BTreeMap<_, RunningHash> = queries::send(peers, Query::RunningHash(at)).await?;
-    report_versions(peers, &others, versions);
+    let mut index = applied;
+    let mut own_hash = server.progress().hash_at(index);
+    let mut responses = queries::send(peers, Query::RunningHash(index)).await?;
+    report_versions(peers, &responses, versions);
+
     // A lagging peer has no hash for this index yet, so also try the slowest peer's index.
-    let earlier = {
-        let progress = server.progress();
-        let behind = others.values().map(|other| other.applied).filter(|index| *index < applied);
-        behind.filter_map(|index| Some((index, progress.hash_at(index)?))).min()
-    };
-    if let Some((index, hash)) = earlier {
-        let responses: BTreeMap<_, RunningHash> =
-            queries::send(peers, Query::RunningHash(index)).await?;
-        let known =
-            |all: &BTreeMap<_, RunningHash>| all.values().filter(|it| it.hash.is_some()).count();
+    if let Some(earlier) = hash_at_slowest_peer(server, &responses, applied) {
+        let earlier_responses = queries::send(peers, Query::RunningHash(earlier.index)).await?;
+
         // Use the earlier index only if the later one showed no difference, and no fewer peers have
         // a hash for it. Otherwise, one stuck peer would hide all later divergence.
-        if others.values().all(|it| it.hash.is_none() || it.hash == own)
-            && known(&responses) >= known(&others)
-        {
-            (at, own, others) = (index, Some(hash), responses);
+        let has_difference =
+            responses.values().any(|peer| peer.hash.is_some() && peer.hash != own_hash);
+        if !has_difference && count_hashes(&earlier_responses) >= count_hashes(&responses) {
+            index = earlier.index;
+            own_hash = Some(earlier.hash);
+            responses = earlier_responses;
         }
     }
-    let Some(own) = own else { return Ok(false) };
-    let hashes = others.iter().filter_map(|(id, other)| Some((*id, other.hash?))).collect();
-    let comparison = Comparison::new(peers, at, own, &hashes);
+
+    let Some(own_hash) = own_hash else { return Ok(false) };
+    let peer_hashes = responses.iter().filter_map(|(id, peer)| Some((*id, peer.hash?))).collect();
+    let comparison = Comparison::new(peers, index, own_hash, &peer_hashes);
     server.record_comparison(peers, ComparisonKind::Outcomes, &comparison);
-    Ok(at == applied && comparison.missing.is_empty())
+    Ok(index == applied && comparison.missing.is_empty())
+}
+
+/// Returns this server's hash at the position of the slowest peer that is behind `applied`. Skips
+/// the peers for whose positions this server has no hash.
+fn hash_at_slowest_peer(
+    server: &Server,
+    responses: &BTreeMap<NodeId, RunningHash>,
+    applied: u64,
+) -> Option<IndexedHash> {
+    let progress = server.progress();
+    responses
+        .values()
+        .map(|peer| peer.applied)
+        .filter(|index| *index < applied)
+        .filter_map(|index| Some(IndexedHash { index, hash: progress.hash_at(index)? }))
+        .min_by_key(|hash| hash.index)
+}
+
+fn count_hashes(responses: &BTreeMap<NodeId, RunningHash>) -> usize {
+    responses.values().filter(|peer| peer.hash.is_some()).count()
 }
 
 /// Reports each peer whose SQLite version differs from this server's, once per peer and version.
@@ -75,10 +99,13 @@ fn report_versions(
     others: &BTreeMap<NodeId, RunningHash>,
     known: &mut BTreeMap<NodeId, String>,
 ) {
-    let (own, membership) = (rusqlite::version(), peers.raft().status().membership);
+    let own = rusqlite::version();
+    let membership = peers.raft().status().membership;
     known.retain(|id, _| membership.member(*id).is_some());
+
     for (id, RunningHash { sqlite, .. }) in others {
-        if known.insert(*id, sqlite.clone()).as_ref() != Some(sqlite) && sqlite != own {
+        let previous = known.insert(*id, sqlite.clone());
+        if previous.as_ref() != Some(sqlite) && sqlite != own {
             peers.report(format!(
                 "server {id} has SQLite {sqlite}, but this server has {own}; commands may have \
                  different results until all servers have the same version"

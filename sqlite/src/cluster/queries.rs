@@ -11,7 +11,7 @@ use crate::Error;
 use crate::content::{HashState, TableHashes};
 use crate::function_set::FunctionSet;
 use crate::hash::chain;
-use crate::progress::{BlockedCommand, QuorumRejection};
+use crate::progress::QuorumRejection;
 use crate::server::Server;
 
 /// A request to a peer. Most variants contain the log index that they refer to.
@@ -125,7 +125,8 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
         Query::Outcome(index) => serde_json::to_vec(&outcome(server, index)),
         Query::Release(migrations) => serde_json::to_vec(&Release::of(server, migrations)),
         Query::RunningHash(index) => {
-            let (sqlite, progress) = (rusqlite::version().to_owned(), server.progress());
+            let sqlite = rusqlite::version().to_owned();
+            let progress = server.progress();
             serde_json::to_vec(&RunningHash {
                 sqlite,
                 applied: progress.applied,
@@ -138,12 +139,19 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
 
 fn outcome(server: &Server, index: u64) -> Outcome {
     let progress = server.progress();
-    match (progress.blocked_command, progress.quorum_rejection(index)) {
-        (Some(BlockedCommand { index: at, code }), _) if at == index => Outcome::Ambiguous(code),
-        _ if progress.applied < index => Outcome::Pending,
-        (_, QuorumRejection::Recorded) => Outcome::Rejected,
-        (_, QuorumRejection::Absent) => Outcome::Passed,
-        (_, QuorumRejection::Forgotten) => Outcome::Forgotten,
+    if let Some(blocked) = progress.blocked_command
+        && blocked.index == index
+    {
+        return Outcome::Ambiguous(blocked.code);
+    }
+    if progress.applied < index {
+        return Outcome::Pending;
+    }
+
+    match progress.quorum_rejection(index) {
+        QuorumRejection::Recorded => Outcome::Rejected,
+        QuorumRejection::Absent => Outcome::Passed,
+        QuorumRejection::Forgotten => Outcome::Forgotten,
     }
 }
 

@@ -23,10 +23,11 @@ pub(super) struct Releases {
 
 /// Returns whether the history differs from what this server would record.
 pub(super) fn has_news(server: &Server) -> bool {
-    lacks_checksums(server) || {
-        let progress = server.progress();
-        progress.history.functions.as_ref() != Some(&progress.own_functions)
+    if lacks_checksums(server) {
+        return true;
     }
+    let progress = server.progress();
+    progress.history.functions.as_ref() != Some(&progress.own_functions)
 }
 
 /// Returns whether migrations have run before version 8, or before the file was imported.
@@ -46,10 +47,12 @@ impl Releases {
         let mut by_member = queries::send(peers, Query::Release(migrations)).await?;
         let status = peers.raft().status();
         by_member.insert(status.id, Release::of(server, migrations));
+
         let responds = |id| by_member.contains_key(&id);
-        let silent = status.membership.members().map(|it| it.id).find(|id| !responds(*id));
+        let silent = status.membership.members().map(|member| member.id).find(|id| !responds(*id));
         let is_quorum = peers.is_quorum(responds) || status.alone_since.is_some();
         let releases = Self { own_id: status.id, by_member, silent, is_quorum };
+
         let agreement = releases.agreement(server, peers, migrations);
         if agreement != Agreement::default() {
             let json = serde_json::to_vec(&agreement).expect("it has no maps");
@@ -68,28 +71,36 @@ impl Releases {
     pub(super) fn obstacle(&self, is_retry: bool) -> Option<String> {
         if let Some(id) = self.other_scripts() {
             return Some(format!("server {id} has other scripts"));
-        } else if !is_retry {
+        }
+        if !is_retry {
             return None;
         }
-        let other_functions = self.find(|own, other| own.functions != other.functions);
-        let other_functions = other_functions.map(|id| format!("server {id} has other functions"));
-        other_functions.or_else(|| self.silent.map(|id| format!("server {id} does not respond")))
+
+        if let Some(id) = self.find(|own, other| own.functions != other.functions) {
+            return Some(format!("server {id} has other functions"));
+        }
+        self.silent.map(|id| format!("server {id} does not respond"))
     }
 
+    /// Returns what the members have in common and the history lacks.
     fn agreement(&self, server: &Server, peers: &Peers, migrations: u32) -> Agreement {
         let mut agreement = Agreement::default();
-        if lacks_checksums(server) && self.silent.or_else(|| self.other_scripts()).is_none() {
+        if lacks_checksums(server) && self.silent.is_none() && self.other_scripts().is_none() {
             agreement.checksums.extend(server.options.checksums.iter().take(migrations as usize));
         }
+
         let usable = server.progress().history.functions.clone();
         // A function becomes usable when no running member would stop for it. It stays usable until
         // a quorum lacks it, so that one faulty release cannot make the cluster reject commands.
         let is_usable = |function: &&Function| {
-            let lacks = |id| self.by_member.get(&id).is_some_and(|it| !it.functions.has(function));
-            !self.by_member.keys().copied().any(lacks)
-                || usable.as_ref().is_none_or(|it| it.has(function)) && !peers.is_quorum(lacks)
+            let lacks = |id| {
+                self.by_member.get(&id).is_some_and(|release| !release.functions.has(function))
+            };
+            let is_everywhere = !self.by_member.keys().copied().any(lacks);
+            let was_usable = usable.as_ref().is_none_or(|usable| usable.has(function));
+            is_everywhere || (was_usable && !peers.is_quorum(lacks))
         };
-        let known = self.by_member.values().map(|it| &it.functions).chain(&usable);
+        let known = self.by_member.values().map(|release| &release.functions).chain(&usable);
         let new = FunctionSet(known.flat_map(|set| &set.0).filter(is_usable).cloned().collect());
         if self.is_quorum && usable.as_ref() != Some(&new) {
             agreement.functions = Some(new);

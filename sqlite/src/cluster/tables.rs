@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kontiki::NodeId;
+use kontiki::{NodeId, Peers};
 
 use super::queries::{self, ContentStatus, Query, listed_tables};
 use crate::Error;
@@ -23,69 +23,95 @@ pub(crate) async fn compare(server: &Server) -> Result<Comparison, Error> {
 /// Collects the result of each comparison, whichever server has proposed it. On the leader, also
 /// proposes the periodic comparisons.
 pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, Error> {
-    let (peers, runtime) = (server.peers()?, server.runtime()?);
-    let (mut last_compared, mut last_end) = (None, runtime.now());
+    let peers = server.peers()?;
+    let runtime = server.runtime()?;
+    let mut last_compared = None;
+    let mut last_end = runtime.now();
     loop {
         server.sleep(CHECK_INTERVAL).await?;
+
         let interval = peers.compare_states_every();
-        if !interval.is_zero()
-            && runtime.now() >= last_end + interval
-            && peers.raft().status().can_serve
-        {
+        let is_due = !interval.is_zero() && runtime.now() >= last_end + interval;
+        if is_due && peers.raft().status().can_serve {
             // The proposal fails while a server's release lacks comparisons. Retry after the next
             // interval.
             let _ = server.propose(Operation::CompareContent).await;
             last_end = runtime.now();
         }
-        if let Some(index) =
-            server.content.newest_index().filter(|index| last_compared != Some(*index))
+
+        if let Some(index) = server.content.newest_index()
+            && last_compared != Some(index)
         {
             collect_hashes(server, index).await?;
-            (last_compared, last_end) = (Some(index), runtime.now());
+            last_compared = Some(index);
+            last_end = runtime.now();
         }
     }
 }
 
-/// Waits for the hashes at a position. Returns `None` if this server has none.
+/// Waits for the hashes at a position, compares them, and records the result. Returns `None` if
+/// this server has no hashes for that position.
 async fn collect_hashes(server: &Server, index: u64) -> Result<Option<Comparison>, Error> {
-    let (peers, runtime, mut backoff) = (server.peers()?, server.runtime()?, INITIAL_BACKOFF);
-    let (mut others, deadline) =
-        (BTreeMap::<NodeId, ContentStatus>::new(), runtime.now() + LAGGING_PEER_TIMEOUT);
+    let peers = server.peers()?;
+    let responses = wait_for_hashes(server, &peers, index).await?;
+
+    let ContentStatus::Done { hash: own_hash, .. } = ContentStatus::at_index(server, index) else {
+        return Ok(None);
+    };
+    let Some(HashState::Done(own_tables)) = server.content.state_at(index) else { return Ok(None) };
+
+    let mut peer_hashes = BTreeMap::new();
+    let mut peer_tables = Vec::new();
+    for (id, content) in responses {
+        if let ContentStatus::Done { hash, tables } = content {
+            peer_hashes.insert(id, hash);
+            peer_tables.push(tables);
+        }
+    }
+
+    // A table differs if any peer lacks its hash.
+    let tables = listed_tables(&own_tables)
+        .filter(|(_, hash)| peer_tables.iter().any(|hashes| !hashes.contains(hash)))
+        .map(|(name, _)| name.clone())
+        .collect();
+    let comparison =
+        Comparison { tables, ..Comparison::new(&peers, index, own_hash, &peer_hashes) };
+    server.record_comparison(&peers, ComparisonKind::Content, &comparison);
+    Ok(Some(comparison))
+}
+
+/// Waits until this server and its peers have stopped hashing their content at `index`. Returns
+/// the responses of the peers. A peer that has not reached `index` is awaited for a limited time.
+async fn wait_for_hashes(
+    server: &Server,
+    peers: &Peers,
+    index: u64,
+) -> Result<BTreeMap<NodeId, ContentStatus>, Error> {
+    let runtime = server.runtime()?;
+    let deadline = runtime.now() + LAGGING_PEER_TIMEOUT;
+    let mut backoff = INITIAL_BACKOFF;
+    let mut responses = BTreeMap::new();
+
     loop {
         if ContentStatus::at_index(server, index) != ContentStatus::Computing {
             // Keep only finished results between rounds. A peer that reported `Computing` and then
             // crashed would otherwise block the comparison forever.
-            others.retain(|_, content| matches!(content, ContentStatus::Done { .. }));
-            others.extend(queries::send(&peers, Query::Content(index)).await?);
+            responses.retain(|_, content| matches!(content, ContentStatus::Done { .. }));
+            responses.extend(queries::send(peers, Query::Content(index)).await?);
+
             let is_awaited = |content: &ContentStatus| match content {
                 ContentStatus::Computing => true,
                 ContentStatus::Pending => runtime.now() < deadline,
                 ContentStatus::Done { .. } | ContentStatus::Skipped => false,
             };
-            if !others.values().any(is_awaited) {
-                break;
+            if !responses.values().any(is_awaited) {
+                return Ok(responses);
             }
         }
+
         server.sleep(backoff).await?;
         backoff = CHECK_INTERVAL.min(2 * backoff);
     }
-    let (ContentStatus::Done { hash, .. }, Some(HashState::Done(own_hashes))) =
-        (ContentStatus::at_index(server, index), server.content.state_at(index))
-    else {
-        return Ok(None);
-    };
-    let (mut hashes, mut lists) = (BTreeMap::new(), Vec::new());
-    for (id, content) in others {
-        if let ContentStatus::Done { hash, tables } = content {
-            hashes.insert(id, hash);
-            lists.push(tables);
-        }
-    }
-    let differs = |(_, hash): &(_, u32)| lists.iter().any(|list| !list.contains(hash));
-    let tables = listed_tables(&own_hashes).filter(differs).map(|(name, _)| name.clone()).collect();
-    let comparison = Comparison { tables, ..Comparison::new(&peers, index, hash, &hashes) };
-    server.record_comparison(&peers, ComparisonKind::Content, &comparison);
-    Ok(Some(comparison))
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
