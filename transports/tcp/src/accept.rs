@@ -26,12 +26,14 @@ use crate::incoming::{Incoming, Slot};
 use crate::progress::{self, Reporting};
 use crate::signal::timeout;
 use crate::stats::{Rejection, host_of};
-use crate::{GroupTask, Shared, handshake, list};
+use crate::{GroupTask, Shared, TcpConfig, handshake, list};
 
+/// Accepts connections until the transport is dropped, and starts a task for each of them.
 pub(crate) async fn run(shared: Weak<Shared>, mut listener: Box<dyn Listener>) {
     loop {
         let accepted = listener.accept().await;
         let Some(shared) = shared.upgrade() else { return };
+
         match accepted {
             Ok((stream, from)) => {
                 admit(&shared, &*listener, stream, from);
@@ -51,23 +53,29 @@ pub(crate) async fn run(shared: Weak<Shared>, mut listener: Box<dyn Listener>) {
 async fn yield_now() {
     let mut yielded = false;
     poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
+        if yielded {
             return Poll::Ready(());
         }
+
+        yielded = true;
         cx.waker().wake_by_ref();
         Poll::Pending
     })
     .await;
 }
 
+/// Starts the task of a new connection, unless the connection limits leave no room for it.
 fn admit(shared: &Arc<Shared>, listener: &dyn Listener, stream: BoxStream, from: String) {
     let Some(slot) = Incoming::open(shared, host_of(&from).to_owned()) else {
         shared.reject(&from, Rejection::TooMany);
         tracing::debug!(%from, "rejected a connection: too many connections");
         return;
     };
+
     stream.set_max_unacknowledged(shared.config.stall_timeout);
-    let (shared, handshake) = (Arc::clone(shared), listener.handshake(stream));
+    let handshake = listener.handshake(stream);
+
+    let shared = Arc::clone(shared);
     let runtime = Arc::clone(&shared.runtime);
     runtime.spawn(Box::pin(async move {
         slot.while_open(serve(&shared, handshake, &from, &slot)).await;
@@ -77,63 +85,76 @@ fn admit(shared: &Arc<Shared>, listener: &dyn Listener, stream: BoxStream, from:
 /// The result of [`Listener::handshake`].
 type SocketHandshake = BoxFuture<'static, io::Result<BoxStream>>;
 
+/// Serves an incoming connection from its handshake to its end. `from` is the address of the peer.
 async fn serve(shared: &Arc<Shared>, handshake: SocketHandshake, from: &str, slot: &Slot) {
-    let reading = async {
-        let mut stream = BufReader::with_capacity(READ_BYTES, Reporting::new(handshake.await?));
-        Hello::read(&mut stream).await.map(|hello| (hello, stream))
+    let Some((hello, mut stream)) = receive_hello(shared, handshake, from).await else { return };
+
+    if !shared.has_groups() {
+        // The node is starting or stopping. A rejection would cause a warning on both servers.
+        tracing::debug!(%from, "closed a connection: no node is running");
+        return;
+    }
+
+    let hello = match hello {
+        Ok(hello) => hello,
+        Err(reason) => return reject_hello(shared, from, reason, &mut stream).await,
     };
-    let limit = shared.config.handshake_timeout;
-    let (hello, mut stream) = match timeout(&shared.runtime, limit, reading).await {
-        Some(Ok(read)) => read,
+    let (group_task, admission) = match check_hello(shared, &hello, stream.get_ref().peer_name()) {
+        Ok(accepted) => accepted,
+        Err(reason) => return reject_hello(shared, from, reason, &mut stream).await,
+    };
+
+    // The session belongs to a group, so it also ends when that group is detached.
+    let session = Session { shared, inbox: &*group_task.inbox, hello, admission, from, slot };
+    group_task.ended.until(session.run(stream)).await;
+}
+
+/// Completes the handshake of the socket, such as TLS, and reads the hello of the peer.
+///
+/// Returns `None`, and counts a rejection, if either step fails or times out. The inner error is
+/// the response for a peer that has no protocol version in common with this server.
+async fn receive_hello(
+    shared: &Shared,
+    handshake: SocketHandshake,
+    from: &str,
+) -> Option<(Result<Hello, HelloResponse>, BufReader<Reporting>)> {
+    let reading = async {
+        let socket = handshake.await?;
+        let mut stream = BufReader::with_capacity(READ_BYTES, Reporting::new(socket));
+        let hello = Hello::read(&mut stream).await?;
+        Ok::<_, FrameError>((hello, stream))
+    };
+
+    match timeout(&shared.runtime, shared.config.handshake_timeout, reading).await {
+        Some(Ok(received)) => Some(received),
         Some(Err(error)) => {
             shared.reject(from, Rejection::BadHandshake);
             tracing::debug!(%from, %error, "rejected a connection: invalid handshake");
-            return;
+            None
         }
         None => {
             shared.reject(from, Rejection::BadHandshake);
             tracing::debug!(%from, "rejected a connection: no handshake before the timeout");
-            return;
+            None
         }
-    };
-    if !shared.has_groups() {
-        // The node is starting or stopping. A rejection would cause a warning on both servers.
-        return tracing::debug!(%from, "closed a connection: no node is running");
     }
-    let checked = hello.and_then(|hello| {
-        let checked = check_hello(shared, &hello, stream.get_ref().peer_name())?;
-        Ok((hello, checked))
-    });
-    let (hello, (group_task, admission)) = match checked {
-        Ok(checked) => checked,
-        Err(reason) => {
-            // If the response cannot be sent, the peer only sees that the connection was closed.
-            let _ = respond(shared, reason, &mut stream).await;
-            let Some(rejection) = reason.rejection() else { return };
-            shared.reject(from, rejection);
-            if shared.may_warn(rejection.name()) {
-                tracing::warn!(%from, ?reason, "rejected a connection");
-            }
-            return;
-        }
-    };
-    let version = hello.common_version();
-    let serving = async {
-        let response = match admission {
-            Admission::Removed(removed) => HelloResponse::Removed { version, removed },
-            _ => HelloResponse::Accepted { version },
-        };
-        if !respond(shared, response, &mut stream).await {
-            return;
-        }
-        tracing::debug!(%from, version, "accepted a connection");
-        let session = Session { shared, inbox: &*group_task.inbox, hello, admission, from, slot };
-        match session.hello.purpose {
-            Purpose::Messages => session.messages(stream).await,
-            Purpose::Stream => session.stream(stream).await,
-        }
-    };
-    group_task.ended.until(serving).await;
+}
+
+/// Tells the peer why its hello is rejected, and counts and logs the rejection.
+async fn reject_hello(
+    shared: &Arc<Shared>,
+    from: &str,
+    reason: HelloResponse,
+    stream: &mut BufReader<Reporting>,
+) {
+    // If the response cannot be sent, the peer only sees that the connection was closed.
+    let _ = respond(shared, reason, stream).await;
+
+    let Some(rejection) = reason.rejection() else { return };
+    shared.reject(from, rejection);
+    if shared.may_warn(rejection.name()) {
+        tracing::warn!(%from, ?reason, "rejected a connection");
+    }
 }
 
 /// Responds to a handshake. Returns whether the response was sent.
@@ -147,20 +168,25 @@ async fn respond(
     matches!(written, Some(Ok(())))
 }
 
-/// `name` is the name in the certificate of the peer.
+/// Checks whether the peer may connect to the group that its hello names. Returns the response to
+/// send if it may not. `name` is the name in the certificate of the peer.
 fn check_hello(
     shared: &Shared,
     hello: &Hello,
     name: Option<&str>,
 ) -> Result<(GroupTask, Admission), HelloResponse> {
     let group_task = shared.enter(hello.group).ok_or(HelloResponse::WrongGroup)?;
+
     let local = group_task.inbox.local();
-    if hello.to.is_some_and(|to| to != local.node) || hello.from == local.node {
+    let is_for_other_node = hello.to.is_some_and(|to| to != local.node);
+    let is_from_this_node = hello.from == local.node;
+    if is_for_other_node || is_from_this_node {
         return Err(HelloResponse::WrongNode);
     }
     if !has_name_of(&*group_task.inbox, hello, name) {
         return Err(HelloResponse::WrongName);
     }
+
     match group_task.inbox.accepts(hello.cluster, hello.from) {
         Admission::Rejected => Err(HelloResponse::WrongCluster),
         admission => Ok((group_task, admission)),
@@ -183,6 +209,31 @@ struct Session<'a> {
     slot: &'a Slot,
 }
 
+/// The times at which the connection of an unidentified peer is closed.
+#[derive(Clone, Copy)]
+struct Deadlines {
+    /// The connection ends at this time, whatever the peer sends.
+    expires_at: Instant,
+    /// The connection ends at this time if the next frame has not begun.
+    silent_until: Instant,
+}
+
+impl Deadlines {
+    fn new(config: &TcpConfig, now: Instant) -> Self {
+        let expires_at = now + config.unidentified_timeout;
+        let silent_until = expires_at.min(now + config.handshake_timeout);
+        Self { expires_at, silent_until }
+    }
+
+    /// Lets the peer stay silent until the connection expires, after it has sent a message.
+    ///
+    /// A joining server repeats its requests. With slow lookups, a new connection for each of them
+    /// would always be too late.
+    fn allow_silence(&mut self) {
+        self.silent_until = self.expires_at;
+    }
+}
+
 /// The content of a frame with messages.
 enum Payload {
     List(Bytes),
@@ -190,38 +241,67 @@ enum Payload {
 }
 
 impl Session<'_> {
-    async fn messages(&self, mut stream: BufReader<Reporting>) {
+    /// Tells the peer that it is accepted, and receives what its hello has announced.
+    async fn run(&self, mut stream: BufReader<Reporting>) {
+        let Self { shared, from, .. } = *self;
+
+        let version = self.hello.common_version();
+        let response = match self.admission {
+            Admission::Removed(removed) => HelloResponse::Removed { version, removed },
+            _ => HelloResponse::Accepted { version },
+        };
+        let has_responded = respond(shared, response, &mut stream).await;
+        if !has_responded {
+            return;
+        }
+        tracing::debug!(%from, version, "accepted a connection");
+
+        match self.hello.purpose {
+            Purpose::Messages => self.serve_messages(stream).await,
+            Purpose::Stream => self.serve_stream(stream).await,
+        }
+    }
+
+    /// Delivers the messages of the peer until the connection ends, and reports why it has ended.
+    async fn serve_messages(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
         if self.hello.common_version() >= progress::FIRST_VERSION {
-            stream.get_mut().start(Arc::clone(&shared.runtime));
+            stream.get_mut().start_reports(Arc::clone(&shared.runtime));
         }
-        // The peer may become identified during the connection, when this server joins the cluster.
-        let began = shared.runtime.now();
-        let mut expires_at = Some(began + shared.config.unidentified_timeout);
-        let mut silent_until = expires_at.min(Some(began + shared.config.handshake_timeout));
-        let mut open = true;
+
+        let mut deadlines = Some(Deadlines::new(&shared.config, shared.runtime.now()));
+        let mut is_write_closed = false;
         loop {
-            if expires_at.is_some() && self.identify() {
-                (expires_at, silent_until) = (None, None);
+            // The deadlines apply only until the peer is known to belong to this cluster. That can
+            // also happen during the connection, when this server joins the cluster.
+            if deadlines.is_some() && self.has_named_own_cluster() {
+                deadlines = None;
+                self.slot.identify();
                 shared.peer_connected(self.hello.group, self.hello.from);
             }
-            let payload = match self.next_payload(&mut stream, expires_at, silent_until).await {
+
+            let payload = match self.next_payload(&mut stream, deadlines).await {
                 Ok(payload) => payload,
                 Err(end) => return end.report(shared, from),
             };
-            silent_until = expires_at;
-            // This server may have joined the cluster since the handshake.
+            if let Some(deadlines) = &mut deadlines {
+                deadlines.allow_silence();
+            }
+
+            // Check the name in the certificate again: this server may have joined the cluster
+            // since the handshake, and learned the names of its members.
             if !has_name_of(self.inbox, &self.hello, stream.get_ref().peer_name()) {
                 return ConnectionEnd::Forged.report(shared, from);
             }
             if let Err(end) = self.deliver_all(payload) {
                 return end.report(shared, from);
             }
-            if open && self.admit() != self.admission {
-                // The peer was removed from the cluster. Close the sending direction, so that it
-                // connects again and learns about its removal. Messages that it sends until then
-                // are still delivered.
-                open = false;
+
+            // If the cluster has removed the peer, close the sending direction, so that the peer
+            // connects again and learns about its removal. Messages that it sends until then are
+            // still delivered.
+            if !is_write_closed && self.has_admission_changed() {
+                is_write_closed = true;
                 let closing = stream.get_mut().close();
                 let _ = timeout(&shared.runtime, shared.config.stall_timeout, closing).await;
             }
@@ -233,15 +313,19 @@ impl Session<'_> {
             Payload::List(list) => list,
             Payload::Message(bytes) => return self.deliver(bytes),
         };
+
         while !rest.is_empty() {
-            let incomplete = || ConnectionEnd::Bad("a list ends within a message".to_owned());
-            self.deliver(list::take_first(&mut rest).ok_or_else(incomplete)?)?;
+            let Some(message) = list::take_first(&mut rest) else {
+                return Err(ConnectionEnd::Bad("a list ends within a message".to_owned()));
+            };
+            self.deliver(message)?;
         }
         Ok(())
     }
 
     fn deliver(&self, bytes: Bytes) -> Result<(), ConnectionEnd> {
         let message = self.decode(bytes)?;
+
         // A peer that does not know the id of this server names its cluster only in the message.
         let is_rejected = self.hello.cluster.is_nil()
             && self.inbox.accepts(message.cluster(), self.hello.from) == Admission::Rejected;
@@ -251,30 +335,26 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Receives messages. If the peer is unidentified, its connection ends at `expires_at`, and at
-    /// `silent_until` if no message has begun.
+    /// Waits for the next frame with messages, and responds to pings in the meantime.
     ///
-    /// After its first message, such a peer may stay silent. A joining server repeats its requests,
-    /// and with slow lookups, a new connection for each of them would always be too late. TCP
-    /// keep-alive detects when the host of an identified peer is unreachable.
+    /// Only an unidentified peer has `deadlines`. For an identified peer, TCP keep-alive detects
+    /// when its host is unreachable.
     async fn next_payload(
         &self,
         stream: &mut BufReader<Reporting>,
-        expires_at: Option<Instant>,
-        silent_until: Option<Instant>,
+        deadlines: Option<Deadlines>,
     ) -> Result<Payload, ConnectionEnd> {
+        let silent_until = deadlines.map(|deadlines| deadlines.silent_until);
         loop {
-            let waiting = async {
-                match stream.fill_buf().await {
-                    Ok([]) => Err(ConnectionEnd::Closed),
-                    Ok(_) => Ok(()),
-                    Err(error) => Err(ConnectionEnd::Lost(error)),
-                }
-            };
-            self.until(silent_until, waiting).await?;
-            let limit = || self.shared.runtime.now() + self.shared.config.handshake_timeout;
-            let limit = expires_at.map(|expires_at| expires_at.min(limit()));
-            if let Some(payload) = self.until(limit, self.read_payload(stream)).await? {
+            self.until(silent_until, wait_for_data(stream)).await?;
+
+            // A frame has begun. An unidentified peer must complete it within the handshake
+            // timeout.
+            let frame_deadline = deadlines.map(|deadlines| {
+                let limit = self.shared.runtime.now() + self.shared.config.handshake_timeout;
+                deadlines.expires_at.min(limit)
+            });
+            if let Some(payload) = self.until(frame_deadline, self.read_payload(stream)).await? {
                 return Ok(payload);
             }
         }
@@ -299,10 +379,15 @@ impl Session<'_> {
     ) -> Result<Option<Payload>, ConnectionEnd> {
         let has_lists = self.hello.common_version() >= list::FIRST_VERSION;
         let max_list_bytes = if has_lists { list::MAX_BYTES as u64 } else { 0 };
-        match next_frame(self.shared, stream, self.max_message_bytes().max(max_list_bytes)).await? {
+        let max_frame_bytes = self.max_message_bytes().max(max_list_bytes);
+
+        match next_frame(self.shared, stream, max_frame_bytes).await? {
             (KIND_LIST, bytes) if has_lists => Ok(Some(Payload::List(bytes))),
             (KIND_MESSAGE, bytes) => Ok(Some(Payload::Message(bytes))),
-            (KIND_PING, _) => self.respond_to_ping(stream).await.map(|()| None),
+            (KIND_PING, _) => {
+                self.respond_to_ping(stream).await?;
+                Ok(None)
+            }
             (kind, _) => Err(unexpected_frame(kind)),
         }
     }
@@ -314,17 +399,21 @@ impl Session<'_> {
         if self.hello.cluster.is_nil() { max_bytes.min(MAX_UNIDENTIFIED_BYTES) } else { max_bytes }
     }
 
+    /// Decodes and counts a message. Its sender and its group must match the handshake.
     fn decode(&self, bytes: Bytes) -> Result<Message, ConnectionEnd> {
-        let (len, max_bytes) = (bytes.len() as u64, self.max_message_bytes());
+        let len = bytes.len() as u64;
+        let max_bytes = self.max_message_bytes();
         if len > max_bytes {
             let error = FrameError::TooLong { bytes: len, max_bytes };
             return Err(ConnectionEnd::Bad(error.to_string()));
         }
+
         let message =
             Message::decode(bytes).map_err(|error| ConnectionEnd::Bad(error.to_string()))?;
         if message.from() != self.hello.from || message.group() != self.hello.group {
             return Err(ConnectionEnd::Forged);
         }
+
         self.shared.stats().received.add(1, len);
         Ok(message)
     }
@@ -337,6 +426,7 @@ impl Session<'_> {
             stream.get_mut().write_all(&frame(KIND_PONG, &[])).await?;
             stream.get_mut().flush().await
         };
+
         match timeout(&self.shared.runtime, self.shared.config.stall_timeout, responding).await {
             Some(Ok(())) => Ok(()),
             Some(Err(error)) => Err(ConnectionEnd::Lost(error)),
@@ -344,54 +434,69 @@ impl Session<'_> {
         }
     }
 
-    fn admit(&self) -> Admission {
-        self.inbox.accepts(self.hello.cluster, self.hello.from)
+    /// Returns whether the node would now judge the peer differently than in the handshake.
+    fn has_admission_changed(&self) -> bool {
+        self.inbox.accepts(self.hello.cluster, self.hello.from) != self.admission
     }
 
-    /// Marks the peer as identified if it has named the cluster of this server. Returns whether it
-    /// has.
-    fn identify(&self) -> bool {
+    /// Returns whether the peer has named the cluster of this server, which identifies it.
+    fn has_named_own_cluster(&self) -> bool {
         let cluster = self.hello.cluster;
-        let is_identified = !cluster.is_nil() && cluster == self.inbox.local().cluster;
-        if is_identified {
-            self.slot.identify();
-        }
-        is_identified
+        !cluster.is_nil() && cluster == self.inbox.local().cluster
     }
 
-    async fn stream(&self, stream: BufReader<Reporting>) {
+    /// Receives a stream, with a time limit if the peer is unidentified.
+    async fn serve_stream(&self, stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
         let receiving = self.receive_stream(stream);
-        if self.identify() {
+        if self.has_named_own_cluster() {
+            self.slot.identify();
             return receiving.await;
         }
+
         let limit = shared.config.unidentified_timeout;
         if timeout(&shared.runtime, limit, receiving).await.is_none() {
             ConnectionEnd::Expired.report(shared, from);
         }
     }
 
+    /// Passes a stream to the node, and sends the result back to the peer.
     async fn receive_stream(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, inbox, from, .. } = *self;
-        let head = self.read_payload(&mut stream).await.and_then(|payload| match payload {
-            Some(Payload::List(_)) => Err(unexpected_frame(KIND_LIST)),
-            Some(Payload::Message(bytes)) => self.decode(bytes),
-            None => Err(unexpected_frame(KIND_PING)),
-        });
-        let head = match head {
+        let head = match self.read_head(&mut stream).await {
             Ok(head) => head,
             Err(end) => return end.report(shared, from),
         };
+
         let (read_half, mut write_half) = stream.split();
         let body = body(Arc::clone(shared), read_half, from.to_owned());
-        let stream_result =
-            handshake::encode_stream_result(&inbox.receive_stream(head, body).await);
+        let stream_result = inbox.receive_stream(head, body).await;
+
+        let response = handshake::encode_stream_result(&stream_result);
         let responding = async {
-            write_half.write_all(&stream_result).await?;
+            write_half.write_all(&response).await?;
             write_half.close().await
         };
         // If the result cannot be sent, the sender reports an unknown outcome.
         let _ = timeout(&shared.runtime, shared.config.stall_timeout, responding).await;
+    }
+
+    /// Reads the single message with which a stream begins.
+    async fn read_head(&self, stream: &mut BufReader<Reporting>) -> Result<Message, ConnectionEnd> {
+        match self.read_payload(stream).await? {
+            Some(Payload::Message(bytes)) => self.decode(bytes),
+            Some(Payload::List(_)) => Err(unexpected_frame(KIND_LIST)),
+            None => Err(unexpected_frame(KIND_PING)),
+        }
+    }
+}
+
+/// Waits until the peer has sent at least one byte, without consuming it.
+async fn wait_for_data(stream: &mut BufReader<Reporting>) -> Result<(), ConnectionEnd> {
+    match stream.fill_buf().await {
+        Ok([]) => Err(ConnectionEnd::Closed),
+        Ok(_) => Ok(()),
+        Err(error) => Err(ConnectionEnd::Lost(error)),
     }
 }
 
@@ -402,7 +507,8 @@ fn body(
     from: String,
 ) -> ByteReader {
     let chunks = stream::try_unfold(stream, move |mut stream| {
-        let (shared, from) = (Arc::clone(&shared), from.clone());
+        let shared = Arc::clone(&shared);
+        let from = from.clone();
         async move {
             let end = match next_frame(&shared, &mut stream, CHUNK_BYTES as u64).await {
                 Ok((KIND_CHUNK, bytes)) => {
@@ -413,10 +519,12 @@ fn body(
                 Ok((kind, _)) => unexpected_frame(kind),
                 Err(end) => end,
             };
+
             end.report(&shared, &from);
             Err(io::Error::other(format!("the stream ended early: {end:?}")))
         }
     });
+
     Box::pin(Box::pin(chunks).into_async_read())
 }
 

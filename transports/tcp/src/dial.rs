@@ -6,7 +6,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::io::{AsyncRead as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -20,7 +20,7 @@ use crate::handshake::{
 };
 use crate::outbox::{Batch, Outbox};
 use crate::readiness::Readiness;
-use crate::redial::Redial;
+use crate::redial::{Redial, Retry};
 use crate::round_trip::{PONG_LEN, RoundTrip};
 use crate::signal::{Signal, timeout};
 use crate::{Shared, list};
@@ -35,52 +35,113 @@ pub(crate) async fn run(
 ) {
     let group = inbox.local().group;
     let idle = shared.runtime.timer(shared.runtime.now() + shared.config.idle_timeout);
-    let (round_trip, readiness) = (RoundTrip::default(), Readiness::default());
-    let mut source = MessageSource { shared: &shared, outbox, group, idle, round_trip, readiness };
-    let mut redial = Redial::new(rng);
-    loop {
-        let mut batch = None;
-        // Connect only when there is a message to send, or to find out whether the peer still runs.
-        if !redial.is_checking() {
-            let Ok(Some(first)) = source.next(None).await else { return };
-            batch = Some(first);
-        }
-        let peer_connected = source.outbox.watch_peer();
-        let connecting = connect(&shared, inbox, &peer, Purpose::Messages);
-        let Some(connected) = source.outbox.while_open(connecting).await else { return };
-        let has_lost = connected.is_ok() || batch.is_some() || !source.outbox.is_empty();
-        let (pause, is_gone) = match connected {
-            Ok((stream, version)) => {
-                let began = shared.runtime.now();
-                let Err(lost) = source.serve(stream, version, batch).await else { return };
-                tracing::debug!(peer = %peer.address, error = %lost, "connection lost");
-                let is_member = peer.id.is_some() && source.outbox.usage().is_member;
-                let age = shared.runtime.now().saturating_duration_since(began);
-                (redial.handle_loss(&lost, age, is_member), false)
+    let source = MessageSource {
+        shared: &shared,
+        outbox,
+        group,
+        idle,
+        round_trip: RoundTrip::default(),
+        readiness: Readiness::default(),
+    };
+
+    let mut dialer =
+        Dialer { shared: &shared, inbox, peer: &peer, source, redial: Redial::new(rng) };
+    dialer.run().await;
+}
+
+/// Opens the connections to one peer, one after the other, and reports failures to the node.
+struct Dialer<'a> {
+    shared: &'a Arc<Shared>,
+    inbox: &'a dyn Inbox,
+    peer: &'a Peer,
+    source: MessageSource<'a>,
+    redial: Redial,
+}
+
+impl Dialer<'_> {
+    /// Connects, sends the queued messages, and reconnects after each failure. Returns when the
+    /// outbox is closed or idle.
+    async fn run(&mut self) {
+        loop {
+            // Connect only when there is a message to send, or to find out whether the process of
+            // the peer still runs.
+            let first_batch = if self.redial.is_checking() {
+                None
+            } else {
+                let Ok(Some(batch)) = self.source.next_batch(None).await else { return };
+                Some(batch)
+            };
+
+            let peer_connected = self.source.outbox.watch_peer();
+            let connecting = connect(self.shared, self.inbox, self.peer, Purpose::Messages);
+            let Some(connected) = self.source.outbox.while_open(connecting).await else { return };
+
+            // Use the connection for as long as it works. The kind of failure determines the
+            // backoff.
+            let pause = match connected {
+                Ok((stream, version)) => {
+                    let connected_at = self.shared.runtime.now();
+                    match self.source.serve(stream, version, first_batch).await {
+                        Ok(()) => return,
+                        Err(error) => self.handle_loss(&error, connected_at),
+                    }
+                }
+                Err(error) => self.handle_failure(&error, first_batch.as_ref()),
+            };
+
+            if !pause.is_zero() {
+                let runtime = &self.shared.runtime;
+                let timer = runtime.timer(runtime.now() + pause);
+
+                // After a failed attempt, retry as soon as the peer connects to this server,
+                // because it has probably just started. After a lost connection, wait for the whole
+                // pause: nothing sets the new signal.
+                let retry_early =
+                    if self.redial.has_failed() { peer_connected } else { Signal::default() };
+                if self.source.outbox.while_open(retry_early.until(timer)).await.is_none() {
+                    return;
+                }
             }
-            Err(error) => {
-                tracing::debug!(peer = %peer.address, error = %Chain(&error), "connection failed");
-                redial.handle_failure(&error)
-            }
-        };
-        if has_lost {
-            source.outbox.clear();
-            peer.id.into_iter().for_each(|id| inbox.unreachable(id));
         }
-        peer.id.filter(|_| is_gone).into_iter().for_each(|id| inbox.gone(id));
-        if pause.is_zero() {
-            continue;
+    }
+
+    /// Handles the loss of an open connection. Returns the pause before the next attempt.
+    fn handle_loss(&mut self, error: &io::Error, connected_at: Instant) -> Duration {
+        tracing::debug!(peer = %self.peer.address, %error, "connection lost");
+
+        let is_member = self.peer.id.is_some() && self.source.outbox.usage().is_member;
+        let age = self.shared.runtime.now().saturating_duration_since(connected_at);
+        let pause = self.redial.handle_loss(error, age, is_member);
+
+        self.discard_messages();
+        pause
+    }
+
+    /// Handles a failed attempt to connect. Returns the pause before the next attempt.
+    fn handle_failure(&mut self, error: &ConnectError, unsent: Option<&Batch>) -> Duration {
+        let has_messages = unsent.is_some() || !self.source.outbox.is_empty();
+        tracing::debug!(peer = %self.peer.address, error = %Chain(error), "connection failed");
+        let Retry { pause, is_peer_gone } = self.redial.handle_failure(error);
+
+        if has_messages {
+            self.discard_messages();
         }
-        // A peer that connects to this server has probably just started.
-        let end = if redial.has_failed() { peer_connected } else { Signal::default() };
-        let pause = end.until(shared.runtime.timer(shared.runtime.now() + pause));
-        if source.outbox.while_open(pause).await.is_none() {
-            return;
+        if is_peer_gone && let Some(id) = self.peer.id {
+            self.inbox.gone(id);
+        }
+        pause
+    }
+
+    /// Drops the queued messages, and tells the node that its last messages may not have arrived.
+    fn discard_messages(&self) {
+        self.source.outbox.clear();
+        if let Some(id) = self.peer.id {
+            self.inbox.unreachable(id);
         }
     }
 }
 
-/// Waits for messages to a peer.
+/// Waits for messages to a peer, and writes them to the current connection.
 struct MessageSource<'a> {
     shared: &'a Arc<Shared>,
     outbox: Arc<Outbox>,
@@ -100,22 +161,21 @@ impl MessageSource<'_> {
         first: Option<Batch>,
     ) -> io::Result<()> {
         self.begin(version);
-        let mut next = first;
-        loop {
-            if let Some(batch) = next {
-                self.send(&mut stream, batch, version).await?;
-            }
-            next = self.next(Some(&mut stream)).await?;
-            if next.is_none() {
-                return Ok(());
-            }
+
+        if let Some(batch) = first {
+            self.send(&mut stream, batch, version).await?;
         }
+        while let Some(batch) = self.next_batch(Some(&mut stream)).await? {
+            self.send(&mut stream, batch, version).await?;
+        }
+        Ok(())
     }
 
     /// Begins a new connection, which uses this version of the protocol.
     fn begin(&mut self, version: u8) {
         self.round_trip = RoundTrip::new(version);
         self.readiness = Readiness::default();
+
         self.shared.count(|counters| counters.connected += 1);
         self.outbox.update_link(|link| {
             link.connections += 1;
@@ -123,15 +183,19 @@ impl MessageSource<'_> {
         });
     }
 
+    /// Writes a batch, followed by a ping if one is due. Fails if the connection seems dead.
     async fn send(&mut self, stream: &mut BoxStream, batch: Batch, version: u8) -> io::Result<()> {
         let Traffic { messages, bytes } = batch.size;
         let mut parts = list::frames(&batch.messages, version);
+
         let now = self.shared.runtime.now();
         self.round_trip.check(&self.shared.config, now)?;
         self.round_trip.add_to(&mut parts, now);
+
         let limit = self.round_trip.stall_timeout(&self.shared.config);
         write_within(limit, self.shared, stream, parts).await?;
         self.round_trip.write_ended(|| self.shared.runtime.now());
+
         self.shared.stats().sent.add(messages, bytes);
         self.outbox.update_link(|link| link.sent.add(messages, bytes));
         Ok(())
@@ -140,39 +204,51 @@ impl MessageSource<'_> {
     /// Returns the messages of the next write. Returns `None` if the outbox was closed, or was
     /// removed because it was idle for [`idle_timeout`](crate::TcpConfig::idle_timeout).
     ///
-    /// Returns an error if the peer closes `stream` while this method waits. Otherwise, the
-    /// connection would stay half-closed and keep its file descriptor until the next message to
+    /// Returns an error if the peer closes `stream` while this method waits. Without this check,
+    /// the connection would stay half-closed and keep its file descriptor until the next message to
     /// this peer.
-    async fn next(&mut self, mut stream: Option<&mut BoxStream>) -> io::Result<Option<Batch>> {
+    async fn next_batch(
+        &mut self,
+        mut stream: Option<&mut BoxStream>,
+    ) -> io::Result<Option<Batch>> {
         poll_fn(|cx| {
-            // The response to a ping must not wait until the queue is empty.
-            let reads_first = self.round_trip.is_waiting();
-            if reads_first && let Poll::Ready(lost) = self.poll_read(cx, stream.as_deref_mut()) {
-                return Poll::Ready(Err(lost));
+            // Sending normally comes before reading. But the response to a ping must not wait until
+            // the queue is empty.
+            let expects_pong = self.round_trip.is_waiting();
+            if expects_pong && let Poll::Ready(error) = self.poll_read(cx, stream.as_deref_mut()) {
+                return Poll::Ready(Err(error));
             }
             if let Poll::Ready(batch) = self.outbox.poll_take(cx) {
                 return Poll::Ready(Ok(batch));
             }
-            if !reads_first && let Poll::Ready(lost) = self.poll_read(cx, stream.as_deref_mut()) {
-                return Poll::Ready(Err(lost));
+            if !expects_pong && let Poll::Ready(error) = self.poll_read(cx, stream.as_deref_mut()) {
+                return Poll::Ready(Err(error));
             }
-            while self.idle.as_mut().poll(cx).is_ready() {
-                let idle_at = self.outbox.usage().last_push + self.shared.config.idle_timeout;
-                if idle_at <= self.shared.runtime.now()
-                    && self.shared.remove_if_empty(self.group, &self.outbox)
-                {
-                    return Poll::Ready(Ok(None));
-                }
-                self.idle.as_mut().reset(idle_at);
-            }
-            Poll::Pending
+
+            ready!(self.poll_idle(cx));
+            Poll::Ready(Ok(None))
         })
         .await
     }
-}
 
-impl MessageSource<'_> {
-    /// Handles responses to pings until the connection ends.
+    /// Waits until the outbox is idle, and removes it from its group.
+    fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(self.idle.as_mut().poll(cx));
+
+            // Messages do not reset the timer, so the actual deadline may be later.
+            let idle_at = self.outbox.usage().last_push + self.shared.config.idle_timeout;
+            if idle_at <= self.shared.runtime.now() {
+                let is_removed = self.shared.remove_if_empty(self.group, &self.outbox);
+                if is_removed {
+                    return Poll::Ready(());
+                }
+            }
+            self.idle.as_mut().reset(idle_at);
+        }
+    }
+
+    /// Handles responses to pings until the connection ends. Returns the reason for its end.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -181,6 +257,7 @@ impl MessageSource<'_> {
         let Some(stream) = stream else { return Poll::Pending };
         let Some(waker) = self.readiness.next_attempt(cx) else { return Poll::Pending };
         let cx = &mut Context::from_waker(&waker);
+
         loop {
             let mut bytes = [0; PONG_LEN];
             let into = &mut bytes[..self.round_trip.missing()];
@@ -189,6 +266,7 @@ impl MessageSource<'_> {
                 Ok(read) => read,
                 Err(error) => return Poll::Ready(error),
             };
+
             match self.round_trip.receive(&into[..read], self.shared.runtime.now()) {
                 Ok(None) => {}
                 Ok(round_trip) => self.outbox.update_link(|link| link.round_trip = round_trip),
@@ -198,6 +276,7 @@ impl MessageSource<'_> {
     }
 }
 
+/// Connects to a peer and performs the handshake. Returns the connection and its protocol version.
 async fn connect(
     shared: &Arc<Shared>,
     inbox: &dyn Inbox,
@@ -207,10 +286,12 @@ async fn connect(
     let handshake = |stream| shake_hands(shared, inbox, peer, purpose, stream);
     let limit = shared.config.handshake_timeout;
     let connected = shared.connector.connect(&peer.address, limit, handshake).await;
-    connected.inspect_err(|error| {
+
+    if let Err(error) = &connected {
         if peer.id.is_some() {
             shared.make_room_after(error);
         }
+
         let reason = Chain(error);
         if matches!(error, ConnectError::Lookup { .. }) && shared.may_warn("lookup failed") {
             tracing::warn!("{reason}");
@@ -218,7 +299,8 @@ async fn connect(
         if is_misconfigured(error) && shared.may_warn("handshake failed") {
             tracing::warn!("{reason}");
         }
-    })
+    }
+    connected
 }
 
 /// Returns whether the handshake of the sockets has failed in a way that a retry cannot fix.
@@ -238,10 +320,14 @@ async fn shake_hands(
     mut stream: BoxStream,
 ) -> io::Result<(BoxStream, u8)> {
     stream.set_max_unacknowledged(shared.config.stall_timeout);
+
     let hello = Hello::new(&inbox.local(), peer, purpose);
     hello.write(&mut stream).await?;
     let response = HelloResponse::read(&mut stream).await.map_err(io::Error::other)?;
-    if let (Some(name), Some(id)) = (stream.peer_name(), peer.id)
+
+    // Trust the response only if the certificate, if any, belongs to the expected server.
+    if let Some(name) = stream.peer_name()
+        && let Some(id) = peer.id
         && !inbox.is_name_of(id, name)
     {
         if shared.may_warn("wrong certificate") {
@@ -250,14 +336,16 @@ async fn shake_hands(
         }
         return Err(io::Error::other(format!("the certificate belongs to {name}")));
     }
+
     let version = match (response, peer.id) {
         (HelloResponse::Accepted { version }, _) => version,
-        (HelloResponse::Removed { version, removed }, Some(by)) => {
-            inbox.removed(by, removed);
+        // The peer accepts the connection, but reports that the cluster has removed this server.
+        (HelloResponse::Removed { version, removed }, Some(peer_id)) => {
+            inbox.removed(peer_id, removed);
             version
         }
-        // A removal is ignored if the peer was addressed without an id, because it may be an
-        // unknown host.
+        // All other responses are rejections. This includes a removal from a peer that was
+        // addressed without an id, because such a peer may be an unknown host.
         (reason, _) => {
             if shared.may_warn("rejected by peer") {
                 let address = &peer.address;
@@ -266,6 +354,7 @@ async fn shake_hands(
             return Err(io::Error::other(format!("the peer rejected it: {reason:?}")));
         }
     };
+
     match version {
         1..=VERSION => Ok((stream, version)),
         _ => Err(io::Error::other(format!("the peer selected version {version} of the protocol"))),
@@ -280,7 +369,7 @@ async fn write(
     write_within(shared.config.stall_timeout, shared, stream, parts).await
 }
 
-/// Fails if the write makes no progress for the time `limit`.
+/// Writes and flushes `parts`. Fails if the write makes no progress for the time `limit`.
 async fn write_within(
     limit: Duration,
     shared: &Arc<Shared>,
@@ -291,19 +380,22 @@ async fn write_within(
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
         let writing = stream.write_vectored(&rest[..rest.len().min(MAX_SLICES)]);
-        let stalled = || io::Error::from(io::ErrorKind::TimedOut);
-        let written = timeout(&shared.runtime, limit, writing).await;
-        let written = written.ok_or_else(stalled)??;
+        let written = match timeout(&shared.runtime, limit, writing).await {
+            Some(result) => result?,
+            None => return Err(io::ErrorKind::TimedOut.into()),
+        };
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
         IoSlice::advance_slices(&mut rest, written);
     }
-    // An encrypted connection may still have to write all of it.
+
+    // An encrypted connection may still have all the data in its buffer.
     let flushed = timeout(&shared.runtime, limit, stream.flush()).await;
     flushed.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
 }
 
+/// Sends a stream over a connection of its own, and waits for the result of the receiver.
 pub(crate) async fn send_stream(
     shared: &Arc<Shared>,
     inbox: &dyn Inbox,
@@ -312,21 +404,27 @@ pub(crate) async fn send_stream(
     body: ByteReader,
 ) -> Result<(), TransportError> {
     let connected = connect(shared, inbox, peer, Purpose::Stream).await;
-    let (mut stream, _) = connected.map_err(|error| unreachable(Chain(&error).to_string()))?;
+    let (mut stream, _version) =
+        connected.map_err(|error| unreachable(Chain(&error).to_string()))?;
+
     let sent = send_all(shared, &mut stream, head, body).await;
     if sent.is_err() {
         // Close the stream, so that the receiver does not wait for more data.
         let _ = timeout(&shared.runtime, shared.config.stall_timeout, stream.close()).await;
     }
-    // The receiver may reject the stream before everything was sent, and stop reading.
-    let reading = read_frame(&mut stream, 1 + handshake::MAX_RESULT_TEXT as u64);
+
+    // Read the result even if sending has failed: the receiver may have rejected the stream early,
+    // and stopped reading. Only a complete stream needs time to be stored.
+    let reading = read_frame(&mut stream, handshake::MAX_RESULT_BYTES);
     let config = &shared.config;
     let limit = if sent.is_ok() { config.snapshot_ack_timeout } else { config.handshake_timeout };
-    let read = timeout(&shared.runtime, limit, reading).await;
-    let stream_result = match read {
+    let response = timeout(&shared.runtime, limit, reading).await;
+    let stream_result = match response {
         Some(Ok((kind, bytes))) => handshake::decode_stream_result(kind, &bytes),
         _ => None,
     };
+
+    // The result of the receiver takes precedence over a local error.
     match (stream_result, sent) {
         (Some(stream_result), _) => stream_result.map_err(TransportError::Rejected),
         (None, Err(error)) => Err(unreachable(error.to_string())),
@@ -334,6 +432,7 @@ pub(crate) async fn send_stream(
     }
 }
 
+/// Writes the frames of a stream: the head, the chunks of the body, and the end.
 async fn send_all(
     shared: &Arc<Shared>,
     stream: &mut BoxStream,
@@ -342,10 +441,10 @@ async fn send_all(
 ) -> io::Result<()> {
     let encoded = head.encode();
     shared.stats().sent.add(1, encoded.len() as u64);
-    let encoded = encoded.parts;
-    let mut parts = vec![frame_head(KIND_MESSAGE, &encoded)];
-    parts.extend(encoded);
+    let mut parts = vec![frame_head(KIND_MESSAGE, &encoded.parts)];
+    parts.extend(encoded.parts);
     write(shared, stream, parts).await?;
+
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let read = body.read(&mut chunk).await?;
@@ -355,6 +454,7 @@ async fn send_all(
         write(shared, stream, vec![frame(KIND_CHUNK, &chunk[..read])]).await?;
         shared.stats().sent.add(0, read as u64);
     }
+
     write(shared, stream, vec![frame(KIND_END, &[])]).await
 }
 

@@ -26,6 +26,8 @@ pub(crate) enum ConnectionEnd {
 }
 
 impl ConnectionEnd {
+    /// Counts and logs the end of the connection from the address `from`. Warnings are
+    /// rate-limited, because a host can cause any number of them.
     pub(crate) fn report(&self, shared: &Shared, from: &str) {
         match self {
             Self::Bad(error) => {
@@ -97,11 +99,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for StallTimeout<'_, S> {
             *waiting = false;
             return Poll::Ready(read);
         }
+
+        // The timeout starts again with the first pending read after any progress.
         let deadline = || shared.runtime.now() + shared.config.stall_timeout;
         let timer = timer.get_or_insert_with(|| shared.runtime.timer(deadline()));
-        if !std::mem::replace(waiting, true) {
+        if !*waiting {
+            *waiting = true;
             timer.as_mut().reset(deadline());
         }
+
         ready!(timer.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }

@@ -67,8 +67,10 @@ impl Hello {
         bytes.put_slice(&self.cluster.to_bytes());
         bytes.put_u64_le(self.group.0);
         bytes.put_slice(&self.from.to_bytes());
-        bytes.put_slice(&self.to.map_or([0; 16], NodeId::to_bytes));
-        stream.write_all(&[&MAGIC[..], &frame(KIND_HELLO, &bytes)].concat()).await?;
+        bytes.put_slice(&self.to.map_or(NO_NODE, NodeId::to_bytes));
+
+        let encoded = [&MAGIC[..], &frame(KIND_HELLO, &bytes)].concat();
+        stream.write_all(&encoded).await?;
         stream.flush().await
     }
 
@@ -79,14 +81,17 @@ impl Hello {
         let mut magic = [0; 8];
         stream.read_exact(&mut magic).await?;
         if magic != *MAGIC {
-            return Err(io::Error::from(io::ErrorKind::InvalidData).into());
+            return Err(invalid_data());
         }
+
         let (kind, bytes) = read_frame(stream, MAX_HELLO_BYTES).await?;
-        if kind != KIND_HELLO || bytes.first() == Some(&0) {
+        let version = bytes.first().copied();
+        if kind != KIND_HELLO || version == Some(0) {
             return Ok(Err(HelloResponse::WrongVersion));
         }
-        let invalid = || io::Error::from(io::ErrorKind::InvalidData);
-        Ok(Ok(Self::parse(bytes).ok_or_else(invalid)?))
+
+        let hello = Self::parse(bytes).ok_or_else(invalid_data)?;
+        Ok(Ok(hello))
     }
 
     fn parse(mut bytes: Bytes) -> Option<Self> {
@@ -96,13 +101,14 @@ impl Hello {
             1 => Purpose::Stream,
             _ => return None,
         };
-        let cluster = ClusterId::from_bytes(id(&mut bytes)?);
+        let cluster = ClusterId::from_bytes(take_id(&mut bytes)?);
         let group = GroupId(bytes.try_get_u64_le().ok()?);
-        let from = NodeId::from_bytes(id(&mut bytes)?).ok()?;
-        let to = match id(&mut bytes)? {
-            [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0] => None,
+        let from = NodeId::from_bytes(take_id(&mut bytes)?).ok()?;
+        let to = match take_id(&mut bytes)? {
+            NO_NODE => None,
             id => Some(NodeId::from_bytes(id).ok()?),
         };
+
         // Later versions may add fields at the end.
         let is_complete = bytes.is_empty() || version > VERSION;
         is_complete.then_some(Self { version, purpose, cluster, group, from, to })
@@ -125,36 +131,43 @@ impl HelloResponse {
     pub(crate) async fn write(self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut bytes = BytesMut::new();
         match self {
-            Self::Accepted { version } => bytes.put_slice(&[0, version]),
-            Self::WrongCluster => bytes.put_u8(1),
-            Self::WrongNode => bytes.put_u8(2),
-            Self::WrongGroup => bytes.put_u8(3),
-            Self::WrongVersion => bytes.put_u8(4),
+            Self::Accepted { version } => bytes.put_slice(&[HELLO_ACCEPTED, version]),
+            Self::WrongCluster => bytes.put_u8(HELLO_WRONG_CLUSTER),
+            Self::WrongNode => bytes.put_u8(HELLO_WRONG_NODE),
+            Self::WrongGroup => bytes.put_u8(HELLO_WRONG_GROUP),
+            Self::WrongVersion => bytes.put_u8(HELLO_WRONG_VERSION),
             Self::Removed { version, removed } => {
-                bytes.put_slice(&[if removed.by_autopilot { 7 } else { 5 }, version]);
+                let code =
+                    if removed.by_autopilot { HELLO_REMOVED_BY_AUTOPILOT } else { HELLO_REMOVED };
+                bytes.put_slice(&[code, version]);
                 bytes.put_u64_le(removed.index);
             }
-            Self::WrongName => bytes.put_u8(6),
+            Self::WrongName => bytes.put_u8(HELLO_WRONG_NAME),
         }
+
         stream.write_all(&frame(KIND_HELLO_RESPONSE, &bytes)).await?;
         stream.flush().await
     }
 
     pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Self, FrameError> {
         let (kind, bytes) = read_frame(stream, MAX_HELLO_BYTES).await?;
-        match (kind, &bytes[..]) {
-            (KIND_HELLO_RESPONSE, [0, version]) => Ok(Self::Accepted { version: *version }),
-            (KIND_HELLO_RESPONSE, [1]) => Ok(Self::WrongCluster),
-            (KIND_HELLO_RESPONSE, [2]) => Ok(Self::WrongNode),
-            (KIND_HELLO_RESPONSE, [3]) => Ok(Self::WrongGroup),
-            (KIND_HELLO_RESPONSE, [4]) => Ok(Self::WrongVersion),
-            (KIND_HELLO_RESPONSE, [6]) => Ok(Self::WrongName),
-            (KIND_HELLO_RESPONSE, [code @ (5 | 7), version, index @ ..]) => {
-                let index = index.try_into().map_err(|_| io::ErrorKind::InvalidData);
-                let index = u64::from_le_bytes(index.map_err(io::Error::from)?);
-                Ok(Self::Removed { version: *version, removed: Removed::new(index, *code == 7) })
+        if kind != KIND_HELLO_RESPONSE {
+            return Err(invalid_data());
+        }
+
+        match &bytes[..] {
+            [HELLO_ACCEPTED, version] => Ok(Self::Accepted { version: *version }),
+            [HELLO_WRONG_CLUSTER] => Ok(Self::WrongCluster),
+            [HELLO_WRONG_NODE] => Ok(Self::WrongNode),
+            [HELLO_WRONG_GROUP] => Ok(Self::WrongGroup),
+            [HELLO_WRONG_VERSION] => Ok(Self::WrongVersion),
+            [HELLO_WRONG_NAME] => Ok(Self::WrongName),
+            [code @ (HELLO_REMOVED | HELLO_REMOVED_BY_AUTOPILOT), version, index @ ..] => {
+                let index = u64::from_le_bytes(index.try_into().map_err(|_| invalid_data())?);
+                let by_autopilot = *code == HELLO_REMOVED_BY_AUTOPILOT;
+                Ok(Self::Removed { version: *version, removed: Removed::new(index, by_autopilot) })
             }
-            _ => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
+            _ => Err(invalid_data()),
         }
     }
 }
@@ -163,39 +176,51 @@ impl HelloResponse {
 pub(crate) fn encode_stream_result(stream_result: &Result<(), StreamRejected>) -> Bytes {
     let part;
     let (code, rest): (u8, &[u8]) = match stream_result {
-        Ok(()) => (0, &[]),
-        Err(StreamRejected::Busy) => (1, &[]),
-        Err(StreamRejected::NotNeeded) => (2, &[]),
-        Err(StreamRejected::Stopped) => (3, &[]),
-        Err(StreamRejected::Failed(reason)) => (4, reason.as_bytes()),
+        Ok(()) => (RESULT_OK, &[]),
+        Err(StreamRejected::Busy) => (RESULT_BUSY, &[]),
+        Err(StreamRejected::NotNeeded) => (RESULT_NOT_NEEDED, &[]),
+        Err(StreamRejected::Stopped) => (RESULT_STOPPED, &[]),
+        Err(StreamRejected::Failed(reason)) => (RESULT_FAILED, reason.as_bytes()),
         Err(StreamRejected::Partial(received)) => {
             part = [&received.bytes.to_le_bytes()[..], &received.digest].concat();
-            (5, &part)
+            (RESULT_PARTIAL, &part)
         }
-        Err(_) => (4, b"rejected"),
+        Err(_) => (RESULT_FAILED, b"rejected"),
     };
+
     let mut bytes = vec![code];
     bytes.extend(rest.iter().take(MAX_RESULT_TEXT));
     frame(KIND_RESULT, &bytes)
 }
 
+/// Decodes the result of receiving a stream. Returns `None` if the frame is invalid.
 pub(crate) fn decode_stream_result(kind: u8, bytes: &[u8]) -> Option<Result<(), StreamRejected>> {
-    let (code, rest) = bytes.split_first().filter(|_| kind == KIND_RESULT)?;
+    if kind != KIND_RESULT {
+        return None;
+    }
+
+    let (&code, rest) = bytes.split_first()?;
     Some(match code {
-        0 => Ok(()),
-        1 => Err(StreamRejected::Busy),
-        2 => Err(StreamRejected::NotNeeded),
-        3 => Err(StreamRejected::Stopped),
-        5 => {
-            let (bytes, digest) = rest.split_first_chunk()?;
-            let (bytes, digest) = (u64::from_le_bytes(*bytes), digest.try_into().ok()?);
-            Err(StreamRejected::Partial(ReceivedPart { bytes, digest }))
+        RESULT_OK => Ok(()),
+        RESULT_BUSY => Err(StreamRejected::Busy),
+        RESULT_NOT_NEEDED => Err(StreamRejected::NotNeeded),
+        RESULT_STOPPED => Err(StreamRejected::Stopped),
+        RESULT_PARTIAL => {
+            let (len, digest) = rest.split_first_chunk()?;
+            let received =
+                ReceivedPart { bytes: u64::from_le_bytes(*len), digest: digest.try_into().ok()? };
+            Err(StreamRejected::Partial(received))
         }
+        // An unknown code counts as `RESULT_FAILED`.
         _ => Err(StreamRejected::Failed(String::from_utf8_lossy(rest).into_owned())),
     })
 }
 
-fn id(bytes: &mut Bytes) -> Option<[u8; 16]> {
+fn invalid_data() -> FrameError {
+    io::Error::from(io::ErrorKind::InvalidData).into()
+}
+
+fn take_id(bytes: &mut Bytes) -> Option<[u8; 16]> {
     let mut id = [0; 16];
     bytes.try_copy_to_slice(&mut id).ok()?;
     Some(id)
@@ -205,7 +230,13 @@ const MAGIC: &[u8; 8] = b"kontiki\n";
 /// The newest version of the protocol that this release supports. The oldest is 1.
 pub(crate) const VERSION: u8 = 3;
 pub(crate) const MAX_HELLO_BYTES: u64 = 256;
-pub(crate) const MAX_RESULT_TEXT: usize = 1_024;
+const MAX_RESULT_TEXT: usize = 1_024;
+/// The maximum length of the result of a stream: its code and its text.
+pub(crate) const MAX_RESULT_BYTES: u64 = 1 + MAX_RESULT_TEXT as u64;
+/// Stands for the receiver of a hello if its id is unknown.
+const NO_NODE: [u8; 16] = [0; 16];
+
+// The kinds of frames.
 const KIND_HELLO: u8 = 1;
 const KIND_HELLO_RESPONSE: u8 = 2;
 pub(crate) const KIND_MESSAGE: u8 = 3;
@@ -216,3 +247,21 @@ pub(crate) const KIND_PING: u8 = 7;
 pub(crate) const KIND_PONG: u8 = 8;
 pub(crate) const KIND_LIST: u8 = 9;
 pub(crate) const KIND_PROGRESS: u8 = 10;
+
+// The first byte of the response to a hello.
+const HELLO_ACCEPTED: u8 = 0;
+const HELLO_WRONG_CLUSTER: u8 = 1;
+const HELLO_WRONG_NODE: u8 = 2;
+const HELLO_WRONG_GROUP: u8 = 3;
+const HELLO_WRONG_VERSION: u8 = 4;
+const HELLO_REMOVED: u8 = 5;
+const HELLO_WRONG_NAME: u8 = 6;
+const HELLO_REMOVED_BY_AUTOPILOT: u8 = 7;
+
+// The first byte of the result of a stream.
+const RESULT_OK: u8 = 0;
+const RESULT_BUSY: u8 = 1;
+const RESULT_NOT_NEEDED: u8 = 2;
+const RESULT_STOPPED: u8 = 3;
+const RESULT_FAILED: u8 = 4;
+const RESULT_PARTIAL: u8 = 5;

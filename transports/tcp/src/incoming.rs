@@ -4,10 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use crate::Shared;
-use crate::lock;
 use crate::signal::Signal;
 use crate::stats::Rejection;
+use crate::{Shared, TcpConfig, lock};
 
 /// The set of incoming connections.
 ///
@@ -43,6 +42,22 @@ pub(crate) struct Slot {
     closing: Signal,
 }
 
+/// Whether the limits permit another connection.
+enum Room {
+    /// They do after the connection with this number is closed.
+    AfterEvicting(u64),
+    Available,
+    /// A limit is reached, and no connection may be closed.
+    Full,
+}
+
+/// The unidentified connections of one host.
+struct HostConnections {
+    count: usize,
+    /// The number of the oldest connection.
+    oldest: u64,
+}
+
 impl Incoming {
     /// Registers a connection. Returns `None` if there is no room for it.
     pub(crate) fn open(shared: &Arc<Shared>, host: String) -> Option<Slot> {
@@ -50,25 +65,38 @@ impl Incoming {
         if state.closed {
             return None;
         }
-        let evicted = state.make_room(&host, shared)?;
-        let (number, closing) = (state.opened, Signal::default());
+
+        let evicted = match state.room_for(&host, &shared.config) {
+            Room::Available => None,
+            Room::AfterEvicting(number) => state.connections.remove(&number),
+            Room::Full => return None,
+        };
+
+        let number = state.opened;
         state.opened += 1;
+        let closing = Signal::default();
         let connection = Connection { host, is_identified: false, closing: closing.clone() };
         state.connections.insert(number, connection);
         drop(state);
+
         if let Some(evicted) = evicted {
             evicted.closing.set();
             shared.stats().reject(&evicted.host, Rejection::Evicted);
         }
+
         Some(Slot { shared: Arc::clone(shared), number, closing })
     }
 
     /// Closes a connection of an unidentified peer, if there is one.
     pub(crate) fn evict(&self) {
         let mut state = lock(&self.state);
-        let evicted = state.least_needed(None).and_then(|number| state.connections.remove(&number));
+        let Some(number) = state.least_needed(None) else { return };
+        let evicted = state.connections.remove(&number);
         drop(state);
-        evicted.into_iter().for_each(|connection| connection.closing.set());
+
+        if let Some(evicted) = evicted {
+            evicted.closing.set();
+        }
     }
 
     pub(crate) fn close(&self) {
@@ -76,38 +104,50 @@ impl Incoming {
         state.closed = true;
         let connections = std::mem::take(&mut state.connections);
         drop(state);
-        connections.values().for_each(|connection| connection.closing.set());
+
+        for connection in connections.values() {
+            connection.closing.set();
+        }
     }
 }
 
 impl State {
-    /// Makes room for a connection from `host`. Returns the connection that was removed, if that
-    /// was necessary, or `None` if there is none to remove.
-    fn make_room(&mut self, host: &str, shared: &Shared) -> Option<Option<Connection>> {
-        let config = &shared.config;
-        let unidentified = || self.connections.values().filter(|other| !other.is_identified);
-        let from_host = unidentified().filter(|other| other.host == host).count();
-        let evicted = if from_host >= config.max_unidentified_per_address {
-            self.least_needed(Some(host))?
+    /// Checks the limits for a new connection from `host`.
+    fn room_for(&self, host: &str, config: &TcpConfig) -> Room {
+        let from_host = self.unidentified().filter(|connection| connection.host == host).count();
+        let candidate = if from_host >= config.max_unidentified_per_address {
+            self.least_needed(Some(host))
         } else if self.connections.len() >= config.max_connections
-            || unidentified().count() >= config.max_unidentified_connections
+            || self.unidentified().count() >= config.max_unidentified_connections
         {
-            self.least_needed(None)?
+            self.least_needed(None)
         } else {
-            return Some(None);
+            return Room::Available;
         };
-        Some(self.connections.remove(&evicted))
+
+        match candidate {
+            Some(number) => Room::AfterEvicting(number),
+            None => Room::Full,
+        }
     }
 
-    /// Returns the oldest unidentified connection of the host that has most of them.
+    fn unidentified(&self) -> impl Iterator<Item = &Connection> {
+        self.connections.values().filter(|connection| !connection.is_identified)
+    }
+
+    /// Returns the oldest unidentified connection of `host`. Without a host, selects the host that
+    /// has most such connections.
     fn least_needed(&self, host: Option<&str>) -> Option<u64> {
-        let mut hosts: BTreeMap<&str, (usize, Reverse<u64>)> = BTreeMap::new();
-        for (number, connection) in &self.connections {
+        let mut hosts: BTreeMap<&str, HostConnections> = BTreeMap::new();
+        for (&number, connection) in &self.connections {
             if !connection.is_identified && host.is_none_or(|host| connection.host == host) {
-                hosts.entry(&connection.host).or_insert((0, Reverse(*number))).0 += 1;
+                let first = HostConnections { count: 0, oldest: number };
+                hosts.entry(&connection.host).or_insert(first).count += 1;
             }
         }
-        hosts.into_values().max().map(|(_, Reverse(oldest))| oldest)
+
+        let busiest = hosts.into_values().max_by_key(|host| (host.count, Reverse(host.oldest)))?;
+        Some(busiest.oldest)
     }
 }
 
@@ -120,9 +160,8 @@ impl Slot {
     /// Marks the peer as a member of the cluster, so that the connection is not closed to make
     /// room.
     pub(crate) fn identify(&self) {
-        if let Some(connection) =
-            lock(&self.shared.incoming.state).connections.get_mut(&self.number)
-        {
+        let mut state = lock(&self.shared.incoming.state);
+        if let Some(connection) = state.connections.get_mut(&self.number) {
             connection.is_identified = true;
         }
     }

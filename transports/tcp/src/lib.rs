@@ -45,7 +45,6 @@ use std::io;
 use std::iter::successors;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -210,10 +209,21 @@ struct GroupTask {
     _running: Running,
 }
 
+/// What the task of a new outbox needs from the locked state.
+struct NewDialer {
+    group_task: GroupTask,
+    /// The peer whose outbox was closed to make room.
+    evicted: Option<NodeId>,
+    rng: fastrand::Rng,
+}
+
 impl Group {
     fn enter(&self) -> GroupTask {
-        let (inbox, ended) = (Arc::clone(&self.inbox), self.ended.clone());
-        GroupTask { inbox, _running: ended.enter(), ended }
+        GroupTask {
+            inbox: Arc::clone(&self.inbox),
+            ended: self.ended.clone(),
+            _running: self.ended.enter(),
+        }
     }
 
     /// Adds an outbox. If there are too many, closes the least needed one and returns its peer.
@@ -225,12 +235,17 @@ impl Group {
     ) -> (Arc<Outbox>, Option<NodeId>) {
         let mut evicted = None;
         if self.outboxes.len() >= config.max_outgoing_connections {
-            let least = self.outboxes.iter().min_by_key(|(_, outbox)| outbox.usage());
-            if let Some(least) = least.map(|(to, _)| to.clone()) {
-                self.close_outboxes(|to| *to == least);
-                evicted = least.id;
+            let least_needed = self
+                .outboxes
+                .iter()
+                .min_by_key(|(_, outbox)| outbox.usage())
+                .map(|(to, _)| to.clone());
+            if let Some(least_needed) = least_needed {
+                self.close_outboxes(|to| *to == least_needed);
+                evicted = least_needed.id;
             }
         }
+
         let outbox = Arc::new(Outbox::new(config, now));
         self.outboxes.insert(peer.clone(), Arc::clone(&outbox));
         (outbox, evicted)
@@ -262,6 +277,7 @@ impl TcpTransport {
     ) -> io::Result<Arc<Self>> {
         let config = config.limit_durations();
         let listener = net.listen(address).await?;
+
         let rng = fastrand::Rng::with_seed(runtime.random());
         let shared = Arc::new(Shared {
             address: listener.local_address()?,
@@ -273,11 +289,14 @@ impl TcpTransport {
             incoming: Incoming::default(),
             stats: Mutex::default(),
         });
+
+        // Accept connections in the background until the transport is dropped.
         let closed = shared.closed.clone();
         let accepting = accept::run(Arc::downgrade(&shared), listener);
         shared.runtime.spawn(Box::pin(async move {
             closed.until(accepting).await;
         }));
+
         Ok(Arc::new(Self { shared }))
     }
 
@@ -291,7 +310,7 @@ impl TcpTransport {
 /// Returns whether other servers cannot connect to an address, although a server can listen on it.
 fn is_not_dialable(address: &str) -> bool {
     match address.parse::<SocketAddr>() {
-        Ok(known) => known.ip().is_unspecified() || known.port() == 0,
+        Ok(socket) => socket.ip().is_unspecified() || socket.port() == 0,
         // Other sockets may have any addresses, for example paths.
         Err(_) => {
             address.ends_with(":0") || address.contains([',', ' ']) || address.contains("://")
@@ -303,7 +322,9 @@ impl Drop for TcpTransport {
     fn drop(&mut self) {
         self.shared.closed.set();
         self.shared.incoming.close();
-        lock(&self.shared.state).groups.values().for_each(|group| group.ended.set());
+        for group in lock(&self.shared.state).groups.values() {
+            group.ended.set();
+        }
     }
 }
 
@@ -336,32 +357,41 @@ impl Transport for TcpTransport {
         }
     }
 
+    /// Queues a message for `peer`, and starts the task that connects to it if there is none.
     fn send(&self, peer: &Peer, message: Message) -> Result<(), TransportError> {
+        let config = &self.shared.config;
         let lane = Lane::of(&message);
         let frame = message.encode();
-        let (bytes, max_bytes) = (frame.len() as u64, self.shared.config.max_message_bytes);
-        if bytes > max_bytes {
-            return Err(TransportError::TooLarge { bytes, max_bytes });
+        let bytes = frame.len() as u64;
+        if bytes > config.max_message_bytes {
+            return Err(TransportError::TooLarge { bytes, max_bytes: config.max_message_bytes });
         }
-        let (config, now) = (&self.shared.config, self.shared.runtime.now());
+
+        // Find the outbox of the peer, or create it.
+        let now = self.shared.runtime.now();
         let mut state = lock(&self.shared.state);
         let State { groups, rng, .. } = &mut *state;
         let group = groups.get_mut(&message.group()).ok_or(TransportError::Detached)?;
-        let (outbox, added) = match group.outboxes.get(peer) {
+        let (outbox, new_dialer) = match group.outboxes.get(peer) {
             Some(outbox) => (Arc::clone(outbox), None),
             None => {
                 let (outbox, evicted) = group.add_outbox(peer, config, now);
-                (outbox, Some((group.enter(), evicted, rng.fork())))
+                let dialer = NewDialer { group_task: group.enter(), evicted, rng: rng.fork() };
+                (outbox, Some(dialer))
             }
         };
-        // Push while the state is locked, so that no task removes the outbox as idle before.
+
+        // Push while the state is locked, so that no task removes the outbox as idle in between.
         let pushed = outbox.push(lane, frame, now);
         drop(state);
-        if let Some((group_task, evicted, rng)) = added {
-            self.spawn_dialer(group_task, peer.clone(), outbox, evicted, rng);
+
+        // Start or wake the task that sends the message.
+        if let Some(dialer) = new_dialer {
+            self.spawn_dialer(dialer, peer.clone(), outbox);
         }
         match pushed {
-            Ok(waker) => waker.into_iter().for_each(Waker::wake),
+            Ok(Some(waker)) => waker.wake(),
+            Ok(None) => {}
             Err(error) => {
                 self.shared.count(|counters| counters.overflowed += 1);
                 return Err(error);
@@ -388,10 +418,11 @@ impl Transport for TcpTransport {
     }
 
     fn stats(&self) -> TransportStats {
-        let groups = lock(&self.shared.state);
-        let outboxes = groups.groups.values().flat_map(|group| &group.outboxes);
+        let state = lock(&self.shared.state);
+        let outboxes = state.groups.values().flat_map(|group| &group.outboxes);
         let peers = outboxes.map(|(peer, outbox)| outbox.stats(peer)).collect();
-        drop(groups);
+        drop(state);
+
         let stats = self.shared.stats();
         let Stats { sent, received, counters, .. } = *stats;
         TransportStats { sent, received, counters, peers, rejections: stats.rejections() }
@@ -407,14 +438,9 @@ impl Transport for TcpTransport {
 }
 
 impl TcpTransport {
-    fn spawn_dialer(
-        &self,
-        group_task: GroupTask,
-        peer: Peer,
-        outbox: Arc<Outbox>,
-        evicted: Option<NodeId>,
-        rng: fastrand::Rng,
-    ) {
+    /// Starts the task that sends the messages of a new outbox.
+    fn spawn_dialer(&self, dialer: NewDialer, peer: Peer, outbox: Arc<Outbox>) {
+        let NewDialer { group_task, evicted, rng } = dialer;
         let shared = Arc::clone(&self.shared);
         self.shared.runtime.spawn(Box::pin(async move {
             // Move the whole value into the task. The closure would otherwise capture only the
@@ -423,6 +449,7 @@ impl TcpTransport {
             if let Some(evicted) = evicted {
                 group_task.inbox.unreachable(evicted);
             }
+
             let task = dial::run(shared, &*group_task.inbox, peer, outbox, rng);
             group_task.ended.until(task).await;
         }));
@@ -431,20 +458,22 @@ impl TcpTransport {
 
 impl Shared {
     /// Closes connections that no member uses if `error` means that the process has no file
-    /// descriptor left. Otherwise, unknown hosts could prevent members from connecting.
+    /// descriptor left. Without this, unknown hosts could prevent members from connecting.
     fn make_room_after(&self, error: &(dyn Error + 'static)) {
-        let causes = successors(Some(error), |&cause| cause.source());
-        let mut codes =
-            causes.filter_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error());
-        // `EMFILE` and `ENFILE`, or on Windows `ERROR_TOO_MANY_OPEN_FILES` and `WSAEMFILE`.
-        let out_of_files = if cfg!(windows) { [4, 10_024] } else { [24, 23] };
-        if !codes.any(|code| out_of_files.contains(&code)) {
+        if !is_out_of_files(error) {
             return;
         }
+
         for group in lock(&self.state).groups.values_mut() {
-            let others = group.outboxes.iter().filter(|(_, outbox)| !outbox.usage().is_member);
-            let least = others.min_by_key(|(_, outbox)| outbox.usage()).map(|(to, _)| to.clone());
-            group.close_outboxes(|to| Some(to) == least.as_ref());
+            let least_needed = group
+                .outboxes
+                .iter()
+                .filter(|(_, outbox)| !outbox.usage().is_member)
+                .min_by_key(|(_, outbox)| outbox.usage())
+                .map(|(to, _)| to.clone());
+            if let Some(least_needed) = least_needed {
+                group.close_outboxes(|to| *to == least_needed);
+            }
         }
         self.incoming.evict();
     }
@@ -452,11 +481,18 @@ impl Shared {
     /// Ends the pause between two attempts to reach a member, because it has connected itself.
     fn peer_connected(&self, group: GroupId, peer: NodeId) {
         let state = lock(&self.state);
-        let outboxes = state.groups.get(&group).into_iter().flat_map(|group| &group.outboxes);
-        let outboxes = outboxes.filter(|(to, _)| to.id == Some(peer));
-        let outboxes: Vec<_> = outboxes.map(|(_, outbox)| Arc::clone(outbox)).collect();
+        let Some(group) = state.groups.get(&group) else { return };
+        let outboxes: Vec<_> = group
+            .outboxes
+            .iter()
+            .filter(|(to, _)| to.id == Some(peer))
+            .map(|(_, outbox)| Arc::clone(outbox))
+            .collect();
         drop(state);
-        outboxes.iter().for_each(|outbox| outbox.peer_connected());
+
+        for outbox in &outboxes {
+            outbox.peer_connected();
+        }
     }
 
     fn has_groups(&self) -> bool {
@@ -483,11 +519,11 @@ impl Shared {
         let now = self.runtime.now();
         let mut state = lock(&self.state);
         let last = state.warnings.get(kind);
-        let may = last.is_none_or(|last| now >= *last + WARNING_INTERVAL);
-        if may {
+        let is_due = last.is_none_or(|last| now >= *last + WARNING_INTERVAL);
+        if is_due {
             state.warnings.insert(kind, now);
         }
-        may
+        is_due
     }
 
     fn count(&self, count: impl FnOnce(&mut ConnectionCounters)) {
@@ -505,6 +541,13 @@ impl Shared {
     }
 }
 
+/// Returns whether an error or one of its causes means that no file descriptor is left.
+fn is_out_of_files(error: &(dyn Error + 'static)) -> bool {
+    successors(Some(error), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error())
+        .any(|code| OUT_OF_FILES.contains(&code))
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // The code under the lock does not panic halfway through a change, so the data stays valid.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -512,3 +555,5 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The minimum time between two warnings of the same kind.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// `EMFILE` and `ENFILE`, or on Windows `ERROR_TOO_MANY_OPEN_FILES` and `WSAEMFILE`.
+const OUT_OF_FILES: [i32; 2] = if cfg!(windows) { [4, 10_024] } else { [24, 23] };

@@ -14,16 +14,17 @@ pub(crate) fn frames(messages: &[Frame], version: u8) -> Vec<Bytes> {
     let mut parts = Vec::new();
     let mut rest = messages;
     while let Some(first) = rest.first() {
-        let (count, len) = if version >= FIRST_VERSION { first_list(rest) } else { (0, 0) };
-        if count > 1 {
-            let list = [encode(&rest[..count], len)];
+        let size = if version >= FIRST_VERSION { first_list(rest) } else { ListSize::default() };
+        if size.messages > 1 {
+            let list = [encode(&rest[..size.messages], size.bytes)];
             parts.push(frame_head(KIND_LIST, &list));
             parts.extend(list);
+            rest = &rest[size.messages..];
         } else {
             parts.push(frame_head(KIND_MESSAGE, &first.parts));
             parts.extend_from_slice(&first.parts);
+            rest = &rest[1..];
         }
-        rest = &rest[count.max(1)..];
     }
     parts
 }
@@ -31,26 +32,38 @@ pub(crate) fn frames(messages: &[Frame], version: u8) -> Vec<Bytes> {
 /// Removes the first message from a list. Returns `None` if there is no complete one.
 pub(crate) fn take_first(list: &mut Bytes) -> Option<Bytes> {
     let len = usize::from(list.try_get_u16_le().ok()?);
-    (len <= list.len()).then(|| list.split_to(len))
+    if len > list.len() {
+        return None;
+    }
+    Some(list.split_to(len))
+}
+
+#[derive(Default)]
+struct ListSize {
+    messages: usize,
+    bytes: usize,
 }
 
 /// Returns how many of the first messages fit into a list, and its length.
-fn first_list(messages: &[Frame]) -> (usize, usize) {
-    let (mut count, mut total) = (0, 0);
+fn first_list(messages: &[Frame]) -> ListSize {
+    let mut size = ListSize::default();
     for len in messages.iter().map(Frame::len) {
-        if len >= LONG_BYTES || total + LENGTH_BYTES + len > MAX_BYTES {
+        if len >= LONG_BYTES || size.bytes + LENGTH_BYTES + len > MAX_BYTES {
             break;
         }
-        (count, total) = (count + 1, total + LENGTH_BYTES + len);
+        size.messages += 1;
+        size.bytes += LENGTH_BYTES + len;
     }
-    (count, total)
+    size
 }
 
 fn encode(messages: &[Frame], len: usize) -> Bytes {
     let mut list = BytesMut::with_capacity(len);
     for message in messages {
         list.put_u16_le(u16::try_from(message.len()).expect("long messages are not listed"));
-        message.parts.iter().for_each(|part| list.put_slice(part));
+        for part in &message.parts {
+            list.put_slice(part);
+        }
     }
     list.freeze()
 }

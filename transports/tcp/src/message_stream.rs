@@ -81,10 +81,13 @@ where
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         if self.input.is_empty() && !self.has_input_ended {
-            let message = ready!(self.connection.as_mut().poll_next(cx));
-            self.input = message.transpose().map_err(failure)?.map(M::into).unwrap_or_default();
+            self.input = match ready!(self.connection.as_mut().poll_next(cx)) {
+                Some(message) => message.map_err(failure)?.into(),
+                None => Bytes::new(),
+            };
             self.has_input_ended = self.input.is_empty();
         }
+
         let len = self.input.len().min(into.len());
         self.input.copy_to_slice(&mut into[..len]);
         Poll::Ready(Ok(len))
@@ -111,6 +114,8 @@ impl<C: Sink<M, Error: Into<BoxError>>, M: From<Bytes>> AsyncWrite for MessageSt
         if self.output.len() == MAX_MESSAGE_BYTES {
             ready!(self.poll_send(cx))?;
         }
+
+        // Append as much as fits into the current message.
         let offered: usize = parts.iter().map(|part| part.len()).sum();
         let len = offered.min(MAX_MESSAGE_BYTES - self.output.len());
         self.output.reserve(len);
@@ -131,6 +136,7 @@ impl<C: Sink<M, Error: Into<BoxError>>, M: From<Bytes>> AsyncWrite for MessageSt
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Send the collected bytes, if any, and then the empty message that marks the end.
         while !self.has_output_ended {
             let is_last = self.output.is_empty();
             ready!(self.poll_send(cx))?;
@@ -140,9 +146,12 @@ impl<C: Sink<M, Error: Into<BoxError>>, M: From<Bytes>> AsyncWrite for MessageSt
     }
 }
 
-/// Keeps the kind of I/O errors.
+/// Converts an error of the connection. An I/O error keeps its kind.
 fn failure(error: impl Into<BoxError>) -> io::Error {
-    error.into().downcast().map_or_else(io::Error::other, |error| *error)
+    match error.into().downcast::<io::Error>() {
+        Ok(error) => *error,
+        Err(error) => io::Error::other(error),
+    }
 }
 
 const MAX_MESSAGE_BYTES: usize = 64 << 10;

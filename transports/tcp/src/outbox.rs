@@ -69,6 +69,12 @@ pub(crate) struct Batch {
     pub(crate) size: Traffic,
 }
 
+impl Batch {
+    fn has_room(&self) -> bool {
+        self.size.bytes < WRITE_BYTES
+    }
+}
+
 #[derive(Default)]
 struct Queue {
     frames: VecDeque<Frame>,
@@ -81,14 +87,13 @@ impl Queue {
         self.frames.push_back(frame);
     }
 
-    /// Moves the first message to a batch. Returns `false` if there is none.
-    fn pop_into(&mut self, batch: &mut Batch) -> bool {
-        let Some(frame) = self.frames.pop_front() else { return false };
+    /// Moves the first message to a batch, if there is one.
+    fn pop_into(&mut self, batch: &mut Batch) {
+        let Some(frame) = self.frames.pop_front() else { return };
         let bytes = frame.len();
         self.bytes -= bytes;
         batch.size.add(1, bytes as u64);
         batch.messages.push(frame);
-        true
     }
 }
 
@@ -128,7 +133,10 @@ impl Outbox {
     ) -> Result<Option<Waker>, TransportError> {
         let mut state = lock(&self.state);
         state.usage.last_push = now;
-        state.usage.is_member |= lane != Lane::Requests;
+        if lane != Lane::Requests {
+            state.usage.is_member = true;
+        }
+
         if !self.has_room(&state, lane, frame.len()) {
             return Err(TransportError::Full);
         }
@@ -137,7 +145,7 @@ impl Outbox {
     }
 
     /// Returns whether a message fits. All lanes share the limits, but requests fill at most half
-    /// of the queue. An empty lane accepts a message of any size. Otherwise, one that is larger
+    /// of the queue. An empty lane accepts a message of any size. Without this, a message larger
     /// than the queue could never be sent, and an entry of the log would block all later ones.
     fn has_room(&self, state: &State, lane: Lane, bytes: usize) -> bool {
         let [control, appends, requests] = &state.queues;
@@ -145,6 +153,7 @@ impl Outbox {
         if queued.messages >= self.max_messages as u64 {
             return false;
         }
+
         let fits = queued.bytes + bytes as u64 <= self.max_bytes as u64;
         match lane {
             Lane::Control => fits || control.frames.is_empty(),
@@ -167,11 +176,23 @@ impl Outbox {
         if state.closed {
             return Poll::Ready(None);
         }
+
         let mut batch = Batch::default();
         let [control, appends, requests] = &mut state.queues;
-        let has_room = |batch: &Batch| batch.size.bytes < WRITE_BYTES;
-        while has_room(&batch) && (control.pop_into(&mut batch) || appends.pop_into(&mut batch)) {}
-        while requests.pop_into(&mut batch) && has_room(&batch) {}
+        for queue in [control, appends] {
+            while batch.has_room() && !queue.frames.is_empty() {
+                queue.pop_into(&mut batch);
+            }
+        }
+
+        // The first request is added even if the batch is full.
+        while !requests.frames.is_empty() {
+            requests.pop_into(&mut batch);
+            if !batch.has_room() {
+                break;
+            }
+        }
+
         if batch.messages.is_empty() {
             state.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -198,8 +219,12 @@ impl Outbox {
 
     pub(crate) fn stats(&self, peer: &Peer) -> PeerStats {
         let state = lock(&self.state);
-        let (id, address, queued) = (peer.id, peer.address.clone(), state.queued());
-        PeerStats { id, address, queued, ..state.link }
+        PeerStats {
+            id: peer.id,
+            address: peer.address.clone(),
+            queued: state.queued(),
+            ..state.link
+        }
     }
 
     /// Returns a signal that is set when the peer next connects to this server.
@@ -223,6 +248,7 @@ impl Outbox {
         state.closed = true;
         let waker = state.waker.take();
         drop(state);
+
         self.closing.set();
         if let Some(waker) = waker {
             waker.wake();

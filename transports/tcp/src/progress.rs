@@ -18,6 +18,7 @@ use crate::handshake::KIND_PROGRESS;
 /// nothing for a while.
 pub(crate) struct Reporting {
     stream: BoxStream,
+    /// `None` while no progress is reported.
     runtime: Option<Arc<dyn Runtime>>,
     /// The time of the last frame.
     reported_at: Option<Instant>,
@@ -30,14 +31,32 @@ impl Reporting {
         Self { stream, runtime: None, reported_at: None, unsent: None }
     }
 
-    pub(crate) fn start(&mut self, runtime: Arc<dyn Runtime>) {
-        (self.reported_at, self.runtime) = (Some(runtime.now()), Some(runtime));
+    pub(crate) fn start_reports(&mut self, runtime: Arc<dyn Runtime>) {
+        self.reported_at = Some(runtime.now());
+        self.runtime = Some(runtime);
     }
 
     pub(crate) fn peer_name(&self) -> Option<&str> {
         self.stream.peer_name()
     }
 
+    fn stop_reports(&mut self) {
+        self.runtime = None;
+        self.unsent = None;
+    }
+
+    /// Queues a report if nothing was written for [`INTERVAL`].
+    fn queue_report_if_due(&mut self) {
+        let Some(runtime) = &self.runtime else { return };
+
+        let now = runtime.now();
+        if self.reported_at.is_none_or(|reported_at| reported_at + INTERVAL <= now) {
+            self.reported_at = Some(now);
+            self.unsent.get_or_insert_with(|| frame(KIND_PROGRESS, &[]));
+        }
+    }
+
+    /// Writes and flushes the queued report, if there is one.
     fn poll_report(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(unsent) = &mut self.unsent else { return Poll::Ready(Ok(())) };
         while !unsent.is_empty() {
@@ -46,6 +65,7 @@ impl Reporting {
                 written => unsent.advance(written),
             }
         }
+
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         self.unsent = None;
         Poll::Ready(Ok(()))
@@ -59,17 +79,16 @@ impl AsyncRead for Reporting {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.unsent.is_some() && matches!(this.poll_report(cx), Poll::Ready(Err(_))) {
-            // The messages that have arrived are still valid.
-            (this.runtime, this.unsent) = (None, None);
-        }
-        let read = ready!(Pin::new(&mut this.stream).poll_read(cx, into))?;
-        if let Some(now) = this.runtime.as_ref().map(|runtime| runtime.now())
-            && this.reported_at.is_none_or(|at| at + INTERVAL <= now)
+
+        // A failed report does not fail the read: the messages that have arrived are still valid.
+        if this.unsent.is_some()
+            && let Poll::Ready(Err(_)) = this.poll_report(cx)
         {
-            this.reported_at = Some(now);
-            this.unsent.get_or_insert_with(|| frame(KIND_PROGRESS, &[]));
+            this.stop_reports();
         }
+
+        let read = ready!(Pin::new(&mut this.stream).poll_read(cx, into))?;
+        this.queue_report_if_due();
         Poll::Ready(Ok(read))
     }
 }
@@ -80,7 +99,7 @@ impl AsyncWrite for Reporting {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        // Two frames must not be mixed.
+        // Complete a queued report first, so that the bytes of two frames are not interleaved.
         ready!(self.poll_report(cx))?;
         self.reported_at = self.runtime.as_ref().map(|runtime| runtime.now());
         Pin::new(&mut self.stream).poll_write(cx, bytes)
@@ -91,7 +110,7 @@ impl AsyncWrite for Reporting {
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        (self.runtime, self.unsent) = (None, None);
+        self.stop_reports();
         Pin::new(&mut self.stream).poll_close(cx)
     }
 }

@@ -18,6 +18,14 @@ pub(crate) struct Redial {
     has_failed: bool,
 }
 
+/// The consequences of a failed attempt to connect.
+pub(crate) struct Retry {
+    /// The time until the next attempt.
+    pub(crate) pause: Duration,
+    /// Whether the failure is evidence that the process of the peer has ended.
+    pub(crate) is_peer_gone: bool,
+}
+
 impl Redial {
     pub(crate) fn new(rng: fastrand::Rng) -> Self {
         Self { rng, pauses: 0, check: None, has_failed: false }
@@ -30,31 +38,53 @@ impl Redial {
         age: Duration,
         is_member: bool,
     ) -> Duration {
-        // With these errors, this server has closed the connection.
-        let is_own = matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut);
-        (self.pauses, self.has_failed) = (0, false);
-        self.check = (is_member && !is_own).then_some(0);
-        match self.check {
-            // A peer that closes each connection at once must not cause a busy loop.
-            Some(_) => MIN_BACKOFF.saturating_sub(age),
-            None => self.back_off(),
+        self.pauses = 0;
+        self.has_failed = false;
+
+        // This server closes a connection after invalid data or a timeout, which is no evidence
+        // that the peer is gone.
+        let is_closed_locally =
+            matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut);
+        if !is_member || is_closed_locally {
+            self.check = None;
+            return self.back_off();
         }
+
+        // Begin a check. A peer that closes each connection at once must not cause a busy loop.
+        self.check = Some(0);
+        MIN_BACKOFF.saturating_sub(age)
     }
 
     /// Returns the pause after a failed attempt, and whether the peer seems to be gone.
-    pub(crate) fn handle_failure(&mut self, error: &ConnectError) -> (Duration, bool) {
+    pub(crate) fn handle_failure(&mut self, error: &ConnectError) -> Retry {
         self.has_failed = true;
-        let Some(attempt) = self.check else { return (self.back_off(), false) };
-        let is_refused = matches!(error, ConnectError::Connect { source, .. }
-            if source.kind() == io::ErrorKind::ConnectionRefused);
-        // The system may close the listener of a process last, and then resets the first attempt.
-        // Refusals are repeated, because the last messages of the peer cancel the evidence.
-        self.check = Some(attempt + 1).filter(|&next| next == 1 || is_refused && next < CHECKS);
-        let pause = match self.check {
-            Some(_) => FIRST_CHECK_PAUSE * (1 << attempt),
-            None => self.back_off(),
+
+        // A refusal is evidence only during a check, that is, after the peer has closed a
+        // connection.
+        let Some(attempt) = self.check else {
+            return Retry { pause: self.back_off(), is_peer_gone: false };
         };
-        (pause, is_refused)
+        let is_refused = match error {
+            ConnectError::Connect { source, .. } => {
+                source.kind() == io::ErrorKind::ConnectionRefused
+            }
+            _ => false,
+        };
+
+        // Retry the first attempt after any error: the system may close the listener of a process
+        // last, and then resets that attempt. Also retry after a refusal, because the last messages
+        // of the peer may still arrive and cancel the evidence.
+        let is_first_attempt = attempt == 0;
+        let has_attempts_left = attempt + 1 < CHECKS;
+        let pause = if is_first_attempt || (is_refused && has_attempts_left) {
+            self.check = Some(attempt + 1);
+            FIRST_CHECK_PAUSE * (1 << attempt)
+        } else {
+            self.check = None;
+            self.back_off()
+        };
+
+        Retry { pause, is_peer_gone: is_refused }
     }
 
     /// Returns whether the next attempt is due even without a message.
@@ -76,8 +106,8 @@ impl Redial {
 /// Returns the pause before the next attempt. It doubles from [`MIN_BACKOFF`] to [`MAX_BACKOFF`]
 /// and is reduced by a random part of up to half.
 fn backoff(failures: u32, rng: &mut fastrand::Rng) -> Duration {
-    let whole = MIN_BACKOFF.saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
-    whole.mul_f64(0.5 + rng.f64() / 2.0)
+    let max_pause = MIN_BACKOFF.saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
+    max_pause.mul_f64(0.5 + rng.f64() / 2.0)
 }
 
 /// The maximum pause after the first failed attempt to connect.

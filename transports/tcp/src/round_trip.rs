@@ -45,12 +45,16 @@ impl RoundTrip {
     pub(crate) fn add_to(&mut self, parts: &mut Vec<Bytes>, now: Instant) {
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         self.unconfirmed_bytes = self.unconfirmed_bytes.saturating_add(bytes);
-        self.silent_bytes = match self.has_progress {
-            // gRPC and HTTP deliver a write in large pieces, or as a whole.
-            true => self.silent_bytes.max(bytes).min(PIECE_BYTES),
-            false => self.silent_bytes.saturating_add(bytes),
+        self.silent_bytes = if self.has_progress {
+            // The peer reports its progress, but gRPC and HTTP deliver a write in large pieces, or
+            // as a whole.
+            self.silent_bytes.max(bytes).min(PIECE_BYTES)
+        } else {
+            self.silent_bytes.saturating_add(bytes)
         };
-        if self.ping.is_none() && self.next_at.is_none_or(|next| now >= next) {
+
+        let is_ping_due = self.ping.is_none() && self.next_at.is_none_or(|next| now >= next);
+        if is_ping_due {
             parts.push(frame(KIND_PING, &[]));
             let silent_bytes = std::mem::take(&mut self.silent_bytes);
             let confirms = self.unconfirmed_bytes;
@@ -59,6 +63,7 @@ impl RoundTrip {
         }
     }
 
+    /// Starts to measure the silence of the peer if the write that has ended contained a ping.
     pub(crate) fn write_ended(&mut self, now: impl FnOnce() -> Instant) {
         if let Some(ping) = &mut self.ping {
             ping.silent_since.get_or_insert_with(now);
@@ -68,17 +73,28 @@ impl RoundTrip {
     /// Handles received bytes. Returns the round-trip time if the response is complete.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) -> io::Result<Option<Duration>> {
         self.received.extend_from_slice(bytes);
-        let begins = |kind| frame(kind, &[]).starts_with(&self.received);
-        let is_pong = self.is_waiting() && begins(KIND_PONG);
-        if !(is_pong || self.has_progress && begins(KIND_PROGRESS)) {
+
+        // The peer sends only pongs and progress reports, both without a payload.
+        let is_start_of = |kind| frame(kind, &[]).starts_with(&self.received);
+        let is_pong = self.is_waiting() && is_start_of(KIND_PONG);
+        let is_expected = is_pong || (self.has_progress && is_start_of(KIND_PROGRESS));
+        if !is_expected {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected data"));
         }
         if self.missing() > 0 {
             return Ok(None);
         }
         self.received.clear();
-        self.ping.iter_mut().for_each(|ping| ping.silent_since = Some(now));
-        let Some(ping) = self.ping.take_if(|_| is_pong) else { return Ok(None) };
+
+        // A progress report is a sign of life, but the ping stays pending.
+        if !is_pong {
+            if let Some(ping) = &mut self.ping {
+                ping.silent_since = Some(now);
+            }
+            return Ok(None);
+        }
+
+        let Some(ping) = self.ping.take() else { return Ok(None) };
         self.unconfirmed_bytes -= ping.confirms;
         Ok(Some(now.saturating_duration_since(ping.sent_at)))
     }
@@ -89,10 +105,12 @@ impl RoundTrip {
         let Some(Ping { silent_since: Some(since), silent_bytes, .. }) = self.ping else {
             return Ok(());
         };
-        match now.saturating_duration_since(since) < max_silence(config, silent_bytes) {
-            true => Ok(()),
-            false => Err(io::Error::new(io::ErrorKind::TimedOut, "no response to a ping")),
+
+        let silence = now.saturating_duration_since(since);
+        if silence >= max_silence(config, silent_bytes) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "no response to a ping"));
         }
+        Ok(())
     }
 
     /// Returns how long a write may make no progress. Over HTTP, a dead connection blocks the next

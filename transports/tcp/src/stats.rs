@@ -60,6 +60,7 @@ impl Stats {
     pub(crate) fn reject(&mut self, host: &str, reason: Rejection) {
         let (name, counter) = reason.counter(&mut self.counters);
         *counter += 1;
+
         let key = (host.to_owned(), name);
         if self.rejections.len() >= MAX_REJECTIONS && !self.rejections.contains_key(&key) {
             // Any number of hosts may connect. Those with the most rejections are the interesting
@@ -73,8 +74,9 @@ impl Stats {
     }
 
     pub(crate) fn rejections(&self) -> Vec<RejectionStats> {
-        let all = self.rejections.iter();
-        all.map(|((host, reason), &count)| RejectionStats { host: host.clone(), reason, count })
+        self.rejections
+            .iter()
+            .map(|((host, reason), &count)| RejectionStats { host: host.clone(), reason, count })
             .collect()
     }
 }

@@ -104,30 +104,41 @@ impl Bind for Tcp {
         runtime: Arc<dyn Runtime>,
         net: Arc<dyn Net>,
     ) -> Result<Bound, BindError> {
-        let failed = |address: &str, error| BindError {
-            address: address.to_owned(),
-            source: Arc::new(error),
-        };
         let net = self.sockets.clone().unwrap_or(net);
-        let (net, name) = self.secure(net).map_err(|error| failed(&self.listen, error))?;
+        let (net, certificate_name) =
+            self.secure(net).map_err(|error| bind_error(&self.listen, error))?;
+
         let Self { listen, advertise, config, .. } = *self;
-        let bound = TcpTransport::bind(runtime, net, &listen, config).await;
-        let transport = bound.map_err(|error| failed(&listen, error))?;
-        let is_local = transport.local_address().parse::<SocketAddr>();
-        if name.is_none() && !is_local.is_ok_and(|address| address.ip().is_loopback()) {
+        let transport = TcpTransport::bind(runtime, net, &listen, config)
+            .await
+            .map_err(|error| bind_error(&listen, error))?;
+
+        let is_encrypted = certificate_name.is_some();
+        if !is_encrypted && !is_loopback(transport.local_address()) {
             tracing::warn!(
                 address = transport.local_address(),
                 "connections between servers are not encrypted: \
                  untrusted hosts must not reach this port"
             );
         }
-        // Other servers may know this one by its name, so the name is not resolved here.
-        let listens_on = match listen.ends_with(":0") {
-            true => transport.local_address().to_owned(),
-            false => listen,
+
+        let address = match advertise {
+            Some(address) => address,
+            // The system has selected the port.
+            None if listen.ends_with(":0") => transport.local_address().to_owned(),
+            // Other servers may know this server by its host name, so the name is not resolved.
+            None => listen,
         };
-        let mut bound = Bound::new(transport, advertise.unwrap_or(listens_on));
-        bound.name = name;
+        let mut bound = Bound::new(transport, address);
+        bound.name = certificate_name;
         Ok(bound)
     }
+}
+
+fn bind_error(address: &str, error: io::Error) -> BindError {
+    BindError { address: address.to_owned(), source: Arc::new(error) }
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }

@@ -45,7 +45,7 @@ impl Args for ServerOptions {
 /// Adds the flags whose names the application does not use. Applications that were written before
 /// these flags existed may have their own, and clap rejects two flags with one name. This function
 /// is deferred, so that it also sees the flags that the application declares later.
-fn add_free_flags(command: Command) -> Command {
+fn add_free_flags(mut command: Command) -> Command {
     let flags = [
         Arg::new(WITNESS).long("witness").value_name("DIR|URL").help(
             "The tiebreaker of a cluster with two servers: a shared directory, or an http:// URL",
@@ -60,38 +60,55 @@ fn add_free_flags(command: Command) -> Command {
             .action(ArgAction::SetTrue)
             .help("Apply every command exactly once, also if the leader fails"),
     ];
-    flags.into_iter().fold(command, |command, flag| {
+
+    for flag in flags {
         let name = flag.get_long().unwrap_or_default();
-        let has_name = |other: &Arg| {
-            other.get_long() == Some(name)
-                || other.get_all_aliases().is_some_and(|all| all.contains(&name))
-        };
-        if command.get_arguments().any(has_name) {
-            command
-        } else {
-            command.arg(flag.group("ServerOptions"))
+        let is_taken = command.get_arguments().any(|existing| has_name(existing, name));
+        if !is_taken {
+            command = command.arg(flag.group("ServerOptions"));
         }
-    })
+    }
+    command
+}
+
+/// Returns whether `name` is the long name or an alias of a flag.
+fn has_name(flag: &Arg, name: &str) -> bool {
+    flag.get_long() == Some(name)
+        || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
 }
 
 impl FromArgMatches for ServerOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let mut options = Self::default();
-        options.update_from_arg_matches(matches).map(|()| options)
+        options.update_from_arg_matches(matches)?;
+        Ok(options)
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
         let flags = Flags::from_arg_matches(matches)?;
-        self.data_dir = flags.data_dir.or_else(|| self.data_dir.take());
-        self.peer_listen = flags.peer_listen.or_else(|| self.peer_listen.take());
-        self.peer_advertise = flags.peer_advertise.or_else(|| self.peer_advertise.take());
+        if let Some(path) = flags.data_dir {
+            self.data_dir = Some(path);
+        }
+        if let Some(address) = flags.peer_listen {
+            self.peer_listen = Some(address);
+        }
+        if let Some(address) = flags.peer_advertise {
+            self.peer_advertise = Some(address);
+        }
         if !flags.cluster.is_empty() {
             self.cluster = flags.cluster;
         }
-        self.witness = value(matches, WITNESS).or_else(|| self.witness.take());
-        self.witness_token_file =
-            value(matches, TOKEN_FILE).or_else(|| self.witness_token_file.take());
-        self.exactly_once |= value(matches, EXACTLY_ONCE) == Some(true);
+
+        // These flags are missing if the application uses their names itself.
+        if let Some(witness) = value(matches, WITNESS) {
+            self.witness = Some(witness);
+        }
+        if let Some(path) = value(matches, TOKEN_FILE) {
+            self.witness_token_file = Some(path);
+        }
+        if value(matches, EXACTLY_ONCE) == Some(true) {
+            self.exactly_once = true;
+        }
         Ok(())
     }
 }

@@ -75,11 +75,15 @@ impl ServerOptions {
                 builder.in_memory()
             }
         };
+
         let builder = self.add_witness(builder);
         let builder = if self.exactly_once { builder.exactly_once() } else { builder };
-        match self.cluster.is_empty() {
-            true => builder.transport(self.tcp()).single_server(),
-            false => builder.transport(self.tcp()).cluster(&self.cluster),
+
+        let builder = builder.transport(self.tcp());
+        if self.cluster.is_empty() {
+            builder.single_server()
+        } else {
+            builder.cluster(&self.cluster)
         }
     }
 
@@ -94,6 +98,7 @@ impl ServerOptions {
         }
     }
 
+    /// Sets the witness, if there is one. Invalid settings make the start of the node fail.
     fn add_witness<H>(&self, builder: Builder<H>) -> Builder<H> {
         let problem = match (self.witness.as_deref(), &self.witness_token_file) {
             (None, None) => return builder,
@@ -106,10 +111,11 @@ impl ServerOptions {
                 "a URL needs the feature `http-witness` of kontiki-transport-tcp"
             }
             (_, Some(_)) => "`witness_token_file` needs a URL in `witness`",
-            // It would be the working directory, which the servers do not share.
+            // An empty path would be the working directory, which the servers do not share.
             (Some(""), None) => "`witness` is empty",
             (Some(directory), None) => return builder.witness(SharedFolder::new(directory)),
         };
+
         let error = io::Error::new(io::ErrorKind::InvalidInput, problem);
         builder.witness_with::<SharedFolder>(|_, _| Err(error))
     }
@@ -123,6 +129,7 @@ impl ServerOptions {
     ) -> io::Result<HttpWitness> {
         let witness = HttpWitness::http(Client::new(runtime, net), url)?;
         let Some(path) = &self.witness_token_file else { return Ok(witness) };
+
         let failed = |kind, reason: &dyn std::fmt::Display| {
             io::Error::new(kind, format!("{}: {reason}", path.display()))
         };
@@ -131,6 +138,7 @@ impl ServerOptions {
             let rule = "the token must be one word of ASCII characters";
             return Err(failed(io::ErrorKind::InvalidData, &rule));
         }
+
         Ok(witness.with_token(token))
     }
 }
