@@ -36,7 +36,9 @@ pub(crate) fn failure(status: Status) -> io::Error {
         }
         _ => (io::ErrorKind::ConnectionAborted, ""),
     };
-    let (code, message) = (status.code(), status.message());
+
+    let code = status.code();
+    let message = status.message();
     io::Error::new(kind, format!("the call failed with {code:?} {message:?}{advice}"))
 }
 

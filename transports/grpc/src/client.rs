@@ -37,12 +37,14 @@ impl GrpcNet {
 #[async_trait]
 impl Net for GrpcNet {
     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        self.call(address, self.net.dial(address).await?).await
+        let socket = self.net.dial(address).await?;
+        self.call(address, socket).await
     }
 
     async fn listen(&self, _: &str) -> io::Result<Box<dyn Listener>> {
-        let (runtime, settings) = (Arc::clone(&self.runtime), self.settings.clone());
-        Ok(Box::new(self.settings.service.listen(runtime, settings)))
+        let listener =
+            self.settings.service.listen(Arc::clone(&self.runtime), self.settings.clone());
+        Ok(Box::new(listener))
     }
 
     async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {
@@ -54,7 +56,8 @@ impl Net for GrpcNet {
     }
 
     async fn handshake(&self, address: &str, socket: BoxStream) -> io::Result<BoxStream> {
-        self.call(address, self.net.handshake(address, socket).await?).await
+        let socket = self.net.handshake(address, socket).await?;
+        self.call(address, socket).await
     }
 }
 
@@ -62,6 +65,8 @@ impl GrpcNet {
     /// Begins HTTP/2 and a call on a new socket.
     async fn call(&self, address: &str, socket: BoxStream) -> io::Result<BoxStream> {
         socket.set_max_unacknowledged(self.settings.config.stall_timeout);
+
+        // Open an HTTP/2 channel on the socket. Its tasks end soon after `in_use` is dropped.
         let (in_use, dropped) = oneshot::channel();
         let tasks = Tasks { runtime: Arc::clone(&self.runtime), dropped: dropped.shared() };
         let endpoint = self.endpoint(address)?.executor(tasks);
@@ -71,6 +76,7 @@ impl GrpcNet {
             tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         client.ready().await.map_err(|error| connect_failure(&error))?;
 
+        // Start the bidirectional call.
         let request = (self.settings.interceptor)(Request::new(())).map_err(call::failure)?;
         let (outgoing, messages) = call::queue();
         let path = PathAndQuery::from_static(METHOD);
@@ -80,6 +86,7 @@ impl GrpcNet {
             let _ = (&client, &in_use);
             message
         });
+
         let connection = call::connection(incoming, outgoing);
         secret::connect(self.settings.secret.as_ref(), &*self.runtime, connection).await
     }
@@ -96,7 +103,8 @@ struct Tasks {
 
 impl hyper::rt::Executor<BoxFuture<'static>> for Tasks {
     fn execute(&self, task: BoxFuture<'static>) {
-        let (runtime, dropped) = (Arc::clone(&self.runtime), self.dropped.clone());
+        let runtime = Arc::clone(&self.runtime);
+        let dropped = self.dropped.clone();
         let end = dropped.then(move |_| runtime.timer(runtime.now() + LINGER));
         self.runtime.spawn(Box::pin(select(task, end).map(drop)));
     }

@@ -54,28 +54,36 @@ fn encode(data: &[u8], to: &mut impl BufMut) {
         return;
     }
     to.put_u8(FIELD);
+
+    // The length is a varint: seven bits in each byte, the lowest first.
     let mut len = data.len();
-    while len >= 0x80 {
-        to.put_u8(len as u8 | 0x80);
+    while len >= usize::from(CONTINUES) {
+        to.put_u8(len as u8 | CONTINUES);
         len >>= 7;
     }
     to.put_u8(len as u8);
+
     to.put_slice(data);
 }
 
+/// Returns the data in a message, or `None` if the message is invalid.
 fn decode(from: &mut impl Buf) -> Option<Bytes> {
     match from.try_get_u8() {
         Err(_) => return Some(Bytes::new()),
         Ok(FIELD) => {}
         Ok(_) => return None,
     }
+
     let mut len = 0;
-    // Three bytes are sufficient for the longest message.
+    // The length is a varint. Three bytes are sufficient for the longest message.
     for shift in [0, 7, 14] {
         let byte = from.try_get_u8().ok()?;
-        len |= usize::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return (len == from.remaining()).then(|| from.copy_to_bytes(len));
+        len |= usize::from(byte & !CONTINUES) << shift;
+        if byte & CONTINUES == 0 {
+            if len != from.remaining() {
+                return None;
+            }
+            return Some(from.copy_to_bytes(len));
         }
     }
     None
@@ -83,6 +91,8 @@ fn decode(from: &mut impl Buf) -> Option<Bytes> {
 
 /// The key of field 1, with a length.
 const FIELD: u8 = 0x0a;
+/// The bit in a byte of a varint that says that another byte follows.
+const CONTINUES: u8 = 0x80;
 
 #[cfg(test)]
 mod tests {

@@ -165,9 +165,12 @@ impl Grpc {
         if self.address.is_empty() || self.address.contains("://") {
             return Err(invalid("pass `host:port` of this server to `Grpc::advertise`".to_owned()));
         }
+
         let net = GrpcNet { runtime: Arc::clone(&runtime), net, settings: self.clone() };
-        // Otherwise, a mistake in the settings of TLS would only show when the servers connect.
+        // Build an endpoint now, so that invalid TLS settings fail the start, and not only the
+        // first connection.
         net.endpoint(&self.address)?;
+
         let config = self.config.clone();
         let transport = TcpTransport::bind(runtime, Arc::new(net), &self.address, config).await?;
         Ok(Bound::new(transport, &self.address))

@@ -40,18 +40,24 @@ pub(crate) async fn accept(
     mut stream: BoxStream,
 ) -> io::Result<BoxStream> {
     let Some(secret) = secret else {
-        return send(&mut stream, &[&[NO_SECRET]]).await.map(|()| stream);
+        send(&mut stream, &[&[NO_SECRET]]).await?;
+        return Ok(stream);
     };
-    let server = nonce(&*runtime);
-    send(&mut stream, &[&[HAS_SECRET], &server]).await?;
-    let (client, proof): (Nonce, Proof) = (read(&mut stream).await?, read(&mut stream).await?);
-    if secret.mac(CLIENT, server, client).verify_slice(&proof).is_err() {
-        // An invalid proof lets the client report the reason.
+
+    let server_nonce = nonce(&*runtime);
+    send(&mut stream, &[&[HAS_SECRET], &server_nonce]).await?;
+
+    let client_nonce: Nonce = read(&mut stream).await?;
+    let client_proof: Proof = read(&mut stream).await?;
+    if secret.mac(CLIENT, server_nonce, client_nonce).verify_slice(&client_proof).is_err() {
+        // Respond with an invalid proof, so that the client can report the reason.
         send(&mut stream, &[&Proof::default()]).await?;
         return Err(denied("the client does not know the secret"));
     }
-    let proof = secret.mac(SERVER, server, client).finalize().into_bytes();
-    send(&mut stream, &[&proof]).await.map(|()| stream)
+
+    let server_proof = secret.mac(SERVER, server_nonce, client_nonce).finalize().into_bytes();
+    send(&mut stream, &[&server_proof]).await?;
+    Ok(stream)
 }
 
 /// Performs the handshake of the end that has made the call.
@@ -60,21 +66,29 @@ pub(crate) async fn connect(
     runtime: &dyn Runtime,
     mut stream: BoxStream,
 ) -> io::Result<BoxStream> {
-    let secret = match (secret, read(&mut stream).await?) {
-        (None, [NO_SECRET]) => return Ok(stream),
-        (Some(secret), [HAS_SECRET]) => secret,
+    let [server_mode] = read(&mut stream).await?;
+    let secret = match (secret, server_mode) {
+        (None, NO_SECRET) => return Ok(stream),
+        (Some(secret), HAS_SECRET) => secret,
         _ => return Err(denied("only one of the two servers has a secret")),
     };
-    let (server, client) = (read(&mut stream).await?, nonce(runtime));
-    let proof = secret.mac(CLIENT, server, client).finalize().into_bytes();
-    send(&mut stream, &[&client, &proof]).await?;
-    let proof: Proof = read(&mut stream).await?;
-    let verified = secret.mac(SERVER, server, client).verify_slice(&proof);
-    verified.map(|()| stream).map_err(|_| denied("the two servers have different secrets"))
+
+    let server_nonce: Nonce = read(&mut stream).await?;
+    let client_nonce = nonce(runtime);
+    let client_proof = secret.mac(CLIENT, server_nonce, client_nonce).finalize().into_bytes();
+    send(&mut stream, &[&client_nonce, &client_proof]).await?;
+
+    let server_proof: Proof = read(&mut stream).await?;
+    if secret.mac(SERVER, server_nonce, client_nonce).verify_slice(&server_proof).is_err() {
+        return Err(denied("the two servers have different secrets"));
+    }
+    Ok(stream)
 }
 
 fn nonce(runtime: &dyn Runtime) -> Nonce {
-    (u128::from(runtime.random()) << 64 | u128::from(runtime.random())).to_le_bytes()
+    let high = u128::from(runtime.random());
+    let low = u128::from(runtime.random());
+    ((high << 64) | low).to_le_bytes()
 }
 
 async fn send(stream: &mut BoxStream, parts: &[&[u8]]) -> io::Result<()> {
@@ -84,7 +98,8 @@ async fn send(stream: &mut BoxStream, parts: &[&[u8]]) -> io::Result<()> {
 
 async fn read<const N: usize>(stream: &mut BoxStream) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    stream.read_exact(&mut bytes).await.map(|()| bytes)
+    stream.read_exact(&mut bytes).await?;
+    Ok(bytes)
 }
 
 fn denied(reason: &'static str) -> io::Error {

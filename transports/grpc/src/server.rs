@@ -53,15 +53,23 @@ impl GrpcService {
         GrpcListener { runtime, settings, calls }
     }
 
+    /// Passes a call to the transport as a new connection. Returns the messages for the caller.
     fn accept(&self, request: Request<Streaming<Bytes>>) -> Result<Responses, Status> {
-        let from = request.remote_addr().map_or_else(|| "unknown".to_owned(), |at| at.to_string());
+        let from = match request.remote_addr() {
+            Some(address) => address.to_string(),
+            None => "unknown".to_owned(),
+        };
+
         let unavailable = || Status::unavailable("the node is not running, or is overloaded");
         let mut node = self.lock();
         let Node { runtime, max_silence, calls } = node.as_mut().ok_or_else(unavailable)?;
+
         let incoming = until_silent(request.into_inner(), Arc::clone(runtime), *max_silence);
         let (outgoing, responses) = call::queue();
+        let connection = call::connection(incoming, outgoing);
+
         // The transport limits the number of open calls by ending them.
-        calls.try_send((call::connection(incoming, outgoing), from)).map_err(|_| unavailable())?;
+        calls.try_send((connection, from)).map_err(|_| unavailable())?;
         Ok(responses.map(Ok).boxed())
     }
 
@@ -100,11 +108,10 @@ where
             if request.uri().path() != METHOD {
                 return Ok(Status::unimplemented("the service has no such method").into_http());
             }
-            let server = tonic::server::Grpc::new(BytesValue);
-            Ok(server
-                .max_decoding_message_size(MAX_MESSAGE_BYTES)
-                .streaming(connect, request)
-                .await)
+
+            let mut server =
+                tonic::server::Grpc::new(BytesValue).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            Ok(server.streaming(connect, request).await)
         })
     }
 }
@@ -135,15 +142,17 @@ fn until_silent(
     let mut has_received = false;
     stream::poll_fn(move |cx| {
         if let Poll::Ready(message) = messages.poll_next_unpin(cx) {
-            // Cheaper than resetting the timer for each message.
+            // A flag is cheaper than resetting the timer for each message.
             has_received = true;
             return Poll::Ready(message);
         }
+
         loop {
             ready!(timer.as_mut().poll(cx));
-            if !std::mem::take(&mut has_received) {
+            if !has_received {
                 return Poll::Ready(Some(Err(Status::deadline_exceeded("the peer is silent"))));
             }
+            has_received = false;
             timer.as_mut().reset(runtime.now() + limit);
         }
     })

@@ -35,14 +35,16 @@ where
     let node = raft.clone();
     let server = serve(Box::pin(async move { drop(node.stopped().await) }));
     let stop = async {
-        // The call below returns the result.
+        // If the node has failed, `shutdown` below returns the reason.
         let _ = raft.clone().run_until(signal).await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
     };
+
     let served = match select(pin!(server), pin!(stop)).await {
         Either::Left((served, _)) => served,
         Either::Right(_) => Ok(()),
     };
+
     raft.clone().shutdown().await?;
     Ok(served.map_err(BoxError::from)?)
 }

@@ -1,6 +1,6 @@
 //! The gRPC status for each error of kontiki.
 
-use http::HeaderName;
+use http::{HeaderMap, HeaderName};
 use kontiki::Error;
 use kontiki::http::{OUTCOME_HEADER, error_response};
 use tonic::metadata::MetadataMap;
@@ -24,9 +24,14 @@ pub fn status(error: impl Into<Error>) -> Status {
         _ => Code::Internal,
     };
     let message = error.to_string();
+
     let outcome = error_response(error).headers_mut().remove(OUTCOME_HEADER);
-    let headers = outcome.into_iter().map(|it| (HeaderName::from_static(OUTCOME_HEADER), it));
-    Status::with_metadata(code, message, MetadataMap::from_headers(headers.collect()))
+    let mut headers = HeaderMap::new();
+    if let Some(outcome) = outcome {
+        headers.insert(HeaderName::from_static(OUTCOME_HEADER), outcome);
+    }
+
+    Status::with_metadata(code, message, MetadataMap::from_headers(headers))
 }
 
 #[cfg(test)]

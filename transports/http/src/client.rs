@@ -17,7 +17,7 @@ use kontiki::http::{Body, Client};
 use kontiki::runtime::{BoxStream, Listener, Net, Runtime, Stream};
 
 use crate::Http;
-use crate::protocol::{Id, MAX_DATA_BYTES, Part, SessionKey};
+use crate::protocol::{Id, MAX_DATA_BYTES, Part, SessionKey, random_id};
 use crate::session::MAX_OUTPUT;
 
 /// Connections that consist of HTTP requests.
@@ -30,8 +30,8 @@ pub(crate) struct HttpNet {
 impl HttpNet {
     /// Opens a session with the server at `address`, whose first request uses `stream`.
     async fn open(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
-        let random = || u128::from(self.runtime.random());
-        let nonce = (random() << 64 | random()).to_le_bytes();
+        let nonce = random_id(&*self.runtime);
+
         // Each session has its own connection, so that a slow one does not delay others. If the
         // connection is closed while it is idle, the next request opens another one.
         let client = Client::new(Arc::clone(&self.runtime), Arc::clone(&self.net));
@@ -41,9 +41,12 @@ impl HttpNet {
             address: address.into(),
             path: self.settings.path.as_str().into(),
         };
+
+        // Both ends prove that they know the secret, and derive the key of the session from it.
         let response = server.post(self.settings.secret.open(nonce)).await?;
         let id = self.settings.secret.check_opened(nonce, response)?;
         let key = self.settings.secret.session_key(nonce, id);
+
         let runtime = Arc::clone(&self.runtime);
         Ok(Box::new(ClientStream {
             session: Session { server, id, key },
@@ -68,7 +71,8 @@ impl fmt::Debug for HttpNet {
 #[async_trait]
 impl Net for HttpNet {
     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        self.open(address, self.net.dial(address).await?).await
+        let stream = self.net.dial(address).await?;
+        self.open(address, stream).await
     }
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
@@ -99,11 +103,15 @@ struct Server {
 
 impl Server {
     async fn post(&self, body: Bytes) -> io::Result<Bytes> {
-        let request = http::Request::builder().method(Method::POST).uri(&*self.path);
-        let request = request.header("content-type", "application/octet-stream");
-        // Lets `kontiki::http::Server` use its reserve, whatever the path is.
-        let request = request.header("x-kontiki-peer", "1");
-        let request = request.body(Body::from(body)).map_err(io::Error::other)?;
+        let request = http::Request::builder()
+            .method(Method::POST)
+            .uri(&*self.path)
+            .header("content-type", "application/octet-stream")
+            // Lets `kontiki::http::Server` use its reserved connections, whatever the path is.
+            .header("x-kontiki-peer", "1")
+            .body(Body::from(body))
+            .map_err(io::Error::other)?;
+
         let response = self.client.send(&self.address, request, MAX_RESPONSE_BYTES).await?;
         match response.status() {
             StatusCode::OK => Ok(response.into_body()),
@@ -153,10 +161,17 @@ impl ClientStream {
             self.wait(cx);
             return Poll::Pending;
         };
+
         self.pending = None;
-        self.waiting.take().into_iter().for_each(Waker::wake);
-        self.is_broken |= response.is_err();
-        let part = response?;
+        self.wake_waiting();
+
+        let part = match response {
+            Ok(part) => part,
+            Err(error) => {
+                self.is_broken = true;
+                return Poll::Ready(Err(error));
+            }
+        };
         self.received_all |= part.is_last;
         if !part.data.is_empty() {
             self.received = [&self.received[..], &part.data].concat().into();
@@ -165,21 +180,37 @@ impl ClientStream {
     }
 
     /// Begins a request. Its task ends early if this connection is dropped.
-    fn begin(&mut self, data: Bytes, is_last: bool) {
-        self.number += 1;
-        let part = Part { number: self.number, is_last, data };
+    fn begin(&mut self, part: Part) {
+        self.number = part.number;
+        self.sent_all |= part.is_last;
+
         let (task, response) = self.session.clone().exchange(part).remote_handle();
         self.runtime.spawn(Box::pin(task));
         self.pending = Some(response);
-        self.sent_all |= is_last;
+
         // A reader waits for the response.
-        self.waiting.take().into_iter().for_each(Waker::wake);
+        self.wake_waiting();
     }
 
     /// Wakes this task when another one has received a response, or has begun a request.
     fn wait(&mut self, cx: &Context<'_>) {
-        let waiting = self.waiting.replace(cx.waker().clone());
-        waiting.filter(|other| !other.will_wake(cx.waker())).into_iter().for_each(Waker::wake);
+        let previous = self.waiting.replace(cx.waker().clone());
+        if let Some(previous) = previous
+            && !previous.will_wake(cx.waker())
+        {
+            previous.wake();
+        }
+    }
+
+    fn wake_waiting(&mut self) {
+        if let Some(waiting) = self.waiting.take() {
+            waiting.wake();
+        }
+    }
+
+    /// Returns the content of the request that ends the data of the client.
+    fn closing_part(&self) -> Part {
+        Part { number: self.number + 1, is_last: true, data: Bytes::new() }
     }
 }
 
@@ -188,12 +219,13 @@ impl Drop for ClientStream {
         if self.sent_all || self.received_all {
             return;
         }
-        // The server would otherwise keep the session until it expires.
-        let part = Part { number: self.number + 1, is_last: true, data: Bytes::new() };
+
+        // Close the session, so that the server does not keep it until it expires.
+        let part = self.closing_part();
         let closing = self.session.clone().exchange(part);
         let limit = self.runtime.timer(self.runtime.now() + CLOSE_TIMEOUT);
         self.runtime.spawn(Box::pin(async move {
-            // If it fails, the session expires.
+            // If the request fails, the session expires.
             drop(futures::future::select(Box::pin(closing), limit).await);
         }));
     }
@@ -220,6 +252,7 @@ impl AsyncRead for ClientStream {
             }
             ready!(self.poll_response(cx))?;
         }
+
         let len = self.received.len().min(into.len());
         self.received.copy_to_slice(&mut into[..len]);
         Poll::Ready(Ok(len))
@@ -244,14 +277,17 @@ impl AsyncWrite for ClientStream {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(self.poll_response(cx))?;
+
         let mut data = BytesMut::new();
         for part in parts {
             let len = part.len().min(MAX_DATA_BYTES - data.len());
             data.extend_from_slice(&part[..len]);
         }
+
         let len = data.len();
         if len > 0 {
-            self.begin(data.freeze(), false);
+            let part = Part { number: self.number + 1, is_last: false, data: data.freeze() };
+            self.begin(part);
         }
         Poll::Ready(Ok(len))
     }
@@ -264,7 +300,8 @@ impl AsyncWrite for ClientStream {
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.sent_all && !self.is_broken {
             ready!(self.poll_response(cx))?;
-            self.begin(Bytes::new(), true);
+            let part = self.closing_part();
+            self.begin(part);
         }
         Poll::Ready(Ok(()))
     }

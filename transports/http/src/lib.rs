@@ -142,12 +142,14 @@ impl Http {
             let reason = "the secret must have at least 16 bytes";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
+
         #[cfg(feature = "tls")]
         let net = match &self.https {
             Some(ca) => kontiki::tls::https_client(net, ca)?,
             None => net,
         };
         let net = HttpNet { runtime: Arc::clone(&runtime), net, settings: self.clone() };
+
         let config = self.config.clone();
         let transport = TcpTransport::bind(runtime, Arc::new(net), &self.address, config).await?;
         Ok(Bound::new(transport, &self.address))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use hmac::{Hmac, Mac as _};
+use kontiki::runtime::Runtime;
 use sha2::Sha256;
 
 pub(crate) type Id = [u8; 16];
@@ -51,7 +52,7 @@ impl Secret {
     }
 
     pub(crate) fn is_too_short(&self) -> bool {
-        self.0.len() < 16
+        self.0.len() < MIN_SECRET_BYTES
     }
 
     /// Returns the request that opens a session.
@@ -72,8 +73,9 @@ impl Secret {
 
     /// Returns the session that the server has opened.
     pub(crate) fn check_opened(&self, nonce: Id, mut response: Bytes) -> io::Result<Id> {
-        let read = (take::<16>(&mut response), take::<32>(&mut response));
-        let (Some(session), Some(proof)) = read else { return Err(invalid()) };
+        let session: Id = take(&mut response).ok_or_else(invalid)?;
+        let proof: Proof = take(&mut response).ok_or_else(invalid)?;
+
         let hash = self.hash(b"opened", &[&nonce, &session]);
         hash.verify_slice(&proof).map_err(|_| invalid())?;
         Ok(session)
@@ -88,7 +90,9 @@ impl Secret {
         let mut hash = Hmac::<Sha256>::new_from_slice(&self.0).expect("a key may have any length");
         hash.update(b"kontiki http ");
         hash.update(purpose);
-        parts.iter().for_each(|part| hash.update(*part));
+        for part in parts {
+            hash.update(*part);
+        }
         hash
     }
 }
@@ -149,7 +153,8 @@ impl Request {
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         match bytes.try_get_u8().ok()? {
             OPEN => {
-                let (nonce, proof) = (take(&mut bytes)?, take(&mut bytes)?);
+                let nonce = take(&mut bytes)?;
+                let proof = take(&mut bytes)?;
                 bytes.is_empty().then_some(Self::Open { nonce, proof })
             }
             SEND => {
@@ -160,6 +165,13 @@ impl Request {
             _ => None,
         }
     }
+}
+
+/// Returns a new nonce or session id.
+pub(crate) fn random_id(runtime: &dyn Runtime) -> Id {
+    let high = u128::from(runtime.random());
+    let low = u128::from(runtime.random());
+    ((high << 64) | low).to_le_bytes()
 }
 
 fn read_part(bytes: &mut Bytes) -> Option<(Part, Proof)> {
@@ -184,6 +196,7 @@ fn invalid() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
+const MIN_SECRET_BYTES: usize = 16;
 const OPEN: u8 = 0;
 const SEND: u8 = 1;
 const REQUEST_HEAD_LEN: usize = 1 + 16 + 8 + 1 + 32;

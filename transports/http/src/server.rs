@@ -12,7 +12,7 @@ use http::{HeaderValue, Method, StatusCode};
 use kontiki::http::{Body, ClientAddress, Handler};
 use kontiki::runtime::{BoxStream, FailedStream, Listener, Runtime};
 
-use crate::protocol::{Id, MAX_BODY_BYTES, Request, Secret, SessionKey, Side};
+use crate::protocol::{Id, MAX_BODY_BYTES, Request, Secret, SessionKey, Side, random_id};
 use crate::session::{ServerStream, Session};
 
 /// The open sessions of other servers.
@@ -52,6 +52,8 @@ impl Sessions {
         HttpListener { sessions, address }
     }
 
+    /// Authenticates and handles a request, which either opens a session or carries its data.
+    /// Returns the body of the response.
     async fn respond(
         self: &Arc<Self>,
         from: &str,
@@ -60,8 +62,10 @@ impl Sessions {
         if request.method() != Method::POST {
             return Err((StatusCode::METHOD_NOT_ALLOWED, "use POST"));
         }
+
         let body = request.into_body().collect(MAX_BODY_BYTES).await;
         let body = body.map_err(|_| (StatusCode::BAD_REQUEST, "the request is incomplete"))?;
+
         let invalid = (StatusCode::BAD_REQUEST, "this is no message of a server");
         match Request::decode(body).ok_or(invalid)? {
             Request::Open { nonce, proof } => {
@@ -71,13 +75,14 @@ impl Sessions {
                 }
                 self.open(from, nonce)
             }
-            Request::Send { session, part, proof } => {
-                let found = self.lock().open.get(&session).cloned();
-                let (key, session) = found.ok_or((StatusCode::GONE, "the session has ended"))?;
+            Request::Send { session: id, part, proof } => {
+                let entry = self.lock().open.get(&id).cloned();
+                let (key, session) = entry.ok_or((StatusCode::GONE, "the session has ended"))?;
                 if !key.is_valid(Side::Client, &part, proof) {
                     self.reject(from, "the request of a session is forged");
                     return Err((StatusCode::FORBIDDEN, "wrong secret"));
                 }
+
                 let Some(response) = session.exchange(part).await else {
                     self.reject(from, "the request of a session was repeated");
                     return Err((StatusCode::CONFLICT, "the request was repeated"));
@@ -87,23 +92,27 @@ impl Sessions {
         }
     }
 
+    /// Opens a session, and passes it to the transport as a new connection.
     fn open(self: &Arc<Self>, from: &str, nonce: Id) -> Result<Bytes, Failure> {
         let mut state = self.lock();
         let busy = (StatusCode::SERVICE_UNAVAILABLE, "the server is not ready");
         let State { open, accepting } = &mut *state;
         let Accepting { runtime, accepted, .. } = accepting.as_mut().ok_or(busy)?;
-        let id = (u128::from(runtime.random()) << 64 | u128::from(runtime.random())).to_le_bytes();
+
+        let id = random_id(&**runtime);
         let session = Arc::<Session>::default();
         let sessions = Arc::clone(self);
         let stream = ServerStream::new(Arc::clone(&session), Arc::clone(runtime), move || {
             sessions.lock().open.remove(&id);
         });
         open.insert(id, (self.secret.session_key(nonce, id), session));
+
         // The transport limits the number of sessions by closing them.
         let sent = accepted.try_send((Box::new(stream), from.to_owned()));
-        // An error contains the stream, which needs the lock when it is dropped.
+        // Unlock first: an error contains the stream, which needs the lock when it is dropped.
         drop(state);
         sent.map_err(|_| busy)?;
+
         Ok(self.secret.opened(nonce, id))
     }
 
@@ -112,7 +121,7 @@ impl Sessions {
         let mut state = self.lock();
         let Some(Accepting { rejected, .. }) = &mut state.accepting else { return };
         let failed = FailedStream::new(&io::Error::new(io::ErrorKind::PermissionDenied, reason));
-        // If there are too many, some are not counted.
+        // If the queue is full, this rejection is not counted.
         let _ = rejected.try_send((Box::new(failed), from.to_owned()));
     }
 
@@ -128,12 +137,16 @@ pub(crate) struct Peers(pub(crate) Arc<Sessions>);
 #[async_trait]
 impl Handler for Peers {
     async fn handle(&self, request: http::Request<Body>) -> http::Response<Body> {
-        let from = request.extensions().get::<ClientAddress>();
-        let from = from.map_or_else(|| "unknown".to_owned(), |ClientAddress(from)| from.clone());
+        let from = match request.extensions().get() {
+            Some(ClientAddress(address)) => address.clone(),
+            None => "unknown".to_owned(),
+        };
+
         let (status, body) = match self.0.respond(&from, request).await {
             Ok(body) => (StatusCode::OK, body.into()),
             Err((status, reason)) => (status, Body::from(reason)),
         };
+
         let mut response = http::Response::new(body);
         *response.status_mut() = status;
         if status.is_success() {

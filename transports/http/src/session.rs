@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
@@ -40,7 +40,8 @@ struct State {
 impl State {
     fn abort(&mut self) {
         self.is_aborted = true;
-        [self.reader.take(), self.writer.take()].into_iter().flatten().for_each(Waker::wake);
+        wake(self.reader.take());
+        wake(self.writer.take());
     }
 }
 
@@ -49,43 +50,60 @@ impl Session {
     /// and returns the data for the response. Returns `None` if the request has a wrong number.
     pub(crate) async fn exchange(&self, part: Part) -> Option<Part> {
         let number = part.number;
-        {
-            let mut state = self.lock();
-            if number <= state.number {
-                return None;
-            }
-            if number != state.number + 1 {
-                // A request was lost.
-                state.abort();
-                return None;
-            }
-            state.number = number;
-            (state.input, state.input_ended) = (part.data, part.is_last);
-            state.is_waiting = false;
-            // A proxy may still hold an earlier request that the client has dropped.
-            let wakers = [state.reader.take(), state.request.take()];
-            wakers.into_iter().flatten().for_each(Waker::wake);
+        let is_accepted = self.accept_request(part);
+        if !is_accepted {
+            return None;
         }
+
         // If the client closes the connection, the HTTP server drops this future.
         let mut guard = AbortGuard(Some(self));
-        let response = poll_fn(|cx| {
-            let mut state = self.lock();
-            let was_read = state.input.is_empty() && state.is_waiting;
-            let is_outdated = state.number != number;
-            let must_respond =
-                was_read || is_outdated || state.output_ended || state.output.len() >= MAX_OUTPUT;
-            if !must_respond {
-                state.request = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            state.writer.take().into_iter().for_each(Waker::wake);
-            let data =
-                if is_outdated { Bytes::new() } else { std::mem::take(&mut state.output).into() };
-            Poll::Ready(Part { number, is_last: state.output_ended, data })
-        });
-        let response = response.await;
-        guard.0 = None;
+        let response = poll_fn(|cx| self.poll_response(cx, number)).await;
+        guard.disarm();
         Some(response)
+    }
+
+    /// Makes the data of a request the input of the transport. Returns `false` if the request is
+    /// not the next one of the session.
+    fn accept_request(&self, part: Part) -> bool {
+        let mut state = self.lock();
+        if part.number <= state.number {
+            return false;
+        }
+        if part.number != state.number + 1 {
+            // A request was lost.
+            state.abort();
+            return false;
+        }
+
+        state.number = part.number;
+        state.input = part.data;
+        state.input_ended = part.is_last;
+        state.is_waiting = false;
+
+        wake(state.reader.take());
+        // A proxy may still hold an earlier request that the client has dropped.
+        wake(state.request.take());
+        true
+    }
+
+    /// Waits until the response to the request with this number is due, and takes its data.
+    fn poll_response(&self, cx: &Context<'_>, number: u64) -> Poll<Part> {
+        let mut state = self.lock();
+        let was_read = state.input.is_empty() && state.is_waiting;
+        let is_outdated = state.number != number;
+        let is_output_full = state.output.len() >= MAX_OUTPUT;
+        let must_respond = was_read || is_outdated || state.output_ended || is_output_full;
+        if !must_respond {
+            state.request = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+
+        wake(state.writer.take());
+
+        // An outdated request leaves the output for the response to the newer one.
+        let data =
+            if is_outdated { Bytes::new() } else { std::mem::take(&mut state.output).into() };
+        Poll::Ready(Part { number, is_last: state.output_ended, data })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -96,6 +114,12 @@ impl Session {
 
 /// Aborts the session if its request is dropped before the response.
 struct AbortGuard<'a>(Option<&'a Session>);
+
+impl AbortGuard<'_> {
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for AbortGuard<'_> {
     fn drop(&mut self) {
@@ -132,8 +156,11 @@ impl Drop for ServerStream {
         state.output_ended = true;
         let request = state.request.take();
         drop(state);
-        request.into_iter().for_each(Waker::wake);
-        self.on_drop.take().into_iter().for_each(|on_drop| on_drop());
+        wake(request);
+
+        if let Some(on_drop) = self.on_drop.take() {
+            on_drop();
+        }
     }
 }
 
@@ -150,6 +177,7 @@ impl AsyncRead for ServerStream {
         if state.is_aborted {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         if !state.input.is_empty() {
             let len = state.input.len().min(into.len());
             state.input.copy_to_slice(&mut into[..len]);
@@ -158,14 +186,20 @@ impl AsyncRead for ServerStream {
         if state.input_ended {
             return Poll::Ready(Ok(0));
         }
-        if !std::mem::replace(&mut state.is_waiting, true) {
+
+        // All input has been read. Let the current request respond, and wait for the next one until
+        // the session expires.
+        if !state.is_waiting {
+            state.is_waiting = true;
             expiry.as_mut().reset(runtime.now() + SESSION_TIMEOUT);
         }
         state.reader = Some(cx.waker().clone());
         let request = state.request.take();
         drop(state);
-        request.into_iter().for_each(Waker::wake);
-        expiry.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        wake(request);
+
+        ready!(expiry.as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -179,13 +213,16 @@ impl AsyncWrite for ServerStream {
         if state.is_aborted || state.output_ended {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
+
         let len = bytes.len().min(MAX_OUTPUT - state.output.len());
         state.output.extend_from_slice(&bytes[..len]);
         if len > 0 || bytes.is_empty() {
             return Poll::Ready(Ok(len));
         }
+
+        // The output is full. Wait until a response has taken it.
         state.writer = Some(cx.waker().clone());
-        state.request.take().into_iter().for_each(Waker::wake);
+        wake(state.request.take());
         Poll::Pending
     }
 
@@ -197,8 +234,15 @@ impl AsyncWrite for ServerStream {
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.session.lock();
         state.output_ended = true;
-        state.request.take().into_iter().for_each(Waker::wake);
+        wake(state.request.take());
         Poll::Ready(Ok(()))
+    }
+}
+
+/// Wakes a task, if one is waiting.
+fn wake(waker: Option<Waker>) {
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 

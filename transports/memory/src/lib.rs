@@ -153,6 +153,17 @@ impl Network {
         self.lock().counters
     }
 
+    /// Queues a message that was already counted as delivered. If the queue is full, counts the
+    /// message as lost instead.
+    fn deliver_later(&self, delay: Duration, inbox: Arc<dyn Inbox>, message: Message) {
+        let is_queued = self.shared.queue.push(delay, inbox, message);
+        if !is_queued {
+            let counters = &mut self.lock().counters;
+            counters.delivered -= 1;
+            counters.lost += 1;
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         // The code under the lock does not panic halfway through a change, so the data stays valid.
         self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -168,28 +179,37 @@ impl fmt::Debug for Network {
 /// The destination of a message.
 struct Route {
     inbox: Arc<dyn Inbox>,
-    /// Set if the cluster has removed the sender: its inbox, the receiver, and the removal.
-    removed: Option<(Arc<dyn Inbox>, NodeId, Removed)>,
+    /// Set if the cluster has removed the sender.
+    removal: Option<Removal>,
+}
+
+/// Tells the sender of a message that the cluster has removed it.
+struct Removal {
+    sender: Arc<dyn Inbox>,
+    /// The receiver of the message, which knows of the removal.
+    reported_by: NodeId,
+    removed: Removed,
 }
 
 impl Route {
     /// Informs the sender if it was removed, and returns the destination. Must be called after the
     /// lock of the network was released.
     fn report_removal(self) -> Arc<dyn Inbox> {
-        if let Some((sender, by, removed)) = self.removed {
-            sender.removed(by, removed);
+        if let Some(Removal { sender, reported_by, removed }) = self.removal {
+            sender.removed(reported_by, removed);
         }
         self.inbox
     }
 }
 
 impl State {
+    /// Finds the inbox for a message from the address `from`. Returns the reason if the message
+    /// cannot be delivered.
     fn route(&self, from: &str, peer: &Peer, message: &Message) -> Result<Route, String> {
-        let cut =
-            !self.cuts.is_empty() && self.cuts.contains(&(from.to_owned(), peer.address.clone()));
-        if cut || self.isolated.contains(from) || self.isolated.contains(&peer.address) {
+        if self.is_partitioned(from, &peer.address) {
             return Err(format!("{from} cannot reach {} because of a partition", peer.address));
         }
+
         let key = (peer.address.clone(), message.group());
         let Some(inbox) = self.inboxes.get(&key) else {
             return Err(format!("there is no server at {}", peer.address));
@@ -198,17 +218,34 @@ impl State {
         if peer.id.is_some_and(|id| id != node) {
             return Err(format!("the server at {} is {node}", peer.address));
         }
+
         let removed = match inbox.accepts(message.cluster(), message.from()) {
             Admission::Accepted => None,
             Admission::Rejected => return Err(format!("{node} belongs to another cluster")),
-            // As on a real network, a receiver without an id could be an unknown host.
-            Admission::Removed(removed) => peer.id.map(|by| (by, removed)),
+            Admission::Removed(removed) => Some(removed),
         };
-        let sender = self.inboxes.get(&(from.to_owned(), message.group()));
-        // The message may come from an earlier server at this address.
-        let sender = sender.filter(|inbox| inbox.local().node == message.from());
-        let removed = removed.and_then(|(by, removed)| Some((Arc::clone(sender?), by, removed)));
-        Ok(Route { inbox: Arc::clone(inbox), removed })
+
+        // The message may come from an earlier server at this address, whose removal does not
+        // concern the current one.
+        let sender = self
+            .inboxes
+            .get(&(from.to_owned(), message.group()))
+            .filter(|sender| sender.local().node == message.from());
+
+        // Only a receiver that was addressed by its id may report a removal. As on a real network,
+        // any other receiver could be an unknown host.
+        let removal = match (removed, sender, peer.id) {
+            (Some(removed), Some(sender), Some(reported_by)) => {
+                Some(Removal { sender: Arc::clone(sender), reported_by, removed })
+            }
+            _ => None,
+        };
+        Ok(Route { inbox: Arc::clone(inbox), removal })
+    }
+
+    fn is_partitioned(&self, from: &str, to: &str) -> bool {
+        let is_cut = !self.cuts.is_empty() && self.cuts.contains(&(from.to_owned(), to.to_owned()));
+        is_cut || self.isolated.contains(from) || self.isolated.contains(to)
     }
 
     fn occurs(&mut self, probability: f64) -> bool {
@@ -218,7 +255,10 @@ impl State {
     fn delay(&mut self) -> Duration {
         let Range { start, end } = self.faults.delay.clone();
         let spread = end.saturating_sub(start);
-        start + spread.mul_f64(if spread.is_zero() { 0.0 } else { self.rng.f64() })
+        if spread.is_zero() {
+            return start;
+        }
+        start + spread.mul_f64(self.rng.f64())
     }
 }
 
@@ -249,32 +289,31 @@ impl Transport for MemoryTransport {
                 return Err(TransportError::Unreachable { reason });
             }
         };
+
+        // Draw the faults of this message: loss, duplication and delay.
         let loss = state.faults.loss;
         if state.occurs(loss) {
             state.counters.lost += 1;
             return Ok(());
         }
         let duplication = state.faults.duplication;
-        let copies = 1 + u64::from(state.occurs(duplication));
-        let delays: Vec<_> = (1..copies).map(|_| state.delay()).collect();
+        let is_duplicated = state.occurs(duplication);
+        let duplicate_delay = if is_duplicated { Some(state.delay()) } else { None };
         let delay = state.delay();
-        state.counters.delivered += copies;
+        state.counters.delivered += if is_duplicated { 2 } else { 1 };
         let encoded = state.encoded;
         drop(state);
+
+        // Deliver the message without the lock of the network.
         let inbox = route.report_removal();
         let message = if encoded { encode_and_decode(message) } else { message };
-        let queue = &self.network.shared.queue;
-        let push = |delay| queue.push(delay, Arc::clone(&inbox), message.clone());
-        let mut lost = delays.into_iter().filter(|delay| !push(*delay)).count();
+        if let Some(duplicate_delay) = duplicate_delay {
+            self.network.deliver_later(duplicate_delay, Arc::clone(&inbox), message.clone());
+        }
         if delay.is_zero() {
             inbox.deliver(message);
         } else {
-            lost += usize::from(!queue.push(delay, inbox, message));
-        }
-        if lost > 0 {
-            let counters = &mut self.network.lock().counters;
-            counters.delivered -= lost as u64;
-            counters.lost += lost as u64;
+            self.network.deliver_later(delay, inbox, message);
         }
         Ok(())
     }
@@ -289,18 +328,25 @@ impl Transport for MemoryTransport {
             let mut state = self.network.lock();
             let route = state.route(&self.address, peer, &head);
             let route = route.map_err(|reason| TransportError::Unreachable { reason })?;
+
             let loss = state.faults.loss;
             if state.occurs(loss) {
                 state.counters.lost += 1;
                 return Err(unreachable("the stream was lost"));
             }
+
+            // Register the stream, so that detaching either end aborts it.
             let ends = [&self.address, &peer.address].map(|name| (name.clone(), head.group()));
             let (handle, registration) = AbortHandle::new_pair();
             let (number, ended) = state.streams.begin(ends, handle);
             let running_stream =
                 RunningStream { network: self.network.clone(), number, _ended: ended };
-            (route, state.delay(), running_stream, registration)
+
+            let delay = state.delay();
+            (route, delay, running_stream, registration)
         };
+
+        // The receiver reads the body within this task, after the delay of the network.
         let inbox = route.report_removal();
         let runtime = Arc::clone(&self.network.shared.runtime);
         let receiving = async move {
@@ -310,6 +356,7 @@ impl Transport for MemoryTransport {
             inbox.receive_stream(encode_and_decode(head), body).await
         };
         let received = Abortable::new(receiving, registration).await;
+
         // Drop `running_stream` last: the stream counts as ended only after its data was dropped.
         drop(running_stream);
         match received {
@@ -322,8 +369,11 @@ impl Transport for MemoryTransport {
         let address = (self.address.clone(), group);
         let (removed, streams) = {
             let mut state = self.network.lock();
-            (state.inboxes.remove(&address), state.streams.abort(&address))
+            let removed = state.inboxes.remove(&address);
+            let streams = state.streams.abort(&address);
+            (removed, streams)
         };
+
         if let Some(inbox) = removed {
             self.network.shared.queue.remove_inbox(&inbox);
         }

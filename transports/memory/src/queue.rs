@@ -26,6 +26,7 @@ struct State {
 impl Queue {
     pub(crate) fn start(runtime: &Arc<dyn Runtime>) -> Arc<Self> {
         let queue = Arc::new(Self { runtime: Arc::clone(runtime), state: Mutex::default() });
+
         let weak = Arc::downgrade(&queue);
         let mut timer = runtime.timer(runtime.now());
         runtime.spawn(Box::pin(poll_fn(move |cx| {
@@ -48,11 +49,13 @@ impl Queue {
         if state.pending.len() >= MAX_PENDING_MESSAGES {
             return false;
         }
+
         state.count += 1;
         let key = (self.runtime.now() + delay, state.count);
         state.pending.insert(key, (inbox, message));
         let waker = state.waker.take();
         drop(state);
+
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -62,14 +65,13 @@ impl Queue {
     /// Drops all pending messages to `inbox`.
     pub(crate) fn remove_inbox(&self, inbox: &Arc<dyn Inbox>) {
         let mut state = self.lock();
-        let is_removed =
-            |other: &Arc<dyn Inbox>| std::ptr::addr_eq(Arc::as_ptr(other), Arc::as_ptr(inbox));
-        let all = std::mem::take(&mut state.pending).into_iter();
+        let pending = std::mem::take(&mut state.pending);
         let (removed, remaining): (BTreeMap<_, _>, _) =
-            all.partition(|(_, (other, _))| is_removed(other));
+            pending.into_iter().partition(|(_, (receiver, _))| Arc::ptr_eq(receiver, inbox));
         state.pending = remaining;
         drop(state);
-        // Drop them after releasing the lock: they may hold the last reference to the inbox.
+
+        // Drop the messages after unlocking: they may hold the last reference to the inbox.
         drop(removed);
     }
 
@@ -77,8 +79,13 @@ impl Queue {
         let now = self.runtime.now();
         loop {
             let mut state = self.lock();
-            let due = state.pending.first_entry().filter(|entry| entry.key().0 <= now);
-            let Some((inbox, message)) = due.map(|entry| entry.remove()) else { return };
+            let Some(first) = state.pending.first_entry() else { return };
+            let (arrival, _) = *first.key();
+            if arrival > now {
+                return;
+            }
+
+            let (inbox, message) = first.remove();
             drop(state);
             inbox.deliver(message);
         }
@@ -89,7 +96,7 @@ impl Queue {
     fn next(&self, waker: &Waker) -> Option<Instant> {
         let mut state = self.lock();
         state.waker = Some(waker.clone());
-        state.pending.first_key_value().map(|((at, _), _)| *at)
+        state.pending.first_key_value().map(|((arrival, _), _)| *arrival)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -11,7 +11,7 @@ use crate::{GroupAddress, Network};
 /// The running streams, by number.
 #[derive(Default)]
 pub(crate) struct Streams {
-    all: BTreeMap<u64, Stream>,
+    running: BTreeMap<u64, Stream>,
     count: u64,
 }
 
@@ -33,19 +33,21 @@ impl Streams {
     ) -> (u64, oneshot::Sender<()>) {
         let (sender, receiver) = oneshot::channel();
         self.count += 1;
-        self.all.insert(self.count, Stream { ends, handle, ended: receiver.shared() });
+        self.running.insert(self.count, Stream { ends, handle, ended: receiver.shared() });
         (self.count, sender)
     }
 
     /// Aborts all streams that begin or end at an address. Returns futures that complete when they
     /// have ended.
     pub(crate) fn abort(&self, address: &GroupAddress) -> Vec<Ended> {
-        let streams = self.all.values().filter(|stream| stream.ends.contains(address));
-        let abort = |stream: &Stream| {
-            stream.handle.abort();
-            stream.ended.clone()
-        };
-        streams.map(abort).collect()
+        let mut aborted = Vec::new();
+        for stream in self.running.values() {
+            if stream.ends.contains(address) {
+                stream.handle.abort();
+                aborted.push(stream.ended.clone());
+            }
+        }
+        aborted
     }
 }
 
@@ -58,6 +60,6 @@ pub(crate) struct RunningStream {
 
 impl Drop for RunningStream {
     fn drop(&mut self) {
-        self.network.lock().streams.all.remove(&self.number);
+        self.network.lock().streams.running.remove(&self.number);
     }
 }

@@ -42,15 +42,19 @@ struct State {
 }
 
 impl State {
+    /// Moves the messages that are next in order to the input, and enforces the limits.
     fn take_in_order(&mut self, window_bytes: u64) {
         while let Some(next) = self.early.remove(&self.expected) {
             self.expected += 1;
             self.received += next.len() as u64;
             self.input.push_back(next);
         }
-        // A message was probably lost, or the peer ignores the limit.
-        let unread = self.received - self.consumed;
-        self.failed |= self.early.len() > MAX_EARLY || unread > window_bytes;
+
+        let is_message_lost = self.early.len() > MAX_EARLY;
+        let is_window_exceeded = self.received - self.consumed > window_bytes;
+        if is_message_lost || is_window_exceeded {
+            self.failed = true;
+        }
     }
 }
 
@@ -71,9 +75,12 @@ impl Connection {
             // The other end does not know this connection.
             Kind::Reset => state.failed = true,
         }
+
         let wakers = [state.reader.take(), state.writer.take()];
         drop(state);
-        wakers.into_iter().flatten().for_each(Waker::wake);
+        for waker in wakers.into_iter().flatten() {
+            waker.wake();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -111,11 +118,13 @@ impl MessageStream {
         if self.key.is_dialer {
             return Poll::Pending;
         }
+
         let shared = &self.shared;
         let silence = self
             .silence
             .get_or_insert_with(|| shared.runtime.timer(shared.runtime.now() + shared.max_silence));
-        silence.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        ready!(silence.as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
     fn begin_close(&mut self) {
@@ -127,6 +136,8 @@ impl MessageStream {
 impl Drop for MessageStream {
     fn drop(&mut self) {
         self.shared.remove(self.key);
+
+        // Finish the last write and close the connection in the background.
         let pending = self.sending.take();
         if !self.closed {
             self.begin_close();
@@ -151,11 +162,14 @@ impl AsyncRead for MessageStream {
     ) -> Poll<io::Result<usize>> {
         let connection = Arc::clone(&self.connection);
         let mut state = connection.lock();
+
+        // A failure or the end is reported only after all input has been read.
         let Some(first) = state.input.front_mut() else {
             if state.failed {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
-            if state.end == Some(state.expected) {
+            let has_received_all = state.end == Some(state.expected);
+            if has_received_all {
                 return Poll::Ready(Ok(0));
             }
             state.reader = Some(cx.waker().clone());
@@ -163,19 +177,22 @@ impl AsyncRead for MessageStream {
             return self.poll_silence(cx);
         };
         self.silence = None;
+
         let len = first.len().min(into.len());
         first.copy_to_slice(&mut into[..len]);
         if first.is_empty() {
             state.input.pop_front();
         }
         state.consumed += len as u64;
+
+        // Flow control: after each quarter of the window, tell the peer that it may send more.
         if state.consumed - state.credited >= self.shared.window_bytes / 4 {
             state.credited = state.consumed;
             let crediting =
                 self.shared.send(&self.peer, self.key, Kind::Credit, state.consumed, None);
             drop(state);
             self.shared.runtime.spawn(Box::pin(async move {
-                // Without it, the other end stalls, and the connection is opened again.
+                // If a lost credit stalls the other end, the connection is opened again.
                 let _ = crediting.await;
             }));
         }
@@ -197,22 +214,30 @@ impl AsyncWrite for MessageStream {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // Only one message is sent at a time.
         ready!(self.poll_sent(cx))?;
         let mut state = self.connection.lock();
         if state.failed || self.closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
+
+        // Take as much as the flow-control window and the size of a message allow.
         let unread = state.sent - state.read_by_peer;
         let credit = usize::try_from(self.shared.window_bytes.saturating_sub(unread));
         let limit = credit.unwrap_or(usize::MAX).min(self.shared.max_data);
         let mut data = Vec::new();
         for part in parts {
-            data.extend_from_slice(&part[..part.len().min(limit - data.len())]);
+            let len = part.len().min(limit - data.len());
+            data.extend_from_slice(&part[..len]);
         }
+
+        // If the window is full, wait for a credit from the peer.
         if data.is_empty() && parts.iter().any(|part| !part.is_empty()) {
             state.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
+
+        // Begin the message. The next write or flush drives it to completion.
         let len = data.len();
         state.sent += len as u64;
         drop(state);

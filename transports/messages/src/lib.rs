@@ -35,8 +35,7 @@ use self::net::MessageNet;
 ///   again, so frequent losses make large snapshots impossible.
 /// - Messages may be duplicated, and each may be overtaken by up to four others.
 /// - Both methods are called concurrently. A message that waits in `send` delays only other
-/// messages
-///   of the same connection.
+///   messages of the same connection.
 /// - The carrier must not damage messages or send them to others. **Every sender that it accepts is
 ///   trusted**, so protect it, for example with the accounts of the broker.
 #[async_trait]
@@ -63,9 +62,13 @@ impl Messages {
     /// `address` is the address of this server for its carrier, for example a topic.
     #[must_use]
     pub fn new(carrier: impl Carrier, address: impl Into<String>) -> Self {
-        let (carrier, config) = (Arc::new(carrier), TcpConfig::default());
-        let (max_bytes, window_bytes) = (60_000, 256 << 10);
-        Self { carrier, address: address.into(), max_bytes, window_bytes, config }
+        Self {
+            carrier: Arc::new(carrier),
+            address: address.into(),
+            max_bytes: 60_000,
+            window_bytes: 256 << 10,
+            config: TcpConfig::default(),
+        }
     }
 
     /// Sets the maximum length of a message in bytes. Defaults to 60,000, which fits in a datagram.
@@ -105,8 +108,10 @@ impl Bind for Messages {
         runtime: Arc<dyn Runtime>,
         _: Arc<dyn Net>,
     ) -> Result<Bound, BindError> {
-        let (address, config) = (self.address.clone(), self.config.clone());
+        let address = self.address.clone();
+        let config = self.config.clone();
         let net = MessageNet::new(Arc::clone(&runtime), *self);
+
         let bound = TcpTransport::bind(runtime, Arc::new(net), &address, config).await;
         match bound {
             Ok(transport) => Ok(Bound::new(transport, address)),

@@ -37,9 +37,11 @@ pub(crate) struct Shared {
 impl MessageNet {
     pub(crate) fn new(runtime: Arc<dyn Runtime>, settings: Messages) -> Self {
         let Messages { carrier, address, max_bytes, window_bytes, config, .. } = settings;
+
         // The end that has opened a connection closes it earlier, if both have the same settings.
         let longest = config.idle_timeout.max(config.stall_timeout).min(LONGEST);
         let max_silence = longest + MARGIN;
+
         let max_data = max_bytes.saturating_sub(HEAD_LEN + address.len()).max(1);
         let connections = Mutex::default();
         let window_bytes = window_bytes as u64;
@@ -58,8 +60,10 @@ impl fmt::Debug for MessageNet {
 #[async_trait]
 impl Net for MessageNet {
     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        let random = || u128::from(self.shared.runtime.random());
-        let key = Key { connection: random() << 64 | random(), is_dialer: true };
+        let high = u128::from(self.shared.runtime.random());
+        let low = u128::from(self.shared.runtime.random());
+        let key = Key { connection: (high << 64) | low, is_dialer: true };
+
         let stream = self.shared.stream(key, address.into());
         self.shared.send(address, key, Kind::Open, 0, None).await?;
         Ok(Box::new(stream))
@@ -69,6 +73,7 @@ impl Net for MessageNet {
         let (accepted, connections) = mpsc::channel(MAX_ACCEPTED);
         let (task, receiving) = receive(Arc::clone(&self.shared), accepted).remote_handle();
         self.shared.runtime.spawn(Box::pin(task));
+
         let address = self.shared.address.clone();
         Ok(Box::new(MessageListener { connections, address, _receiving: receiving }))
     }
@@ -97,47 +102,56 @@ impl Listener for MessageListener {
 /// Passes each received message to its connection.
 async fn receive(shared: Arc<Shared>, mut accepted: mpsc::Sender<Accepted>) {
     loop {
-        let packet = match shared.carrier.receive().await {
-            Ok(message) => Packet::decode(message),
+        let message = match shared.carrier.receive().await {
+            Ok(message) => message,
             Err(error) => {
                 tracing::debug!(%error, "receiving a message failed");
                 shared.runtime.timer(shared.runtime.now() + PAUSE).await;
                 continue;
             }
         };
-        let Some(packet) = packet else {
-            tracing::debug!("received a message that is not from a server");
-            continue;
-        };
-        let key = packet.key.other_end();
-        if packet.kind == Kind::Open && !key.is_dialer && !shared.lock().contains_key(&key) {
-            let stream = shared.stream(key, packet.from.as_str().into());
-            // If the transport is busy, the connection ends immediately.
-            let _ = accepted.try_send((Box::new(stream), packet.from));
-            continue;
+
+        match Packet::decode(message) {
+            Some(packet) => dispatch(&shared, packet, &mut accepted),
+            None => tracing::debug!("received a message that is not from a server"),
         }
-        let connection = shared.lock().get(&key).cloned();
-        match connection {
-            Some(connection) => connection.handle(packet, shared.window_bytes),
-            None if packet.kind == Kind::Data => {
-                let resetting = shared.send(&packet.from, key, Kind::Reset, 0, None);
-                shared.runtime.spawn(Box::pin(async move {
-                    // The other end tries again with its next data.
-                    let _ = resetting.await;
-                }));
-            }
-            None => {}
+    }
+}
+
+/// Accepts the connection that a packet opens, or passes the packet to an existing connection.
+fn dispatch(shared: &Arc<Shared>, packet: Packet, accepted: &mut mpsc::Sender<Accepted>) {
+    let key = packet.key.other_end();
+
+    let opens_connection = packet.kind == Kind::Open && !key.is_dialer;
+    if opens_connection && !shared.lock().contains_key(&key) {
+        let stream = shared.stream(key, packet.from.as_str().into());
+        // If the transport is busy, the connection ends immediately.
+        let _ = accepted.try_send((Box::new(stream), packet.from));
+        return;
+    }
+
+    let connection = shared.lock().get(&key).cloned();
+    match connection {
+        Some(connection) => connection.handle(packet, shared.window_bytes),
+        None if packet.kind == Kind::Data => {
+            let resetting = shared.send(&packet.from, key, Kind::Reset, 0, None);
+            shared.runtime.spawn(Box::pin(async move {
+                // If the reset is lost, the next data of the peer causes another one.
+                let _ = resetting.await;
+            }));
         }
+        None => {}
     }
 }
 
 impl Shared {
     /// Creates one end of a connection.
     fn stream(self: &Arc<Self>, key: Key, peer: Arc<str>) -> MessageStream {
-        let (shared, connection) = (Arc::clone(self), Arc::<Connection>::default());
+        let connection = Arc::<Connection>::default();
         self.lock().insert(key, Arc::clone(&connection));
+
         MessageStream {
-            shared,
+            shared: Arc::clone(self),
             connection,
             key,
             peer,
@@ -161,7 +175,8 @@ impl Shared {
         number: u64,
         data: Option<Bytes>,
     ) -> BoxFuture<'static, io::Result<()>> {
-        let (carrier, to) = (Arc::clone(&self.carrier), to.to_owned());
+        let carrier = Arc::clone(&self.carrier);
+        let to = to.to_owned();
         let from = self.address.clone();
         let packet = Packet { kind, key, number, from, data: data.unwrap_or_default() };
         Box::pin(async move { carrier.send(&to, packet.encode()).await })

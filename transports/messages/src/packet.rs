@@ -52,6 +52,7 @@ impl Packet {
         bytes.put_u8(self.key.is_dialer.into());
         bytes.put_u128_le(self.key.connection);
         bytes.put_u64_le(self.number);
+
         let len = u16::try_from(self.from.len()).expect("addresses have at most 1,024 bytes");
         bytes.put_u16_le(len);
         bytes.put_slice(self.from.as_bytes());
@@ -70,11 +71,13 @@ impl Packet {
         };
         let connection = bytes.try_get_u128_le().ok()?;
         let number = bytes.try_get_u64_le().ok()?;
+
         let len = usize::from(bytes.try_get_u16_le().ok()?);
         if len > bytes.len() {
             return None;
         }
         let from = String::from_utf8(bytes.split_to(len).into()).ok()?;
+
         Some(Self { kind, key: Key { connection, is_dialer }, number, from, data: bytes })
     }
 }

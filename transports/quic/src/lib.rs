@@ -76,13 +76,14 @@ impl Quic {
     async fn open(&self, runtime: Arc<dyn Runtime>) -> io::Result<Bound> {
         let name = self.tls.name()?;
         let net = Arc::new(QuicNet::new(Arc::clone(&runtime), self.tls.clone()));
-        let bound = TcpTransport::bind(runtime, net, &self.listen, self.config.clone());
-        let transport = bound.await?;
-        let listens_on = match self.listen.ends_with(":0") {
-            true => transport.local_address().to_owned(),
-            false => self.listen.clone(),
+        let transport = TcpTransport::bind(runtime, net, &self.listen, self.config.clone()).await?;
+
+        let address = match &self.advertise {
+            Some(address) => address.clone(),
+            // The system has selected the port.
+            None if self.listen.ends_with(":0") => transport.local_address().to_owned(),
+            None => self.listen.clone(),
         };
-        let address = self.advertise.clone().unwrap_or(listens_on);
         let mut bound = Bound::new(transport, address);
         bound.name = Some(name);
         Ok(bound)

@@ -43,12 +43,15 @@ impl QuicListener {
             // The addresses may be forged. The client must prove that it can receive packets.
             return incoming.retry().map_err(io::Error::other);
         }
+
+        // The references to the token of a host count its pending handshakes.
         let token = self.handshakes.get(&host).and_then(Weak::upgrade).unwrap_or_default();
         if Arc::strong_count(&token) > MAX_HANDSHAKES_PER_HOST {
             incoming.refuse();
             return Err(io::Error::other("the host has too many unfinished handshakes"));
         }
         self.handshakes.insert(host, Arc::downgrade(&token));
+
         let config = Arc::new(server_config(&self.tls)?);
         let streams = accept_streams(incoming, config, self.tls.clone(), token);
         self.accepted.push(streams.flatten_stream().boxed());
@@ -65,8 +68,9 @@ async fn accept_streams(
     _token: Arc<()>,
 ) -> Streams<'static, (BoxStream, String)> {
     let from = incoming.remote_address().to_string();
-    let connected = async { incoming.accept_with(config)?.await };
-    let connected = connected.await.map_err(io::Error::from);
+    let connecting = async { incoming.accept_with(config)?.await };
+    let connected = connecting.await.map_err(io::Error::from);
+
     let streams = match connected.and_then(|connection| Link::new(connection, &tls)) {
         Ok(link) => stream::unfold(Arc::new(link), next_stream).boxed(),
         Err(error) => stream::iter([Box::new(FailedStream::new(&error)) as BoxStream]).boxed(),
@@ -84,18 +88,21 @@ async fn next_stream(link: Arc<Link>) -> Option<(BoxStream, Arc<Link>)> {
 impl Listener for QuicListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
         loop {
+            // Wait for a new stream in any connection, or for a new connection.
             let incoming = {
                 let accepting = Box::pin(self.endpoint.accept());
                 // Without connections, `accepted` has ended and would be ready immediately.
-                match self.accepted.is_empty() {
-                    true => accepting.await,
-                    false => match select(self.accepted.next(), accepting).await {
+                if self.accepted.is_empty() {
+                    accepting.await
+                } else {
+                    match select(self.accepted.next(), accepting).await {
                         Either::Left((Some(accepted), _)) => return Ok(accepted),
                         Either::Left((None, _)) => continue,
                         Either::Right((incoming, _)) => incoming,
-                    },
+                    }
                 }
             };
+
             let incoming = incoming.ok_or(io::ErrorKind::NotConnected)?;
             let from = incoming.remote_address();
             if let Err(error) = self.begin(incoming) {
@@ -139,10 +146,12 @@ impl ConnectionIdGenerator for ConnectionIds {
 
 /// Returns the settings of new connections.
 pub(crate) fn server_config(tls: &Tls) -> io::Result<ServerConfig> {
-    let mut config = (*tls.rustls_configs()?.1).clone();
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
-    let config = QuicServerConfig::try_from(config).map_err(io::Error::other)?;
-    let mut server = ServerConfig::with_crypto(Arc::new(config));
+    let (_, server_tls) = tls.rustls_configs()?;
+    let mut server_tls = (*server_tls).clone();
+    server_tls.alpn_protocols = vec![PROTOCOL.to_vec()];
+    let crypto = QuicServerConfig::try_from(server_tls).map_err(io::Error::other)?;
+
+    let mut server = ServerConfig::with_crypto(Arc::new(crypto));
     server.transport_config(transport_config());
     server.migration(false);
     server.max_incoming(MAX_INCOMING);

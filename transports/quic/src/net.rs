@@ -39,12 +39,9 @@ impl QuicNet {
 
     async fn open(&self, address: &str) -> io::Result<Link> {
         let peer: SocketAddr = address.parse().map_err(io::Error::other)?;
-        let mut config = (*self.tls.rustls_configs()?.0).clone();
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
-        let config = QuicClientConfig::try_from(config).map_err(io::Error::other)?;
-        let mut config = ClientConfig::new(Arc::new(config));
-        config.transport_config(transport_config());
+        let config = client_config(&self.tls)?;
         let endpoint = self.endpoint(peer)?;
+
         // The verifier ignores this name, and it is not sent.
         let connecting = endpoint.connect_with(config, peer, "peer").map_err(io::Error::other)?;
         Link::new(connecting.await?, &self.tls)
@@ -56,6 +53,7 @@ impl QuicNet {
         if let Some(endpoint) = dialing.endpoints.get(&peer.is_ipv4()) {
             return Ok(endpoint.clone());
         }
+
         let any: SocketAddr = match peer {
             SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
             SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -67,6 +65,7 @@ impl QuicNet {
         Ok(endpoint)
     }
 
+    /// Returns the slot for the connection to `address`, and removes the unused slots.
     fn link(&self, address: &str) -> Arc<AsyncMutex<Weak<Link>>> {
         let links = &mut self.lock().links;
         let is_used = |link: &Arc<AsyncMutex<Weak<Link>>>| {
@@ -94,8 +93,9 @@ impl Net for QuicNet {
     /// Connects to an address that [`lookup`](Self::lookup) has returned. UDP has no connections,
     /// so only the handshake of QUIC shows whether an address works.
     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        let shared = self.link(address);
-        let mut current = shared.lock().await;
+        // Reuse the connection to this address if it is still open.
+        let slot = self.link(address);
+        let mut current = slot.lock().await;
         let open = current.upgrade().filter(|link| link.connection.close_reason().is_none());
         let link = match open {
             Some(link) => link,
@@ -106,6 +106,7 @@ impl Net for QuicNet {
             }
         };
         drop(current);
+
         let (send, receive) = link.connection.open_bi().await?;
         Ok(Box::new(QuicStream { send, receive, link }))
     }
@@ -113,9 +114,10 @@ impl Net for QuicNet {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
         let addresses = self.lookup(address).await?;
         let addresses: Vec<SocketAddr> =
-            addresses.iter().filter_map(|one| one.parse().ok()).collect();
-        // Uses the first one that belongs to this machine.
+            addresses.iter().filter_map(|address| address.parse().ok()).collect();
+        // Uses the first address that belongs to this machine.
         let socket = UdpSocket::bind(&*addresses)?;
+
         let runtime = Arc::new(QuinnRuntime::new(Arc::clone(&self.runtime))?);
         let config = listener::endpoint_config(&self.tls, Arc::clone(&self.runtime))?;
         let server = listener::server_config(&self.tls)?;
@@ -126,6 +128,18 @@ impl Net for QuicNet {
     async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {
         lookup_host(&*self.runtime, address).await
     }
+}
+
+/// Returns the settings of an outgoing connection.
+fn client_config(tls: &Tls) -> io::Result<ClientConfig> {
+    let (client_tls, _) = tls.rustls_configs()?;
+    let mut client_tls = (*client_tls).clone();
+    client_tls.alpn_protocols = vec![PROTOCOL.to_vec()];
+    let crypto = QuicClientConfig::try_from(client_tls).map_err(io::Error::other)?;
+
+    let mut client = ClientConfig::new(Arc::new(crypto));
+    client.transport_config(transport_config());
+    Ok(client)
 }
 
 /// The settings of both ends of a connection.

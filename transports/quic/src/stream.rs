@@ -22,8 +22,9 @@ impl Link {
     pub(crate) fn new(connection: Connection, tls: &Tls) -> io::Result<Self> {
         let identity = connection.peer_identity();
         let certificates = identity.and_then(|any| any.downcast::<Vec<CertificateDer<'_>>>().ok());
-        let own = certificates.as_ref().and_then(|certificates| certificates.first());
-        match own.and_then(|own| tls.name_in(own)) {
+        let leaf = certificates.as_ref().and_then(|certificates| certificates.first());
+
+        match leaf.and_then(|leaf| tls.name_in(leaf)) {
             Some(peer) => Ok(Self { connection, peer }),
             None => {
                 // The authority may also issue certificates for others than the servers.
