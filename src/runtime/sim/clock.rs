@@ -15,8 +15,10 @@ pub(super) struct Clocks(BTreeMap<u64, ProcessClock>);
 /// Converts between the virtual time of the simulation and the local time of a process.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ProcessClock {
-    /// The virtual time and the local time at which the current rate was set.
-    since: (Duration, Duration),
+    /// The virtual time at which the current rate was set.
+    virtual_since: Duration,
+    /// The local time at that moment.
+    local_since: Duration,
     drift_ppm: i32,
     /// The error of the wall clock in milliseconds.
     wall_offset_ms: i64,
@@ -29,22 +31,23 @@ impl Clocks {
 
     fn change(&mut self, process: u64, now: Duration, change: impl FnOnce(&mut ProcessClock)) {
         let clock = self.0.entry(process).or_default();
-        clock.since = (now, clock.local(now));
+        clock.local_since = clock.local(now);
+        clock.virtual_since = now;
         change(clock);
     }
 }
 
 impl ProcessClock {
     pub(super) fn local(&self, now: Duration) -> Duration {
-        let passed = now.saturating_sub(self.since.0);
-        self.since.1 + scaled(passed, 1_000_000 + i64::from(self.drift_ppm), 1_000_000)
+        let passed = now.saturating_sub(self.virtual_since);
+        self.local_since + scaled(passed, 1_000_000 + i64::from(self.drift_ppm), 1_000_000)
     }
 
     /// Returns the first virtual time at which this clock shows `local`.
     fn virtual_time(&self, local: Duration) -> Duration {
-        let ahead = local.saturating_sub(self.since.1);
+        let ahead = local.saturating_sub(self.local_since);
         let rate = 1_000_000 + i64::from(self.drift_ppm);
-        let mut at = self.since.0 + scaled(ahead, 1_000_000, rate);
+        let mut at = self.virtual_since + scaled(ahead, 1_000_000, rate);
         // A rounding error must not make a timer complete early.
         while self.local(at) < local {
             at += Duration::from_nanos(1);
@@ -117,6 +120,7 @@ impl Timer for SimTimer {
         let this = &mut *self;
         let mut state = this.sim.lock();
         this.deadline = deadline.saturating_duration_since(state.epoch);
+
         let Some(at) = this.registered_at.take() else { return };
         // Move the registered waker to the new deadline.
         if let Some(waker) = state.timers.remove(&(at, this.number)) {
@@ -134,20 +138,34 @@ impl Future for SimTimer {
         let this = &mut *self;
         let mut state = this.sim.lock();
         let clock = state.clocks.of(this.process);
-        let is_due = clock.local(state.now) >= this.deadline;
-        let at = (!is_due).then(|| clock.virtual_time(this.deadline));
-        let key = |at| (at, this.number);
-        let waker = at.and_then(|at| state.timers.get(&key(at)));
-        // Most polls are caused by other events of the task.
-        if waker.is_some_and(|waker| waker.will_wake(cx.waker())) {
+
+        if clock.local(state.now) >= this.deadline {
+            let old_waker = match this.registered_at.take() {
+                Some(registered_at) => state.timers.remove(&(registered_at, this.number)),
+                None => None,
+            };
+            drop(state);
+            drop(old_waker);
+            return Poll::Ready(());
+        }
+
+        // Most polls are caused by other events of the task, and find its waker already registered.
+        let due_at = clock.virtual_time(this.deadline);
+        let key = (due_at, this.number);
+        if state.timers.get(&key).is_some_and(|waker| waker.will_wake(cx.waker())) {
             return Poll::Pending;
         }
-        let old = this.registered_at.and_then(|at| state.timers.remove(&key(at)));
-        state.timers.extend(at.map(|at| (key(at), cx.waker().clone())));
-        this.registered_at = at;
+
+        // Replace the earlier registration, if there is one.
+        let old_waker = match this.registered_at {
+            Some(registered_at) => state.timers.remove(&(registered_at, this.number)),
+            None => None,
+        };
+        state.timers.insert(key, cx.waker().clone());
+        this.registered_at = Some(due_at);
         drop(state);
-        drop(old);
-        if is_due { Poll::Ready(()) } else { Poll::Pending }
+        drop(old_waker);
+        Poll::Pending
     }
 }
 

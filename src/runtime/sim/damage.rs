@@ -7,8 +7,11 @@ impl SimFiles {
     /// files are empty or missing.
     pub fn flip_bit(&self, prefix: &str) -> bool {
         self.at_rest(|disk, rng| {
-            let found = disk.random_bit(prefix, rng);
-            found.map(|(node, at, bit)| disk.change(node, at, |byte| byte ^ bit)).is_some()
+            let Some(Bit { node, offset, mask }) = disk.random_bit(prefix, rng) else {
+                return false;
+            };
+            disk.change(node, offset, |byte| byte ^ mask);
+            true
         })
     }
 
@@ -17,8 +20,12 @@ impl SimFiles {
     #[doc(hidden)]
     pub fn flip_bit_below_cache(&self, prefix: &str) -> bool {
         self.at_rest(|disk, rng| {
-            let Some((node, at, bit)) = disk.random_bit(prefix, rng) else { return false };
-            disk.nodes.get_mut(&node).map(|node| node.durable[at] ^= bit).is_some()
+            let Some(Bit { node, offset, mask }) = disk.random_bit(prefix, rng) else {
+                return false;
+            };
+            let Some(inode) = disk.nodes.get_mut(&node) else { return false };
+            inode.durable[offset] ^= mask;
+            true
         })
     }
 
@@ -34,12 +41,14 @@ impl SimFiles {
             if sectors.len() < 2 {
                 return false;
             }
-            let (from, to) = (rng.usize(..sectors.len()), rng.usize(..sectors.len()));
-            let ((from, from_at), (to, to_at)) = (sectors[from], sectors[to]);
-            let read = |node, at: usize| disk.nodes[&node].durable[at..at + SECTOR].to_vec();
-            let (new, old) = (read(from, from_at), read(to, to_at));
-            for (at, byte) in new.iter().enumerate() {
-                disk.change(to, to_at + at, |_| *byte);
+
+            let (source, source_offset) = sectors[rng.usize(..sectors.len())];
+            let (target, target_offset) = sectors[rng.usize(..sectors.len())];
+            let new = disk.durable_sector(source, source_offset);
+            let old = disk.durable_sector(target, target_offset);
+
+            for (position, byte) in new.iter().enumerate() {
+                disk.change(target, target_offset + position, |_| *byte);
             }
             new != old
         })
@@ -49,26 +58,43 @@ impl SimFiles {
     pub fn lose_file(&self) -> bool {
         self.at_rest(|disk, rng| {
             let names: Vec<String> = disk.durable_names.keys().cloned().collect();
-            let Some(name) = names.get(rng.usize(..names.len().max(1))) else { return false };
+            let position = rng.usize(..names.len().max(1));
+            let Some(name) = names.get(position) else { return false };
+
             disk.names.remove(name);
             disk.durable_names.remove(name).is_some()
         })
     }
 }
 
+/// The position of a bit on a disk.
+struct Bit {
+    node: u64,
+    offset: usize,
+    mask: u8,
+}
+
 impl Disk {
     /// Selects a file, an offset and a bit in the files whose names begin with `prefix`.
-    fn random_bit(&self, prefix: &str, rng: &mut fastrand::Rng) -> Option<(u64, usize, u8)> {
+    fn random_bit(&self, prefix: &str, rng: &mut fastrand::Rng) -> Option<Bit> {
         let lens = self.durable_lens(prefix);
         let total: usize = lens.iter().map(|(_, len)| len).sum();
-        let mut at = (total > 0).then(|| rng.usize(..total))?;
+        if total == 0 {
+            return None;
+        }
+
+        let mut offset = rng.usize(..total);
         for (node, len) in lens {
-            if at < len {
-                return Some((node, at, 1 << rng.u8(..8)));
+            if offset < len {
+                return Some(Bit { node, offset, mask: 1 << rng.u8(..8) });
             }
-            at -= len;
+            offset -= len;
         }
         None
+    }
+
+    fn durable_sector(&self, node: u64, offset: usize) -> Vec<u8> {
+        self.nodes[&node].durable[offset..offset + SECTOR].to_vec()
     }
 
     /// Returns the files whose names begin with `prefix`, and the number of durable bytes of each.

@@ -26,13 +26,16 @@ impl Sim {
     /// Copies a directory of a process with all below it, and deletes what was at `to`. Like the
     /// snapshot of a volume, the copy is atomic, durable, and includes data without an fsync.
     pub fn copy_directory(&self, process: u64, from: &str, to: &str) {
-        let (from, to) = (&with_slashes(from), &with_slashes(to));
+        let from = &with_slashes(from);
+        let to = &with_slashes(to);
+
         let mut state = self.lock();
         let copy = |disk: &Disk| {
             let rest = below(disk.path.as_deref()?, from)?;
             Some((format!("{to}{rest}"), disk.image()))
         };
         let copies: Vec<(String, Disk)> = state.directories(process).filter_map(copy).collect();
+
         state.change_paths(process, to, |_| None);
         for (path, mut image) in copies {
             let key = state.directory_at(process, &path);
@@ -52,22 +55,26 @@ impl Sim {
         let path = &with_slashes(path);
         let state = self.lock();
         state.directories(process).any(|disk| {
-            let Some(own) = &disk.path else { return false };
-            let name = below(path, own).and_then(|rest| rest.get(1..));
+            let Some(directory) = &disk.path else { return false };
+
             let is_used = disk.is_created || !disk.names.is_empty();
-            is_used && below(own, path).is_some()
-                || name.is_some_and(|name| disk.names.contains_key(name))
+            let is_directory = is_used && below(directory, path).is_some();
+
+            let file_name = below(path, directory).and_then(|rest| rest.get(1..));
+            is_directory || file_name.is_some_and(|name| disk.names.contains_key(name))
         })
     }
 
     /// Sets whether a path of a process is a mount point, for
     /// [`Builder::require_mount`](crate::Builder::require_mount). At first, none is.
     pub fn set_mount_point(&self, process: u64, path: &str, is_mount_point: bool) {
-        let (mounts, key) = (&mut self.lock().mounts, (process, with_slashes(path)));
-        match is_mount_point {
-            true => mounts.insert(key),
-            false => mounts.remove(&key),
-        };
+        let key = (process, with_slashes(path));
+        let mounts = &mut self.lock().mounts;
+        if is_mount_point {
+            mounts.insert(key);
+        } else {
+            mounts.remove(&key);
+        }
     }
 }
 
@@ -75,11 +82,16 @@ impl SimState {
     /// Returns the key of the directory at `path`, which is new if there is none.
     pub(super) fn directory_at(&mut self, process: u64, path: &str) -> (u64, String) {
         let path = &*with_slashes(path);
-        let own = self.disks.range((process, String::new())..);
-        let mut own = own.take_while(|((owner, _), _)| *owner == process);
-        if let Some((key, _)) = own.find(|(_, disk)| disk.path.as_deref() == Some(path)) {
+        let existing = self
+            .disks
+            .range((process, String::new())..)
+            .take_while(|((owner, _), _)| *owner == process)
+            .find(|(_, disk)| disk.path.as_deref() == Some(path));
+        if let Some((key, _)) = existing {
             return key.clone();
         }
+
+        // A directory keeps its key when it is moved or deleted, so the plain path may be taken.
         let mut key = (process, path.to_owned());
         while self.disks.contains_key(&key) {
             key.1.push('+');
@@ -91,10 +103,12 @@ impl SimState {
     /// Gives new paths to a directory and all below it. `new` gets the rest after `path`.
     fn change_paths(&mut self, process: u64, path: &str, new: impl Fn(&str) -> Option<String>) {
         let path = &with_slashes(path);
-        let own = self.disks.iter_mut().filter(|((owner, _), _)| *owner == process);
-        for (_, Disk { path: own, .. }) in own {
-            if let Some(rest) = own.as_deref().and_then(|own| below(own, path)) {
-                *own = new(rest);
+        for ((owner, _), disk) in &mut self.disks {
+            if *owner == process
+                && let Some(old_path) = &disk.path
+                && let Some(rest) = below(old_path, path)
+            {
+                disk.path = new(rest);
             }
         }
     }
@@ -111,27 +125,31 @@ impl FileSystem for SimProcess {
     }
 
     async fn move_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (from.to_string_lossy(), to.to_string_lossy());
-        self.change_directories(|sim| match sim.exists(self.id, &from) {
-            false => Err(io::ErrorKind::NotFound.into()),
-            true if sim.exists(self.id, &to) => Err(io::ErrorKind::DirectoryNotEmpty.into()),
-            true => {
-                sim.move_directory(self.id, &from, &to);
-                Ok(())
+        let from = from.to_string_lossy();
+        let to = to.to_string_lossy();
+        self.change_directories(|sim| {
+            if !sim.exists(self.id, &from) {
+                return Err(io::ErrorKind::NotFound.into());
             }
+            if sim.exists(self.id, &to) {
+                return Err(io::ErrorKind::DirectoryNotEmpty.into());
+            }
+            sim.move_directory(self.id, &from, &to);
+            Ok(())
         })
         .await
     }
 
     async fn remove_directory(&self, path: &Path) -> io::Result<()> {
         let path = with_slashes(&path.to_string_lossy());
-        let next = || {
+        let longest_path = || {
             let state = self.sim.lock();
             let paths = state.directories(self.id).filter_map(|disk| disk.path.clone());
-            paths.filter(|own| below(own, &path).is_some()).max_by_key(String::len)
+            paths.filter(|directory| below(directory, &path).is_some()).max_by_key(String::len)
         };
+
         // One directory at a time, so that a crash can leave a part.
-        while let Some(part) = next() {
+        while let Some(part) = longest_path() {
             self.change_directories(|sim| {
                 sim.remove_directory(self.id, &part);
                 Ok(())
@@ -153,12 +171,10 @@ impl SimProcess {
         if !self.is_running() {
             return Err(killed());
         }
-        let (is_killed, is_done) = {
-            let mut state = self.sim.lock();
-            (state.faults.count_operation(self.id), state.rng.bool())
-        };
-        let result = if !is_killed || is_done { change(&self.sim) } else { Ok(()) };
-        if is_killed {
+
+        let outcome = self.sim.lock().begin_file_operation(self.id);
+        let result = if outcome.takes_effect { change(&self.sim) } else { Ok(()) };
+        if outcome.kills_process {
             self.sim.kill(self.id);
             return Err(killed());
         }

@@ -28,7 +28,7 @@ pub(super) struct Disk {
     /// The file names at the last sync of the directory. `name_changes` has the changes since.
     pub(super) durable_names: BTreeMap<String, u64>,
     name_changes: Vec<NameChange>,
-    open: BTreeMap<u64, (u64, bool)>,
+    open: BTreeMap<u64, OpenFile>,
     count: u64,
     locked: bool,
     /// Completes when the last [`Files::run`] is done.
@@ -52,6 +52,18 @@ pub(super) struct Inode {
     /// The minimum length since the last sync, if the length has changed. Data after this length
     /// was truncated and reads as zeros if the file grows again.
     shortest: Option<usize>,
+}
+
+#[derive(Clone, Copy)]
+struct OpenFile {
+    node: u64,
+    access: Access,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Access {
+    Read,
+    Write,
 }
 
 #[derive(Clone)]
@@ -84,17 +96,23 @@ impl Disk {
     /// Without one, any of their changes may be lost. Each sector that was not synced is lost, kept
     /// or torn.
     pub(super) fn crash(&mut self, rng: &mut fastrand::Rng) {
-        let journal = rng.bool();
-        let kept = rng.usize(..=self.name_changes.len());
+        let has_journal = rng.bool();
+        let journaled_changes = rng.usize(..=self.name_changes.len());
         let mut names = std::mem::take(&mut self.durable_names);
-        for (at, change) in self.name_changes.drain(..).enumerate() {
-            if if journal { at < kept } else { rng.bool() } {
+        for (position, change) in self.name_changes.drain(..).enumerate() {
+            let survives = if has_journal { position < journaled_changes } else { rng.bool() };
+            if survives {
                 change.apply(&mut names);
             }
         }
         self.durable_names = names.clone();
         self.names = names;
-        self.nodes.values_mut().for_each(|node| node.crash(rng));
+
+        for node in self.nodes.values_mut() {
+            node.crash(rng);
+        }
+
+        // Files without a name are gone.
         let named: BTreeSet<u64> = self.names.values().copied().collect();
         self.nodes.retain(|id, _| named.contains(id));
         self.close();
@@ -129,23 +147,24 @@ impl Disk {
     /// Returns an error if a file exists and another program uses it.
     fn check_unused(&self, name: &str) -> io::Result<()> {
         let is_used = self.in_use.as_deref().is_some_and(|part| name.contains(part));
-        match is_used && self.names.contains_key(name) {
-            true => Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file is in use")),
-            false => Ok(()),
+        if is_used && self.names.contains_key(name) {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file is in use"));
         }
+        Ok(())
     }
 
-    fn node(&mut self, file: FileId, writing: bool) -> io::Result<&mut Inode> {
-        let (node, writable) = *self.open.get(&file.0).ok_or(io::ErrorKind::InvalidInput)?;
-        if writing && !writable {
+    /// Returns the content of an open file, if its mode permits `access`.
+    fn node(&mut self, file: FileId, access: Access) -> io::Result<&mut Inode> {
+        let open = *self.open.get(&file.0).ok_or(io::ErrorKind::InvalidInput)?;
+        if access == Access::Write && open.access == Access::Read {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        self.nodes.get_mut(&node).ok_or_else(|| io::ErrorKind::NotFound.into())
+        self.nodes.get_mut(&open.node).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     /// Returns the number of bytes in files that have a name or are open.
     pub(super) fn used(&self) -> u64 {
-        let open = self.open.values().map(|(node, _)| node);
+        let open = self.open.values().map(|file| &file.node);
         let nodes: BTreeSet<&u64> = self.names.values().chain(open).collect();
         let len = |id: &u64| self.nodes.get(id).map_or(0, |node| node.data.len() as u64);
         nodes.into_iter().map(len).sum()
@@ -154,67 +173,122 @@ impl Disk {
     /// Executes an operation. `free` is the free space of the whole disk, if it is limited.
     fn run(&mut self, op: FileOp, free: Option<u64>) -> io::Result<()> {
         match op {
-            FileOp::Remove { name } => {
-                self.names.get(&name).ok_or(io::ErrorKind::NotFound)?;
-                self.check_unused(&name)?;
-                self.change_name(NameChange::Remove(name));
-            }
-            FileOp::Rename { from, to } => {
-                let node = *self.names.get(&from).ok_or(io::ErrorKind::NotFound)?;
-                self.check_unused(&from)?;
-                self.check_unused(&to)?;
-                self.change_name(NameChange::Rename { from, to, node });
-            }
-            FileOp::SetLen { file, len } => {
-                if self.room(file, 0, len, free)? < len {
-                    return Err(io::ErrorKind::StorageFull.into());
-                }
-                let len = usize::try_from(len).map_err(io::Error::other)?;
-                self.node(file, true)?.set_len(len);
-            }
-            FileOp::SyncData { file } => {
-                let fails = std::mem::take(&mut self.fail_next_sync);
-                let node = self.node(file, false)?;
-                if fails {
-                    // The kernel does the same: it marks data that it could not write as clean. The
-                    // data stays readable until the power is lost, and a second sync has nothing to
-                    // write.
-                    node.dirty.clear();
-                    return Err(io::Error::other("injected sync failure"));
-                }
-                node.sync();
-            }
-            FileOp::SyncDir if std::mem::take(&mut self.fail_next_directory_sync) => {
-                return Err(io::Error::other("injected sync failure of a directory"));
-            }
-            FileOp::SyncDir => {
-                self.name_changes.clear();
-                self.durable_names.clone_from(&self.names);
-            }
-            FileOp::Write { file, at, parts } => {
-                let bytes = parts.concat();
-                let room = self.room(file, at, bytes.len() as u64, free)?;
-                let fits = usize::try_from(room).map_err(io::Error::other)?;
-                let at = usize::try_from(at).map_err(io::Error::other)?;
-                self.node(file, true)?.write(at, &bytes[..fits]);
-                if fits < bytes.len() {
-                    return Err(io::ErrorKind::StorageFull.into());
-                }
-            }
+            FileOp::Remove { name } => self.remove(name),
+            FileOp::Rename { from, to } => self.rename(from, to),
+            FileOp::SetLen { file, len } => self.set_len(file, len, free),
+            FileOp::SyncData { file } => self.sync_data(file),
+            FileOp::SyncDir => self.sync_directory(),
+            FileOp::Write { file, at, parts } => self.write(file, at, &parts.concat(), free),
+        }
+    }
+
+    fn open_file(&mut self, name: &str, mode: OpenMode) -> io::Result<FileId> {
+        let node = match self.names.get(name) {
+            Some(&node) => node,
+            None if mode == OpenMode::Create => self.create(name),
+            None => return Err(io::ErrorKind::NotFound.into()),
+        };
+        if mode == OpenMode::Create
+            && let Some(inode) = self.nodes.get_mut(&node)
+        {
+            inode.set_len(0);
+            inode.dirty.clear();
+        }
+
+        let access = if mode == OpenMode::Read { Access::Read } else { Access::Write };
+        self.count += 1;
+        self.open.insert(self.count, OpenFile { node, access });
+        Ok(FileId(self.count))
+    }
+
+    /// Creates an empty file, and returns the number of its inode.
+    fn create(&mut self, name: &str) -> u64 {
+        self.count += 1;
+        let node = self.count;
+        self.nodes.insert(node, Inode::default());
+        self.change_name(NameChange::Set(name.to_owned(), node));
+        node
+    }
+
+    fn remove(&mut self, name: String) -> io::Result<()> {
+        if !self.names.contains_key(&name) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        self.check_unused(&name)?;
+
+        self.change_name(NameChange::Remove(name));
+        Ok(())
+    }
+
+    fn rename(&mut self, from: String, to: String) -> io::Result<()> {
+        let node = *self.names.get(&from).ok_or(io::ErrorKind::NotFound)?;
+        self.check_unused(&from)?;
+        self.check_unused(&to)?;
+
+        self.change_name(NameChange::Rename { from, to, node });
+        Ok(())
+    }
+
+    fn set_len(&mut self, file: FileId, len: u64, free: Option<u64>) -> io::Result<()> {
+        if self.room(file, 0, len, free)? < len {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
+        let len = usize::try_from(len).map_err(io::Error::other)?;
+        self.node(file, Access::Write)?.set_len(len);
+        Ok(())
+    }
+
+    fn sync_data(&mut self, file: FileId) -> io::Result<()> {
+        let fails = std::mem::take(&mut self.fail_next_sync);
+        let node = self.node(file, Access::Read)?;
+        if fails {
+            // Like the kernel, mark the data that could not be written as clean. The data stays
+            // readable until the power is lost, and a second fsync has nothing to write.
+            node.dirty.clear();
+            return Err(io::Error::other("injected sync failure"));
+        }
+
+        node.sync();
+        Ok(())
+    }
+
+    fn sync_directory(&mut self) -> io::Result<()> {
+        if self.fail_next_directory_sync {
+            self.fail_next_directory_sync = false;
+            return Err(io::Error::other("injected sync failure of a directory"));
+        }
+
+        self.name_changes.clear();
+        self.durable_names.clone_from(&self.names);
+        Ok(())
+    }
+
+    /// Writes `bytes` at offset `at`. If the disk is full, writes the part that fits and fails.
+    fn write(&mut self, file: FileId, at: u64, bytes: &[u8], free: Option<u64>) -> io::Result<()> {
+        let room = self.room(file, at, bytes.len() as u64, free)?;
+        let room = usize::try_from(room).map_err(io::Error::other)?;
+        let at = usize::try_from(at).map_err(io::Error::other)?;
+
+        self.node(file, Access::Write)?.write(at, &bytes[..room]);
+        if room < bytes.len() {
+            return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
     }
 
+    /// Returns the smaller of the free space on the disk and in this directory, if either is
+    /// limited.
     fn free(&self, on_disk: Option<u64>) -> Option<u64> {
-        let here = self.max_bytes.map(|max| max.saturating_sub(self.used()));
-        on_disk.into_iter().chain(here).min()
+        let in_directory = self.max_bytes.map(|max| max.saturating_sub(self.used()));
+        on_disk.into_iter().chain(in_directory).min()
     }
 
     /// Truncates a file durably unless it is open, as a deletion in steps does.
     fn shrink(&mut self, name: &str) {
-        let is_closed = |id: &&u64| self.open.values().all(|(open, _)| open != *id);
-        let id = self.names.get(name).filter(is_closed);
-        if let Some(node) = id.and_then(|id| self.nodes.get_mut(id)) {
+        let Some(id) = self.names.get(name) else { return };
+        let is_open = self.open.values().any(|file| file.node == *id);
+        if !is_open && let Some(node) = self.nodes.get_mut(id) {
             node.set_len(node.data.len() / 2);
             node.sync();
         }
@@ -223,7 +297,7 @@ impl Disk {
     /// Returns how many of `len` bytes at offset `at` fit on the disk.
     fn room(&mut self, file: FileId, at: u64, len: u64, free: Option<u64>) -> io::Result<u64> {
         let Some(free) = self.free(free) else { return Ok(len) };
-        let end = self.node(file, true)?.data.len() as u64 + free;
+        let end = self.node(file, Access::Write)?.data.len() as u64 + free;
         Ok(len.min(end.saturating_sub(at)))
     }
 }
@@ -233,6 +307,7 @@ impl Inode {
         if bytes.is_empty() {
             return;
         }
+
         let end = at + bytes.len();
         if self.data.len() < end {
             self.set_len(end);
@@ -268,29 +343,36 @@ impl Inode {
         }
     }
 
+    /// Simulates a power loss: keeps the durable content, and a random part of the later changes.
     fn crash(&mut self, rng: &mut fastrand::Rng) {
-        let mut after = std::mem::take(&mut self.durable);
+        let mut surviving = std::mem::take(&mut self.durable);
+
+        // A change of the length survives in half of the cases.
         if let Some(shortest) = self.shortest.take()
             && rng.bool()
         {
-            after.truncate(shortest);
-            after.resize(self.data.len(), 0);
+            surviving.truncate(shortest);
+            surviving.resize(self.data.len(), 0);
         }
+
         for sector in std::mem::take(&mut self.dirty) {
-            let end = ((sector + 1) * SECTOR).min(self.data.len()).min(after.len());
             let start = sector * SECTOR;
+            let end = (start + SECTOR).min(self.data.len()).min(surviving.len());
             if start >= end {
                 continue;
             }
+
+            // The write to this sector is lost, complete or torn, with equal probability.
             let written = match rng.u8(..3) {
                 0 => 0,
                 1 => end - start,
                 _ => rng.usize(..=end - start),
             };
-            after[start..start + written].copy_from_slice(&self.data[start..start + written]);
+            surviving[start..start + written].copy_from_slice(&self.data[start..start + written]);
         }
-        self.durable.clone_from(&after);
-        self.data = after;
+
+        self.durable.clone_from(&surviving);
+        self.data = surviving;
     }
 }
 
@@ -385,23 +467,28 @@ impl SimFiles {
     async fn start(&self, ops: Vec<FileOp>, afterwards: Vec<FileOp>) -> io::Result<()> {
         let (ended, end) = oneshot::channel::<()>();
         let previous = self.directory.with(|disk| Ok(disk.last_run.replace(end)))?;
+
         let (done, result) = oneshot::channel();
-        let (directory, held_lock) = (self.directory.clone(), lock(&self.held_lock).clone());
+        let directory = self.directory.clone();
+        let held_lock = lock(&self.held_lock).clone();
         self.directory.process.spawn(Box::pin(async move {
             if let Some(previous) = previous {
                 // The previous run drops its sender when it is done.
                 let _ = previous.await;
             }
+
             let result = directory.run(ops).await;
             let has_succeeded = result.is_ok();
             drop(held_lock);
             // The caller may have been dropped.
             let _ = done.send(result);
+
             if has_succeeded {
                 let _ = directory.run(afterwards).await;
             }
             drop(ended);
         }));
+
         // The task is dropped if the process is killed.
         result.await.unwrap_or_else(|_| Err(killed()))
     }
@@ -439,6 +526,7 @@ impl SimDirectory {
         });
     }
 
+    /// Waits for the random duration of an operation, and then for as long as the disk is stalled.
     async fn pause(&self, nanos: std::ops::Range<u64>) {
         let nanos = {
             let mut state = self.process.sim.lock();
@@ -446,6 +534,7 @@ impl SimDirectory {
             state.rng.u64(nanos) * u64::from(slowness)
         };
         self.process.timer(self.process.now() + Duration::from_nanos(nanos)).await;
+
         while self.with(|disk| Ok(disk.stalled)).unwrap_or(false) {
             self.process.timer(self.process.now() + STALL_CHECK_INTERVAL).await;
         }
@@ -453,18 +542,19 @@ impl SimDirectory {
 
     async fn run(&self, ops: Vec<FileOp>) -> io::Result<()> {
         for op in ops {
-            let sync = matches!(op, FileOp::SyncData { .. } | FileOp::SyncDir);
-            self.pause(if sync { SYNC_NANOS } else { WRITE_NANOS }).await;
-            let (killed_now, done) = {
+            let is_sync = matches!(op, FileOp::SyncData { .. } | FileOp::SyncDir);
+            self.pause(if is_sync { SYNC_NANOS } else { WRITE_NANOS }).await;
+
+            let outcome = {
                 let mut state = self.process.sim.lock();
                 state.trace.event(TraceEvent::FileOperation, &op_numbers(self.process.id, &op));
-                (state.faults.count_operation(self.process.id), state.rng.bool())
+                state.begin_file_operation(self.process.id)
             };
-            if !killed_now || done {
+            if outcome.takes_effect {
                 let free = self.process.sim.lock().free_disk_bytes(&self.key);
                 self.with(|disk| disk.run(op, free))?;
             }
-            if killed_now {
+            if outcome.kills_process {
                 self.process.sim.kill(self.process.id);
                 return Err(killed());
             }
@@ -484,11 +574,13 @@ impl Files for SimFiles {
     async fn lock(&self) -> io::Result<()> {
         self.directory.with(|disk| {
             disk.is_created = true;
-            if std::mem::replace(&mut disk.locked, true) {
+            if disk.locked {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
+            disk.locked = true;
             Ok(())
         })?;
+
         *lock(&self.held_lock) = Some(Arc::new(HeldLock(self.directory.clone())));
         Ok(())
     }
@@ -502,31 +594,11 @@ impl Files for SimFiles {
 
     async fn open(&self, name: &str, mode: OpenMode) -> io::Result<FileId> {
         self.directory.pause(WRITE_NANOS).await;
+
         let SimProcess { sim, id, .. } = &*self.directory.process;
         sim.lock().trace.event(TraceEvent::OpenFile, &[*id, Trace::digest(name.as_bytes())]);
         sim.lock().check_descriptors(*id)?;
-        self.directory.with(|disk| {
-            let node = match (disk.names.get(name).copied(), mode) {
-                (Some(node), _) => node,
-                (None, OpenMode::Create) => {
-                    disk.count += 1;
-                    let node = disk.count;
-                    disk.nodes.insert(node, Inode::default());
-                    disk.change_name(NameChange::Set(name.to_owned(), node));
-                    node
-                }
-                (None, _) => return Err(io::ErrorKind::NotFound.into()),
-            };
-            if mode == OpenMode::Create
-                && let Some(node) = disk.nodes.get_mut(&node)
-            {
-                node.set_len(0);
-                node.dirty.clear();
-            }
-            disk.count += 1;
-            disk.open.insert(disk.count, (node, mode != OpenMode::Read));
-            Ok(FileId(disk.count))
-        })
+        self.directory.with(|disk| disk.open_file(name, mode))
     }
 
     async fn run(&self, ops: Vec<FileOp>) -> io::Result<()> {
@@ -540,10 +612,12 @@ impl Files for SimFiles {
     async fn read(&self, file: FileId, at: u64, len: usize) -> io::Result<Bytes> {
         self.directory.pause(WRITE_NANOS).await;
         self.directory.with(|disk| {
-            if std::mem::take(&mut disk.fail_next_read) {
+            if disk.fail_next_read {
+                disk.fail_next_read = false;
                 return Err(io::Error::other("injected read failure"));
             }
-            let data = &disk.node(file, false)?.data;
+
+            let data = &disk.node(file, Access::Read)?.data;
             let start = usize::try_from(at).unwrap_or(usize::MAX).min(data.len());
             let end = start.saturating_add(len).min(data.len());
             Ok(Bytes::copy_from_slice(&data[start..end]))
@@ -552,7 +626,7 @@ impl Files for SimFiles {
 
     fn close(&self, file: FileId) {
         self.directory.change(|disk| {
-            // Does not exist if a kill has already closed the file.
+            // The entry is missing if a kill has already closed the file.
             disk.open.remove(&file.0);
         });
     }
@@ -575,13 +649,21 @@ impl Files for SimFiles {
     }
 
     async fn discard(&self, name: &str) -> io::Result<()> {
-        self.directory.with(|disk| disk.check_unused(name).map(|()| disk.shrink(name)))?;
+        self.directory.with(|disk| {
+            disk.check_unused(name)?;
+            disk.shrink(name);
+            Ok(())
+        })?;
         self.run(vec![FileOp::Remove { name: name.to_owned() }]).await
     }
 
     async fn drop_cache(&self, file: FileId, len: u64) {
         let len = usize::try_from(len).unwrap_or(usize::MAX);
-        let _ = self.directory.with(|disk| disk.node(file, false).map(|node| node.drop_cache(len)));
+        self.directory.change(|disk| {
+            if let Ok(node) = disk.node(file, Access::Read) {
+                node.drop_cache(len);
+            }
+        });
     }
 
     fn random(&self) -> Option<u64> {
@@ -593,6 +675,7 @@ pub(super) fn killed() -> io::Error {
     io::Error::other("the process was killed")
 }
 
+/// Describes an operation for the trace: the process, the kind, and two of its arguments.
 fn op_numbers(process: u64, op: &FileOp) -> [u64; 4] {
     match op {
         FileOp::Remove { name } => [process, 0, name.len() as u64, 0],

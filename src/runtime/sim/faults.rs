@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::Sim;
 use super::trace::TraceEvent;
+use super::{Sim, SimState};
 
 #[derive(Default)]
 pub(super) struct Faults {
@@ -31,10 +31,25 @@ impl Faults {
     }
 
     /// Counts a file operation. Returns whether it kills the process.
-    pub(super) fn count_operation(&mut self, process: u64) -> bool {
+    fn count_operation(&mut self, process: u64) -> bool {
         let Some(remaining) = self.kill_after.get_mut(&process) else { return false };
         *remaining = remaining.saturating_sub(1);
         *remaining == 0
+    }
+}
+
+/// What happens to a file operation and its process.
+pub(super) struct OperationOutcome {
+    pub(super) takes_effect: bool,
+    pub(super) kills_process: bool,
+}
+
+impl SimState {
+    /// Counts a file operation. If it kills the process, it takes effect in half of the cases.
+    pub(super) fn begin_file_operation(&mut self, process: u64) -> OperationOutcome {
+        let kills_process = self.faults.count_operation(process);
+        let precedes_kill = self.rng.bool();
+        OperationOutcome { takes_effect: !kills_process || precedes_kill, kills_process }
     }
 }
 
@@ -95,10 +110,16 @@ impl Sim {
         let mut state = self.lock();
         state.trace.event(TraceEvent::Resume, &[process]);
         let deferred = state.faults.paused.remove(&process).unwrap_or_default();
-        let wakers: Vec<Waker> =
-            deferred.iter().filter_map(|id| state.tasks.get(id)).map(|t| t.waker.clone()).collect();
+        let wakers: Vec<Waker> = deferred
+            .iter()
+            .filter_map(|id| state.tasks.get(id))
+            .map(|task| task.waker.clone())
+            .collect();
         drop(state);
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     /// Kills a process at its `count`th file operation from now on. This operation may or may not

@@ -59,6 +59,7 @@ impl Drop for TaskOwner {
             let tasks = std::mem::take(&mut state.tasks);
             let net = std::mem::take(&mut state.net);
             drop(state);
+
             let done = tasks.is_empty();
             // Dropping futures of the application may call into the simulation, so the lock must be
             // free.
@@ -166,6 +167,7 @@ impl Sim {
             resources: Resources::default(),
             trace: Trace::default(),
         };
+
         let state = Arc::new(Mutex::new(state));
         let owner = Some(Arc::new(TaskOwner(Arc::clone(&state))));
         Self { state, ready: Arc::default(), _owner: owner }
@@ -192,22 +194,32 @@ impl Sim {
         self.end_process(id, TraceEvent::Exit, |disk, _| disk.close());
     }
 
+    /// Drops the tasks of a process, resets its connections, and calls `end` for each of its disks.
     fn end_process(&self, id: u64, event: TraceEvent, end: impl Fn(&mut Disk, &mut fastrand::Rng)) {
         let mut state = self.lock();
         *state.generations.entry(id).or_insert(0) += 1;
         state.trace.event(event, &[id]);
         state.faults.remove_process(id);
         state.resources.remove_process(id);
-        let ids: Vec<u64> =
-            state.tasks.iter().filter(|(_, task)| task.process == id).map(|(&id, _)| id).collect();
-        let tasks: Vec<_> = ids.iter().filter_map(|id| state.tasks.remove(id)).collect();
+
+        let task_ids: Vec<u64> = state
+            .tasks
+            .iter()
+            .filter(|(_, task)| task.process == id)
+            .map(|(&task_id, _)| task_id)
+            .collect();
+        let tasks: Vec<_> =
+            task_ids.iter().filter_map(|task_id| state.tasks.remove(task_id)).collect();
         let listeners = state.net.reset(id);
+
         let SimState { disks, rng, .. } = &mut *state;
-        disks
-            .iter_mut()
-            .filter(|((owner, _), _)| *owner == id)
-            .for_each(|(_, disk)| end(disk, rng));
+        for ((owner, _), disk) in disks {
+            if *owner == id {
+                end(disk, rng);
+            }
+        }
         drop(state);
+
         // Dropping futures of the application may call into the simulation, so the lock must be
         // free.
         drop((tasks, listeners));
@@ -244,6 +256,7 @@ impl Sim {
             // This function holds the receiver.
             let _ = done.send(future.await);
         }));
+
         let mut value = None;
         self.step_until(limit, &mut || {
             value = result.try_recv().ok().flatten();
@@ -292,54 +305,68 @@ impl Sim {
     fn step(&self, end: Duration) -> bool {
         let mut state = self.lock();
         let mut ready = lock(&self.ready);
+
+        // The time advances only while all tasks are waiting.
         if ready.is_empty() {
             drop(ready);
-            let next = state.timers.first_entry().filter(|timer| timer.key().0 <= end);
-            let Some(((at, _), waker)) = next.map(|timer| timer.remove_entry()) else {
-                return false;
-            };
-            state.advance_to(at);
-            let nanos = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
-            state.trace.event(TraceEvent::Timer, &[nanos]);
+            let Some(waker) = state.expire_next_timer(end) else { return false };
             drop(state);
             waker.wake();
             return true;
         }
-        let pick = state.rng.usize(..ready.len());
-        let id = ready.swap_remove(pick);
+
+        let position = state.rng.usize(..ready.len());
+        let id = ready.swap_remove(position);
         drop(ready);
+
+        self.poll_task(state, id);
+        true
+    }
+
+    /// Polls a task that was woken, or postpones it if its process cannot run now.
+    fn poll_task(&self, mut state: MutexGuard<'_, SimState>, id: u64) {
         let SimState { tasks, faults, resources, now, .. } = &mut *state;
-        let Some(task) = tasks.get_mut(&id) else { return true };
-        if faults.defer_if_paused(task.process, id) {
-            return true;
+        let Some(task) = tasks.get_mut(&id) else { return };
+        let process = task.process;
+
+        // The task must wait while its process is paused or has no free thread.
+        let is_deferred = faults.defer_if_paused(process, id);
+        if is_deferred {
+            return;
         }
-        if let Some(until) = resources.busy_until(task.process, *now) {
+        if let Some(until) = resources.busy_until(process, *now) {
             let waker = task.waker.clone();
             state.wake_at(until, waker);
-            return true;
+            return;
         }
-        let Some(mut future) = task.future.take() else { return true };
-        let (waker, process) = (task.waker.clone(), task.process);
+
+        let Some(mut future) = task.future.take() else { return };
+        let waker = task.waker.clone();
+
+        // Tasks that never wait would stop the virtual time, so no time limit would end the test.
         state.polls += 1;
         if state.polls > MAX_POLLS_PER_INSTANT {
-            let (seed, now) = (state.seed, state.now);
+            let SimState { seed, now, .. } = *state;
             drop(state);
             panic!("livelock: process {process} keeps running at {now:?} (seed {seed})");
         }
+
+        // The future calls into the simulation, so the lock must be free.
         drop(state);
-        let done = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
+        let poll = future.as_mut().poll(&mut Context::from_waker(&waker));
+
         let mut state = self.lock();
-        if done {
+        if poll.is_ready() {
             state.tasks.remove(&id);
         } else if let Some(task) = state.tasks.get_mut(&id) {
             task.future = Some(future);
-            return true;
+            return;
         }
+
         // The task is done, or its process was killed while it ran. Drop the future while the lock
         // is free.
         drop(state);
         drop(future);
-        true
     }
 
     fn step_until(
@@ -349,13 +376,13 @@ impl Sim {
     ) -> Result<(), SimError> {
         let end = self.elapsed() + limit;
         while !is_done() {
-            if !self.step(end) {
+            let has_progressed = self.step(end);
+            if !has_progressed {
                 let state = self.lock();
-                let (seed, after) = (state.seed, state.now);
-                return Err(match state.timers.is_empty() {
-                    true => SimError::Deadlock { seed, after },
-                    false => SimError::TimeLimit { seed, limit },
-                });
+                if state.timers.is_empty() {
+                    return Err(SimError::Deadlock { seed: state.seed, after: state.now });
+                }
+                return Err(SimError::TimeLimit { seed: state.seed, limit });
             }
         }
         Ok(())
@@ -382,8 +409,25 @@ impl SimState {
 
     fn advance_to(&mut self, time: Duration) {
         if time > self.now {
-            (self.now, self.polls) = (time, 0);
+            self.now = time;
+            self.polls = 0;
         }
+    }
+
+    /// Advances the time to the next timer, and returns its waker. Returns `None` if no timer
+    /// expires by `end`.
+    fn expire_next_timer(&mut self, end: Duration) -> Option<Waker> {
+        let timer = self.timers.first_entry()?;
+        let (due_at, _) = *timer.key();
+        if due_at > end {
+            return None;
+        }
+        let waker = timer.remove();
+
+        self.advance_to(due_at);
+        let nanos = u64::try_from(due_at.as_nanos()).unwrap_or(u64::MAX);
+        self.trace.event(TraceEvent::Timer, &[nanos]);
+        Some(waker)
     }
 
     fn number(&mut self) -> u64 {
@@ -439,6 +483,7 @@ impl Runtime for SimProcess {
             drop(task);
             return;
         }
+
         let id = state.number();
         let waker = Waker::from(Arc::new(TaskWaker { id, ready: Arc::clone(&self.sim.ready) }));
         state
@@ -499,11 +544,11 @@ impl Net for SimProcess {
     }
 
     async fn lookup(&self, address: &str) -> std::io::Result<Vec<String>> {
-        let (time, found) = self.sim.lock().net.names.lookup(address);
+        let (time, addresses) = self.sim.lock().net.names.lookup(address);
         if !time.is_zero() {
             self.timer(self.now() + time).await;
         }
-        Ok(found)
+        Ok(addresses)
     }
 
     async fn connect(&self, address: &str) -> std::io::Result<BoxStream> {

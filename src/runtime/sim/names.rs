@@ -22,21 +22,26 @@ impl HostNames {
         if address.parse::<SocketAddr>().is_ok() {
             return (Duration::ZERO, vec![address.to_owned()]);
         }
-        let split = address.rsplit_once(':');
-        let known = split.and_then(|(host, port)| Some((self.addresses.get(host)?, port)));
-        let found = match known {
-            Some((all, port)) => all.iter().map(|one| format!("{one}:{port}")).collect(),
-            None => vec![address.to_owned()],
+
+        let addresses = if let Some((host, port)) = address.rsplit_once(':')
+            && let Some(ips) = self.addresses.get(host)
+        {
+            ips.iter().map(|ip| format!("{ip}:{port}")).collect()
+        } else {
+            vec![address.to_owned()]
         };
-        (self.lookup_time, found)
+        (self.lookup_time, addresses)
     }
 
     /// Returns `address`, and then the same port at each host that has this IP address. Listeners
     /// have the names of hosts.
     pub(super) fn hosts(&self, address: &str) -> impl Iterator<Item = String> {
         let (ip, port) = address.rsplit_once(':').unwrap_or((address, ""));
-        let named = self.addresses.iter().filter(move |(_, all)| all.iter().any(|one| one == ip));
-        let named = named.map(move |(host, _)| format!("{host}:{port}"));
+        let named = self
+            .addresses
+            .iter()
+            .filter(move |(_, ips)| ips.iter().any(|host_ip| host_ip == ip))
+            .map(move |(host, _)| format!("{host}:{port}"));
         once(address.to_owned()).chain(named)
     }
 
@@ -56,7 +61,7 @@ impl Sim {
     /// sim.lose_packets_to("[2001:db8::1]", true);
     /// ```
     pub fn set_addresses(&self, host: &str, addresses: &[&str]) {
-        let addresses = addresses.iter().map(|&one| one.to_owned()).collect();
+        let addresses = addresses.iter().map(|&address| address.to_owned()).collect();
         self.lock().net.names.addresses.insert(host.to_owned(), addresses);
     }
 
@@ -64,11 +69,11 @@ impl Sim {
     /// time out after two minutes. Open connections continue.
     pub fn lose_packets_to(&self, ip: &str, lost: bool) {
         let mut state = self.lock();
-        let all = &mut state.net.names.lost;
+        let lost_ips = &mut state.net.names.lost;
         if lost {
-            all.insert(ip.to_owned());
+            lost_ips.insert(ip.to_owned());
         } else {
-            all.remove(ip);
+            lost_ips.remove(ip);
         }
     }
 

@@ -45,7 +45,7 @@ struct Pipe {
     to: u64,
     chunks: VecDeque<(Duration, Bytes)>,
     bytes: usize,
-    last_at: Duration,
+    last_arrival: Duration,
     ended: bool,
     reset: bool,
     reader: Option<Waker>,
@@ -84,7 +84,10 @@ impl Sim {
         let readers: Vec<Waker> =
             state.net.pipes.values_mut().filter_map(|pipe| pipe.reader.take()).collect();
         drop(state);
-        readers.into_iter().for_each(Waker::wake);
+
+        for reader in readers {
+            reader.wake();
+        }
     }
 
     /// Sets the latency, bandwidth and faults from one process to another.
@@ -104,12 +107,19 @@ impl VirtualNetwork {
     /// Closes the listeners of a process that has ended and resets its connections. The caller must
     /// drop the result after releasing the lock.
     pub(super) fn reset(&mut self, process: u64) -> impl Sized + use<> {
-        let of_process = |(_, queue): &(&String, &ListenQueue)| queue.process == process;
-        let names: Vec<_> =
-            self.listeners.iter().filter(of_process).map(|(n, _)| n.clone()).collect();
-        let removed: Vec<_> = names.iter().filter_map(|name| self.listeners.remove(name)).collect();
-        for pipe in self.pipes.values_mut().filter(|p| p.from == process || p.to == process) {
-            pipe.reset();
+        let addresses: Vec<_> = self
+            .listeners
+            .iter()
+            .filter(|(_, queue)| queue.process == process)
+            .map(|(address, _)| address.clone())
+            .collect();
+        let removed: Vec<_> =
+            addresses.iter().filter_map(|address| self.listeners.remove(address)).collect();
+
+        for pipe in self.pipes.values_mut() {
+            if pipe.from == process || pipe.to == process {
+                pipe.reset();
+            }
         }
         removed
     }
@@ -123,64 +133,128 @@ impl VirtualNetwork {
     }
 }
 
+impl SimState {
+    /// Registers the task that waits for data in a pipe, with a timer if a chunk is in flight.
+    ///
+    /// Returns the waker of the previous timer, for the caller to drop after releasing the lock.
+    fn register_reader(&mut self, pipe_id: u64, waker: &Waker) -> Option<Waker> {
+        let pipe = self.net.pipes.get_mut(&pipe_id)?;
+        pipe.reader = Some(waker.clone());
+        let old_timer = pipe.timer.take();
+
+        if let Some(arrival) = pipe.next_arrival()
+            && arrival > self.now
+        {
+            let timer = self.wake_at(arrival, waker.clone());
+            if let Some(pipe) = self.net.pipes.get_mut(&pipe_id) {
+                pipe.timer = Some(timer);
+            }
+        }
+
+        // Cancel the previous timer. If it stayed, each poll would add a timer, which polls again.
+        self.timers.remove(&old_timer?)
+    }
+}
+
 impl Pipe {
+    /// Returns the time at which the first unread chunk arrives.
+    fn next_arrival(&self) -> Option<Duration> {
+        self.chunks.front().map(|(arrival, _)| *arrival)
+    }
+
     fn reset(&mut self) {
         self.reset = true;
         self.wake();
     }
 
     fn wake(&mut self) {
-        self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+        if let Some(writer) = self.writer.take() {
+            writer.wake();
+        }
     }
 }
 
+/// Connects to `address`, after the time that the network needs for it.
 pub(super) async fn connect(process: &SimProcess, address: &str) -> io::Result<BoxStream> {
-    let (listener, is_lost) = {
+    // A listener is registered under the name of its host, while `address` may contain an IP
+    // address.
+    let (listener_address, is_lost) = {
         let state = process.sim.lock();
         let VirtualNetwork { names, listeners, .. } = &state.net;
-        let listener = names.hosts(address).find(|host| listeners.contains_key(host));
-        (listener, names.is_lost(address))
+        let listener_address = names.hosts(address).find(|host| listeners.contains_key(host));
+        (listener_address, names.is_lost(address))
     };
     if is_lost {
         process.timer(process.now() + LOST_TIMEOUT).await;
         return Err(io::ErrorKind::TimedOut.into());
     }
-    let address = listener.as_deref().unwrap_or(address);
-    let (latency, cut) = {
-        let mut state = process.sim.lock();
-        let peer = state.net.listeners.get(address).map(|queue| queue.process);
-        let link = state.net.link(process.id, peer.unwrap_or(process.id));
-        let latency = draw(&mut state.rng, &link.latency);
-        let cut = |a, b| state.net.is_cut(a, b) || state.net.is_cut(b, a);
-        (latency, peer.is_some_and(|peer| cut(process.id, peer)))
-    };
-    let pause = if cut { DIAL_TIMEOUT } else { latency };
-    process.timer(process.now() + pause).await;
-    if cut {
+    let address = listener_address.as_deref().unwrap_or(address);
+
+    let Some(latency) = connect_latency(process, address) else {
+        process.timer(process.now() + DIAL_TIMEOUT).await;
         return Err(io::ErrorKind::TimedOut.into());
+    };
+    process.timer(process.now() + latency).await;
+
+    establish(process, address)
+}
+
+/// Draws the time to reach `address`. Returns `None` if the traffic is cut in either direction.
+fn connect_latency(process: &SimProcess, address: &str) -> Option<Duration> {
+    let mut state = process.sim.lock();
+    let peer = state.net.listeners.get(address).map(|queue| queue.process);
+    let link = state.net.link(process.id, peer.unwrap_or(process.id));
+    let latency = draw(&mut state.rng, &link.latency);
+
+    if let Some(peer) = peer
+        && (state.net.is_cut(process.id, peer) || state.net.is_cut(peer, process.id))
+    {
+        return None;
     }
+    Some(latency)
+}
+
+/// Creates a connection to the listener at `address`, and returns the end of the dialing process.
+fn establish(process: &SimProcess, address: &str) -> io::Result<BoxStream> {
     let mut state = process.sim.lock();
     state.check_descriptors(process.id)?;
     let Some(peer) = state.net.listeners.get(address).map(|queue| queue.process) else {
         return Err(io::ErrorKind::ConnectionRefused.into());
     };
+
+    // Create one pipe for each direction.
     let number = state.net.connections;
     state.net.connections += 1;
-    let (sent, received) = (2 * number, 2 * number + 1);
-    let pipe = |from, to| Pipe { from, to, ..Pipe::default() };
-    state.net.pipes.insert(sent, pipe(process.id, peer));
-    state.net.pipes.insert(received, pipe(peer, process.id));
+    let outgoing = 2 * number;
+    let incoming = 2 * number + 1;
+    state.net.pipes.insert(outgoing, Pipe { from: process.id, to: peer, ..Pipe::default() });
+    state.net.pipes.insert(incoming, Pipe { from: peer, to: process.id, ..Pipe::default() });
     state.trace.event(TraceEvent::Connect, &[process.id, peer, number]);
     state.resources.open_connection(process.id);
-    let end =
-        |sim: &Sim, process, reads, writes| SimStream { sim: sim.clone(), process, reads, writes };
-    let dialing_end = end(&process.sim, Some(process.id), received, sent);
-    let accepting_end = end(&process.sim, None, sent, received);
+
+    let sim = &process.sim;
+    let dialing_end = SimStream {
+        sim: sim.clone(),
+        process: Some(process.id),
+        reads: incoming,
+        writes: outgoing,
+    };
+    let accepting_end =
+        SimStream { sim: sim.clone(), process: None, reads: outgoing, writes: incoming };
+
+    // The other end waits in the queue of the listener, and belongs to no process until it is
+    // accepted.
     let from = format!("process-{}:{number}", process.id);
     if let Some(queue) = state.net.listeners.get_mut(address) {
         queue.waiting.push_back((accepting_end, from));
-        queue.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(listener) = queue.waker.take() {
+            listener.wake();
+        }
     }
+
     Ok(Box::new(dialing_end))
 }
 
@@ -189,6 +263,7 @@ pub(super) fn listen(process: &SimProcess, address: &str) -> io::Result<Box<dyn 
     if !matches!(port, Some(Ok(_))) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
+
     let mut state = process.sim.lock();
     let address = match address.strip_suffix(":0") {
         Some(host) => {
@@ -200,6 +275,7 @@ pub(super) fn listen(process: &SimProcess, address: &str) -> io::Result<Box<dyn 
     if state.net.listeners.contains_key(&address) {
         return Err(io::ErrorKind::AddrInUse.into());
     }
+
     let queue = ListenQueue { process: process.id, waiting: VecDeque::new(), waker: None };
     state.net.listeners.insert(address.clone(), queue);
     let generation = process.generation;
@@ -225,6 +301,8 @@ impl Listener for SimListener {
                 queue.waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
+
+            // Without a free file descriptor, the connection stays in the queue.
             state.check_descriptors(self.process)?;
             let queue = state.net.listeners.get_mut(&self.address);
             let next = queue.and_then(|queue| queue.waiting.pop_front());
@@ -249,6 +327,7 @@ impl Drop for SimListener {
         if state.generation(self.process) != self.generation {
             return;
         }
+
         let waiting = state.net.listeners.remove(&self.address);
         drop(state);
         drop(waiting);
@@ -272,31 +351,26 @@ impl AsyncRead for SimStream {
         let mut state = self.sim.lock();
         let SimState { net, now, .. } = &mut *state;
         let Some(pipe) = net.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(0)) };
-        let cut = net.cuts.contains(&(pipe.from, pipe.to));
-        // A partition also delays a reset. Until it arrives, the connection is half open.
-        if pipe.reset && !cut {
+
+        // A partition delays the data, and also a reset or the end of the stream. Until a reset
+        // arrives, the connection is half open.
+        let is_cut = net.cuts.contains(&(pipe.from, pipe.to));
+        if pipe.reset && !is_cut {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        let due = pipe.chunks.front().map(|(at, _)| *at);
-        match due {
-            Some(at) if at <= *now && !cut => {}
-            None if pipe.ended && !cut => return Poll::Ready(Ok(0)),
-            _ => {
-                pipe.reader = Some(cx.waker().clone());
-                let timer = pipe.timer.take();
-                if let Some(at) = due.filter(|at| at > now) {
-                    let timer = state.wake_at(at, cx.waker().clone());
-                    if let Some(pipe) = state.net.pipes.get_mut(&self.reads) {
-                        pipe.timer = Some(timer);
-                    }
-                }
-                // Otherwise, each further poll would add a timer, which polls again.
-                let old = timer.and_then(|timer| state.timers.remove(&timer));
-                drop(state);
-                drop(old);
-                return Poll::Pending;
-            }
+        if pipe.ended && pipe.chunks.is_empty() && !is_cut {
+            return Poll::Ready(Ok(0));
         }
+
+        let has_arrived = pipe.next_arrival().is_some_and(|arrival| arrival <= *now);
+        if is_cut || !has_arrived {
+            let old_waker = state.register_reader(self.reads, cx.waker());
+            drop(state);
+            drop(old_waker);
+            return Poll::Pending;
+        }
+
+        // Read from the first chunk, which makes room for the writer.
         let Some((_, chunk)) = pipe.chunks.front_mut() else { return Poll::Ready(Ok(0)) };
         let len = chunk.len().min(into.len());
         chunk.copy_to_slice(&mut into[..len]);
@@ -304,8 +378,11 @@ impl AsyncRead for SimStream {
             pipe.chunks.pop_front();
         }
         pipe.bytes -= len;
-        pipe.writer.take().into_iter().for_each(Waker::wake);
-        let (from, to) = (pipe.from, pipe.to);
+        if let Some(writer) = pipe.writer.take() {
+            writer.wake();
+        }
+
+        let Pipe { from, to, .. } = *pipe;
         state.trace.event(TraceEvent::Read, &[from, to, len as u64, Trace::digest(&into[..len])]);
         Poll::Ready(Ok(len))
     }
@@ -321,38 +398,55 @@ impl AsyncWrite for SimStream {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.sim.lock();
         let SimState { net, now, rng, .. } = &mut *state;
-        let Some(pipe) = net.pipes.get(&self.writes).filter(|pipe| !pipe.ended) else {
+        let VirtualNetwork { pipes, cuts, links, busy, .. } = net;
+        let Some(pipe) = pipes.get_mut(&self.writes) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        let (from, to) = (pipe.from, pipe.to);
-        let cut = net.is_cut(to, from);
-        let link = net.link(from, to);
-        let Some(pipe) = net.pipes.get_mut(&self.writes).filter(|pipe| !pipe.reset || cut) else {
+        let Pipe { from, to, .. } = *pipe;
+
+        // The writer learns of a reset only if traffic from the peer gets through.
+        let has_seen_reset = pipe.reset && !cuts.contains(&(to, from));
+        if pipe.ended || has_seen_reset {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        };
+        }
+
+        // Wait for the reader while the buffer is full.
+        let link = links.get(&(from, to)).cloned().unwrap_or_default();
         let room = link.max_buffered_bytes().saturating_sub(pipe.bytes);
         if room == 0 {
             pipe.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
+
+        // Fault injection: reset both directions of the connection.
         if occurs(rng, link.resets_ppm) {
             pipe.reset();
-            net.pipes.get_mut(&self.reads).into_iter().for_each(Pipe::reset);
+            if let Some(reverse) = pipes.get_mut(&self.reads) {
+                reverse.reset();
+            }
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
+
+        // All connections in this direction share the bandwidth. The latency is random, but a chunk
+        // never overtakes an earlier one of its pipe.
         let len = bytes.len().min(room);
-        let busy = net.busy.entry((from, to)).or_default();
-        *busy = (*busy).max(*now) + link.transmission(len);
-        let at = (*busy + draw(rng, &link.latency)).max(pipe.last_at);
+        let busy_until = busy.entry((from, to)).or_default();
+        *busy_until = (*busy_until).max(*now) + link.transmission(len);
+        let arrival = (*busy_until + draw(rng, &link.latency)).max(pipe.last_arrival);
+
+        // Fault injection: flip a random bit.
         let mut chunk = bytes[..len].to_vec();
         if len > 0 && occurs(rng, link.flips_ppm) {
-            chunk[rng.usize(..len)] ^= 1 << rng.u8(..8);
+            let bit = rng.u8(..8);
+            let offset = rng.usize(..len);
+            chunk[offset] ^= 1 << bit;
         }
-        pipe.last_at = at;
+
+        pipe.last_arrival = arrival;
         pipe.bytes += len;
-        pipe.chunks.push_back((at, Bytes::from(chunk)));
+        pipe.chunks.push_back((arrival, Bytes::from(chunk)));
         if let Some(reader) = pipe.reader.clone() {
-            state.wake_at(at, reader);
+            state.wake_at(arrival, reader);
         }
         Poll::Ready(Ok(len))
     }
@@ -365,7 +459,9 @@ impl AsyncWrite for SimStream {
         let mut state = self.sim.lock();
         if let Some(pipe) = state.net.pipes.get_mut(&self.writes) {
             pipe.ended = true;
-            pipe.reader.take().into_iter().for_each(Waker::wake);
+            if let Some(reader) = pipe.reader.take() {
+                reader.wake();
+            }
         }
         Poll::Ready(Ok(()))
     }
@@ -381,6 +477,7 @@ impl Drop for SimStream {
             pipe.ended = true;
             pipe.wake();
         }
+
         // No process reads the data any more. Wake the writer, so that it gets an error.
         if let Some(mut pipe) = state.net.pipes.remove(&self.reads) {
             pipe.wake();
@@ -390,7 +487,8 @@ impl Drop for SimStream {
 
 fn draw(rng: &mut fastrand::Rng, range: &Range<Duration>) -> Duration {
     let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-    let (start, end) = (nanos(range.start), nanos(range.end));
+    let start = nanos(range.start);
+    let end = nanos(range.end);
     if start >= end { range.start } else { Duration::from_nanos(rng.u64(start..end)) }
 }
 

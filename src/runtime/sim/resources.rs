@@ -58,14 +58,16 @@ impl SimState {
     /// Returns how many more bytes fit on the disk of a process, or `None` without a limit.
     pub(super) fn free_disk_bytes(&self, directory: &(u64, String)) -> Option<u64> {
         let process = directory.0;
-        let on_disk = self.resources.disk_bytes.get(&process);
-        let on_disk =
-            on_disk.map(|max| max.saturating_sub(self.directories(process).map(Disk::used).sum()));
+        let on_disk = self.resources.disk_bytes.get(&process).map(|max| {
+            let used = self.directories(process).map(Disk::used).sum();
+            max.saturating_sub(used)
+        });
         let on_volume = self.resources.volume_bytes.get(&process).map(|max| {
             let volume = self.disks.get(directory).and_then(Disk::parent);
             let siblings = self.directories(process).filter(|disk| disk.parent() == volume);
             max.saturating_sub(siblings.map(Disk::used).sum())
         });
+
         on_disk.into_iter().chain(on_volume).min()
     }
 
@@ -138,8 +140,8 @@ impl SimProcess {
         self.occupy_thread(time);
         // Uses virtual time, because the drift of the local clock does not change the speed of the
         // processor.
-        let state = self.sim.process(0);
-        state.timer(state.now() + time).await;
+        let test_process = self.sim.process(0);
+        test_process.timer(test_process.now() + time).await;
     }
 
     fn occupy_thread(&self, time: Duration) {

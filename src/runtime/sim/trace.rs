@@ -16,13 +16,17 @@ impl Default for Trace {
 impl Trace {
     pub(super) fn event(&mut self, event: TraceEvent, numbers: &[u64]) {
         self.number(event as u64);
-        numbers.iter().for_each(|&number| self.number(number));
+        for &number in numbers {
+            self.number(number);
+        }
         self.line(|| format!("{event:?} {numbers:?}"));
     }
 
     /// Adds an event of the test. The hash covers only its numbers.
     pub(super) fn custom(&mut self, name: &str, numbers: &[u64]) {
-        numbers.iter().for_each(|&number| self.number(number));
+        for &number in numbers {
+            self.number(number);
+        }
         self.line(|| format!("{name} {numbers:?}"));
     }
 
