@@ -48,7 +48,7 @@ pub trait Files: Debug + Send + Sync + 'static {
     /// after the directory was unlocked. The default implementation waits for it.
     async fn run_then_write(&self, ops: Vec<FileOp>, file: FileId, bytes: Bytes) -> io::Result<()> {
         self.run(ops).await?;
-        // The caller does not rely on it.
+        // The caller does not rely on this write.
         let _ = self.run(vec![FileOp::Write { file, at: 0, parts: vec![bytes] }]).await;
         Ok(())
     }

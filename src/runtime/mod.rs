@@ -107,7 +107,7 @@ pub trait Runtime: Debug + Send + Sync + 'static {
     /// Ids of servers and clusters consist of these numbers, so they must differ between processes.
     /// The default implementation derives them from the randomness of the operating system.
     fn random(&self) -> u64 {
-        // Each value has other keys. Those of the first one on a thread come from the system.
+        // Each `RandomState` has different keys. The first keys of a thread come from the system.
         RandomState::new().hash_one(0_u8)
     }
 
@@ -173,9 +173,11 @@ const OUT_OF_FILES: [i32; 2] = if cfg!(windows) { [4, 10_024] } else { [24, 23] 
 pub(crate) fn yield_now() -> impl Future<Output = ()> {
     let mut yielded = false;
     poll_fn(move |cx| {
-        if std::mem::replace(&mut yielded, true) {
+        if yielded {
             return Poll::Ready(());
         }
+
+        yielded = true;
         cx.waker().wake_by_ref();
         Poll::Pending
     })

@@ -22,22 +22,29 @@ impl Deleter {
     /// Removes the name of a file now, and shrinks a large file later.
     pub(super) fn discard(&self, path: &Path) -> io::Result<()> {
         let len = fs::metadata(path)?.len();
+
         // On a nearly full disk, commands would wait longer for the space than for the deletion.
         let has_space = || fs4::available_space(path).is_ok_and(|free| free / 2 > len);
         // Windows cannot move a directory while a deleted file in it is open.
         let is_deferred = cfg!(unix) && len > STEP_BYTES && has_space();
-        let file = is_deferred.then(|| OpenOptions::new().write(true).open(path));
+
+        // An open descriptor keeps the space allocated after the name is removed.
+        let file = if is_deferred { OpenOptions::new().write(true).open(path).ok() } else { None };
         fs::remove_file(path)?;
-        if let Some(Ok(file)) = file {
+        if let Some(file) = file {
             // After an error, closing the file frees the rest.
             self.defer(move || drop(shrink(&file)));
         }
         Ok(())
     }
 
-    /// Closes a file. The last reader of a deleted snapshot would otherwise block its executor.
+    /// Closes a file. A large deleted file is closed in the background, so that the last reader of
+    /// a deleted snapshot does not block its executor.
     pub(super) fn close(&self, file: Arc<File>) {
-        if file.metadata().is_ok_and(|found| found.len() > STEP_BYTES && is_deleted(&found)) {
+        if let Ok(metadata) = file.metadata()
+            && metadata.len() > STEP_BYTES
+            && is_deleted(&metadata)
+        {
             self.defer(move || drop(file));
         }
     }
@@ -64,6 +71,7 @@ fn shrink(file: &File) -> io::Result<()> {
     if !is_deleted(&metadata) || !has_one_descriptor(&metadata) {
         return Ok(());
     }
+
     for step in (1..metadata.len().div_ceil(STEP_BYTES)).rev() {
         file.set_len(step * STEP_BYTES)?;
         file.sync_data()?;
@@ -85,18 +93,25 @@ fn is_deleted(_: &Metadata) -> bool {
 #[cfg(target_os = "linux")]
 fn has_one_descriptor(file: &Metadata) -> bool {
     use std::os::unix::fs::MetadataExt as _;
+
     let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     let is_process = |entry: &fs::DirEntry| {
         entry.file_name().as_encoded_bytes().first().is_some_and(u8::is_ascii_digit)
     };
     let is_same = |link: &fs::DirEntry| {
         // Reading a link cannot hang, unlike examining any file on a network file system.
-        fs::read_link(link.path()).is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
-            && fs::metadata(link.path())
-                .is_ok_and(|found| (found.dev(), found.ino()) == (file.dev(), file.ino()))
+        let is_deleted = fs::read_link(link.path())
+            .is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"));
+        if !is_deleted {
+            return false;
+        }
+        let Ok(target) = fs::metadata(link.path()) else { return false };
+        target.dev() == file.dev() && target.ino() == file.ino()
     };
+
     let processes = entries(Path::new("/proc")).filter(is_process);
-    processes.flat_map(|process| entries(&process.path().join("fd"))).filter(is_same).count() == 1
+    let descriptors = processes.flat_map(|process| entries(&process.path().join("fd")));
+    descriptors.filter(is_same).count() == 1
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -58,25 +58,30 @@ pub(super) fn create(
 ) -> io::Result<()> {
     let existing = directory.ancestors().find(|path| path.exists()).map(Path::to_owned);
     std::fs::create_dir_all(directory).map_err(failed("creating", directory))?;
+
+    // Walk upwards. All directories below the first one that already existed are new.
     let mut is_new = true;
     for path in directory.ancestors() {
-        is_new &= Some(path) != existing.as_deref();
+        if Some(path) == existing.as_deref() {
+            is_new = false;
+        }
         let parent = match path.parent() {
             None => break,
             Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
             Some(parent) => parent,
         };
+
         if is_new {
             owner.give(path)?;
-        }
-        match sync(parent) {
-            Err(error) if is_new => return Err(error),
-            _ => {}
+            sync(parent)?;
+        } else {
+            let _ = sync(parent);
         }
     }
     Ok(())
 }
 
+/// Opens a directory for [`sync`] and [`is_replaced`]. Returns `None` on Windows.
 pub(super) fn open(directory: &Path) -> io::Result<Option<File>> {
     if cfg!(windows) {
         return Ok(None);
@@ -90,7 +95,7 @@ pub(super) fn open(directory: &Path) -> io::Result<Option<File>> {
 pub(super) fn is_replaced(path: &Path, opened: &File) -> bool {
     use io::ErrorKind::{NotADirectory, NotFound};
     match (std::fs::metadata(path), opened.metadata()) {
-        (Ok(now), Ok(own)) => (now.dev(), now.ino()) != (own.dev(), own.ino()),
+        (Ok(current), Ok(opened)) => (current.dev(), current.ino()) != (opened.dev(), opened.ino()),
         (Ok(_), Err(_)) => false,
         (Err(error), _) => matches!(error.kind(), NotADirectory | NotFound),
     }
@@ -103,10 +108,13 @@ pub(super) fn is_replaced(_: &Path, _: &File) -> bool {
 
 /// Makes the names in a directory durable. `opened` avoids that the directory is opened again.
 pub(super) fn sync(directory: &Path, opened: Option<&File>) -> io::Result<()> {
+    // Windows has no operation that syncs a directory. The store relies on the journal of NTFS,
+    // which keeps the order of changes.
+    if cfg!(windows) {
+        return Ok(());
+    }
+
     let synced = match opened {
-        // Windows has no operation that syncs a directory. The store relies on the journal of NTFS,
-        // which keeps the order of changes.
-        _ if cfg!(windows) => Ok(()),
         Some(opened) => opened.sync_all(),
         None => File::open(directory)?.sync_all(),
     };

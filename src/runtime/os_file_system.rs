@@ -19,7 +19,7 @@ impl FileSystem for OsFileSystem {
     async fn exists(&self, path: &Path) -> io::Result<bool> {
         let path = path.to_owned();
         in_thread(move || match path.try_exists() {
-            // Opening the directory reports this.
+            // Opening the directory reports this error later.
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(false),
             exists => exists.map_err(failed("examining", &path)),
         })
@@ -36,12 +36,17 @@ impl FileSystem for OsFileSystem {
     }
 
     async fn move_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (from.to_owned(), to.to_owned());
+        let from = from.to_owned();
+        let to = to.to_owned();
         in_thread(move || {
             let sync = |path: &Path| os_directory::sync(path, None);
             fs::metadata(&from).map_err(failed("moving", &from))?;
-            os_directory::create(parent(&to), Owner::of(parent(&to))?, sync)?;
+
+            let owner = Owner::of(parent(&to))?;
+            os_directory::create(parent(&to), owner, sync)?;
             fs::rename(&from, &to).map_err(failed("moving", &from))?;
+
+            // The move changes both parent directories, so both need an fsync.
             sync(parent(&to))?;
             sync(parent(&from))
         })

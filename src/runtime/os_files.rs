@@ -93,6 +93,7 @@ impl OsFiles {
         Ok(Self { owner, ..self })
     }
 
+    /// Runs `work` on the thread of `worker`, and waits for its result.
     async fn on<T: Send + 'static>(
         &self,
         worker: &mpsc::Sender<Job>,
@@ -101,31 +102,38 @@ impl OsFiles {
         self.on_then(worker, move |directory, table| (work(directory, table), || {})).await
     }
 
-    /// Like [`on`](Self::on), but `work` also returns a function. The thread calls it after it has
-    /// sent the result, unless callers must wait for the last write.
+    /// Runs `work` on the thread of `worker`, and waits for its result.
+    ///
+    /// `work` also returns a function for a last write. The thread normally calls that function
+    /// after it has sent the result, or before if `waits_for_last_write` is set.
     async fn on_then<T: Send + 'static, F: FnOnce() + 'static>(
         &self,
         worker: &mpsc::Sender<Job>,
         work: impl FnOnce(&Path, &Mutex<Table>) -> (io::Result<T>, F) + Send + 'static,
     ) -> io::Result<T> {
         let (sender, response) = oneshot::channel();
-        let (directory, table) = (self.directory.clone(), Arc::clone(&self.table));
-        let waits = self.waits_for_last_write;
+        let directory = self.directory.clone();
+        let table = Arc::clone(&self.table);
+        let waits_for_last_write = self.waits_for_last_write;
+
         let job: Job = Box::new(move || {
-            let (result, afterwards) = work(&directory, &table);
+            let (result, last_write) = work(&directory, &table);
+
             // Drop the table before sending the result, so that the lock is free when the caller
             // drops the last handle afterwards.
             drop(table);
+
             // The caller may have been dropped. The operation was executed anyway.
             let respond = move || drop(sender.send(result));
-            if waits {
-                afterwards();
+            if waits_for_last_write {
+                last_write();
                 respond();
             } else {
                 respond();
-                afterwards();
+                last_write();
             }
         });
+
         let thread_ended = || io::Error::other("the thread for file operations has ended");
         worker.send(job).map_err(|_| thread_ended())?;
         // A panic of the job drops the sender.
@@ -147,20 +155,24 @@ impl Files for OsFiles {
         self.on(&self.changes, move |directory, table| {
             let path = directory.join(LOCK_NAME);
             if !path.exists() {
-                // If this process has the lock, the directory was deleted since.
+                // The directory is new, or it was deleted after this process had locked it.
                 os_directory::create(directory, owner, |path| os_directory::sync(path, None))?;
             } else if lock(table).lock.is_some() {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
+
             let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
             let file = file.map_err(failed("opening", &path))?;
             owner.give(&path)?;
-            if !file.try_lock_exclusive().map_err(failed("locking", &path))? {
+            let is_locked = file.try_lock_exclusive().map_err(failed("locking", &path))?;
+            if !is_locked {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
+
             let opened = os_directory::open(directory)?;
             let mut table = lock(table);
-            (table.lock, table.directory) = (Some(file), opened.map(Arc::new));
+            table.lock = Some(file);
+            table.directory = opened.map(Arc::new);
             Ok(())
         })
         .await
@@ -168,12 +180,14 @@ impl Files for OsFiles {
 
     async fn list(&self) -> io::Result<Vec<(String, u64)>> {
         self.on(&self.changes, |directory, _| {
-            let mut all = Vec::new();
+            let mut files = Vec::new();
             for entry in std::fs::read_dir(directory)? {
-                all.extend(name_and_len(&entry?)?);
+                if let Some(file) = name_and_len(&entry?)? {
+                    files.push(file);
+                }
             }
-            all.sort();
-            Ok(all)
+            files.sort();
+            Ok(files)
         })
         .await
     }
@@ -183,11 +197,13 @@ impl Files for OsFiles {
         // The log opens a segment to read entries. This must not wait for a sync.
         let worker = if mode == OpenMode::Read { &self.reads } else { &self.changes };
         let owner = self.owner;
+
         self.on(worker, move |directory, table| {
             let path = path(directory, &name)?;
             if mode != OpenMode::Read {
                 check_own(directory, table)?;
             }
+
             let mut options = OpenOptions::new();
             options.read(true).write(mode != OpenMode::Read);
             options.create(mode == OpenMode::Create).truncate(mode == OpenMode::Create);
@@ -195,6 +211,7 @@ impl Files for OsFiles {
             if mode == OpenMode::Create {
                 owner.give(&path)?;
             }
+
             let mut table = lock(table);
             table.count += 1;
             let id = table.count;
@@ -205,25 +222,23 @@ impl Files for OsFiles {
     }
 
     async fn run(&self, ops: Vec<FileOp>) -> io::Result<()> {
-        self.on(&self.changes, |directory, table| {
-            ops.into_iter().try_for_each(|op| run(directory, table, op))
-        })
-        .await
+        self.on(&self.changes, |directory, table| run_all(directory, table, ops)).await
     }
 
     async fn run_then_write(&self, ops: Vec<FileOp>, file: FileId, bytes: Bytes) -> io::Result<()> {
         self.on_then(&self.changes, move |directory, table| {
-            let done = ops.into_iter().try_for_each(|op| run(directory, table, op));
+            let result = run_all(directory, table, ops);
+
             // The last write keeps only its file, not the table with the lock. A server that was
             // shut down can therefore start again immediately.
-            let file = if done.is_ok() { find(table, file).ok() } else { None };
+            let file = if result.is_ok() { find(table, file).ok() } else { None };
             let write = move || {
                 if let Some(file) = file {
-                    // The caller does not rely on it.
+                    // The caller does not rely on this write.
                     let _ = write_at(&file, 0, &bytes);
                 }
             };
-            (done, write)
+            (result, write)
         })
         .await
     }
@@ -241,18 +256,25 @@ impl Files for OsFiles {
 
     fn close(&self, file: FileId) {
         let file = lock(&self.table).open.remove(&file.0);
-        file.into_iter().for_each(|file| self.deleter.close(file));
+        if let Some(file) = file {
+            self.deleter.close(file);
+        }
     }
 
     async fn is_replaced(&self) -> bool {
         // The job does not keep the table, so that a disk that hangs does not keep the lock.
         let Some(opened) = lock(&self.table).directory.clone() else { return false };
-        let ((sender, result), path) = (oneshot::channel(), self.absolute.clone());
+        let path = self.absolute.clone();
+        let (sender, result) = oneshot::channel();
         let compare = move || {
             // The caller may have been dropped.
             let _ = sender.send(os_directory::is_replaced(&path, &opened));
         };
-        self.reads.send(Box::new(compare)).is_ok() && result.await.unwrap_or(false)
+
+        if self.reads.send(Box::new(compare)).is_err() {
+            return false;
+        }
+        result.await.unwrap_or(false)
     }
 
     fn file_system(&self) -> Option<Arc<dyn FileSystem>> {
@@ -272,7 +294,8 @@ impl Files for OsFiles {
     }
 
     async fn discard(&self, name: &str) -> io::Result<()> {
-        let (name, deleter) = (name.to_owned(), Arc::clone(&self.deleter));
+        let name = name.to_owned();
+        let deleter = Arc::clone(&self.deleter);
         self.on(&self.changes, move |directory, table| {
             check_own(directory, table)?;
             deleter.discard(&path(directory, &name)?)
@@ -299,8 +322,11 @@ impl Files for OsFiles {
 
 /// Returns the name and the current length of a file, or `None` if the entry is no file of a store.
 fn name_and_len(entry: &DirEntry) -> io::Result<Option<(String, u64)>> {
-    let name = entry.file_name().into_string().ok();
-    let Some(name) = name.filter(|name| name != LOCK_NAME) else { return Ok(None) };
+    let Ok(name) = entry.file_name().into_string() else { return Ok(None) };
+    if name == LOCK_NAME {
+        return Ok(None);
+    }
+
     // On Windows, `DirEntry::metadata` returns a copy of the length in the directory, which NTFS
     // updates late. The footer of a snapshot is found by the length, so it would seem corrupt.
     match std::fs::symlink_metadata(entry.path()) {
@@ -315,17 +341,27 @@ fn name_and_len(entry: &DirEntry) -> io::Result<Option<(String, u64)>> {
 /// same names, and may be the only copy of their data.
 fn check_own(directory: &Path, table: &Mutex<Table>) -> io::Result<()> {
     let opened = lock(table).directory.clone();
-    let is_other = opened.is_some_and(|opened| os_directory::is_replaced(directory, &opened));
-    match is_other && directory.join(LOCK_NAME).exists() {
-        true => Err(io::Error::other(format!("{} is another directory now", directory.display()))),
-        false => Ok(()),
+    let is_replaced = opened.is_some_and(|opened| os_directory::is_replaced(directory, &opened));
+    if is_replaced && directory.join(LOCK_NAME).exists() {
+        let reason = format!("{} is another directory now", directory.display());
+        return Err(io::Error::other(reason));
     }
+    Ok(())
+}
+
+/// Executes the operations in order, and stops at the first error.
+fn run_all(directory: &Path, table: &Mutex<Table>, ops: Vec<FileOp>) -> io::Result<()> {
+    for op in ops {
+        run(directory, table, op)?;
+    }
+    Ok(())
 }
 
 fn run(directory: &Path, table: &Mutex<Table>, op: FileOp) -> io::Result<()> {
     if matches!(op, FileOp::Remove { .. } | FileOp::Rename { .. }) {
         check_own(directory, table)?;
     }
+
     match op {
         FileOp::Remove { name } => std::fs::remove_file(path(directory, &name)?),
         FileOp::Rename { from, to } => {
@@ -359,7 +395,8 @@ fn write_long_parts(mut file: &File, at: u64, parts: &[Bytes]) -> io::Result<()>
     let mut rest = &mut slices[..];
     // No other function uses the position of a file, and one thread executes all writes.
     file.seek(SeekFrom::Start(at))?;
-    // Removes empty parts at the beginning, as below.
+
+    // Skip leading empty parts, because a write of zero bytes counts as an error.
     IoSlice::advance_slices(&mut rest, 0);
     while !rest.is_empty() {
         match file.write_vectored(rest) {
@@ -398,19 +435,20 @@ fn path(directory: &Path, name: &str) -> io::Result<PathBuf> {
 /// Truncates a file, or extends it and reserves the space. Later writes then do not fail because
 /// the disk is full.
 fn set_len(file: &File, len: u64) -> io::Result<()> {
-    let old = file.metadata()?.len();
+    let old_len = file.metadata()?.len();
     while len > file.metadata()?.len() {
-        match allocate(file, old, len) {
+        match allocate(file, old_len, len) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) if is_disk_full(&error) => {
                 // ext4 keeps the part that did fit, and would leave no space for anything else.
-                let _ = file.set_len(old);
+                let _ = file.set_len(old_len);
                 return Err(error);
             }
             // Not every file system can reserve space.
             _ => break,
         }
     }
+
     file.set_len(len)
 }
 

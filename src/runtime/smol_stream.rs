@@ -39,12 +39,15 @@ impl StreamAdapter for SmolStream {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
-        if std::mem::take(&mut self.is_drained) {
+        if self.is_drained {
+            self.is_drained = false;
+
             // An old event may be reported first. The socket wakes the task also if data has
             // arrived in the meantime, and the next call makes an attempt.
             while self.socket.poll_readable(cx)?.is_ready() {}
             return Poll::Pending;
         }
+
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, into))?;
         self.is_drained = (1..into.len()).contains(&read);
         Poll::Ready(Ok(read))

@@ -19,7 +19,7 @@ pub(super) fn tune(socket: SockRef<'_>) -> io::Result<()> {
 ///
 /// Linux also closes a connection after this time if the peer has a full buffer and does not read.
 pub(super) fn set_max_unacknowledged(socket: SockRef<'_>, limit: Duration) {
-    // If it fails, the connection still works.
+    // If the option cannot be set, the connection still works.
     #[cfg(any(target_os = "android", target_os = "linux"))]
     let _ = socket.set_tcp_user_timeout(Some(limit));
     #[cfg(not(any(target_os = "android", target_os = "linux")))]

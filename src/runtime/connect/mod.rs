@@ -49,14 +49,20 @@ use crate::common::lock::lock;
 pub struct Connector {
     runtime: Arc<dyn Runtime>,
     net: Arc<dyn Net>,
-    /// For each name with several addresses: the one with which the next connection begins, and the
-    /// end of this preference.
-    preferred: Mutex<BTreeMap<String, (String, Instant)>>,
+    /// The preferred address of each name that has several.
+    preferred: Mutex<BTreeMap<String, Preference>>,
     /// The result of the last lookup of each name, unless a connection has failed since.
     resolved: Mutex<BTreeMap<String, Resolved>>,
 }
 
+/// The address with which the next connection to a name begins.
+struct Preference {
+    address: String,
+    expires_at: Instant,
+}
+
 /// The last known addresses of a name.
+#[derive(Default)]
 struct Resolved {
     addresses: Vec<String>,
     /// A lookup that was too slow for its connection. The next connection polls it, because a task
@@ -140,6 +146,8 @@ impl Connector {
         connected
     }
 
+    /// Looks up a name, connects to the first of its addresses that accepts, and performs the
+    /// handshakes. `limit` applies to each attempt, and again to the handshakes.
     async fn try_connect<T, F>(
         &self,
         address: &str,
@@ -149,28 +157,40 @@ impl Connector {
     where
         F: Future<Output = io::Result<T>> + Send,
     {
-        let Self { runtime, net, .. } = self;
-        let found = self.resolve(address).await;
-        let ordered =
-            found.and_then(|found| Ok((in_order(found.clone(), self.preferred(address))?, found)));
-        let (addresses, found) = ordered
-            .map_err(|source| ConnectError::Lookup { address: address.to_owned(), source })?;
-        let used = |at: usize| match &*addresses[at] {
-            same if same == address => address.to_owned(),
-            used => format!("{address} ({used})"),
-        };
-        let connected = Race::new(&**runtime, &**net, &addresses, limit).run().await;
-        let (at, stream) = connected.map_err(|source| ConnectError::Connect {
-            address: if addresses.len() == 1 { used(0) } else { address.to_owned() },
-            source,
+        let runtime = &*self.runtime;
+        let net = &*self.net;
+
+        let lookup_failed = |source| ConnectError::Lookup { address: address.to_owned(), source };
+        let resolved = self.resolve(address).await.map_err(lookup_failed)?;
+        let candidates =
+            in_order(resolved.clone(), self.preferred(address)).map_err(lookup_failed)?;
+
+        // Race the candidates. If there are several, the error of the race names each of them.
+        let connected = Race::new(runtime, net, &candidates, limit).run().await;
+        let (winner, stream) = connected.map_err(|source| {
+            let address = match candidates.as_slice() {
+                [only] => describe(address, only),
+                _ => address.to_owned(),
+            };
+            ConnectError::Connect { address, source }
         })?;
-        let shaking_hands = async { handshake(net.handshake(address, stream).await?).await };
-        let done = within(&**runtime, limit, shaking_hands).await;
-        // In the order of the lookup, so that each address gets its turn.
-        let at_lookup = found.iter().position(|one| *one == addresses[at]).unwrap_or_default();
-        let next = if done.is_ok() { at_lookup } else { (at_lookup + 1) % found.len() };
-        self.prefer(address, &found, next);
-        done.map_err(|source| ConnectError::Handshake { address: used(at), source })
+        let used = &candidates[winner];
+
+        // The handshake of the sockets, such as TLS, comes before the handshake of the caller.
+        let handshakes = async {
+            let stream = net.handshake(address, stream).await?;
+            handshake(stream).await
+        };
+        let result = within(runtime, limit, handshakes).await;
+
+        // The next connection begins with the same address. After a failed handshake, it begins
+        // with the next one in the order of the lookup, so that each address gets its turn.
+        let position = resolved.iter().position(|candidate| candidate == used).unwrap_or_default();
+        let next = if result.is_ok() { position } else { (position + 1) % resolved.len() };
+        self.prefer(address, &resolved, next);
+
+        result
+            .map_err(|source| ConnectError::Handshake { address: describe(address, used), source })
     }
 
     /// Returns the addresses of a name, or its earlier ones if the lookup is slow.
@@ -178,51 +198,89 @@ impl Connector {
     /// A joining server needs several short-lived connections at once. If each of them waited for
     /// a slow lookup, one could always be missing.
     async fn resolve(&self, name: &str) -> io::Result<Vec<String>> {
-        let take = |it: &mut Resolved| (it.addresses.clone(), it.refresh.take());
-        let (mut addresses, mut refresh) =
-            lock(&self.resolved).get_mut(name).map(take).unwrap_or_default();
-        if let Some(found) = refresh.as_mut().and_then(|lookup| lookup.now_or_never()) {
-            // This result may be old by now, so another lookup follows.
-            (addresses, refresh) = (found.unwrap_or(addresses), None);
-        }
-        let lookup = refresh.unwrap_or_else(|| {
-            let (runtime, net, name) = (self.runtime.clone(), self.net.clone(), name.to_owned());
-            Box::pin(async move { within(&*runtime, LOOKUP_TIMEOUT, net.lookup(&name)).await })
-        });
-        let (addresses, refresh) = if addresses.is_empty() {
-            (lookup.await?, None)
+        let known = self.take_known(name);
+        let lookup = match known.refresh {
+            Some(lookup) => lookup,
+            None => self.new_lookup(name),
+        };
+
+        let resolved = if known.addresses.is_empty() {
+            Resolved { addresses: lookup.await?, refresh: None }
         } else {
-            match select(lookup, self.runtime.timer(self.runtime.now() + MAX_LOOKUP_DELAY)).await {
-                Either::Left((found, _)) => (found?, None),
-                Either::Right(((), lookup)) => (addresses, Some(lookup)),
+            let timer = self.runtime.timer(self.runtime.now() + MAX_LOOKUP_DELAY);
+            match select(lookup, timer).await {
+                Either::Left((result, _)) => Resolved { addresses: result?, refresh: None },
+                // The lookup is slow. Keep it for the next connection.
+                Either::Right(((), lookup)) => {
+                    Resolved { addresses: known.addresses, refresh: Some(lookup) }
+                }
             }
         };
-        let mut resolved = lock(&self.resolved);
-        if resolved.len() >= MAX_PREFERRED && !resolved.contains_key(name) {
-            resolved.pop_first();
-        }
-        resolved.insert(name.to_owned(), Resolved { addresses: addresses.clone(), refresh });
+
+        let addresses = resolved.addresses.clone();
+        self.remember(name, resolved);
         Ok(addresses)
+    }
+
+    /// Returns the last known addresses of a name, if any, and takes over its pending lookup.
+    fn take_known(&self, name: &str) -> Resolved {
+        let mut known = match lock(&self.resolved).get_mut(name) {
+            Some(cached) => {
+                Resolved { addresses: cached.addresses.clone(), refresh: cached.refresh.take() }
+            }
+            None => Resolved::default(),
+        };
+
+        // The result of a lookup that has completed in the meantime may be old by now. It only
+        // updates the known addresses, and another lookup follows.
+        if let Some(lookup) = &mut known.refresh
+            && let Some(result) = lookup.now_or_never()
+        {
+            if let Ok(addresses) = result {
+                known.addresses = addresses;
+            }
+            known.refresh = None;
+        }
+        known
+    }
+
+    fn new_lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
+        let runtime = Arc::clone(&self.runtime);
+        let net = Arc::clone(&self.net);
+        let name = name.to_owned();
+        Box::pin(async move { within(&*runtime, LOOKUP_TIMEOUT, net.lookup(&name)).await })
+    }
+
+    fn remember(&self, name: &str, resolved: Resolved) {
+        let mut cache = lock(&self.resolved);
+        if cache.len() >= MAX_PREFERRED && !cache.contains_key(name) {
+            cache.pop_first();
+        }
+        cache.insert(name.to_owned(), resolved);
     }
 
     fn preferred(&self, name: &str) -> Option<String> {
         let now = self.runtime.now();
-        let preferred = lock(&self.preferred).get(name).cloned();
-        preferred.filter(|(_, end)| now < *end).map(|(address, _)| address)
+        let preferred = lock(&self.preferred);
+        let preference = preferred.get(name)?;
+        if now < preference.expires_at { Some(preference.address.clone()) } else { None }
     }
 
+    /// Lets the next connections to `name` begin with `addresses[next]`.
     fn prefer(&self, name: &str, addresses: &[String], next: usize) {
         let mut preferred = lock(&self.preferred);
         if addresses.len() < 2 {
             preferred.remove(name);
             return;
         }
+
         if preferred.len() >= MAX_PREFERRED && !preferred.contains_key(name) {
-            // The next connection to this name may take longer.
+            // The next connection to the evicted name may take longer.
             preferred.pop_first();
         }
-        let end = self.runtime.now() + PREFERRED_FOR;
-        preferred.insert(name.to_owned(), (addresses[next].clone(), end));
+        let expires_at = self.runtime.now() + PREFERRED_FOR;
+        let preference = Preference { address: addresses[next].clone(), expires_at };
+        preferred.insert(name.to_owned(), preference);
     }
 }
 
@@ -242,15 +300,19 @@ pub async fn lookup_host(runtime: &dyn Runtime, address: &str) -> io::Result<Vec
     if address.parse::<SocketAddr>().is_ok() {
         return Ok(vec![address.to_owned()]);
     }
-    let (sender, found) = oneshot::channel();
+
+    let (sender, receiver) = oneshot::channel();
     let name = address.to_owned();
     // Dropping the future does not stop the work.
     drop(runtime.spawn_blocking(Box::new(move || {
-        let found = name.to_socket_addrs();
+        let result = name
+            .to_socket_addrs()
+            .map(|addresses| addresses.map(|address| address.to_string()).collect());
         // The receiver is dropped if the caller has stopped waiting.
-        let _ = sender.send(found.map(|all| all.map(|one| one.to_string()).collect()));
+        let _ = sender.send(result);
     })));
-    found.await.map_err(io::Error::other)?
+
+    receiver.await.map_err(io::Error::other)?
 }
 
 /// Connects to the first address of a name that works. For implementations of [`Net::dial`].
@@ -264,31 +326,46 @@ pub(super) async fn dial<N: Net + Runtime>(net: &N, address: &str) -> io::Result
     let addresses = in_order(net.lookup(address).await?, None)?;
     // The limit of most systems for each address.
     let limit = Duration::from_secs(120);
-    Ok(Race::new(net, net, &addresses, limit).run().await?.1)
+    let (_, stream) = Race::new(net, net, &addresses, limit).run().await?;
+    Ok(stream)
 }
 
+/// Returns the requested address for an error message, followed by the used one if they differ.
+fn describe(requested: &str, used: &str) -> String {
+    if used == requested { requested.to_owned() } else { format!("{requested} ({used})") }
+}
+
+/// Orders the addresses of a name for the attempts to connect.
+///
 /// Begins with the preferred address, or else the first one, and alternates between IPv6 and IPv4.
-/// If one of them does not work, this costs only one delay.
+/// If one of the two families does not work, this costs only one delay.
 fn in_order(mut addresses: Vec<String>, preferred: Option<String>) -> io::Result<Vec<String>> {
-    let at = preferred.and_then(|preferred| addresses.iter().position(|one| *one == preferred));
-    if let Some(at) = at {
-        addresses[..=at].rotate_right(1);
+    // Move the preferred address to the front.
+    if let Some(preferred) = preferred
+        && let Some(position) = addresses.iter().position(|address| *address == preferred)
+    {
+        addresses[..=position].rotate_right(1);
     }
-    let is_ipv6 = |address: &str| address.starts_with('[');
-    let Some(first) = addresses.first().map(|first| is_ipv6(first)) else {
+
+    let Some(first) = addresses.first() else {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     };
-    let (same, other): (Vec<_>, Vec<_>) =
-        addresses.into_iter().partition(|address| is_ipv6(address) == first);
-    let (mut same, mut other) = (same.into_iter(), other.into_iter());
+    let is_ipv6 = |address: &str| address.starts_with('[');
+    let begins_with_ipv6 = is_ipv6(first);
+    let (first_family, second_family): (Vec<_>, Vec<_>) =
+        addresses.into_iter().partition(|address| is_ipv6(address) == begins_with_ipv6);
+
+    // Interleave the two families.
+    let mut second_family = second_family.into_iter();
     let mut ordered = Vec::new();
-    loop {
-        let next = [same.next(), other.next()];
-        if next == [None, None] {
-            return Ok(ordered);
+    for address in first_family {
+        ordered.push(address);
+        if let Some(address) = second_family.next() {
+            ordered.push(address);
         }
-        ordered.extend(next.into_iter().flatten());
     }
+    ordered.extend(second_family);
+    Ok(ordered)
 }
 
 /// Attempts to connect to the addresses of a name. The first connection that succeeds is used.
@@ -313,8 +390,16 @@ impl<'a> Race<'a> {
         addresses: &'a [String],
         limit: Duration,
     ) -> Self {
-        let (pending, failures) = (Vec::new(), Vec::new());
-        Self { runtime, net, addresses, limit, begun: 0, pending, delay: None, failures }
+        Self {
+            runtime,
+            net,
+            addresses,
+            limit,
+            begun: 0,
+            pending: Vec::new(),
+            delay: None,
+            failures: Vec::new(),
+        }
     }
 
     /// Returns the connection, and the position of its address.
@@ -324,6 +409,7 @@ impl<'a> Race<'a> {
                 if let Poll::Ready(done) = self.poll_pending(cx) {
                     return Poll::Ready(done);
                 }
+
                 if self.begun < self.addresses.len() && self.poll_delay(cx).is_ready() {
                     self.begin();
                 } else if self.pending.is_empty() {
@@ -336,33 +422,42 @@ impl<'a> Race<'a> {
         .await
     }
 
+    /// Begins the attempt for the next address.
     fn begin(&mut self) {
         let connecting = self.net.connect(&self.addresses[self.begun]);
         let attempt: BoxFuture<'a, _> = Box::pin(within(self.runtime, self.limit, connecting));
         self.pending.push((self.begun, attempt));
         self.begun += 1;
+
         let has_more = self.begun < self.addresses.len();
-        self.delay = has_more.then(|| self.runtime.timer(self.runtime.now() + ATTEMPT_DELAY));
+        self.delay = if has_more {
+            Some(self.runtime.timer(self.runtime.now() + ATTEMPT_DELAY))
+        } else {
+            None
+        };
     }
 
     fn poll_delay(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.delay.as_mut().map_or(Poll::Ready(()), |delay| delay.as_mut().poll(cx))
+        match &mut self.delay {
+            Some(delay) => delay.as_mut().poll(cx),
+            None => Poll::Ready(()),
+        }
     }
 
     /// Returns the first connection, or an error that would also affect the other addresses.
     fn poll_pending(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(usize, BoxStream)>> {
         let mut index = 0;
-        while let Some((at, attempt)) = self.pending.get_mut(index) {
-            let at = *at;
+        while let Some((position, attempt)) = self.pending.get_mut(index) {
+            let position = *position;
             match attempt.as_mut().poll(cx) {
                 Poll::Pending => index += 1,
-                Poll::Ready(Ok(stream)) => return Poll::Ready(Ok((at, stream))),
+                Poll::Ready(Ok(stream)) => return Poll::Ready(Ok((position, stream))),
                 Poll::Ready(Err(error)) if is_out_of_files(&error) => {
                     return Poll::Ready(Err(error));
                 }
                 Poll::Ready(Err(error)) => {
                     drop(self.pending.remove(index));
-                    self.failures.push((at, error));
+                    self.failures.push((position, error));
                     // Do not wait before the next attempt.
                     self.delay = None;
                 }
@@ -371,14 +466,16 @@ impl<'a> Race<'a> {
         Poll::Pending
     }
 
+    /// Combines the errors of all attempts.
     fn failure(&mut self) -> io::Error {
-        let reason = |(at, error): &(usize, io::Error)| format!("{}: {error}", self.addresses[*at]);
-        let reasons: Vec<String> = self.failures.iter().map(reason).collect();
+        let reasons: Vec<String> = self
+            .failures
+            .iter()
+            .map(|(position, error)| format!("{}: {error}", self.addresses[*position]))
+            .collect();
+
         let (_, last) = self.failures.pop().expect("each attempt has failed");
-        match &*reasons {
-            [_] => last,
-            all => io::Error::new(last.kind(), all.join(", ")),
-        }
+        if reasons.len() == 1 { last } else { io::Error::new(last.kind(), reasons.join(", ")) }
     }
 }
 
