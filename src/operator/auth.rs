@@ -30,12 +30,12 @@ pub enum Permission {
 }
 
 impl Permission {
-    fn includes(self, other: Self) -> bool {
-        let is_included = match other {
-            Self::OperatorRead | Self::SnapshotSave => self == Self::OperatorWrite,
-            _ => false,
-        };
-        self == Self::Management || self == other || is_included
+    fn includes(self, required: Self) -> bool {
+        match (self, required) {
+            (Self::Management, _) => true,
+            (Self::OperatorWrite, Self::OperatorRead | Self::SnapshotSave) => true,
+            _ => self == required,
+        }
     }
 }
 
@@ -96,12 +96,15 @@ impl TokenList {
 
     /// Replaces all tokens. A token with several permissions is listed several times.
     pub fn replace<T: AsRef<str>>(&self, tokens: impl IntoIterator<Item = (T, Permission)>) {
-        let entry = |(token, permission): (T, Permission)| {
+        let mut entries = Vec::new();
+        for (token, permission) in tokens {
             // A token from a file that was saved on Windows may begin with a byte-order mark.
             let token = token.as_ref().trim_start_matches(BYTE_ORDER_MARK).trim();
-            (!token.is_empty()).then(|| TokenEntry { digest: digest(token), permission })
-        };
-        let entries = tokens.into_iter().filter_map(entry).collect();
+            if !token.is_empty() {
+                entries.push(TokenEntry { digest: digest(token), permission });
+            }
+        }
+
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = entries;
     }
 }
@@ -111,11 +114,15 @@ impl Authorizer for TokenList {
         let Some(token) = token else { return false };
         let received = digest(token);
         let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        // Compares all tokens, so that the response time does not reveal which one matches.
-        entries.iter().fold(false, |found, known| {
-            let is_same = bool::from(known.digest.ct_eq(&received));
-            found | (is_same & known.permission.includes(permission))
-        })
+
+        // Compare all tokens without short-circuit operators, so that the response time does not
+        // reveal which one matches.
+        let mut is_allowed = false;
+        for entry in entries.iter() {
+            let is_same = bool::from(entry.digest.ct_eq(&received));
+            is_allowed |= is_same & entry.permission.includes(permission);
+        }
+        is_allowed
     }
 }
 
@@ -126,20 +133,22 @@ fn digest(token: &str) -> [u8; 32] {
 /// Returns whether the page of another site has made a browser send this request. Browsers do not
 /// show the response to that page, so read requests are harmless.
 pub(crate) fn is_forged(head: &Parts) -> bool {
-    let header = |name: &str| head.headers.get(name).map(HeaderValue::as_bytes);
-    let is_foreign = match (header("sec-fetch-site"), header("origin")) {
-        (Some(site), _) => matches!(site, b"cross-site" | b"same-site"),
-        // Browsers send the first header only with HTTPS, or to the own machine.
-        (None, Some(origin)) => {
-            // HTTP/2 has the host in the URI.
-            let authority = || head.uri.authority().map(|host| host.as_str().as_bytes());
-            let host = header("host").or_else(authority).unwrap_or_default();
-            let own = |scheme: &str| [scheme.as_bytes(), host].concat();
-            origin != own("http://") && origin != own("https://")
-        }
-        (None, None) => false,
+    head.method != Method::GET && is_cross_origin(head)
+}
+
+fn is_cross_origin(head: &Parts) -> bool {
+    if let Some(site) = head.headers.get("sec-fetch-site") {
+        return matches!(site.as_bytes(), b"cross-site" | b"same-site");
+    }
+
+    // Browsers send `Sec-Fetch-Site` only over HTTPS or to localhost, so fall back to `Origin`.
+    let Some(origin) = head.headers.get("origin").map(HeaderValue::as_bytes) else { return false };
+    let host = match head.headers.get("host") {
+        Some(host) => host.as_bytes(),
+        // HTTP/2 has the host in the URI.
+        None => head.uri.authority().map_or("", |authority| authority.as_str()).as_bytes(),
     };
-    head.method != Method::GET && is_foreign
+    origin != [b"http://", host].concat() && origin != [b"https://", host].concat()
 }
 
 pub(crate) const FORGED: &str = "requests from pages of other sites are rejected";

@@ -23,9 +23,8 @@ use crate::results::operations::ReadError;
 use crate::runtime::{BoxFuture, ByteReader};
 
 impl OperatorApi {
-    /// Waits until this server has applied everything that the leader had committed. For backups,
-    /// the deadline does not apply while the state machine works, for example on an earlier
-    /// restoration.
+    /// Waits until this server has applied everything that the leader had committed. Returns `None`
+    /// on a timeout.
     pub(super) async fn catch_up(
         &self,
         operation: &Operation,
@@ -34,10 +33,14 @@ impl OperatorApi {
         if !matches!(operation, Operation::RestoreBackup | Operation::SaveBackup) {
             return self.raft.until(deadline, self.raft.ensure_linearizable()).await;
         }
+
+        // For backups, extend the deadline while the state machine is still applying entries, for
+        // example an earlier restore.
         loop {
             let read = self.raft.until(deadline, self.raft.catch_up()).await;
             let status = self.raft.status();
-            if read.is_some() || status.leader.is_none() || status.applied >= status.commit {
+            let is_catching_up = status.leader.is_some() && status.applied < status.commit;
+            if read.is_some() || !is_catching_up {
                 return read;
             }
             deadline = self.deadline();
@@ -46,22 +49,27 @@ impl OperatorApi {
 
     /// Returns a backup of the state, and its hash.
     ///
-    /// The hash precedes the backup, so the backup is created twice. This takes processor time, but
+    /// The hash precedes the backup, so the backup is created twice. This takes CPU time, but
     /// neither memory nor disk space.
     pub(super) async fn save(&self) -> Result<ApiReply, ApiError> {
-        let (meta, [first, second]) =
+        let (meta, [reader_for_hash, reader_for_body]) =
             self.raft.open_snapshot().await.map_err(|error| ApiError::backup(&error))?;
         let now = self.raft.runtime().wall_clock();
+
+        // First pass: compute the hash of the archive.
         let mut hash = AllowStdIo::new(Sha256::new());
-        let written = archive::write(&meta, first, now, &mut hash).await;
+        let written = archive::write(&meta, reader_for_hash, now, &mut hash).await;
         written.map_err(|error| {
             ApiError::internal(format!("reading the snapshot: {}", Chain(&error)))
         })?;
         let digest = format!("sha-256={}", STANDARD.encode(hash.into_inner().finalize()));
+
+        // Second pass: produce the archive while the client reads the response.
         let buffer = Buffer::default();
         let shared = buffer.clone();
-        let mut to = Inspect(move |_: &mut Context<'_>, bytes: &[u8]| shared.poll_write(bytes));
-        let writing = Box::pin(async move { archive::write(&meta, second, now, &mut to).await });
+        let mut writer = Inspect(move |_: &mut Context<'_>, bytes: &[u8]| shared.poll_write(bytes));
+        let writing =
+            Box::pin(async move { archive::write(&meta, reader_for_body, now, &mut writer).await });
         Ok(ApiReply::Archive {
             digest,
             body: Box::pin(TaskOutput { writing: Some(writing), buffer }),
@@ -100,11 +108,14 @@ impl AsyncRead for TaskOutput {
         if into.is_empty() {
             return Poll::Ready(Ok(0));
         }
+
         loop {
             let read = self.buffer.read(into);
             if read > 0 {
                 return Poll::Ready(Ok(read));
             }
+
+            // The buffer is empty, so let the task write more.
             let Some(writing) = &mut self.writing else { return Poll::Ready(Ok(0)) };
             if let Poll::Ready(done) = writing.as_mut().poll(cx) {
                 self.writing = None;

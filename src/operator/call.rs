@@ -75,7 +75,7 @@ impl Operation {
             Self::AgentHealth { .. } | Self::Console | Self::Ping => None,
             Self::Metrics | Self::Prometheus | Self::StatusLeader | Self::StatusPeers => None,
             Self::AgentMembers | Self::ClusterStatus | Self::Groups => Some(Permission::NodeRead),
-            // It wakes all groups, writes to the store of the witness, and may take minutes.
+            // The check wakes all groups, writes to the store of the witness, and may take minutes.
             Self::MayStop { .. } => Some(Permission::NodeRead),
             Self::AgentSelf => Some(Permission::AgentRead),
             Self::AutopilotHealth | Self::AutopilotSettings => Some(Permission::OperatorRead),

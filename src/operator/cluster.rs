@@ -1,5 +1,6 @@
 //! The status of the cluster and all changes of its members, for the console and for scripts.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
@@ -18,7 +19,7 @@ use crate::membership::{
     Change, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role, WitnessStatus,
 };
 use crate::results::event::Event;
-use crate::results::status::{Health, Status};
+use crate::results::status::{Health, Progress, Status};
 use crate::results::wire::ErrorClass;
 
 #[derive(Deserialize)]
@@ -74,11 +75,12 @@ impl TryFrom<String> for Id {
 }
 
 impl RequestedChange {
-    /// Converts the change. Servers that it names must be members.
+    /// Converts the request to a membership change. The servers that it names must be members.
     fn resolve(self, membership: &Membership) -> Result<Change, MembershipError> {
         let find =
             |Id(id): Id| membership.member(id).cloned().ok_or(MembershipError::NotFound { id });
         let with_role = |id: Id, role| find(id).map(|member| Member { role, ..member });
+
         Ok(match self {
             Self::AddWitness => Change::AddWitness,
             Self::RemoveWithWitness(id) => Change::RemoveWithWitness(id.0),
@@ -107,12 +109,15 @@ impl RequestedChange {
 impl OperatorApi {
     /// Returns the state of the cluster, as far as this server knows it.
     pub(super) async fn cluster_status(&self, deadline: Instant) -> ApiReply {
-        // Read first: the leader continues while it reports the progress of the others.
+        // Read the commit index first. The leader keeps committing while it reports the progress
+        // of the members, so with a later index they would seem to be behind.
         let commit = self.raft.status().commit;
         let contacts = self.examine(deadline).await;
         let status = self.status();
         let servers = self.server_states(&status, &contacts, commit);
-        let (health, counters) = (status.health(), status.counters);
+        let health = status.health();
+        let counters = status.counters;
+
         let mut reply = json!({
             "ActiveKontikiVersion": status.membership.version().kontiki,
             "ActiveVersion": status.membership.version().application,
@@ -143,6 +148,7 @@ impl OperatorApi {
             "VersionHeld": status.membership.is_version_held(),
             "Witness": witness(&status),
         });
+
         reply["Outage"] = contacts.outage(self, &status).into();
         reply["MigrationError"] = status.migration_error.into();
         if self.groups.is_some() {
@@ -151,109 +157,157 @@ impl OperatorApi {
         ApiReply::Json(reply)
     }
 
-    /// Returns each member with its state, and the entries up to `commit` that it lacks.
+    /// Returns each member with its health, and the number of entries up to `commit` that it lacks.
     fn server_states(&self, status: &Status, contacts: &PeerContacts, commit: u64) -> Vec<Value> {
         let peers = self.raft.transport_stats().peers;
-        let round_trip = |id: NodeId| {
-            let peer = peers.iter().find(|peer| peer.id == Some(id))?;
-            peer.round_trip.filter(|_| contacts.responds(id) != Some(false)).map(milliseconds)
+
+        // The commit index of a follower never exceeds its own log, so the follower would never
+        // seem to be behind. While it catches up, measure against the log of the leader instead.
+        let leader_progress = status.leader.and_then(|id| contacts.progress_of(id));
+        let newest = match leader_progress {
+            Some(leader) if status.health() != Health::Ready => leader.matched.max(commit),
+            _ => commit,
         };
-        // The commit index of a follower ends with its own log, so it would never seem to be
-        // behind. While it catches up, the log of the leader is the measure.
-        let of_leader =
-            contacts.progress.iter().flatten().find(|one| Some(one.id) == status.leader);
-        let is_behind = status.health() != Health::Ready;
-        let newest = of_leader.filter(|_| is_behind).map_or(commit, |one| one.matched.max(commit));
-        let missing = |matched: u64| {
-            let [from, to] = [matched, newest].map(|position| status.positions.entry(position).0);
-            to.saturating_sub(from)
-        };
-        let servers = status.membership.members().map(|member| {
+
+        let mut servers = Vec::new();
+        for member in status.membership.members() {
+            let is_leader = status.leader == Some(member.id);
             let mut server = server(member, &status.membership);
-            let known = contacts.progress.iter().flatten().find(|one| one.id == member.id);
-            let own = (member.id == status.id).then_some(status.last.index);
             server["KontikiVersion"] = member.version.kontiki.into();
-            server["Leader"] = (status.leader == Some(member.id)).into();
-            let matched = known.map(|one| one.matched).or(own);
-            server["MatchedIndex"] = matched.into();
+            server["Leader"] = is_leader.into();
+
+            // Report how far the member has replicated the log.
+            let progress = contacts.progress_of(member.id);
+            let matched = match progress {
+                Some(progress) => Some(progress.matched),
+                None if member.id == status.id => Some(status.last.index),
+                None => None,
+            };
             // Without the leader, this server does not know what the cluster has committed.
-            let is_known = known.is_some() || status.leader == Some(member.id);
-            server["MissingEntries"] = matched.filter(|_| is_known).map(missing).into();
+            let knows_commit = progress.is_some() || is_leader;
+            server["MatchedIndex"] = matched.into();
+            server["MissingEntries"] = match matched {
+                Some(matched) if knows_commit => entries_in(matched..newest, status).into(),
+                _ => Value::Null,
+            };
+
+            // Report whether the member is healthy, and how fast it responds.
+            let responds = contacts.responds(member.id);
+            let round_trip = match peers.iter().find(|peer| peer.id == Some(member.id)) {
+                Some(peer) if responds != Some(false) => peer.round_trip,
+                _ => None,
+            };
             server["Problem"] = contacts.problem(member.id).into();
-            server["Responds"] = contacts.responds(member.id).into();
-            server["SilentMs"] = known.map(|one| milliseconds(one.silent_for)).into();
-            server["RoundTripMs"] = round_trip(member.id).into();
-            server["Snapshot"] = known.filter(|one| one.snapshot).map_or(
-                Value::Null,
-                |one| json!({ "SentBytes": one.sent_bytes, "TotalBytes": one.snapshot_bytes }),
-            );
-            server
-        });
-        servers.collect()
+            server["Responds"] = responds.into();
+            server["SilentMs"] = progress.map(|progress| milliseconds(progress.silent_for)).into();
+            server["RoundTripMs"] = round_trip.map(milliseconds).into();
+            server["Snapshot"] = progress.and_then(snapshot_transfer).into();
+
+            servers.push(server);
+        }
+        servers
     }
 
     /// Returns the latest events of this server, newest first.
     fn events(&self) -> Vec<Value> {
-        // In a group, the address of a member is the id of its server.
         let servers = self.server_list();
-        let with_names = |text: String| {
-            let servers = servers.iter().flat_map(Membership::members);
-            servers.fold(text, |text, one| text.replace(&one.id.to_string(), one.label()))
-        };
-        let mut events = self.raft.events();
-        let mut all: Vec<Value> = std::iter::from_fn(|| events.try_next())
-            .map(|event| {
-                let at = humantime::format_rfc3339_seconds(event.at).to_string();
-                let text = with_names(event_text(&event));
-                json!({ "Number": event.number, "Text": text, "Time": at })
-            })
-            .collect();
-        all.reverse();
-        all.truncate(MAX_EVENTS);
-        all
+        let mut receiver = self.raft.events();
+
+        let mut events = Vec::new();
+        while let Some(event) = receiver.try_next() {
+            let time = humantime::format_rfc3339_seconds(event.at).to_string();
+            let mut text = event_text(&event);
+            if let Some(servers) = &servers {
+                // In a group, the address of a member is the id of its server. Show its name.
+                for server in servers.members() {
+                    text = text.replace(&server.id.to_string(), server.label());
+                }
+            }
+            events.push(json!({ "Number": event.number, "Text": text, "Time": time }));
+        }
+
+        events.reverse();
+        events.truncate(MAX_EVENTS);
+        events
     }
 
     /// Changes the members, or returns a preview.
     pub(super) async fn change_members(&self, body: Body) -> Result<ApiReply, ApiError> {
         let request: ChangeRequest = read_change(body).await?;
-        // A slow client may have used the time of the request.
+        // Start a new timeout, because a slow client may have used up the first one.
         let deadline = self.deadline();
+
+        let membership =
+            self.apply_request(request, deadline).await.map_err(|error| rejected(&error))?;
+
+        let contacts = self.examine(deadline).await;
+        let servers: Vec<Value> =
+            membership.members().map(|member| server(member, &membership)).collect();
+        Ok(ApiReply::Json(json!({
+            "Index": membership.index(),
+            "Servers": servers,
+            "ToleratedFailures": contacts.tolerated_failures(self, &membership.target()),
+            "VersionHeld": membership.is_version_held(),
+        })))
+    }
+
+    /// Makes or previews the requested change, and returns the resulting membership.
+    async fn apply_request(
+        &self,
+        request: ChangeRequest,
+        deadline: Instant,
+    ) -> Result<Membership, MembershipError> {
         let membership = self.raft.status().membership;
-        let change = request.change.resolve(&membership);
-        if let Err(MembershipError::NotFound { id }) = change
-            && membership.removal(id).is_some()
-        {
-            self.confirm_removals(deadline).await.map_err(|error| rejected(&error))?;
+        let change = match request.change.resolve(&membership) {
+            Ok(change) => change,
+            // An operator may delete a server that is reported as not found, so a quorum must know
+            // of its removal first.
+            Err(error @ MembershipError::NotFound { id }) if membership.removal(id).is_some() => {
+                self.confirm_removals(deadline).await?;
+                return Err(error);
+            }
+            Err(error) => return Err(error),
+        };
+
+        if request.dry_run {
+            return self.preview_change(change, request.index, deadline).await;
         }
-        let change = change.map_err(|error| rejected(&error))?;
-        let removed = change.removed();
-        let changed = async {
+
+        let removed_server = change.removed();
+        let changing = async {
             match request.index {
-                index if request.dry_run => {
-                    let after = self.raft.preview_membership_change(change).await?;
-                    let now = after.index();
-                    let is_current = index.is_none_or(|index| index == now);
-                    if is_current { Ok(after) } else { Err(MembershipError::Superseded { now }) }
-                }
                 Some(index) => self.raft.change_membership_from(index, change).await,
                 None => self.raft.change_membership(change).await,
             }
         };
-        let timed_out = || match removed {
-            _ if request.dry_run => Err(MembershipError::InProgress),
+        if let Some(result) = self.raft.until(deadline, changing).await {
+            return result;
+        }
+
+        // The request has timed out, but the change may still take effect.
+        match removed_server {
             Some(id) => Err(self.removal_timed_out(id)),
             None => Err(MembershipError::Unknown),
+        }
+    }
+
+    /// Returns the membership that `change` would produce, without changing anything.
+    async fn preview_change(
+        &self,
+        change: Change,
+        expected_index: Option<u64>,
+        deadline: Instant,
+    ) -> Result<Membership, MembershipError> {
+        let preview = self.raft.preview_membership_change(change);
+        let Some(result) = self.raft.until(deadline, preview).await else {
+            return Err(MembershipError::InProgress);
         };
-        let changed = self.raft.until(deadline, changed).await.unwrap_or_else(timed_out);
-        let after = changed.map_err(|error| rejected(&error))?;
-        let contacts = self.examine(deadline).await;
-        let servers: Vec<Value> = after.members().map(|member| server(member, &after)).collect();
-        Ok(ApiReply::Json(json!({
-            "Index": after.index(),
-            "Servers": servers,
-            "ToleratedFailures": contacts.tolerated_failures(self, &after.target()),
-            "VersionHeld": after.is_version_held(),
-        })))
+        let membership = result?;
+
+        if expected_index.is_some_and(|index| index != membership.index()) {
+            return Err(MembershipError::Superseded { now: membership.index() });
+        }
+        Ok(membership)
     }
 }
 
@@ -280,10 +334,27 @@ pub(super) fn server(member: &Member, membership: &Membership) -> Value {
 
 /// Returns the text of an event, with the name of the other server in place of its id.
 fn event_text(event: &Event) -> String {
-    match event.kind.other_server().filter(|_| !event.details.is_empty()) {
-        Some(id) => event.kind.to_string().replace(&id.to_string(), &event.details),
-        None => event.to_string(),
+    match event.kind.other_server() {
+        Some(id) if !event.details.is_empty() => {
+            event.kind.to_string().replace(&id.to_string(), &event.details)
+        }
+        _ => event.to_string(),
     }
+}
+
+/// Returns the number of log entries between two positions.
+fn entries_in(positions: Range<u64>, status: &Status) -> u64 {
+    let first = status.positions.entry(positions.start);
+    let last = status.positions.entry(positions.end);
+    last.0.saturating_sub(first.0)
+}
+
+/// Returns the progress of the snapshot transfer to a member, if there is one.
+fn snapshot_transfer(progress: &Progress) -> Option<Value> {
+    if !progress.snapshot {
+        return None;
+    }
+    Some(json!({ "SentBytes": progress.sent_bytes, "TotalBytes": progress.snapshot_bytes }))
 }
 
 fn milliseconds(time: Duration) -> f64 {
@@ -299,8 +370,11 @@ fn role(member: &Member) -> &'static str {
 
 fn rejected(error: &MembershipError) -> ApiError {
     use MembershipError::{NoLeader, Removed, Stopped};
+    if matches!(error, NoLeader(_) | Removed(_) | Stopped(_)) {
+        return ApiError::membership(error);
+    }
+
     match error.class() {
-        _ if matches!(error, NoLeader(_) | Removed(_) | Stopped(_)) => ApiError::membership(error),
         ErrorClass::NotFound => ApiError::new(StatusCode::NOT_FOUND, error.to_string()),
         ErrorClass::Unknown => ApiError::internal(error.to_string()),
         ErrorClass::Conflict | ErrorClass::Invalid | ErrorClass::Unavailable => {
@@ -309,6 +383,7 @@ fn rejected(error: &MembershipError) -> ApiError {
     }
 }
 
+/// Returns the state of the witness as a keyword and as text.
 fn witness(status: &Status) -> Option<Value> {
     let witness = status.witness.as_ref()?;
     let state = match witness {
@@ -323,7 +398,8 @@ fn witness(status: &Status) -> Option<Value> {
         WitnessStatus::Unreachable { .. } => "unreachable",
         WitnessStatus::Waits { .. } => "waits",
     };
-    // `humantime` panics at earlier times.
+
+    // `humantime` panics at times before the Unix epoch.
     let since = status.alone_since.map(|time| time.max(std::time::UNIX_EPOCH));
     let since = since.map(|time| humantime::format_rfc3339_seconds(time).to_string());
     let text = match (&since, witness) {

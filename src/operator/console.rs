@@ -20,9 +20,11 @@ pub(super) fn content_security_policy() -> String {
 
 /// Returns the hash of the only element with this name.
 fn hash(element: &str) -> String {
-    let (start, end) = (format!("<{element}>"), format!("</{element}>"));
-    let content = PAGE.split_once(&start).and_then(|(_, rest)| rest.split_once(&end));
-    let (content, _) = content.expect("the page contains the element");
+    let (_, rest) =
+        PAGE.split_once(&format!("<{element}>")).expect("the page contains the element");
+    let (content, _) =
+        rest.split_once(&format!("</{element}>")).expect("the page contains the element");
+
     // Browsers convert the line ends before they compute the hash.
     format!("sha256-{}", STANDARD.encode(Sha256::digest(content.replace("\r\n", "\n"))))
 }

@@ -11,7 +11,7 @@ use crate::transport::health::{Finding, MemberHealth, Storing, Survey, SurveyReq
 
 /// What this server knows about the others.
 pub(super) struct PeerContacts {
-    own: NodeId,
+    local_id: NodeId,
     leader: Option<NodeId>,
     /// The progress of all members, or `None` if no leader responds.
     pub(super) progress: Option<Vec<Progress>>,
@@ -23,22 +23,34 @@ pub(super) struct PeerContacts {
 impl PeerContacts {
     /// Returns whether a server responds, or `None` if that is unknown.
     pub(super) fn responds(&self, id: NodeId) -> Option<bool> {
-        if id == self.own || Some(id) == self.leader {
+        if id == self.local_id || Some(id) == self.leader {
             return Some(!self.silent.contains(&id));
         }
         if let Some(health) = self.health(id) {
             return Some(health.responds);
         }
-        let Some(all) = &self.progress else { return self.silent.contains(&id).then_some(false) };
-        Some(all.iter().any(|one| one.id == id && one.recently_active))
+
+        match &self.progress {
+            Some(members) => {
+                Some(members.iter().any(|member| member.id == id && member.recently_active))
+            }
+            None if self.silent.contains(&id) => Some(false),
+            None => None,
+        }
     }
 
-    /// Returns whether so many voters are known to be silent that the others are no majority.
+    /// Returns the replication progress of a member, if the leader has reported it.
+    pub(super) fn progress_of(&self, id: NodeId) -> Option<&Progress> {
+        self.progress.as_ref()?.iter().find(|member| member.id == id)
+    }
+
+    /// Returns whether so many voters are known to be silent that the others are no quorum.
     pub(super) fn is_majority_lost(&self, status: &Status) -> bool {
-        let (membership, witness) = (&status.membership, status.useless_witness());
+        let membership = &status.membership;
+        let useless_witness = status.useless_witness();
         let is_silent = |member: &Member| self.responds(member.id) == Some(false);
         let may_respond =
-            |id| Some(id) != witness && !membership.by_raft_id(id).is_some_and(is_silent);
+            |id| Some(id) != useless_witness && !membership.by_raft_id(id).is_some_and(is_silent);
         membership.all_members().any(is_silent) && !membership.has_majority(may_respond)
     }
 
@@ -56,11 +68,13 @@ impl PeerContacts {
     pub(super) fn problem(&self, id: NodeId) -> Option<&'static str> {
         match self.health(id) {
             Some(health) => health.problem(),
-            None => (self.responds(id) == Some(false)).then_some("does not respond"),
+            None if self.responds(id) == Some(false) => Some("does not respond"),
+            None => None,
         }
     }
 
-    /// Returns why the commands of this server fail although it knows a leader.
+    /// Returns why the commands of this server fail although it knows a leader, or `None` if no
+    /// such outage is known.
     pub(super) fn outage(&self, api: &OperatorApi, status: &Status) -> Option<String> {
         let Some(survey) = &self.survey else {
             let is_cut_off = status.health() == Health::LeaderUnreachable;
@@ -69,31 +83,47 @@ impl PeerContacts {
         if survey.is_log_full {
             return Some("nothing can commit: the leader cannot compact its full log".to_owned());
         }
-        let members = &status.membership;
-        let witness = members.witness().filter(|_| status.useless_witness().is_none());
-        let can_store = |it: &Finding| {
-            it.health.responds && it.health.has_space && it.health.storing != Storing::Hangs
-        };
-        // `MajorityLost` reports a quorum that is lost through silence alone.
-        let has_bad_disk = survey.members.iter().any(|it| it.health.responds && !can_store(it));
-        let has_quorum = members
-            .has_majority(|id| Some(id) == witness || survey.member(id).is_none_or(can_store));
-        let is_stuck = survey.commit_wait >= api.raft.shared().with_config(Config::hang_timeout);
-        let applies = |it: &Finding| it.health.responds && it.health.applies;
-        let effect = if is_stuck || has_bad_disk && !has_quorum {
+
+        // Find out whether commands stall at the commit or in the state machines.
+        let hang_timeout = api.raft.shared().with_config(Config::hang_timeout);
+        let is_commit_stuck = survey.commit_wait >= hang_timeout;
+        let any_member_applies =
+            survey.members.iter().any(|member| member.health.responds && member.health.applies);
+        let effect = if is_commit_stuck || disks_prevent_quorum(survey, status) {
             "nothing can commit"
-        } else if status.stalled_at.is_some() && !survey.members.iter().any(applies) {
+        } else if status.stalled_at.is_some() && !any_member_applies {
             "no server applies commands"
         } else {
             return None;
         };
-        let causes = members.voters().filter_map(|voter| {
-            self.problem(voter.id).map(|problem| format!("{} {problem}", voter.label()))
-        });
-        let causes = causes.collect::<Vec<_>>().join("; ");
-        let causes =
-            if causes.is_empty() { "the disks or the links are too slow" } else { &causes };
-        Some(format!("{effect}: {causes}"))
+
+        // Name the unhealthy voters as the cause.
+        let mut causes = Vec::new();
+        for voter in status.membership.voters() {
+            if let Some(problem) = self.problem(voter.id) {
+                causes.push(format!("{} {problem}", voter.label()));
+            }
+        }
+        if causes.is_empty() {
+            return Some(format!("{effect}: the disks or the links are too slow"));
+        }
+        Some(format!("{effect}: {}", causes.join("; ")))
+    }
+
+    /// Returns whether it is worth waiting for more evidence about a member, after a survey has run
+    /// for the time `waited`.
+    fn expects_evidence(&self, finding: &Finding, waited: Duration) -> bool {
+        if finding.health.responds {
+            return is_disk_untested(finding);
+        }
+
+        // If the release of the leader is too old for a survey, this server has only just contacted
+        // the members itself. Give those that the leader hears from some time to respond.
+        let Some(members) = &self.progress else { return false };
+        let is_heard_by_leader = members
+            .iter()
+            .any(|member| member.id.to_raft() == finding.raft_id && member.recently_active);
+        is_heard_by_leader && waited < PROGRESS_TIMEOUT
     }
 
     fn health(&self, id: NodeId) -> Option<MemberHealth> {
@@ -108,25 +138,30 @@ impl OperatorApi {
         membership: &Membership,
         responds: impl Fn(NodeId) -> bool,
     ) -> usize {
-        let is_ready = self.raft.status().witness == Some(WitnessStatus::Ready);
-        let witness = membership.witness().filter(|_| is_ready);
-        let servers = membership.spare_voters(|id| Some(id.to_raft()) == witness || responds(id));
+        let ready_witness = match self.raft.status().witness {
+            Some(WitnessStatus::Ready) => membership.witness(),
+            _ => None,
+        };
+        let spare_servers =
+            membership.spare_voters(|id| Some(id.to_raft()) == ready_witness || responds(id));
+
+        let Some(groups) = &self.groups else { return spare_servers };
         let works = |id: NodeId| membership.member(id).is_some() && responds(id);
-        let groups = self.groups.as_ref().map(|groups| groups.tolerated_failures(works));
-        groups.map_or(servers, |groups| groups.min(servers))
+        groups.tolerated_failures(works).min(spare_servers)
     }
 
     /// Returns which servers respond to the leader, or without one, to this server.
     pub(super) async fn contacts(&self, deadline: Instant) -> PeerContacts {
         let mut progress = None;
         if self.raft.status().leader.is_some() {
-            let soon = self.raft.runtime().now() + PROGRESS_TIMEOUT;
-            let known = self.raft.until(deadline.min(soon), self.raft.progress()).await;
-            progress = known.and_then(Result::ok);
+            let deadline = deadline.min(self.raft.runtime().now() + PROGRESS_TIMEOUT);
+            let response = self.raft.until(deadline, self.raft.progress()).await;
+            progress = response.and_then(Result::ok);
         }
+
         let status = self.raft.status();
         PeerContacts {
-            own: status.id,
+            local_id: status.id,
             leader: status.leader,
             progress,
             survey: None,
@@ -134,41 +169,76 @@ impl OperatorApi {
         }
     }
 
-    /// Like [`contacts`](Self::contacts), with the health of the servers. Idle ones test their
-    /// disks first.
+    /// Returns the [`contacts`](Self::contacts) together with a survey of the health of the
+    /// servers. Idle servers test their disks first.
     pub(super) async fn examine(&self, deadline: Instant) -> PeerContacts {
-        let (mut contacts, runtime) = (self.contacts(deadline).await, self.raft.runtime());
-        let (tick, max_wait) =
-            self.raft.shared().with_config(|it| (it.tick, it.hang_timeout() / 2));
-        let (began, mut request) = (runtime.now(), SurveyRequest::default());
-        let soon = || deadline.min(runtime.now() + PROGRESS_TIMEOUT);
-        while contacts.progress.is_some()
-            && let Some(survey) = self.raft.survey(&request, soon()).await
-        {
-            request.since = survey.since;
-            let waited = runtime.now().saturating_duration_since(began);
-            let is_awaited = |one: &Finding| {
-                let is_heard = |it: &Progress| it.id.to_raft() == one.raft_id && it.recently_active;
-                match one.health.responds {
-                    true => one.health.works() && !one.has_stored,
-                    // If the leader is too old for a survey, this server contacts the others now.
-                    false => {
-                        waited < PROGRESS_TIMEOUT
-                            && contacts.progress.iter().flatten().any(is_heard)
-                    }
-                }
+        let mut contacts = self.contacts(deadline).await;
+        let runtime = self.raft.runtime();
+        let (tick, hang_timeout) =
+            self.raft.shared().with_config(|config| (config.tick, config.hang_timeout()));
+        let max_wait = (hang_timeout / 2).min(MAX_TEST_TIME);
+        let started_at = runtime.now();
+
+        // A survey needs a leader that responds.
+        if contacts.progress.is_none() {
+            return contacts;
+        }
+
+        // Repeat the request once per tick until the tests of all members are complete.
+        let mut request = SurveyRequest::default();
+        loop {
+            let request_deadline = deadline.min(runtime.now() + PROGRESS_TIMEOUT);
+            let Some(mut survey) = self.raft.survey(&request, request_deadline).await else {
+                return contacts;
             };
-            let is_complete = !survey.members.iter().any(is_awaited);
-            let members = &mut contacts.survey.insert(survey).members;
-            if is_complete || waited >= max_wait.min(MAX_TEST_TIME) {
-                let untested = members.iter_mut().filter(|it| it.health.works() && !it.has_stored);
-                untested.for_each(|it| it.health.storing = Storing::Hangs);
-                break;
+            request.since = survey.since;
+
+            let waited = runtime.now().saturating_duration_since(started_at);
+            let is_complete =
+                !survey.members.iter().any(|member| contacts.expects_evidence(member, waited));
+            if is_complete || waited >= max_wait {
+                mark_untested_disks_as_hung(&mut survey);
+                contacts.survey = Some(survey);
+                return contacts;
             }
+
+            // Keep the partial result, in case the next request gets no response.
+            contacts.survey = Some(survey);
             runtime.timer(runtime.now() + tick).await;
         }
-        contacts
     }
+}
+
+/// Returns whether no quorum can store entries, and a full or hung disk is among the causes.
+/// [`PeerContacts::is_majority_lost`] reports a quorum that is lost through silence alone.
+fn disks_prevent_quorum(survey: &Survey, status: &Status) -> bool {
+    let has_bad_disk =
+        survey.members.iter().any(|member| member.health.responds && !can_store(member));
+
+    let membership = &status.membership;
+    let voting_witness =
+        if status.useless_witness().is_none() { membership.witness() } else { None };
+    let has_quorum = membership
+        .has_majority(|id| Some(id) == voting_witness || survey.member(id).is_none_or(can_store));
+
+    has_bad_disk && !has_quorum
+}
+
+fn can_store(member: &Finding) -> bool {
+    member.health.responds && member.health.has_space && member.health.storing != Storing::Hangs
+}
+
+fn mark_untested_disks_as_hung(survey: &mut Survey) {
+    for member in &mut survey.members {
+        if is_disk_untested(member) {
+            member.health.storing = Storing::Hangs;
+        }
+    }
+}
+
+/// Returns whether a member seems healthy, but has completed no fsync for the survey yet.
+fn is_disk_untested(member: &Finding) -> bool {
+    member.health.works() && !member.has_stored
 }
 
 /// The maximum time to wait for the tests of idle disks. Below the default time of a request.

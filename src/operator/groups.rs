@@ -76,7 +76,7 @@ impl OperatorApi {
     pub fn for_host(host: Host, authorizer: Arc<dyn Authorizer>, config: ApiConfig) -> Self {
         let raft = host.raft().clone();
         Self {
-            groups: Some(Groups { host, ready_after: AtomicU64::new(u64::MAX) }),
+            groups: Some(Groups { host, ready_after: AtomicU64::new(NEVER_READY) }),
             ..Self::new(raft, authorizer, config)
         }
     }
@@ -85,7 +85,7 @@ impl OperatorApi {
 /// The groups of a host.
 pub(super) struct Groups {
     host: Host,
-    /// The interruptions after which a probe has last found that the groups have caught up.
+    /// The node's count of interruptions when a probe last found that all groups had caught up.
     ready_after: AtomicU64,
 }
 
@@ -95,22 +95,28 @@ impl Groups {
         self.host.group(group).map_err(|error| rejected(&error))
     }
 
-    /// Returns why this server is not ready after its start or a partition. Once it was, the result
-    /// stays `None`: a replica that is opened again must not take the whole server out of service.
+    /// Returns why this server is not ready after its start or a partition. Once the server was
+    /// ready, the result stays `None` until the next partition: a replica that is opened again must
+    /// not take the whole server out of service.
     pub(super) fn unready_reason(&self) -> Option<String> {
         let interruptions = self.host.raft().with_state(|node| node.interruptions);
         if self.ready_after.load(Ordering::Relaxed) == interruptions {
             return None;
         }
+
         if !self.host.has_opened() {
             return Some("opening the groups of this server".to_owned());
         }
-        let is_behind = |group: &GroupId| self.host.group(*group).is_ok_and(|one| is_behind(&one));
-        let behind = self.host.groups().into_iter().map(|group| group.id).find(is_behind);
-        if behind.is_none() {
-            self.ready_after.store(interruptions, Ordering::Relaxed);
+        for group in self.host.groups() {
+            if let Ok(replica) = self.host.group(group.id)
+                && is_behind(&replica)
+            {
+                return Some(format!("group {} is {}", group.id, Health::CatchingUp));
+            }
         }
-        behind.map(|group| format!("group {group} is {}", Health::CatchingUp))
+
+        self.ready_after.store(interruptions, Ordering::Relaxed);
+        None
     }
 
     pub(super) async fn may_stop(
@@ -124,26 +130,31 @@ impl Groups {
     /// Returns all groups, those with problems first, and the servers.
     pub(super) fn list(&self, membership: &Membership, contacts: &PeerContacts) -> ApiReply {
         let groups = self.host.groups();
-        let mut states = BTreeMap::new();
+        let mut count_by_state = BTreeMap::new();
         let mut listed = Vec::with_capacity(groups.len());
         for group in &groups {
             let (state, problem) = state(group, |id| contacts.responds(id));
-            *states.entry(state).or_insert(0_u64) += 1;
+            *count_by_state.entry(state).or_insert(0_u64) += 1;
+
             let is_changing = !group.is_settled || matches!(state, "joining" | "opening");
-            listed.push(((problem.is_none(), !is_changing), describe(group, state, problem)));
+            // `false` sorts first: groups with a problem, and then groups that are changing.
+            let order = (problem.is_none(), !is_changing);
+            listed.push((order, describe(group, state, problem)));
         }
         // The sort is stable, and the host sorts the groups by their numbers.
         listed.sort_by_key(|(order, _)| *order);
+
         let servers = membership.members().map(|member| {
             let mut server = server(member, membership);
             server["Metadata"] = json!(member.metadata);
             server["Responds"] = contacts.responds(member.id).into();
             server
         });
+
         ApiReply::Json(json!({
             "Groups": listed.into_iter().map(|(_, group)| group).collect::<Vec<Value>>(),
             "Servers": servers.collect::<Vec<Value>>(),
-            "States": states,
+            "States": count_by_state,
         }))
     }
 
@@ -161,15 +172,18 @@ impl Groups {
     /// Creates, moves or removes a group.
     pub(super) async fn change(&self, api: &OperatorApi, body: Body) -> Result<ApiReply, ApiError> {
         let ChangeRequest { change } = read_change(body).await?;
-        // A slow client may have used the time of the request.
+        // Start a new timeout, because a slow client may have used up the first one.
         let deadline = api.deadline();
+
         let membership = api.raft.status().membership;
         let servers = change.servers().iter().map(|text| find_server(&membership, text));
         let servers: Vec<NodeId> = servers.collect::<Result<_, _>>()?;
+
         let is_done = match api.raft.until(deadline, self.apply(&change, &servers)).await {
             Some(Ok(())) => true,
             Some(Err(GroupError::Pending { .. })) => false,
             Some(Err(error)) => return Err(rejected(&error)),
+            // After a timeout, the list of groups shows whether the host has accepted the change.
             None if self.is_known(&change, &servers) => false,
             None => return Err(ApiError::internal("the outcome of the change is unknown")),
         };
@@ -210,9 +224,10 @@ impl Change {
 /// Returns whether a restarted replica is catching up, or may still hear of its leader. A group
 /// that has lost its quorum must not keep the server from serving the other groups.
 fn is_behind(replica: &Raft) -> bool {
-    let (now, limit) = (replica.runtime().now(), CONTACT_TIMEOUTS * replica.election_timeout());
+    let now = replica.runtime().now();
+    let max_wait = CONTACT_TIMEOUTS * replica.election_timeout();
     replica.with_status(|status| match status.health() {
-        Health::NoLeader { since } => status.is_catching_up && now < since + limit,
+        Health::NoLeader { since } => status.is_catching_up && now < since + max_wait,
         health => health == Health::CatchingUp,
     })
 }
@@ -281,6 +296,8 @@ fn describe_server(server: &Member) -> String {
 
 /// The election timeouts for which `/ready` waits for the leader of a group after a start.
 const CONTACT_TIMEOUTS: u32 = 5;
+/// The value of `Groups::ready_after` until a probe succeeds for the first time.
+const NEVER_READY: u64 = u64::MAX;
 
 #[cfg(test)]
 mod tests {

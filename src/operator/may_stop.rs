@@ -13,6 +13,7 @@ use crate::common::error_chain::Chain;
 use crate::results::may_stop::MayStopError;
 
 impl OperatorApi {
+    /// Checks whether `server` may be stopped without quorum loss. `None` selects this server.
     pub(super) async fn may_stop(
         &self,
         server: Option<&str>,
@@ -26,11 +27,13 @@ impl OperatorApi {
             Some(groups) => groups.may_stop(server, wait).await,
             None => self.raft.may_stop_server(server, wait).await,
         };
+
         let error = result.as_ref().err();
         let (group, cause) = match error {
             Some(MayStopError::Group { group, source }) => (Some(group), Some(&**source)),
             _ => (None, error),
         };
+
         let text = error.map(|error| Chain(error).to_string());
         let body = json!({
             "Group": group.map(ToString::to_string),

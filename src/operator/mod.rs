@@ -101,6 +101,7 @@ impl OperatorApi {
         nomad::handles_path(path)
     }
 
+    /// Handles a request: a probe, or a call of the API.
     async fn respond(&self, head: &Parts, body: Body) -> Result<ApiReply, ApiError> {
         if let Some(result) = self.probe(head) {
             return result;
@@ -108,14 +109,16 @@ impl OperatorApi {
         if auth::is_forged(head) {
             return Err(ApiError::new(StatusCode::FORBIDDEN, auth::FORGED));
         }
+
         let call = nomad::parse(head)?;
-        let Operation::AgentHealth { types } = &call.operation else {
-            return self.execute(&call, head, body).await;
-        };
-        match nomad::health_of_others(types) {
-            Some(reply) => reply,
-            None => self.execute(&call, head, body).await.map_err(nomad::unhealthy_server),
+        if let Operation::AgentHealth { types } = &call.operation {
+            // The request may concern Nomad's client instead. Errors have their own format here.
+            return match nomad::health_of_others(types) {
+                Some(reply) => reply,
+                None => self.execute(&call, head, body).await.map_err(nomad::unhealthy_server),
+            };
         }
+        self.execute(&call, head, body).await
     }
 
     /// Executes a call for the group that it selects.
@@ -132,6 +135,7 @@ impl OperatorApi {
         }
     }
 
+    /// Checks the preconditions of a call, and dispatches it to the handler of its operation.
     async fn run(
         &self,
         call: &ApiCall,
@@ -140,6 +144,7 @@ impl OperatorApi {
     ) -> Result<ApiReply, ApiError> {
         let deadline = self.deadline();
         self.check(call, token, deadline).await?;
+
         match &call.operation {
             Operation::AgentHealth { .. } => self.health(),
             Operation::AgentMembers => Ok(self.members(deadline).await),
@@ -151,10 +156,7 @@ impl OperatorApi {
             Operation::ClusterStatus => Ok(self.cluster_status(deadline).await),
             Operation::Configuration => Ok(self.configuration()),
             Operation::Console => Ok(ApiReply::Console),
-            Operation::Groups => {
-                let (groups, contacts) = (self.groups()?, self.examine(deadline).await);
-                Ok(groups.list(&self.raft.status().membership, &contacts))
-            }
+            Operation::Groups => self.list_groups(deadline).await,
             Operation::MayStop { server, wait } => self.may_stop(server.as_deref(), *wait).await,
             Operation::Metrics => Ok(self.metrics()),
             Operation::Ping => Ok(ApiReply::Empty),
@@ -167,12 +169,7 @@ impl OperatorApi {
             Operation::SaveBackup => self.save().await,
             Operation::SetAutopilot { cas } => self.set_autopilot(cas.as_deref(), body).await,
             Operation::StatusLeader => Ok(ApiReply::Json(leader_address(&self.status()).into())),
-            Operation::StatusPeers => {
-                let membership = self.status().membership;
-                Ok(ApiReply::Json(
-                    membership.members().map(|member| member.address.clone()).collect(),
-                ))
-            }
+            Operation::StatusPeers => Ok(self.peer_addresses()),
             Operation::Transfer(selector) => self.transfer(selector, deadline).await,
         }
     }
@@ -186,12 +183,17 @@ impl OperatorApi {
         deadline: Instant,
     ) -> Result<(), ApiError> {
         let ApiCall { operation, stale, .. } = call;
+
+        // An address that is not of the form IP:port is accepted only if a member has it.
         if let Operation::Transfer(Selector::Address { text, malformed: Some(reason) }) = operation
             && self.status().membership.member_at(text).is_none()
         {
             return Err(ApiError::malformed_address(reason));
         }
+
         self.check_region(call)?;
+
+        // A stale read needs no leader, but a removed server rejects most operations.
         if !stale {
             self.wait_for_leader(deadline).await?;
         } else if operation.needs_membership()
@@ -199,36 +201,40 @@ impl OperatorApi {
         {
             return Err(ApiError::internal(removed.to_string()));
         }
+
         if let Some(permission) = operation.permission() {
             self.check_token(token, permission)?;
         }
-        if !stale {
-            // Nomad forwards the request to the leader. This server responds itself, after it has
-            // applied everything that the leader had committed. Otherwise, it might not find a
-            // member that was just added.
-            let read = self.catch_up(operation, deadline).await;
-            let timed_out = || match self.raft.status().leader {
-                Some(_) => ApiError::not_ready(),
-                None => ApiError::no_leader(),
-            };
-            read.ok_or_else(timed_out)?.map_err(ApiError::read)?;
+
+        if *stale {
+            return Ok(());
+        }
+
+        // Nomad forwards the request to the leader. This server responds itself, so it must first
+        // apply everything that the leader had committed, such as a member that was just added.
+        match self.catch_up(operation, deadline).await {
+            Some(Ok(_)) => Ok(()),
+            Some(Err(error)) => Err(ApiError::read(error)),
+            None if self.raft.status().leader.is_some() => Err(ApiError::not_ready()),
+            None => Err(ApiError::no_leader()),
+        }
+    }
+
+    fn check_region(&self, call: &ApiCall) -> Result<(), ApiError> {
+        if call.operation.uses_region()
+            && let Some(region) = &call.region
+            && *region != self.config.region
+        {
+            return Err(ApiError::no_path_to_region());
         }
         Ok(())
     }
 
-    fn check_region(&self, call: &ApiCall) -> Result<(), ApiError> {
-        let is_other = |region: &String| *region != self.config.region;
-        match call.operation.uses_region() && call.region.as_ref().is_some_and(is_other) {
-            true => Err(ApiError::no_path_to_region()),
-            false => Ok(()),
-        }
-    }
-
     fn check_token(&self, token: Option<&str>, permission: Permission) -> Result<(), ApiError> {
-        match self.authorizer.allows(token, permission) {
-            true => Ok(()),
-            false => Err(ApiError::permission_denied()),
+        if !self.authorizer.allows(token, permission) {
+            return Err(ApiError::permission_denied());
         }
+        Ok(())
     }
 
     /// Returns the deadline of an operation that starts now.
@@ -247,16 +253,29 @@ impl OperatorApi {
             if let Some(removed) = &status.removed {
                 return Err(ApiError::internal(removed.to_string()));
             }
-            let leads = status.leader == Some(status.id);
-            if status.leader.is_some() && (!leads || status.can_serve) {
+
+            let is_leader = status.leader == Some(status.id);
+            if status.leader.is_some() && (!is_leader || status.can_serve) {
                 return Ok(());
             }
+
             if self.raft.runtime().now() >= deadline {
-                return Err(if leads { ApiError::not_ready() } else { ApiError::no_leader() });
+                return Err(if is_leader { ApiError::not_ready() } else { ApiError::no_leader() });
             }
-            // The next turn checks the deadline.
+            // The next iteration checks the deadline.
             let _ = self.raft.until(deadline, watch.changed()).await;
         }
+    }
+
+    async fn list_groups(&self, deadline: Instant) -> Result<ApiReply, ApiError> {
+        let groups = self.groups()?;
+        let contacts = self.examine(deadline).await;
+        Ok(groups.list(&self.raft.status().membership, &contacts))
+    }
+
+    fn peer_addresses(&self) -> ApiReply {
+        let membership = self.status().membership;
+        ApiReply::Json(membership.members().map(|member| member.address.clone()).collect())
     }
 
     /// Returns the metrics that the exporter of the application has collected.
@@ -268,12 +287,14 @@ impl OperatorApi {
         Ok(ApiReply::Prometheus(without_ended_gauges(&render())))
     }
 
+    /// Removes the selected member from the cluster.
     async fn remove(&self, selector: &Selector, deadline: Instant) -> Result<ApiReply, ApiError> {
         let not_found = || ApiError::not_found(StatusCode::INTERNAL_SERVER_ERROR, selector);
         let Some(member) = self.find(selector) else {
             self.confirm_removals(deadline).await.map_err(|error| ApiError::membership(&error))?;
             return Err(not_found());
         };
+
         let change = self.raft.change_membership(Change::Remove(member.id));
         let changed = self.raft.until(deadline, change).await;
         match changed.unwrap_or_else(|| Err(self.removal_timed_out(member.id))) {
@@ -285,8 +306,8 @@ impl OperatorApi {
         }
     }
 
-    /// Waits until a majority of the voters knows all removals. An operator who is told that a
-    /// server is no member may delete it.
+    /// Waits until a quorum of the voters knows all removals. An operator who is told that a server
+    /// is not a member may delete it.
     async fn confirm_removals(&self, deadline: Instant) -> Result<(), MembershipError> {
         let Some(last) = self.raft.status().membership.last_removed() else { return Ok(()) };
         let repeated = self.raft.preview_membership_change(Change::Remove(last));
@@ -306,24 +327,29 @@ impl OperatorApi {
         }
     }
 
+    /// Transfers the leadership to the selected member, in up to [`TRANSFER_ATTEMPTS`] attempts.
     async fn transfer(&self, selector: &Selector, deadline: Instant) -> Result<ApiReply, ApiError> {
         let not_found = || ApiError::not_found(StatusCode::BAD_REQUEST, selector);
-        let to = self.find(selector).ok_or_else(not_found)?;
+        let target = self.find(selector).ok_or_else(not_found)?;
         let status = self.status();
-        let from = status.leader.and_then(|id| status.membership.member(id)).cloned();
-        let from = from.ok_or_else(ApiError::leader_unknown)?;
-        let transferred = nomad::transferred(&from, &to);
-        if from.id == to.id {
-            return Ok(transferred);
+        let Some(leader) = status.leader.and_then(|id| status.membership.member(id)) else {
+            return Err(ApiError::leader_unknown());
+        };
+
+        let success = nomad::transferred(leader, &target);
+        if leader.id == target.id {
+            return Ok(success);
         }
+
         let mut attempt = 1;
         loop {
-            let transfer = self.raft.transfer_leadership(to.id);
+            let transfer = self.raft.transfer_leadership(target.id);
             let Some(result) = self.raft.until(deadline, transfer).await else {
                 return Err(ApiError::transfer_failed(attempt, &TransferError::Unknown));
             };
+
             match result {
-                Ok(()) => return Ok(transferred),
+                Ok(()) => return Ok(success),
                 Err(TransferError::NotVoter { id }) => return Err(ApiError::not_voter(id)),
                 Err(TransferError::NoLeader(_)) => return Err(ApiError::no_leader()),
                 // The target was removed in the meantime.

@@ -5,7 +5,6 @@ use http::{Method, StatusCode};
 
 use super::OperatorApi;
 use super::call::ApiReply;
-use super::groups::Groups;
 use super::nomad::ApiError;
 use crate::results::status::Health;
 
@@ -24,7 +23,7 @@ impl OperatorApi {
     /// paths to it.
     pub const PROBE_PATHS: [&str; 3] = [LIVE, READY, METRICS];
 
-    /// Responds to a request for one of these paths. Returns `None` for other requests.
+    /// Responds to a request for one of the probe paths. Returns `None` for other requests.
     pub(super) fn probe(&self, head: &Parts) -> Option<Result<ApiReply, ApiError>> {
         let respond = match head.uri.path() {
             LIVE => Self::live,
@@ -48,13 +47,16 @@ impl OperatorApi {
     }
 
     fn ready(&self) -> Result<ApiReply, ApiError> {
-        match self.raft.with_status(|status| status.health()) {
-            Health::Ready => match self.groups.as_ref().and_then(Groups::unready_reason) {
-                Some(reason) => Err(unavailable(reason)),
-                None => Ok(ApiReply::Text("ready\n")),
-            },
-            health => Err(unavailable(health)),
+        let health = self.raft.with_status(|status| status.health());
+        if health != Health::Ready {
+            return Err(unavailable(health));
         }
+        if let Some(groups) = &self.groups
+            && let Some(reason) = groups.unready_reason()
+        {
+            return Err(unavailable(reason));
+        }
+        Ok(ApiReply::Text("ready\n"))
     }
 
     fn scrape(&self) -> Result<ApiReply, ApiError> {

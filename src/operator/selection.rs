@@ -25,14 +25,17 @@ impl OperatorApi {
     ) -> Result<Option<Self>, ApiError> {
         let selected = call.group.filter(|group| *group != GroupId::default());
         let Some(group) = selected else { return Ok(None) };
+
         self.check_region(call)?;
-        // If the group is on other servers, the error contains their metadata.
-        self.check_token(token, call.operation.permission().unwrap_or(Permission::NodeRead))?;
+        // Always require a token: if the group is on other servers, the error has their metadata.
+        let permission = call.operation.permission().unwrap_or(Permission::NodeRead);
+        self.check_token(token, permission)?;
         if call.operation.changes_members() {
             let text = "the members of a group follow from its placement: \
                         use `kontiki groups place`";
             return Err(ApiError::bad_request(text));
         }
+
         Ok(Some(Self {
             raft: self.groups()?.node(group)?,
             servers: Some(self.raft.clone()),
@@ -52,14 +55,15 @@ impl OperatorApi {
     /// Returns the status of the node, with the names and addresses of the servers.
     pub(super) fn status(&self) -> Status {
         let mut status = self.raft.status();
-        if let Some(servers) = self.server_list() {
-            let Membership { members, outgoing, .. } = &mut status.membership;
-            for member in members.values_mut().chain(outgoing.values_mut()) {
-                let server = member.address.parse().ok().and_then(|id| servers.member(id));
-                if let Some(Member { name, address, .. }) = server {
-                    member.name.clone_from(name);
-                    member.address.clone_from(address);
-                }
+        let Some(servers) = self.server_list() else { return status };
+
+        // In a group, the address of a member is the id of its server.
+        let Membership { members, outgoing, .. } = &mut status.membership;
+        for member in members.values_mut().chain(outgoing.values_mut()) {
+            let server = member.address.parse().ok().and_then(|id| servers.member(id));
+            if let Some(Member { name, address, .. }) = server {
+                member.name.clone_from(name);
+                member.address.clone_from(address);
             }
         }
         status
@@ -72,13 +76,14 @@ impl OperatorApi {
             Selector::Address { text, .. } => return membership.member_at(text).cloned(),
             Selector::Id(text) => text,
         };
+
         match self.server_list().and_then(|servers| with_id(&servers, id)) {
             Some(server) => membership.member_at(&server.address).cloned(),
             None => with_id(&membership, id),
         }
     }
 
-    /// Returns the servers of a host if this API is that of a group.
+    /// Returns the servers of a host if this API serves one of its groups.
     pub(super) fn server_list(&self) -> Option<Membership> {
         self.servers.as_ref().map(|servers| servers.status().membership)
     }
@@ -86,13 +91,17 @@ impl OperatorApi {
 
 /// Returns the member with this name, address or id.
 pub(super) fn find_server(membership: &Membership, text: &str) -> Result<NodeId, ApiError> {
-    let is_selected =
-        |one: &&Member| one.name == text || one.address == text || one.id.to_string() == text;
-    let found = membership.members().find(is_selected).map(|member| member.id);
-    found.ok_or_else(|| ApiError::bad_request(format!("there is no server {text:?}")))
+    let is_selected = |member: &&Member| {
+        member.name == text || member.address == text || member.id.to_string() == text
+    };
+    match membership.members().find(is_selected) {
+        Some(member) => Ok(member.id),
+        None => Err(ApiError::bad_request(format!("there is no server {text:?}"))),
+    }
 }
 
-/// Compares the texts, as in Nomad: an id in upper case is not found.
+/// Returns the member with this id. Ids are compared as text, as in Nomad, so an id in upper case
+/// is not found.
 fn with_id(membership: &Membership, id: &str) -> Option<Member> {
     membership.members().find(|member| member.id.to_string() == id).cloned()
 }

@@ -77,6 +77,7 @@ async fn parse_settings(body: Body) -> Result<(AutopilotConfig, Option<Duration>
     if body.is_empty() {
         return Err(invalid("Request body is empty".to_owned()));
     }
+
     // Nomad ignores everything after the first value.
     let first = serde_json::Deserializer::from_slice(&body).into_iter::<Value>().next();
     let fields = match first {
@@ -93,19 +94,23 @@ async fn parse_settings(body: Body) -> Result<(AutopilotConfig, Option<Duration>
 struct Fields(Map<String, Value>);
 
 impl Fields {
+    /// Returns the settings, and separately the timeout for dead servers, if it is given.
     fn settings(&self) -> Result<(AutopilotConfig, Option<Duration>), String> {
         let config = AutopilotConfig {
             cleanup_dead_servers: self.get("CleanupDeadServers", Value::as_bool)?,
             dead_server_timeout: Duration::ZERO,
-            last_contact_threshold: self.time("LastContactThreshold")?.unwrap_or_default(),
+            last_contact_threshold: self.duration("LastContactThreshold")?.unwrap_or_default(),
             max_trailing_logs: self.get("MaxTrailingLogs", Value::as_u64)?,
             min_quorum: self.get("MinQuorum", Value::as_u64)?,
-            server_stabilization_time: self.time("ServerStabilizationTime")?.unwrap_or_default(),
+            server_stabilization_time: self
+                .duration("ServerStabilizationTime")?
+                .unwrap_or_default(),
             enable_redundancy_zones: self.get("EnableRedundancyZones", Value::as_bool)?,
             disable_upgrade_migration: self.get("DisableUpgradeMigration", Value::as_bool)?,
             enable_custom_upgrades: self.get("EnableCustomUpgrades", Value::as_bool)?,
         };
-        let timeout = self.time("DeadServerTimeout")?;
+
+        let timeout = self.duration("DeadServerTimeout")?;
         if timeout.is_some_and(|timeout| timeout < MIN_DEAD_SERVER_TIMEOUT) {
             let minimum = format_duration(MIN_DEAD_SERVER_TIMEOUT);
             return Err(format!("DeadServerTimeout must be at least {minimum}"));
@@ -119,8 +124,8 @@ impl Fields {
         name: &str,
         read: impl Fn(&'a Value) -> Option<T>,
     ) -> Result<T, String> {
-        let found = self.0.iter().rfind(|(key, _)| key.eq_ignore_ascii_case(name));
-        match found {
+        let field = self.0.iter().rfind(|(key, _)| key.eq_ignore_ascii_case(name));
+        match field {
             None | Some((_, Value::Null)) => Ok(T::default()),
             Some((_, value)) => {
                 read(value).ok_or_else(|| cannot_decode(value, &format!("struct field .{name}")))
@@ -128,7 +133,7 @@ impl Fields {
         }
     }
 
-    fn time(&self, name: &str) -> Result<Option<Duration>, String> {
+    fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
         let text: Option<&str> = self.get(name, |value| value.as_str().map(Some))?;
         let Some(text) = text else { return Ok(None) };
         let nanos = u64::try_from(parse_duration(text)?);
@@ -159,36 +164,44 @@ impl OperatorApi {
         )
     }
 
-    /// Replaces the settings. Responds with `false` if they have changed since the given index.
+    /// Replaces the settings of autopilot. With `cas`, this is a compare-and-swap: the response is
+    /// `false` if the current settings have another index.
     pub(crate) async fn set_autopilot(
         &self,
         cas: Option<&str>,
         body: Body,
     ) -> Result<ApiReply, ApiError> {
-        let (mut config, timeout) = parse_settings(body).await?;
-        let cas = cas.map(parse_u64).transpose();
-        let cas =
-            cas.map_err(|why| ApiError::bad_request(format!("Error parsing cas value: {why}")))?;
-        // A slow client may have used the time of the request.
+        let (mut config, dead_server_timeout) = parse_settings(body).await?;
+        let expected_index = cas.map(parse_u64).transpose().map_err(|reason| {
+            ApiError::bad_request(format!("Error parsing cas value: {reason}"))
+        })?;
+
+        // Start a new timeout, because a slow client may have used up the first one.
         let deadline = self.deadline();
         loop {
             let membership = self.raft.status().membership;
-            if cas.is_some_and(|cas| cas != membership.autopilot_index()) {
+            if expected_index.is_some_and(|index| index != membership.autopilot_index()) {
                 return Ok(ApiReply::Json(false.into()));
             }
-            let current = membership.autopilot().dead_server_timeout;
-            config.dead_server_timeout = timeout.unwrap_or(current);
+
+            // Nomad's tools do not know this setting, so it keeps its value if it is missing.
+            let current_timeout = membership.autopilot().dead_server_timeout;
+            config.dead_server_timeout = dead_server_timeout.unwrap_or(current_timeout);
+
             let change = Change::SetAutopilot(config.clone());
-            let change = self.raft.change_membership_from(membership.index(), change);
-            let changed = self.raft.until(deadline, change).await;
-            match changed.unwrap_or(Err(MembershipError::Unknown)) {
+            let changing = self.raft.change_membership_from(membership.index(), change);
+            let result = self.raft.until(deadline, changing).await;
+            match result.unwrap_or(Err(MembershipError::Unknown)) {
                 Ok(_) => return Ok(ApiReply::Json(true.into())),
-                // Another change of the membership was made, perhaps not of these settings.
-                Err(MembershipError::Superseded { now }) => {
-                    let left = deadline.saturating_duration_since(self.raft.runtime().now());
-                    let is_known = |status: &Status| status.membership.index() >= now;
-                    let known = self.raft.wait_until(left, is_known).await;
-                    known.map_err(|_| ApiError::not_ready())?;
+                // Another membership change came first, which need not concern these settings.
+                // Retry as soon as this server knows that change.
+                Err(MembershipError::Superseded { now: new_index }) => {
+                    let remaining = deadline.saturating_duration_since(self.raft.runtime().now());
+                    let is_known = |status: &Status| status.membership.index() >= new_index;
+                    self.raft
+                        .wait_until(remaining, is_known)
+                        .await
+                        .map_err(|_| ApiError::not_ready())?;
                 }
                 Err(error) => return Err(ApiError::membership(&error)),
             }
@@ -197,31 +210,40 @@ impl OperatorApi {
 
     /// Returns the health of all servers. The status of the response is 429 if one is unhealthy.
     pub(crate) async fn autopilot_health(&self, deadline: Instant) -> Result<ApiReply, ApiError> {
-        let progress = self.raft.until(deadline, self.raft.progress()).await;
-        let mut progress = progress.ok_or_else(ApiError::no_leader)?.map_err(ApiError::read)?;
+        let Some(response) = self.raft.until(deadline, self.raft.progress()).await else {
+            return Err(ApiError::no_leader());
+        };
+        let mut members = response.map_err(ApiError::read)?;
         let status = self.status();
-        let is_healthy = |one: &Progress| one.health == ServerHealth::Healthy;
-        // The leader comes first, then healthy servers, and of these the one without changes for
-        // longest.
-        progress.sort_by_key(|one| {
-            let is_leader = status.leader == Some(one.id);
-            Reverse((is_leader, is_healthy(one), one.unchanged_for, Reverse(one.id)))
+
+        // List the leader first, then the healthy servers. Among equals, the server that has been
+        // stable for the longest time comes first.
+        let is_healthy = |member: &Progress| member.health == ServerHealth::Healthy;
+        members.sort_by_key(|member| {
+            let is_leader = status.leader == Some(member.id);
+            (
+                Reverse(is_leader),
+                Reverse(is_healthy(member)),
+                Reverse(member.unchanged_for),
+                member.id,
+            )
         });
         let servers: Vec<NomadServer> =
-            progress.iter().filter_map(|one| self.server_health(one, &status)).collect();
-        let responds = |id: NodeId| progress.iter().any(|one| one.id == id && is_healthy(one));
-        let healthy = servers.iter().all(|server| server.healthy);
-        let code = if healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-        Ok(ApiReply::ordered(
-            code,
-            &Report {
-                failure_tolerance: self.tolerated_failures(&status.membership, responds),
-                healthy,
-                leader: status.leader.map_or_else(String::new, |id| id.to_string()),
-                voters: servers.iter().filter(|one| one.voter).map(|one| one.id.clone()).collect(),
-                servers,
-            },
-        ))
+            members.iter().filter_map(|member| self.server_health(member, &status)).collect();
+
+        let responds =
+            |id: NodeId| members.iter().any(|member| member.id == id && is_healthy(member));
+        let voters = servers.iter().filter(|server| server.voter);
+        let report = Report {
+            failure_tolerance: self.tolerated_failures(&status.membership, responds),
+            healthy: servers.iter().all(|server| server.healthy),
+            leader: status.leader.map(|id| id.to_string()).unwrap_or_default(),
+            voters: voters.map(|voter| voter.id.clone()).collect(),
+            servers,
+        };
+
+        let code = if report.healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+        Ok(ApiReply::ordered(code, &report))
     }
 
     fn server_health(&self, progress: &Progress, status: &Status) -> Option<NomadServer> {

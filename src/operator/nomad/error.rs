@@ -60,7 +60,7 @@ impl ApiError {
         Self::bad_request(format!("address must be in IP:port format: {reason}"))
     }
 
-    /// The status depends on the operation.
+    /// Creates the error for an unknown member. Its status depends on the operation.
     pub(crate) fn not_found(status: StatusCode, selector: &Selector) -> Self {
         let (kind, text) = match selector {
             Selector::Address { text, .. } => ("address", quoted(text)),
@@ -75,12 +75,14 @@ impl ApiError {
 
     pub(crate) fn last_voter(status: &Status) -> Self {
         let learners = status.membership.members().filter(|member| member.role == Role::Learner);
-        let learners = learners.map(|one| format!("{{Nonvoter {} {}}}", one.id, one.address));
+        let learners =
+            learners.map(|learner| format!("{{Nonvoter {} {}}}", learner.id, learner.address));
         let learners = learners.collect::<Vec<_>>().join(" ");
         Self::internal(format!("need at least one voter in configuration: {{[{learners}]}}"))
     }
 
-    /// Nomad has no witness, so none of its clients expects another status.
+    /// Creates the error for the removal of one of the two voters beside a witness. Nomad has no
+    /// witness, so none of its clients expects another status.
     pub(crate) fn voter_of_pair(id: NodeId) -> Self {
         let text = format!(
             "a witness needs exactly two servers with data; remove this server together with the \

@@ -19,7 +19,7 @@ impl QueryParameters {
     }
 
     pub(super) fn all(&self, key: &str) -> Vec<&str> {
-        self.0.iter().filter(|(found, _)| found == key).map(|(_, value)| value.as_str()).collect()
+        self.0.iter().filter(|(name, _)| name == key).map(|(_, value)| value.as_str()).collect()
     }
 
     pub(super) fn first(&self, key: &str) -> Option<&str> {
@@ -33,19 +33,20 @@ pub(super) fn unescaped_path(path: &str) -> String {
     unescape(path, b'+').unwrap_or_else(|| path.to_owned())
 }
 
+/// Decodes percent escapes, and replaces each `+` by `plus`. Returns `None` for an invalid escape.
 fn unescape(text: &str, plus: u8) -> Option<String> {
     let mut bytes = text.bytes();
     let mut out = Vec::with_capacity(text.len());
     while let Some(byte) = bytes.next() {
-        out.push(match byte {
-            b'+' => plus,
+        match byte {
+            b'+' => out.push(plus),
             b'%' => {
-                let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
-                let value = digit(bytes.next())? * 16 + digit(bytes.next())?;
-                u8::try_from(value).ok()?
+                let high = char::from(bytes.next()?).to_digit(16)?;
+                let low = char::from(bytes.next()?).to_digit(16)?;
+                out.push(u8::try_from(high * 16 + low).ok()?);
             }
-            byte => byte,
-        });
+            byte => out.push(byte),
+        }
     }
     Some(String::from_utf8_lossy(&out).into_owned())
 }
@@ -57,10 +58,13 @@ pub(super) fn canonical(path: &str) -> Option<String> {
     for part in path.split('/') {
         match part {
             "" | "." => {}
-            ".." => drop(parts.pop()),
+            ".." => {
+                parts.pop();
+            }
             part => parts.push(part),
         }
     }
+
     let slash = if path.ends_with('/') && !parts.is_empty() { "/" } else { "" };
     let canonical = format!("/{}{slash}", parts.join("/"));
     (canonical != path).then_some(canonical)
@@ -72,11 +76,14 @@ pub(super) fn uuid_error(text: &str) -> Option<String> {
         return Some("uuid string is wrong length".to_owned());
     }
     let dashes = [8, 13, 18, 23];
-    if dashes.iter().any(|&at| text.as_bytes()[at] != b'-') {
+    if dashes.iter().any(|&index| text.as_bytes()[index] != b'-') {
         return Some("uuid is improperly formatted".to_owned());
     }
-    let digits = text.bytes().enumerate().filter(|(at, _)| !dashes.contains(at));
+
+    let digits = text.bytes().enumerate().filter(|(index, _)| !dashes.contains(index));
     let bad = digits.map(|(_, byte)| byte).find(|byte| !byte.is_ascii_hexdigit())?;
+
+    // Go also shows the character if it is printable in Latin-1.
     let shown = match bad {
         b' '..=b'~' | 0xa1..=0xac | 0xae.. => format!(" '{}'", char::from(bad)),
         _ => String::new(),
@@ -95,28 +102,36 @@ pub(super) fn address_error(text: &str) -> Option<String> {
         }
         Some(parts) => parts,
     };
-    let bracketed = host.starts_with('[');
-    let inner = if bracketed { &host[1..host.len() - 1] } else { host };
-    let number = port.bytes().all(|byte| byte.is_ascii_digit()).then(|| port.parse::<u16>().ok());
-    if number.flatten().is_none() {
+
+    let is_valid_port =
+        port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok();
+    if !is_valid_port {
         return Some(format!("invalid port {} parsing {}", quoted(port), quoted(text)));
     }
-    let (address, zone) = inner.split_once('%').map_or((inner, None), |(a, z)| (a, Some(z)));
+
+    // Strip the brackets and the zone of an IPv6 address, as in `[fe80::1%eth0]`.
+    let has_brackets = host.starts_with('[');
+    let bare_host = if has_brackets { &host[1..host.len() - 1] } else { host };
+    let (address, zone) = match bare_host.split_once('%') {
+        Some((address, zone)) => (address, Some(zone)),
+        None => (bare_host, None),
+    };
+    if zone == Some("") {
+        return Some(format!("ParseAddr({}): zone must be a non-empty string", quoted(bare_host)));
+    }
+
     match address.parse::<IpAddr>() {
-        _ if zone == Some("") => {
-            Some(format!("ParseAddr({}): zone must be a non-empty string", quoted(inner)))
-        }
-        Ok(IpAddr::V6(_)) if bracketed => None,
-        Ok(IpAddr::V4(_)) if !bracketed && zone.is_none() => None,
+        Ok(IpAddr::V6(_)) if has_brackets => None,
+        Ok(IpAddr::V4(_)) if !has_brackets && zone.is_none() => None,
         Ok(IpAddr::V6(_)) => Some(format!(
             "invalid ip:port {}, IPv6 addresses must be surrounded by square brackets",
             quoted(text)
         )),
-        Ok(IpAddr::V4(_)) if bracketed => Some(format!(
+        Ok(IpAddr::V4(_)) if has_brackets => Some(format!(
             "invalid ip:port {}, square brackets can only be used with IPv6 addresses",
             quoted(text)
         )),
-        _ => Some(format!("ParseAddr({}): unable to parse IP", quoted(inner))),
+        _ => Some(format!("ParseAddr({}): unable to parse IP", quoted(bare_host))),
     }
 }
 
@@ -156,9 +171,12 @@ fn is_format(c: char) -> bool {
 /// Parses a number, or returns Go's error message.
 pub(super) fn parse_u64(text: &str) -> Result<u64, String> {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let reason = if is_number { "value out of range" } else { "invalid syntax" };
-    let error = || format!("strconv.ParseUint: parsing {}: {reason}", quoted(text));
-    text.parse().ok().filter(|_| is_number).ok_or_else(error)
+    let reason = match text.parse() {
+        Ok(number) if is_number => return Ok(number),
+        Err(_) if is_number => "value out of range",
+        _ => "invalid syntax",
+    };
+    Err(format!("strconv.ParseUint: parsing {}: {reason}", quoted(text)))
 }
 
 /// Returns the error of Go's JSON decoder for a value with a wrong type.
@@ -185,27 +203,42 @@ pub(super) fn parse_duration(text: &str) -> Result<i64, String> {
     if rest.is_empty() {
         return Err(invalid());
     }
+
+    // Add up the components, such as `1h` and `2.5m` in `1h2.5m`.
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let mut total = 0_u64;
     while !rest.is_empty() {
-        let is_digit = |c: char| c.is_ascii_digit();
-        let number = rest.find(|c| !is_digit(c) && c != '.').unwrap_or(rest.len());
-        let (digits, after) = rest.split_at(number);
-        if digits.matches('.').count() > 1 || !digits.contains(is_digit) {
+        let (number, after_number) = split_while(rest, is_numeric);
+        let has_digit = number.contains(|c: char| c.is_ascii_digit());
+        if !has_digit || number.matches('.').count() > 1 {
             return Err(invalid());
         }
-        let end = after.find(|c| is_digit(c) || c == '.').unwrap_or(after.len());
-        let unit = match &after[..end] {
-            "" => return Err(format!("time: missing unit in duration {}", quoted(text))),
-            name => UNITS.iter().find(|(unit, _)| *unit == name).ok_or_else(|| {
-                format!("time: unknown unit {} in duration {}", quoted(name), quoted(text))
-            })?,
+
+        let (unit, after_unit) = split_while(after_number, |c| !is_numeric(c));
+        if unit.is_empty() {
+            return Err(format!("time: missing unit in duration {}", quoted(text)));
+        }
+        let Some(&(_, nanos_per_unit)) = UNITS.iter().find(|(name, _)| *name == unit) else {
+            return Err(format!(
+                "time: unknown unit {} in duration {}",
+                quoted(unit),
+                quoted(text)
+            ));
         };
-        let added = nanos(digits, unit.1).and_then(|nanos| total.checked_add(nanos));
-        total = added.ok_or_else(invalid)?;
-        rest = &after[end..];
+
+        let component = nanos(number, nanos_per_unit).ok_or_else(invalid)?;
+        total = total.checked_add(component).ok_or_else(invalid)?;
+        rest = after_unit;
     }
+
     let total = i64::try_from(total).map_err(|_| invalid())?;
     Ok(if text.starts_with('-') { -total } else { total })
+}
+
+/// Splits `text` after the longest prefix whose characters all satisfy `predicate`.
+fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
+    let end = text.find(|c| !predicate(c)).unwrap_or(text.len());
+    text.split_at(end)
 }
 
 /// Multiplies a decimal number with the nanoseconds of a unit. Returns `None` if the result is too
@@ -213,11 +246,14 @@ pub(super) fn parse_duration(text: &str) -> Result<i64, String> {
 fn nanos(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let whole = if whole.is_empty() { 0 } else { whole.parse::<u64>().ok()? };
-    // More digits have no effect, because the longest unit has 13.
+
+    // Further digits have no effect, because the nanoseconds of the longest unit have 13 digits.
     let fraction = &fraction[..fraction.len().min(18)];
-    let digits = if fraction.is_empty() { 0 } else { fraction.parse::<u128>().ok()? };
-    let rest = digits * u128::from(unit) / 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    whole.checked_mul(unit)?.checked_add(u64::try_from(rest).ok()?)
+    let numerator = if fraction.is_empty() { 0 } else { fraction.parse::<u128>().ok()? };
+    let denominator = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
+    let fraction_nanos = u64::try_from(numerator * u128::from(unit) / denominator).ok()?;
+
+    whole.checked_mul(unit)?.checked_add(fraction_nanos)
 }
 
 /// Formats a duration as Go does, for example `1m30s` or `200ms`.

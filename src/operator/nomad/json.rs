@@ -13,6 +13,7 @@ use crate::results::status::names::IS_SILENT;
 use crate::results::status::{Health, RaftRole};
 
 impl OperatorApi {
+    /// Returns the members as the Raft configuration of Nomad.
     pub(crate) fn configuration(&self) -> ApiReply {
         let status = self.status();
         let leader = leader_address(&status);
@@ -30,8 +31,10 @@ impl OperatorApi {
                 "Voter": member.role == Role::Voter,
             })
         });
+        let servers: Vec<Value> = servers.collect();
+
         // Nomad has `null` instead of an empty list.
-        let servers = Some(servers.collect::<Vec<Value>>()).filter(|all| !all.is_empty());
+        let servers = if servers.is_empty() { Value::Null } else { Value::Array(servers) };
         ApiReply::Json(json!({ "Index": status.membership.index(), "Servers": servers }))
     }
 
@@ -45,7 +48,9 @@ impl OperatorApi {
             None => "none",
         };
         let members = status.membership.members();
-        let members: Vec<Value> = members.map(|one| self.member(one, state(one))).collect();
+        let members: Vec<Value> =
+            members.map(|member| self.member(member, state(member))).collect();
+
         ApiReply::Json(json!({
             "Members": members,
             "ServerDC": self.config.datacenter,
@@ -62,6 +67,7 @@ impl OperatorApi {
         let id = member.id.to_string();
         let name = if member.name.is_empty() { &id } else { &member.name };
         let version = member.version.application.to_string();
+
         let mut tags: BTreeMap<&str, &str> = [
             ("build", version.as_str()),
             ("dc", &self.config.datacenter),
@@ -77,6 +83,7 @@ impl OperatorApi {
         if member.role == Role::Learner {
             tags.insert("nonvoter", "1");
         }
+
         json!({
             "Addr": host,
             "DelegateCur": 4,
@@ -104,8 +111,8 @@ impl OperatorApi {
     pub(crate) fn describe(&self) -> ApiReply {
         let status = self.status();
         let member = status.member().map(|member| self.member(member, "alive"));
-        let votes = status.membership.is_voter(status.id);
-        let peers = if votes { status.membership.voters().count() - 1 } else { 0 };
+        let is_voter = status.membership.is_voter(status.id);
+        let other_voters = if is_voter { status.membership.voters().count() - 1 } else { 0 };
         let role = match status.role {
             RaftRole::Candidate => "Candidate",
             RaftRole::Follower => "Follower",
@@ -115,6 +122,8 @@ impl OperatorApi {
             Health::NoLeader { .. } => "never",
             _ => "0",
         };
+
+        // Nomad reports all statistics as strings.
         ApiReply::Json(json!({
             "config": {
                 "Datacenter": self.config.datacenter,
@@ -137,7 +146,7 @@ impl OperatorApi {
                     "last_snapshot_index": status.snapshot.index.to_string(),
                     "last_snapshot_term": status.snapshot.term.to_string(),
                     "latest_configuration_index": status.membership.index().to_string(),
-                    "num_peers": peers.to_string(),
+                    "num_peers": other_voters.to_string(),
                     "state": role,
                     "term": status.term.to_string(),
                 },
@@ -150,17 +159,20 @@ impl OperatorApi {
     pub(crate) fn metrics(&self) -> ApiReply {
         let status = self.status();
         let node = status.member().map_or("", |member| &member.name);
-        let labels = json!({ "node": node });
+
+        let mut gauges = Vec::new();
         let counters = status.counters.named().map(|(name, value)| (name, value as f64));
-        let gauges = status.gauges().into_iter().chain(counters);
-        let gauges =
-            gauges.map(|(name, value)| json!({ "Labels": labels, "Name": name, "Value": value }));
-        let peers = status.membership.members().filter(|peer| peer.id != status.id).map(|peer| {
+        for (name, value) in status.gauges().into_iter().chain(counters) {
+            gauges.push(json!({ "Labels": { "node": node }, "Name": name, "Value": value }));
+        }
+
+        // Each peer has a gauge that is 1 while the peer does not respond.
+        for peer in status.membership.members().filter(|peer| peer.id != status.id) {
             let labels = json!({ "node": node, "peer": peer.label() });
-            let value = f64::from(u8::from(status.silent.contains(&peer.id)));
-            json!({ "Labels": labels, "Name": IS_SILENT, "Value": value })
-        });
-        let gauges: Vec<Value> = gauges.chain(peers).collect();
+            let value = if status.silent.contains(&peer.id) { 1.0 } else { 0.0 };
+            gauges.push(json!({ "Labels": labels, "Name": IS_SILENT, "Value": value }));
+        }
+
         let now = humantime::format_rfc3339_seconds(self.raft.runtime().wall_clock()).to_string();
         ApiReply::Json(json!({
             "Counters": [],
@@ -176,7 +188,8 @@ impl OperatorApi {
 
 /// Returns the result of a leadership transfer.
 pub(crate) fn transferred(from: &Member, to: &Member) -> ApiReply {
-    let server = |one: &Member| json!({ "Address": one.address, "ID": one.id.to_string() });
+    let server =
+        |member: &Member| json!({ "Address": member.address, "ID": member.id.to_string() });
     let noop = from.id == to.id;
     ApiReply::Json(json!({ "Err": null, "From": server(from), "Noop": noop, "To": server(to) }))
 }
@@ -188,7 +201,10 @@ pub(crate) fn health_of_others(types: &[String]) -> Option<Result<ApiReply, ApiE
     if is_selected("client") {
         return Some(Err(unhealthy("client", "client not enabled")));
     }
-    (!types.is_empty() && !is_selected("server")).then(|| Ok(ApiReply::Json(json!({}))))
+    if types.is_empty() || is_selected("server") {
+        return None;
+    }
+    Some(Ok(ApiReply::Json(json!({}))))
 }
 
 /// Converts an error to the format of `agent/health`.

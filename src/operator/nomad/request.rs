@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use http::request::Parts;
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode, Uri};
 
 use super::error::ApiError;
 use super::go::{
-    QueryParameters, address_error, canonical, parse_duration, unescaped_path, uuid_error,
+    QueryParameters, address_error, canonical, parse_duration, parse_u64, unescaped_path,
+    uuid_error,
 };
 use crate::common::id::GroupId;
 use crate::operator::call::{ApiCall, Operation, Selector};
@@ -19,6 +20,7 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<String> {
     if let Some(token) = text("x-nomad-token").filter(|token| !token.trim().is_empty()) {
         return Some(token.trim().to_owned());
     }
+
     let authorization = text("authorization")?;
     let (scheme, credentials) = authorization.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("bearer") {
@@ -34,43 +36,69 @@ pub(crate) fn handles_path(path: &str) -> bool {
     path == ROOT.trim_end_matches('/') || path.starts_with(ROOT) || ENDPOINTS.contains(&path)
 }
 
+/// Parses the method, the path and the query of a request.
 pub(crate) fn parse(head: &Parts) -> Result<ApiCall, ApiError> {
-    let (path, query) = (head.uri.path(), head.uri.query());
-    let redirect = match path {
-        "*" => None,
-        _ if path == ROOT.trim_end_matches('/') => Some(ROOT.to_owned()),
-        _ => canonical(path),
-    };
-    if let Some(path) = redirect {
-        let query = query.map_or_else(String::new, |query| format!("?{query}"));
-        return Err(ApiError::redirect(format!("{path}{query}")));
+    if let Some(location) = redirect_location(&head.uri) {
+        return Err(ApiError::redirect(location));
     }
-    let query = QueryParameters::parse(query.unwrap_or_default());
-    let operation = operation(&whole_path(unescaped_path(path)), &head.method, &query)?;
-    let stale = match operation {
-        Operation::AgentSelf | Operation::Metrics | Operation::Ping | Operation::Prometheus => true,
-        // It reports a missing leader itself.
-        Operation::MayStop { .. } => true,
-        Operation::ChangeGroups | Operation::ChangeMembers | Operation::RemovePeer(_) => false,
-        Operation::RestoreBackup | Operation::SetAutopilot { .. } | Operation::Transfer(_) => false,
+
+    let path = whole_path(unescaped_path(head.uri.path()));
+    let query = QueryParameters::parse(head.uri.query().unwrap_or_default());
+
+    let operation = operation(&path, &head.method, &query)?;
+    let stale = allows_stale(&operation, &query)?;
+    let region = query.non_empty("region").map(str::to_owned);
+    let group = if operation.uses_group() { query.group()? } else { None };
+    Ok(ApiCall { operation, group, region, stale })
+}
+
+/// Returns where a request is redirected to, or `None` if its path is canonical.
+fn redirect_location(uri: &Uri) -> Option<String> {
+    let path = match uri.path() {
+        "*" => return None,
+        path if path == ROOT.trim_end_matches('/') => ROOT.to_owned(),
+        path => canonical(path)?,
+    };
+    match uri.query() {
+        Some(query) => Some(format!("{path}?{query}")),
+        None => Some(path),
+    }
+}
+
+/// Returns whether the operation runs without waiting for a leader. Also validates the common
+/// parameters of read requests, for the operations that have them.
+fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, ApiError> {
+    match operation {
+        Operation::AgentSelf | Operation::Metrics | Operation::Ping | Operation::Prometheus => {
+            Ok(true)
+        }
+        // This check reports a missing leader itself.
+        Operation::MayStop { .. } => Ok(true),
+
+        // Changes always need a leader.
+        Operation::ChangeGroups
+        | Operation::ChangeMembers
+        | Operation::RemovePeer(_)
+        | Operation::RestoreBackup
+        | Operation::SetAutopilot { .. }
+        | Operation::Transfer(_) => Ok(false),
+
+        // These reads need no leader.
         Operation::AgentMembers
         | Operation::ClusterStatus
         | Operation::Console
         | Operation::Groups => {
-            // These need no leader.
-            query.read_style()?;
-            true
+            query.read_options()?;
+            Ok(true)
         }
+        // Only the leader knows the health of the other servers.
         Operation::AutopilotHealth => {
-            // Only the leader knows the health of the others.
-            query.read_style()?;
-            false
+            query.read_options()?;
+            Ok(false)
         }
-        _ => query.read_style()?,
-    };
-    let region = query.first("region").filter(|region| !region.is_empty()).map(str::to_owned);
-    let group = if operation.uses_group() { query.group()? } else { None };
-    Ok(ApiCall { operation, group, region, stale })
+        // For all other reads, the client decides.
+        _ => Ok(query.read_options()?.stale),
+    }
 }
 
 /// Returns the whole path of a request. If a service is nested at a path, routers such as that of
@@ -83,31 +111,28 @@ fn whole_path(path: String) -> String {
     whole.into_iter().find(|path| ENDPOINTS.contains(&path.as_str())).unwrap_or(path)
 }
 
+/// Routes a request: returns the operation for its path and method.
 fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Operation, ApiError> {
-    // Nomad compares prefixes: `peers` and `configuration/x` match too.
-    let is_raft = |name: &str| path.strip_prefix(ROOT).is_some_and(|rest| rest.starts_with(name));
-    Ok(match (path, method.as_str()) {
+    let operation = match (path, method.as_str()) {
         ("*", "OPTIONS") => Operation::Ping,
-        (AUTOPILOT, "GET") => Operation::AutopilotSettings,
-        (AUTOPILOT, "PUT") => {
-            Operation::SetAutopilot { cas: query.first("cas").map(str::to_owned) }
-        }
-        (AUTOPILOT_HEALTH, "GET") => Operation::AutopilotHealth,
+
+        // The routes that only kontiki has.
         (CONSOLE, "GET" | "HEAD") => Operation::Console,
         (GROUPS, "GET") => Operation::Groups,
         (GROUPS, "POST" | "PUT") => Operation::ChangeGroups,
         (MAY_STOP, "GET") => Operation::MayStop { server: None, wait: query.wait()? },
         (MAY_STOP_SERVER, "GET") => {
-            let server = query.first("server").filter(|server| !server.is_empty());
-            let server = server.ok_or_else(|| ApiError::bad_request("must specify server"))?;
+            let Some(server) = query.non_empty("server") else {
+                return Err(ApiError::bad_request("must specify server"));
+            };
             Operation::MayStop { server: Some(server.to_owned()), wait: query.wait()? }
         }
         (MEMBERSHIP, "POST" | "PUT") => Operation::ChangeMembers,
+        (STATUS, "GET") => Operation::ClusterStatus,
+
+        // Nomad's routes for the state of a server.
         (METRICS, "GET") if query.first("format") == Some("prometheus") => Operation::Prometheus,
         (METRICS, "GET") => Operation::Metrics,
-        (SNAPSHOT, "GET") => Operation::SaveBackup,
-        (SNAPSHOT, "POST" | "PUT") => Operation::RestoreBackup,
-        (STATUS, "GET") => Operation::ClusterStatus,
         ("/v1/agent/health", "GET") => Operation::AgentHealth {
             types: query.all("type").into_iter().map(str::to_owned).collect(),
         },
@@ -115,13 +140,32 @@ fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Ope
         ("/v1/agent/self", "GET") => Operation::AgentSelf,
         ("/v1/status/leader", "GET") => Operation::StatusLeader,
         ("/v1/status/peers", "GET") => Operation::StatusPeers,
-        (_, "GET") if is_raft("configuration") => Operation::Configuration,
-        (_, "DELETE") if is_raft("peer") => Operation::RemovePeer(selector(query, false)?),
-        (_, "POST" | "PUT") if is_raft("transfer-leadership") => {
-            Operation::Transfer(selector(query, true)?)
+
+        // Nomad's routes for operators.
+        (AUTOPILOT, "GET") => Operation::AutopilotSettings,
+        (AUTOPILOT, "PUT") => {
+            Operation::SetAutopilot { cas: query.first("cas").map(str::to_owned) }
         }
+        (AUTOPILOT_HEALTH, "GET") => Operation::AutopilotHealth,
+        (SNAPSHOT, "GET") => Operation::SaveBackup,
+        (SNAPSHOT, "POST" | "PUT") => Operation::RestoreBackup,
+        (_, "GET") if is_raft_route(path, "configuration") => Operation::Configuration,
+        (_, "DELETE") if is_raft_route(path, "peer") => {
+            Operation::RemovePeer(peer_to_remove(query)?)
+        }
+        (_, "POST" | "PUT") if is_raft_route(path, "transfer-leadership") => {
+            Operation::Transfer(transfer_target(query)?)
+        }
+
         _ => return Err(unsupported(path)),
-    })
+    };
+    Ok(operation)
+}
+
+/// Returns whether `path` is the route `name` below [`ROOT`]. Nomad compares prefixes, so `peers`
+/// and `configuration/x` match too.
+fn is_raft_route(path: &str, name: &str) -> bool {
+    path.strip_prefix(ROOT).is_some_and(|rest| rest.starts_with(name))
 }
 
 /// Returns the error for an unknown path, or for a method that the path does not support.
@@ -139,34 +183,60 @@ fn unsupported(path: &str) -> ApiError {
     ApiError::new(status, "Invalid method")
 }
 
-/// Returns the server to remove, or the target of a transfer. Only transfers check the format.
-fn selector(query: &QueryParameters, is_transfer: bool) -> Result<Selector, ApiError> {
-    let (ids, addresses) = (query.all("id"), query.all("address"));
-    let error = match (&ids[..], &addresses[..]) {
-        ([], []) if is_transfer => "must specify id or address",
-        ([], []) => "Must specify the peer's ID to remove",
-        ([_, ..], [_, ..]) => "must specify either id or address",
-        ([], ["", ..]) => "address must be non-empty",
-        ([], [_, _, ..]) => "must specify only one address",
-        ([], [address]) => {
-            let malformed = if is_transfer { address_error(address) } else { None };
-            return Ok(Selector::Address { text: (*address).to_owned(), malformed });
-        }
-        (["", ..], []) if is_transfer => "id must be non-empty",
-        ([_, _, ..], []) if is_transfer => "must specify only one id",
-        ([id, ..], []) => match uuid_error(id) {
-            Some(reason) if is_transfer => {
-                return Err(ApiError::bad_request(format!("id must be a uuid: {reason}")));
-            }
-            _ => return Ok(Selector::Id((*id).to_owned())),
+/// Returns the server to remove. The format of its id or address is not checked.
+fn peer_to_remove(query: &QueryParameters) -> Result<Selector, ApiError> {
+    if let Some(address) = selected_address(query)? {
+        return Ok(Selector::Address { text: address.to_owned(), malformed: None });
+    }
+
+    match query.first("id") {
+        Some(id) => Ok(Selector::Id(id.to_owned())),
+        None => Err(ApiError::bad_request("Must specify the peer's ID to remove")),
+    }
+}
+
+/// Returns the target of a leadership transfer, and checks the format of its id or address.
+fn transfer_target(query: &QueryParameters) -> Result<Selector, ApiError> {
+    if let Some(address) = selected_address(query)? {
+        let malformed = address_error(address);
+        return Ok(Selector::Address { text: address.to_owned(), malformed });
+    }
+
+    match query.all("id")[..] {
+        [] => Err(ApiError::bad_request("must specify id or address")),
+        ["", ..] => Err(ApiError::bad_request("id must be non-empty")),
+        [id] => match uuid_error(id) {
+            Some(reason) => Err(ApiError::bad_request(format!("id must be a uuid: {reason}"))),
+            None => Ok(Selector::Id(id.to_owned())),
         },
-    };
-    Err(ApiError::bad_request(error))
+        _ => Err(ApiError::bad_request("must specify only one id")),
+    }
+}
+
+/// Returns the parameter `address`, if the request selects a server with it.
+fn selected_address(query: &QueryParameters) -> Result<Option<&str>, ApiError> {
+    let addresses = query.all("address");
+    if !addresses.is_empty() && query.first("id").is_some() {
+        return Err(ApiError::bad_request("must specify either id or address"));
+    }
+
+    match addresses[..] {
+        [] => Ok(None),
+        ["", ..] => Err(ApiError::bad_request("address must be non-empty")),
+        [address] => Ok(Some(address)),
+        _ => Err(ApiError::bad_request("must specify only one address")),
+    }
+}
+
+/// The common parameters of Nomad's read requests, as far as they have an effect.
+struct ReadOptions {
+    /// Whether the client accepts an outdated response.
+    stale: bool,
 }
 
 impl QueryParameters {
-    /// Checks the parameters of a read request. Returns whether a stale response is acceptable.
-    fn read_style(&self) -> Result<bool, ApiError> {
+    /// Parses the common parameters of a read request.
+    fn read_options(&self) -> Result<ReadOptions, ApiError> {
         let stale = match self.first("stale") {
             None | Some("0" | "f" | "F" | "FALSE" | "false" | "False") => false,
             Some("" | "1" | "t" | "T" | "TRUE" | "true" | "True") => true,
@@ -175,33 +245,43 @@ impl QueryParameters {
                 return Err(ApiError::bad_request(text));
             }
         };
-        let given = |key| self.first(key).filter(|value| !value.is_empty());
-        if given("per_page").is_some_and(|value| value.parse::<i32>().is_err()) {
+
+        // The other parameters have no effect, but invalid values are rejected as in Nomad.
+        if self.non_empty("per_page").is_some_and(|value| value.parse::<i32>().is_err()) {
             let text = "Expect a number for `per_page` query string parameter";
             return Err(ApiError::bad_request(text));
         }
-        if given("wait").is_some_and(|value| parse_duration(value).is_err()) {
+        if self.non_empty("wait").is_some_and(|value| parse_duration(value).is_err()) {
             return Err(ApiError::bad_request("Invalid wait time"));
         }
-        let digits = |value: &str| value.bytes().all(|byte| byte.is_ascii_digit());
-        if given("index").is_some_and(|value| !digits(value) || value.parse::<u64>().is_err()) {
+        if self.non_empty("index").is_some_and(|value| parse_u64(value).is_err()) {
             return Err(ApiError::bad_request("Invalid index"));
         }
-        Ok(stale)
+
+        Ok(ReadOptions { stale })
     }
 
     /// Returns how long a request may wait, at most [`MAX_WAIT`].
     fn wait(&self) -> Result<Duration, ApiError> {
-        let text = self.first("wait").filter(|text| !text.is_empty()).unwrap_or("0");
+        let text = self.non_empty("wait").unwrap_or("0");
         let nanos = parse_duration(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
         let nanos = nanos.ok_or_else(|| ApiError::bad_request("Invalid wait time"))?;
         Ok(Duration::from_nanos(nanos).min(MAX_WAIT))
     }
 
     fn group(&self) -> Result<Option<GroupId>, ApiError> {
-        let number = self.first("group").filter(|number| !number.is_empty()).map(str::parse);
-        let text = "Expect a number for `group` query string parameter";
-        number.transpose().map(|group| group.map(GroupId)).map_err(|_| ApiError::bad_request(text))
+        let Some(text) = self.non_empty("group") else { return Ok(None) };
+        match text.parse() {
+            Ok(number) => Ok(Some(GroupId(number))),
+            Err(_) => {
+                Err(ApiError::bad_request("Expect a number for `group` query string parameter"))
+            }
+        }
+    }
+
+    /// Returns the first value of a parameter. An empty value counts as missing.
+    fn non_empty(&self, key: &str) -> Option<&str> {
+        self.first(key).filter(|value| !value.is_empty())
     }
 }
 

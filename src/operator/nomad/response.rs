@@ -20,9 +20,12 @@ use crate::operator::call::ApiReply;
 use crate::operator::console;
 use crate::runtime::ByteReader;
 
+/// Turns the result of a call into the HTTP response for the request `head`.
 pub(crate) fn render(head: &Parts, result: Result<ApiReply, ApiError>) -> Response<Body> {
     let query = QueryParameters::parse(head.uri.query().unwrap_or_default());
     let is_pretty = query.first("pretty").is_some_and(|value| value != "0");
+
+    // Select the status, the content type and the text of the body.
     let mut response = Response::new(Body::empty());
     let (content_type, text) = match result {
         Ok(ApiReply::Archive { digest, body }) => return archive(&digest, body),
@@ -33,10 +36,10 @@ pub(crate) fn render(head: &Parts, result: Result<ApiReply, ApiError>) -> Respon
             (Some("text/html; charset=utf-8"), console::PAGE.to_owned())
         }
         Ok(ApiReply::Empty) => (None, String::new()),
-        Ok(ApiReply::Json(value)) => (Some("application/json"), write(&value, is_pretty)),
+        Ok(ApiReply::Json(value)) => (Some("application/json"), format_json(&value, is_pretty)),
         Ok(ApiReply::Ordered { status, mut json }) => {
             *response.status_mut() = status;
-            // Nomad has no other line breaks here.
+            // As in Nomad, `pretty` adds only a final line break to these responses.
             if is_pretty {
                 json.push('\n');
             }
@@ -46,19 +49,25 @@ pub(crate) fn render(head: &Parts, result: Result<ApiReply, ApiError>) -> Respon
         Ok(ApiReply::Text(text)) => (Some("text/plain; charset=utf-8"), text.to_owned()),
         Err(error) => {
             *response.status_mut() = error.status;
-            if let Some(location) = error.location.and_then(|to| HeaderValue::try_from(to).ok()) {
+            if let Some(location) = error.location
+                && let Ok(location) = HeaderValue::try_from(location)
+            {
                 response.headers_mut().insert(LOCATION, location);
             }
-            let content_type = error.text.as_ref().map(|_| "text/plain; charset=utf-8");
-            (content_type, error.text.unwrap_or_default())
+            match error.text {
+                Some(text) => (Some("text/plain; charset=utf-8"), text),
+                None => (None, String::new()),
+            }
         }
     };
+
     let headers = response.headers_mut();
     headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     if let Some(content_type) = content_type {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     }
-    // Nomad's middleware also compresses empty bodies.
+
+    // Compress the body if the client accepts that. Nomad also compresses empty bodies.
     let body = match encoding(&head.headers) {
         Some(encoding) => {
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static(encoding));
@@ -79,10 +88,11 @@ fn archive(digest: &str, body: ByteReader) -> Response<Body> {
     response
 }
 
-fn write(value: &Value, is_pretty: bool) -> String {
+fn format_json(value: &Value, is_pretty: bool) -> String {
     if !is_pretty {
         return value.to_string();
     }
+
     let mut text = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     let mut writer = serde_json::Serializer::with_formatter(&mut text, formatter);
@@ -93,21 +103,26 @@ fn write(value: &Value, is_pretty: bool) -> String {
 
 /// Returns the first supported encoding that the client accepts.
 fn encoding(headers: &HeaderMap) -> Option<&'static str> {
-    let accepted = headers.get(ACCEPT_ENCODING)?.to_str().ok()?;
     let is_upgrade = headers.get(UPGRADE).is_some_and(|value| !value.is_empty());
-    let mut names = accepted.split(',').map(str::trim);
-    let found = names.find_map(|name| ["deflate", "gzip"].into_iter().find(|known| *known == name));
-    found.filter(|_| !is_upgrade)
+    if is_upgrade {
+        return None;
+    }
+
+    let accepted = headers.get(ACCEPT_ENCODING)?.to_str().ok()?;
+    accepted.split(',').find_map(|name| match name.trim() {
+        "deflate" => Some("deflate"),
+        "gzip" => Some("gzip"),
+        _ => None,
+    })
 }
 
-/// Deflate has no zlib header, as in Go.
+/// Compresses a body with gzip or deflate. Deflate has no zlib header, as in Go.
 fn compress(encoding: &str, bytes: &[u8]) -> Vec<u8> {
-    let (out, level) = (Vec::new(), Compression::default());
     let compressed = if encoding == "gzip" {
-        let mut encoder = GzEncoder::new(out, level);
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(bytes).and_then(|()| encoder.finish())
     } else {
-        let mut encoder = DeflateEncoder::new(out, level);
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(bytes).and_then(|()| encoder.finish())
     };
     compressed.expect("writing to memory cannot fail")
