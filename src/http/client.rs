@@ -75,7 +75,8 @@ impl Client {
     ///
     /// Returns an error if the connection has failed.
     pub async fn add_connection(&self, address: &str, stream: BoxStream) -> io::Result<()> {
-        self.keep(address, self.begin(stream).await?);
+        let sender = self.begin(stream).await?;
+        self.keep(address, sender);
         Ok(())
     }
 
@@ -90,9 +91,11 @@ impl Client {
         address: &str,
         request: http::Request<Body>,
     ) -> io::Result<http::Response<Body>> {
-        Ok(self.exchange(address, request).await?.1)
+        let (_sender, response) = self.exchange(address, request).await?;
+        Ok(response)
     }
 
+    /// Sends a request, and returns its connection together with the response.
     async fn exchange(
         &self,
         address: &str,
@@ -101,12 +104,16 @@ impl Client {
         let mut sender = self.connect(address).await?;
         let host = HeaderValue::try_from(address).map_err(io::Error::other)?;
         request.headers_mut().entry(HOST).or_insert(host);
-        let response = sender.send_request(request).await.map_err(|error| {
-            // The server has probably closed the other idle connections, too.
-            lock(&self.idle).remove(address);
-            io::Error::other(error)
-        })?;
-        Ok((sender, response.map(from_http_body)))
+
+        let result = sender.send_request(request).await;
+        match result {
+            Ok(response) => Ok((sender, response.map(from_http_body))),
+            Err(error) => {
+                // The server has probably closed the other idle connections, too.
+                lock(&self.idle).remove(address);
+                Err(io::Error::other(error))
+            }
+        }
     }
 
     /// Returns an idle connection, or opens one.
@@ -114,31 +121,37 @@ impl Client {
         loop {
             let idle = lock(&self.idle).get_mut(address).and_then(Vec::pop);
             let Some(mut sender) = idle else { break };
-            // The server may have closed it.
+            // The server may have closed the connection while it was idle.
             if sender.ready().await.is_ok() {
                 return Ok(sender);
             }
         }
-        let connected = |stream| ready(Ok(stream));
-        self.begin(self.connector.connect(address, CONNECT_TIMEOUT, connected).await?).await
+
+        let stream =
+            self.connector.connect(address, CONNECT_TIMEOUT, |stream| ready(Ok(stream))).await?;
+        self.begin(stream).await
     }
 
+    /// Adds a connection to the idle pool if there is room, and removes closed connections.
     fn keep(&self, address: &str, sender: SendRequest<Body>) {
         let mut idle = lock(&self.idle);
         idle.retain(|_, senders| {
             senders.retain(|sender| !sender.is_closed());
             !senders.is_empty()
         });
+
         let same_address = idle.entry(address.to_owned()).or_default();
         if same_address.len() < MAX_IDLE_PER_ADDRESS {
             same_address.push(sender);
         }
     }
 
+    /// Starts HTTP/1.1 on a stream, and spawns the task that drives the connection.
     async fn begin(&self, stream: BoxStream) -> io::Result<SendRequest<Body>> {
         let timeout = StallTimeout::new(Arc::clone(&self.runtime), STALL_TIMEOUT);
         let connected = handshake(HyperIo::client(stream, timeout)).await;
         let (sender, connection) = connected.map_err(io::Error::other)?;
+
         self.runtime.spawn(Box::pin(async move {
             // The caller of `send` receives the error.
             let _ = connection.await;

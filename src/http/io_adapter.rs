@@ -44,6 +44,8 @@ impl HyperIo {
         self.stream
     }
 
+    /// Polls a write, flush or close under the stall timeout. `bytes` returns how many bytes a
+    /// successful operation has transferred.
     fn poll_output<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -57,8 +59,9 @@ impl HyperIo {
         self.timeout.poll_expired(cx).map(Err)
     }
 
-    /// Returns `success` for a write of a client whose server has closed the connection. The server
-    /// may have sent the reason, which hyper reads only if it continues. Otherwise, the read fails.
+    /// Returns `result`, or `success` if a client has failed to write because the server closed the
+    /// connection. The server may have sent the reason, which hyper reads only if the write
+    /// succeeds. If the server has sent nothing, the read fails instead.
     fn unless_closed<T>(&self, result: io::Result<T>, success: T) -> io::Result<T> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset};
         let is_client = !matches!(self.side, Side::Server(_));
@@ -79,16 +82,21 @@ impl rt::Read for HyperIo {
     ) -> Poll<io::Result<()>> {
         let Self { stream, buffer, side, .. } = &mut *self;
         let len = into.remaining().min(buffer.len());
+
         match side {
             #[cfg(feature = "http-client")]
             Side::Client { has_written, unread } => {
                 if *unread == 0 {
                     *unread = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..len]))?;
                 }
+
+                // hyper would discard a response that arrives before the request, so hold it back.
+                // The first write wakes the task.
                 if *unread > 0 && !*has_written {
-                    // The first write wakes the task.
                     return Poll::Pending;
                 }
+
+                // Hand over as much as fits, and move the rest to the front of the buffer.
                 let read = len.min(*unread);
                 into.put_slice(&buffer[..read]);
                 buffer.copy_within(read..*unread, 0);
@@ -114,11 +122,15 @@ impl rt::Write for HyperIo {
     ) -> Poll<io::Result<usize>> {
         #[cfg(feature = "http-client")]
         if let Side::Client { has_written, unread } = &mut self.side
-            && !std::mem::replace(has_written, true)
-            && *unread > 0
+            && !*has_written
         {
-            cx.waker().wake_by_ref();
+            *has_written = true;
+            // `poll_read` has held back an early response until now.
+            if *unread > 0 {
+                cx.waker().wake_by_ref();
+            }
         }
+
         let write = self.poll_output(cx, |stream, cx| stream.poll_write(cx, bytes), |len| *len);
         write.map(|written| self.unless_closed(written, bytes.len()))
     }

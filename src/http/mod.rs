@@ -193,6 +193,7 @@ where
     if body.is_end_stream() {
         return Body::empty();
     }
+
     let mut body = Box::pin(body);
     // Keeps the kind of I/O errors.
     let failed = |error: B::Error| match error.into().downcast::<io::Error>() {

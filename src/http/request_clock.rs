@@ -34,6 +34,7 @@ impl RequestClock {
         Self { runtime, state: Arc::new(Mutex::new(state)) }
     }
 
+    /// Records that data has arrived. On an idle connection, this begins a request.
     pub(super) fn received(&self) {
         let mut state = lock(&self.state);
         if matches!(*state, ClockState::Idle(_)) {
@@ -64,7 +65,8 @@ impl RequestClock {
 }
 
 /// The timer of a connection. hyper uses it only while it waits for the header of a request, and
-/// has one limit for this. The timer replaces it by one until the first byte, and one for the rest.
+/// has a single timeout for that. This timer applies `idle_timeout` until the first byte instead,
+/// and `header_timeout` from then on.
 pub(super) struct RequestTimer {
     pub(super) clock: RequestClock,
     pub(super) idle_timeout: Duration,
@@ -73,8 +75,10 @@ pub(super) struct RequestTimer {
 
 impl rt::Timer for RequestTimer {
     fn sleep(&self, _: Duration) -> Pin<Box<dyn rt::Sleep>> {
-        let (clock, now) = (self.clock.clone(), self.clock.runtime.now());
+        let clock = self.clock.clone();
+        let now = clock.runtime.now();
         clock.set(ClockState::Idle(now));
+
         let timer = Mutex::new(clock.runtime.timer(now + self.idle_timeout));
         Box::pin(RequestSleep {
             clock,
@@ -109,6 +113,8 @@ impl Future for RequestSleep {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let Self { clock, header_timeout, is_receiving, timer } = &mut *self;
         let timer = timer.get_mut().unwrap_or_else(PoisonError::into_inner);
+
+        // The first byte of a request replaces the idle timeout by the header timeout.
         if let ClockState::Receiving(since) = *lock(&clock.state)
             && !*is_receiving
         {

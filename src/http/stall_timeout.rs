@@ -20,20 +20,22 @@ use crate::runtime::{Runtime, Timer};
 pub(super) struct StallTimeout {
     runtime: Arc<dyn Runtime>,
     limit: Duration,
-    left: Duration,
-    since: Option<Instant>,
+    remaining: Duration,
+    waiting_since: Option<Instant>,
     timer: Option<Pin<Box<dyn Timer>>>,
 }
 
 impl StallTimeout {
     pub(super) fn new(runtime: Arc<dyn Runtime>, limit: Duration) -> Self {
-        Self { runtime, limit, left: limit, since: None, timer: None }
+        Self { runtime, limit, remaining: limit, waiting_since: None, timer: None }
     }
 
     /// Waits while no data is transferred. Returns an error when the budget is used up.
     pub(super) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        let is_new_wait = self.since.is_none();
-        let deadline = *self.since.get_or_insert_with(|| self.runtime.now()) + self.left;
+        let is_new_wait = self.waiting_since.is_none();
+        let since = *self.waiting_since.get_or_insert_with(|| self.runtime.now());
+        let deadline = since + self.remaining;
+
         let timer = self.timer.get_or_insert_with(|| self.runtime.timer(deadline));
         if is_new_wait {
             timer.as_mut().reset(deadline);
@@ -43,11 +45,11 @@ impl StallTimeout {
 
     /// Records that `bytes` were transferred.
     pub(super) fn record_progress(&mut self, bytes: usize) {
-        if let Some(since) = self.since.take() {
-            self.left = self.left.saturating_sub(self.runtime.now() - since);
+        if let Some(since) = self.waiting_since.take() {
+            self.remaining = self.remaining.saturating_sub(self.runtime.now() - since);
         }
         let earned = Duration::from_secs_f64(bytes as f64 / MIN_BYTES_PER_SECOND);
-        self.left = self.left.saturating_add(earned).min(self.limit);
+        self.remaining = self.remaining.saturating_add(earned).min(self.limit);
     }
 }
 
@@ -79,14 +81,20 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Self { body, timeout, is_unread } = self.get_mut();
-        if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) {
-            is_unread.store(frame.is_some() && !body.is_end_stream(), Ordering::Relaxed);
-            let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
-            timeout.record_progress(data.map_or(0, Bytes::len));
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
-        }
-        let expired = ready!(timeout.poll_expired(cx));
-        Poll::Ready(Some(Err(expired.into())))
+        let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
+            let expired = ready!(timeout.poll_expired(cx));
+            return Poll::Ready(Some(Err(expired.into())));
+        };
+
+        let has_more = frame.is_some() && !body.is_end_stream();
+        is_unread.store(has_more, Ordering::Relaxed);
+
+        let received_bytes = match &frame {
+            Some(Ok(frame)) => frame.data_ref().map_or(0, Bytes::len),
+            Some(Err(_)) | None => 0,
+        };
+        timeout.record_progress(received_bytes);
+        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
     }
 
     fn is_end_stream(&self) -> bool {

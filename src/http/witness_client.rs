@@ -47,7 +47,7 @@ impl HttpWitness {
     ///
     /// Returns an error if the URL is invalid, or has a user or a query.
     pub fn http(client: Client, url: &str) -> io::Result<Self> {
-        Self::parse(client, url, ("http", 80))
+        Self::parse(client, url, "http", 80)
     }
 
     /// Uses the objects below `url`, which begins with `https://`. The network of `client` must
@@ -57,7 +57,7 @@ impl HttpWitness {
     ///
     /// Returns an error if the URL is invalid, or has a user or a query.
     pub fn https(client: Client, url: &str) -> io::Result<Self> {
-        Self::parse(client, url, ("https", 443))
+        Self::parse(client, url, "https", 443)
     }
 
     /// Sends a token with each request, as `Authorization: Bearer`.
@@ -66,21 +66,20 @@ impl HttpWitness {
         Self { token: Some(token.into()), ..self }
     }
 
-    fn parse(client: Client, url: &str, (scheme, port): (&str, u16)) -> io::Result<Self> {
+    fn parse(client: Client, url: &str, scheme: &str, default_port: u16) -> io::Result<Self> {
         // The URL may contain a password, so the error does not repeat it.
         let rule = format!("the URL of a witness must have the form {scheme}://HOST[:PORT][/PATH]");
         let invalid = || io::Error::new(io::ErrorKind::InvalidInput, rule.clone());
         let uri: Uri = url.parse().map_err(|_| invalid())?;
         let server = uri.authority().ok_or_else(invalid)?;
+
+        let has_user = server.as_str().contains('@');
         let has_bad_port = server.port().is_none() && server.as_str() != server.host();
-        if uri.scheme_str() != Some(scheme)
-            || uri.query().is_some()
-            || server.as_str().contains('@')
-            || has_bad_port
-        {
+        if uri.scheme_str() != Some(scheme) || uri.query().is_some() || has_user || has_bad_port {
             return Err(invalid());
         }
-        let address = format!("{}:{}", server.host(), server.port_u16().unwrap_or(port));
+
+        let address = format!("{}:{}", server.host(), server.port_u16().unwrap_or(default_port));
         Ok(Self { client, address, path: uri.path().trim_end_matches('/').to_owned(), token: None })
     }
 
@@ -108,8 +107,10 @@ impl HttpWitness {
 #[async_trait]
 impl Witness for HttpWitness {
     async fn read(&self, name: &str) -> io::Result<Option<(Bytes, String)>> {
-        let head = Request::builder().header(CACHE_CONTROL, "no-cache");
-        let (head, content) = self.send(name, head, Body::empty()).await?.into_parts();
+        let request = Request::builder().header(CACHE_CONTROL, "no-cache");
+        let response = self.send(name, request, Body::empty()).await?;
+
+        let (head, content) = response.into_parts();
         let tag = head.headers.get(ETAG).and_then(|tag| tag.to_str().ok());
         match (head.status, tag) {
             (StatusCode::NOT_FOUND, _) => Ok(None),
@@ -120,9 +121,14 @@ impl Witness for HttpWitness {
     }
 
     async fn replace(&self, name: &str, tag: Option<&str>, content: Bytes) -> io::Result<bool> {
-        let condition = if tag.is_some() { IF_MATCH } else { IF_NONE_MATCH };
-        let head = Request::builder().method(Method::PUT).header(condition, tag.unwrap_or("*"));
-        match self.send(name, head, content.into()).await?.status() {
+        let request = Request::builder().method(Method::PUT);
+        let request = match tag {
+            Some(tag) => request.header(IF_MATCH, tag),
+            None => request.header(IF_NONE_MATCH, "*"),
+        };
+        let response = self.send(name, request, content.into()).await?;
+
+        match response.status() {
             // With 202, the content would not be durable yet.
             StatusCode::CREATED | StatusCode::NO_CONTENT | StatusCode::OK => Ok(true),
             StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => Ok(false),

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use http::header::{ALLOW, AUTHORIZATION, CACHE_CONTROL, ETAG, IF_MATCH, IF_NONE_MATCH};
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
 use super::{Body, BodyError, ClientAddress, Handler};
@@ -39,47 +40,64 @@ impl WitnessHandler {
         Self { authorization: Some(Sha256::digest(format!("Bearer {token}")).into()), ..self }
     }
 
+    /// Handles a request. An error is the status of a response without a body.
     async fn serve(&self, request: Request<Body>) -> Result<Response<Body>, StatusCode> {
         let (head, body) = request.into_parts();
-        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
-        let sent: [u8; 32] = Sha256::digest(header(AUTHORIZATION).unwrap_or_default()).into();
-        if self.authorization.is_some_and(|expected| expected != sent) {
+        self.authorize(&head)?;
+
+        // An invalid name must not get status 404: the client would consider its object lost.
+        let name = head.uri.path().strip_prefix('/').unwrap_or_default();
+        check_name(name).map_err(|_| StatusCode::BAD_REQUEST)?;
+
+        match head.method {
+            Method::GET => self.read(name).await,
+            Method::PUT => self.replace(name, &head, body).await,
+            _ => {
+                let mut response = empty_response(StatusCode::METHOD_NOT_ALLOWED);
+                response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, PUT"));
+                Ok(response)
+            }
+        }
+    }
+
+    /// Responds with the content of an object and its tag.
+    async fn read(&self, name: &str) -> Result<Response<Body>, StatusCode> {
+        let object = self.store.read(name).await.map_err(|error| report_failure(name, &error))?;
+        let (content, tag) = object.ok_or(StatusCode::NOT_FOUND)?;
+
+        let response = Response::builder().header(ETAG, format!("\"{tag}\"")).body(content.into());
+        response.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+    }
+
+    /// Replaces an object with a compare-and-swap, whose condition is in the headers.
+    async fn replace(
+        &self,
+        name: &str,
+        head: &Parts,
+        body: Body,
+    ) -> Result<Response<Body>, StatusCode> {
+        let tag = condition(header(head, IF_MATCH), header(head, IF_NONE_MATCH))?;
+        let content = body.collect(MAX_OBJECT_BYTES).await.map_err(|error| match error {
+            BodyError::Io(_) => StatusCode::BAD_REQUEST,
+            BodyError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+        })?;
+
+        match self.store.replace(name, tag, content).await {
+            Ok(true) => Ok(empty_response(StatusCode::NO_CONTENT)),
+            Ok(false) => Err(StatusCode::PRECONDITION_FAILED),
+            Err(error) => Err(report_failure(name, &error)),
+        }
+    }
+
+    /// Rejects a request that lacks the token, if one is set.
+    fn authorize(&self, head: &Parts) -> Result<(), StatusCode> {
+        let authorization = header(head, AUTHORIZATION).unwrap_or_default();
+        let received: [u8; 32] = Sha256::digest(authorization).into();
+        if self.authorization.is_some_and(|expected| expected != received) {
             self.log_rejection(head.extensions.get(), head.headers.contains_key(AUTHORIZATION));
             return Err(StatusCode::FORBIDDEN);
         }
-        let name = head.uri.path().strip_prefix('/').unwrap_or_default();
-        // With 404, the client would take its object for lost.
-        check_name(name).map_err(|_| StatusCode::BAD_REQUEST)?;
-        let failed = |error: std::io::Error| {
-            tracing::warn!(%error, name, "the store of the witness has failed");
-            StatusCode::SERVICE_UNAVAILABLE
-        };
-        let response = match head.method {
-            Method::GET => {
-                let found = self.store.read(name).await.map_err(failed)?;
-                let (content, tag) = found.ok_or(StatusCode::NOT_FOUND)?;
-                Response::builder().header(ETAG, format!("\"{tag}\"")).body(content.into())
-            }
-            Method::PUT => {
-                let tag = condition(header(IF_MATCH), header(IF_NONE_MATCH))?;
-                let content =
-                    body.collect(MAX_OBJECT_BYTES).await.map_err(|error| match error {
-                        BodyError::Io(_) => StatusCode::BAD_REQUEST,
-                        BodyError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-                    })?;
-                return Err(
-                    match self.store.replace(name, tag, content).await.map_err(failed)? {
-                        true => StatusCode::NO_CONTENT,
-                        false => StatusCode::PRECONDITION_FAILED,
-                    },
-                );
-            }
-            _ => {
-                let head = Response::builder().status(StatusCode::METHOD_NOT_ALLOWED);
-                head.header(ALLOW, "GET, PUT").body(Body::empty())
-            }
-        };
-        response.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+        Ok(())
     }
 
     fn log_rejection(&self, client: Option<&ClientAddress>, has_token: bool) {
@@ -91,6 +109,22 @@ impl WitnessHandler {
             tracing::warn!(client, rejected, "the witness has rejected a request {cause}");
         }
     }
+}
+
+fn header(head: &Parts, name: HeaderName) -> Option<&str> {
+    head.headers.get(name)?.to_str().ok()
+}
+
+fn empty_response(status: StatusCode) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    response
+}
+
+/// Logs an error of the store, and returns the status for the client.
+fn report_failure(name: &str, error: &std::io::Error) -> StatusCode {
+    tracing::warn!(%error, name, "the store of the witness has failed");
+    StatusCode::SERVICE_UNAVAILABLE
 }
 
 /// Returns the tag that the object must have, or `None` if it must not exist.
@@ -111,11 +145,7 @@ fn condition<'a>(
 #[async_trait]
 impl Handler for WitnessHandler {
     async fn handle(&self, request: Request<Body>) -> Response<Body> {
-        let mut response = self.serve(request).await.unwrap_or_else(|status| {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = status;
-            response
-        });
+        let mut response = self.serve(request).await.unwrap_or_else(empty_response);
         // A proxy that caches a 404 would hide the object after its creation.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response

@@ -204,42 +204,54 @@ impl Settings {
         }
     }
 
-    /// Is neither generic nor async, so that applications do not compile the server again.
+    /// Boxes the future of `bind`. This function is neither generic nor async, so that applications
+    /// do not compile the server again.
     fn bind_boxed(self) -> BoxFuture<'static, io::Result<HttpService>> {
         Box::pin(self.bind())
     }
 
+    /// Assembles the handlers, and starts the HTTP server.
     async fn bind(self) -> io::Result<HttpService> {
-        let reason = "this node was not started by a builder: call `HttpServiceBuilder::over`";
-        let net =
-            self.sockets.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
+        let Some(net) = self.sockets else {
+            let reason = "this node was not started by a builder: call `HttpServiceBuilder::over`";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
+        };
         #[cfg(feature = "tls")]
         let net = match self.tls {
             Some(tls) => tls.wrap_for_clients(net)?,
             None => net,
         };
-        let (raft, has_operator_api) = (self.raft, self.authorizer.is_some());
-        let authorizer = self.authorizer.unwrap_or_else(|| Arc::new(TokenList::new([""; 0])));
-        let operator = match self.host.clone() {
+
+        // The operator API always exists, because it also serves the probes and the metrics.
+        // Without an authorizer, it accepts no token.
+        let raft = self.raft;
+        let has_operator_api = self.authorizer.is_some();
+        let authorizer = self.authorizer.unwrap_or_else(|| Arc::new(TokenList::new(None::<&str>)));
+        let mut operator = match self.host.clone() {
             Some(host) => OperatorApi::for_host(host, authorizer, self.api_config),
             None => OperatorApi::new(raft.clone(), authorizer, self.api_config),
         };
-        let operator = match self.prometheus {
-            Some(render) => operator.with_prometheus(render),
-            None => operator,
-        };
-        let (mounted, routes, writes) = (self.mounted, self.routes, Gate::default());
+        if let Some(render) = self.prometheus {
+            operator = operator.with_prometheus(render);
+        }
+
         let router = Arc::new(Router {
-            mounted,
+            mounted: self.mounted,
             operator,
             has_operator_api,
-            routes,
+            routes: self.routes,
             rejects_cross_site: self.rejects_cross_site,
-            writes,
+            writes: Gate::default(),
         });
-        let (runtime, handler) = (raft.shared_runtime(), Arc::clone(&router));
-        let server = Server::bind(runtime, net, &self.address, handler, self.server_config).await?;
-        let server = self.idle_timeout.into_iter().fold(server, Server::idle_timeout);
+
+        let runtime = raft.shared_runtime();
+        let handler = Arc::clone(&router);
+        let mut server =
+            Server::bind(runtime, net, &self.address, handler, self.server_config).await?;
+        if let Some(timeout) = self.idle_timeout {
+            server = server.idle_timeout(timeout);
+        }
+
         tracing::info!(address = server.local_address(), "serving HTTP");
         Ok(HttpService { server, router, raft, host: self.host, drain_timeout: self.drain_timeout })
     }

@@ -93,18 +93,20 @@ impl HttpService {
     /// Returns the reason if the node had stopped before because of a failure.
     pub async fn shutdown(self) -> Result<(), StopReason> {
         let Self { server, router, raft, host, drain_timeout } = self;
-        let deadline = || raft.runtime().now() + drain_timeout;
-        let end = deadline();
+        let drain_deadline = raft.runtime().now() + drain_timeout;
+
         // A route may propose several commands, so the node accepts them until all routes are done.
-        raft.until(end, router.writes.close()).await;
+        raft.until(drain_deadline, router.writes.close()).await;
         let stopped = if let Some(host) = host {
-            raft.until(end, host.drain()).await;
+            raft.until(drain_deadline, host.drain()).await;
             host.shutdown().await
         } else {
-            raft.until(end, raft.drain()).await;
+            raft.until(drain_deadline, raft.drain()).await;
             raft.clone().shutdown().await
         };
-        raft.until(deadline(), server.shutdown()).await;
+
+        let response_deadline = raft.runtime().now() + drain_timeout;
+        raft.until(response_deadline, server.shutdown()).await;
         stopped
     }
 }

@@ -96,6 +96,7 @@ pub fn json(value: &impl Serialize) -> HttpResult {
     let failed = |error| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error);
     let mut body = serde_json::to_vec(value).map_err(failed)?;
     body.push(b'\n');
+
     let mut response = Response::new(body.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
@@ -108,15 +109,20 @@ pub fn json(value: &impl Serialize) -> HttpResult {
 ///
 /// Returns status 413 if the body is longer, 408 if it stalls, and 400 if it is invalid.
 pub async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, HttpError> {
-    let announced = request.headers().get(CONTENT_LENGTH).and_then(|it| it.to_str().ok());
-    // The first read would send `100 Continue`.
-    if announced.and_then(|it| it.parse().ok()) > Some(MAX_JSON_BYTES as u64) {
+    // Reject a large body before the first read, which would send `100 Continue`.
+    if content_length(&request).is_some_and(|length| length > MAX_JSON_BYTES as u64) {
         return Err(BodyError::TooLarge { max_bytes: MAX_JSON_BYTES }.into());
     }
+
     let body = request.into_body().collect(MAX_JSON_BYTES).await?;
     // Editors on Windows may save a file with a byte-order mark.
     let parsed = serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body));
     parsed.map_err(|error| HttpError::bad_request(format!("the body is invalid: {error}")))
+}
+
+fn content_length(request: &Request) -> Option<u64> {
+    let header = request.headers().get(CONTENT_LENGTH)?;
+    header.to_str().ok()?.parse().ok()
 }
 
 const MAX_JSON_BYTES: usize = 1 << 20;

@@ -20,7 +20,7 @@ pub(super) type Routes = Box<dyn Fn(Request) -> BoxFuture<'static, HttpResult> +
 pub(super) struct Router {
     pub(super) mounted: Vec<(String, Arc<dyn Handler>)>,
     pub(super) operator: OperatorApi,
-    /// Otherwise, the operator API serves only probes and metrics.
+    /// Whether `operator` serves the whole API. If not, it serves only probes and metrics.
     pub(super) has_operator_api: bool,
     pub(super) routes: Routes,
     pub(super) rejects_cross_site: bool,
@@ -31,47 +31,69 @@ pub(super) struct Router {
 impl Router {
     /// Returns an error during a shutdown. Otherwise, counts the request if it is a write.
     fn admit(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
-        let closed =
-            || HttpError::refused(StatusCode::SERVICE_UNAVAILABLE, "the server shuts down");
-        let pass = self.writes.enter().ok_or_else(closed)?;
-        Ok((!request.method().is_safe()).then_some(pass))
+        let Some(pass) = self.writes.enter() else {
+            return Err(HttpError::refused(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the server shuts down",
+            ));
+        };
+        let is_write = !request.method().is_safe();
+        if is_write { Ok(Some(pass)) } else { Ok(None) }
     }
 
+    /// Passes a request to a mounted handler, the operator API or the application, in this order.
     async fn route(&self, request: Request) -> HttpResult {
         let (head, body) = request.into_parts();
         if self.rejects_cross_site && !head.method.is_safe() && is_forged(&head) {
             return Err(HttpError::refused(StatusCode::FORBIDDEN, FORGED));
         }
         let request = Request::from_parts(head, body);
+
+        // Mounted handlers also serve requests during a shutdown.
         let path = request.uri().path();
         if let Some((_, handler)) = self.mounted.iter().find(|(mounted, _)| mounted == path) {
             return Ok(without_sniffing(handler.handle(request).await));
         }
+
+        // HTTP/1.1 requires `Host`. The check is opt-in, because earlier releases serve requests
+        // without it, and handwritten clients may rely on that.
         let lacks_host =
             request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST);
-        // Earlier releases serve such requests, so handwritten clients may rely on that.
         if lacks_host && self.rejects_cross_site {
             return Err(HttpError::refused(StatusCode::BAD_REQUEST, "the header Host is missing"));
         }
+
+        // The readiness probe fails as soon as a shutdown begins.
         if path == "/ready" {
             self.admit(&request)?;
         }
+
         let is_api = self.has_operator_api && OperatorApi::handles_path(path);
         if is_api || OperatorApi::PROBE_PATHS.contains(&path) {
             return Ok(self.operator.handle(request).await);
         }
-        let _pending = self.admit(&request)?;
-        let (head, body) = request.into_parts();
-        let for_get = (head.method == Method::HEAD).then(|| head.clone());
-        let mut response = self.call_routes(Request::from_parts(head, body)).await;
-        // Routes that handle HEAD themselves come first. The server omits the body.
-        if let Some(mut head) = for_get
-            && [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&response.status())
-        {
-            head.method = Method::GET;
-            response = self.call_routes(Request::from_parts(head, Body::empty())).await;
-        }
+
+        // A shutdown waits for a write until its pass is dropped.
+        let _pass = self.admit(&request)?;
+        let response = self.call_application(request).await;
         Ok(without_sniffing(response))
+    }
+
+    /// Calls the routes of the application. If they do not handle a `HEAD` request, repeats it as
+    /// `GET`. The server then omits the body of the response.
+    async fn call_application(&self, request: Request) -> Response {
+        if request.method() != Method::HEAD {
+            return self.call_routes(request).await;
+        }
+
+        let (mut head, body) = request.into_parts();
+        let response = self.call_routes(Request::from_parts(head.clone(), body)).await;
+        if !matches!(response.status(), StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) {
+            return response;
+        }
+
+        head.method = Method::GET;
+        self.call_routes(Request::from_parts(head, Body::empty())).await
     }
 
     async fn call_routes(&self, request: Request) -> Response {

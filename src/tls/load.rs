@@ -10,7 +10,8 @@ use futures_rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use futures_rustls::rustls::crypto::CryptoProvider;
 use futures_rustls::rustls::server::WebPkiClientVerifier;
 use futures_rustls::rustls::{
-    ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version,
+    ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, SupportedProtocolVersion,
+    WantsVerifier, version,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -48,26 +49,23 @@ impl FileVersions {
 }
 
 impl Loaded {
+    /// Reads the files in `directory`, and creates a configuration for each kind of connection.
     pub(super) fn read(
         names: &DnsNames,
         directory: &Path,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, TlsError> {
-        let [ca, certificate, key] = FILES.map(|name| directory.join(name));
-        let roots = roots(&ca)?;
-        let chain = certificates(&certificate)?;
+        let [ca_path, certificate_path, key_path] = FILES.map(|name| directory.join(name));
+        let roots = roots(&ca_path)?;
+        let chain = certificates(&certificate_path)?;
         let name = node_name(&chain[0], names).ok_or_else(|| {
             let rule = format!("it must have exactly one DNS name of the form {names}");
-            TlsError::new(&certificate, rule)
+            TlsError::new(&certificate_path, rule)
         })?;
-        let private_key = || match PrivateKeyDer::from_pem_slice(read(&key)?.as_bytes()) {
-            Err(pem::Error::NoItemsFound) => {
-                Err(TlsError::new(&key, "it contains no private key without a password"))
-            }
-            found => found.map_err(|error| TlsError::new(&key, error)),
-        };
-        let mismatch = |error| TlsError::new(&key, error);
+        let key_error = |error| TlsError::new(&key_path, error);
 
+        // Outgoing connections accept any server of the cluster, because a joining server knows
+        // only addresses.
         let verifier = ServerVerifier {
             roots: Arc::clone(&roots),
             algorithms: provider.signature_verification_algorithms,
@@ -78,37 +76,58 @@ impl Loaded {
             .expect("the provider supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_auth_cert(chain.clone(), private_key()?)
-            .map_err(mismatch)?;
+            .with_client_auth_cert(chain.clone(), private_key(&key_path)?)
+            .map_err(key_error)?;
         // The name of the peer is checked after the handshake, so it is not sent unencrypted.
         dial.enable_sni = false;
 
-        let server = |versions: &[&'static SupportedProtocolVersion]| {
-            ServerConfig::builder_with_provider(Arc::clone(provider))
-                .with_protocol_versions(versions)
-                .expect("the provider supports these versions")
-        };
+        // Incoming connections from other servers must present a certificate.
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
             .build()
-            .map_err(|error| TlsError::new(&ca, error))?;
-        let mut accept_servers = server(&[&version::TLS13])
+            .map_err(|error| TlsError::new(&ca_path, error))?;
+        let mut accept_servers = server_builder(provider, &[&version::TLS13])
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), private_key()?)
-            .map_err(mismatch)?;
-        // Connections between servers are long, so resuming them saves nothing.
+            .with_single_cert(chain.clone(), private_key(&key_path)?)
+            .map_err(key_error)?;
+        // Connections between servers are long-lived, so resuming them saves nothing.
         accept_servers.send_tls13_tickets = 0;
-        let accept_clients = server(HTTPS_VERSIONS)
+
+        // HTTP clients need no certificate.
+        let accept_clients = server_builder(provider, HTTPS_VERSIONS)
             .with_no_client_auth()
-            .with_single_cert(chain, private_key()?)
-            .map_err(mismatch)?;
+            .with_single_cert(chain, private_key(&key_path)?)
+            .map_err(key_error)?;
+
+        let secret =
+            Sha256::digest([b"kontiki", private_key(&key_path)?.secret_der()].concat()).into();
         Ok(Self {
             name,
-            secret: Sha256::digest([b"kontiki", private_key()?.secret_der()].concat()).into(),
+            secret,
             dial: Arc::new(dial),
             accept_servers: Arc::new(accept_servers),
             accept_clients: Arc::new(accept_clients),
         })
     }
+}
+
+fn server_builder(
+    provider: &Arc<CryptoProvider>,
+    versions: &[&'static SupportedProtocolVersion],
+) -> ConfigBuilder<ServerConfig, WantsVerifier> {
+    ServerConfig::builder_with_provider(Arc::clone(provider))
+        .with_protocol_versions(versions)
+        .expect("the provider supports these versions")
+}
+
+/// Returns the private key in a file.
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let text = read(path)?;
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
+        pem::Error::NoItemsFound => {
+            TlsError::new(path, "it contains no private key without a password")
+        }
+        error => TlsError::new(path, error),
+    })
 }
 
 /// Returns the authorities whose certificates are in a file.
@@ -124,25 +143,34 @@ fn roots(ca: &Path) -> Result<Arc<RootCertStore>, TlsError> {
 /// have certificates that cannot be used, which are skipped.
 pub(super) fn usable_roots(ca: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    match roots.add_parsable_certificates(certificates(ca)?) {
-        (0, _) => Err(TlsError::new(ca, "it contains no certificate of an authority")),
-        _ => Ok(Arc::new(roots)),
+    let (added, _skipped) = roots.add_parsable_certificates(certificates(ca)?);
+    if added == 0 {
+        return Err(TlsError::new(ca, "it contains no certificate of an authority"));
     }
+    Ok(Arc::new(roots))
 }
 
 /// Returns the certificates in a file. There is at least one.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read(path)?.as_bytes()).collect();
-    let all = all.map_err(|error| TlsError::new(path, error))?;
-    if all.is_empty() { Err(TlsError::new(path, "it contains no certificate")) } else { Ok(all) }
+    let text = read(path)?;
+    let certificates = CertificateDer::pem_slice_iter(text.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| TlsError::new(path, error))?;
+    if certificates.is_empty() {
+        return Err(TlsError::new(path, "it contains no certificate"));
+    }
+    Ok(certificates)
 }
 
 /// Reads a file in PEM format, which may have been saved on any system.
 fn read(path: &Path) -> Result<String, TlsError> {
     let bytes = fs::read(path).map_err(|error| TlsError::new(path, error))?;
+
+    // Recognize DER by the tag of an ASN.1 sequence, followed by a length in the long form.
     if matches!(bytes[..], [0x30, 0x80..=0xff, ..]) {
         return Err(TlsError::new(path, "it has a binary format; convert it to PEM"));
     }
+
     // Comments may have any encoding. The parser finds a marker only at the beginning of a line.
     Ok(decode(&bytes).lines().map(str::trim).collect::<Vec<_>>().join("\n"))
 }

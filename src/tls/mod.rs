@@ -95,8 +95,9 @@ impl Tls {
     }
 
     fn with_provider(names: DnsNames, directory: PathBuf, provider: CryptoProvider) -> Self {
-        let (provider, current) = (Arc::new(provider), Mutex::default());
-        Self { shared: Arc::new(SharedTls { names, directory, provider, current }) }
+        let shared =
+            SharedTls { names, directory, provider: Arc::new(provider), current: Mutex::default() };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Reads the files now. This is necessary only to learn whether new files are valid, because
@@ -168,9 +169,12 @@ impl Tls {
     fn load(&self) -> Result<Loaded, TlsError> {
         let files = FileVersions::of(&self.shared.directory);
         let mut current = lock(&self.shared.current);
-        if let Some(current) = current.as_ref().filter(|current| current.files == files) {
+        if let Some(current) = current.as_ref()
+            && current.files == files
+        {
             return Ok(current.loaded.clone());
         }
+
         let read = self.read(&mut current, files);
         match (read, current.as_ref()) {
             (Err(error), Some(current)) => {
@@ -183,20 +187,25 @@ impl Tls {
         }
     }
 
+    /// Reads the files, and makes their certificates the current ones if they are valid.
     fn read(&self, current: &mut Option<Current>, files: FileVersions) -> Result<Loaded, TlsError> {
         let SharedTls { names, directory, provider, .. } = &*self.shared;
-        let mut read = Loaded::read(names, directory, provider);
+        let result = Loaded::read(names, directory, provider);
+
+        // Also remember invalid files, so that they are not read again for each connection.
         if let Some(current) = current {
-            // Do not read invalid files for each connection.
             current.files = files.clone();
-            if let Ok(loaded) = &read
-                && loaded.name != current.loaded.name
-            {
-                let reason = format!("it belongs to {}, not {}", loaded.name, current.loaded.name);
-                read = Err(TlsError::new(&directory.join("tls.crt"), reason));
-            }
         }
-        let loaded = read?;
+        let loaded = result?;
+
+        // A new certificate must not change the name of this server.
+        if let Some(current) = current
+            && loaded.name != current.loaded.name
+        {
+            let reason = format!("it belongs to {}, not {}", loaded.name, current.loaded.name);
+            return Err(TlsError::new(&directory.join("tls.crt"), reason));
+        }
+
         *current = Some(Current { loaded: loaded.clone(), files });
         Ok(loaded)
     }

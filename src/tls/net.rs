@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::{fmt, io};
 
 use async_trait::async_trait;
@@ -33,6 +33,7 @@ pub(super) enum RemoteEnds {
 }
 
 impl TlsNet {
+    /// Performs the client side of the TLS handshake on a connection to `address`.
     async fn encrypt(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
         let (config, name, tls) = match &self.peers {
             RemoteEnds::HttpsServers(config) => {
@@ -44,6 +45,7 @@ impl TlsNet {
                 (tls.load()?.dial, "peer", Some(tls))
             }
         };
+
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await?;
         TlsStream::boxed(stream.into(), tls)
@@ -59,7 +61,8 @@ impl fmt::Debug for TlsNet {
 #[async_trait]
 impl Net for TlsNet {
     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        self.encrypt(address, self.net.dial(address).await?).await
+        let stream = self.net.dial(address).await?;
+        self.encrypt(address, stream).await
     }
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
@@ -118,20 +121,28 @@ impl TlsListener {
     /// to make room.
     fn begin(&mut self, stream: BoxStream, from: String) -> io::Result<Option<String>> {
         let loaded = self.tls.load()?;
-        let (config, tls) = match self.needs_certificate {
-            true => (loaded.accept_servers, Some(self.tls.clone())),
-            false => (loaded.accept_clients, None),
+        let (config, tls) = if self.needs_certificate {
+            (loaded.accept_servers, Some(self.tls.clone()))
+        } else {
+            (loaded.accept_clients, None)
         };
-        let inner = self.listener.handshake(stream);
-        let accepting = async move { TlsAcceptor::from(config).accept(inner.await?).await };
+        let inner_handshake = self.listener.handshake(stream);
+        let accepting = async move {
+            let stream = inner_handshake.await?;
+            TlsAcceptor::from(config).accept(stream).await
+        };
+
         let is_full = self.handshakes.len() >= MAX_HANDSHAKES;
         let evicted = if is_full { self.make_room() } else { None };
+
         let host = from.rsplit_once(':').map_or(&*from, |(host, _)| host).to_owned();
         let address = from.clone();
         let connection = Box::pin(async move {
             let accepted = accepting.await;
             let stream = accepted.and_then(|stream| TlsStream::boxed(stream.into(), tls.as_ref()));
-            (stream.unwrap_or_else(|error| Box::new(FailedStream::new(&error))), from)
+            // A failed handshake is an error of this connection, not of the listener.
+            let stream = stream.unwrap_or_else(|error| Box::new(FailedStream::new(&error)));
+            (stream, from)
         });
         self.handshakes.push_back(Handshake { host, from: address, connection });
         Ok(evicted)
@@ -142,25 +153,19 @@ impl TlsListener {
 impl Listener for TlsListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
         loop {
-            let handshakes = &mut self.handshakes;
-            let complete = poll_fn(|cx| {
-                for (position, handshake) in handshakes.iter_mut().enumerate() {
-                    if let Poll::Ready(connection) = handshake.connection.as_mut().poll(cx) {
-                        drop(handshakes.remove(position));
-                        return Poll::Ready(connection);
-                    }
-                }
-                Poll::Pending
-            });
+            // Wait until a handshake ends, or a new connection arrives.
+            let complete = poll_fn(|cx| poll_handshakes(&mut self.handshakes, cx));
             let accepted = match select(complete, self.listener.accept()).await {
                 Either::Left((connection, _)) => return Ok(connection),
                 Either::Right((accepted, _)) => accepted,
             };
             if accepted.is_err() {
-                // There may be no file descriptor left.
+                // The process may have run out of file descriptors, so free one.
                 self.make_room();
             }
             let (stream, from) = accepted?;
+
+            // Begin the new handshake. If that evicts another connection, report it as failed.
             let evicted = self.begin(stream, from)?;
             yield_now().await;
             if let Some(from) = evicted {
@@ -173,6 +178,20 @@ impl Listener for TlsListener {
     fn local_address(&self) -> io::Result<String> {
         self.listener.local_address()
     }
+}
+
+/// Removes the oldest handshake that has ended, and returns its stream and the client's address.
+fn poll_handshakes(
+    handshakes: &mut VecDeque<Handshake>,
+    cx: &mut Context<'_>,
+) -> Poll<(BoxStream, String)> {
+    for (position, handshake) in handshakes.iter_mut().enumerate() {
+        if let Poll::Ready(connection) = handshake.connection.as_mut().poll(cx) {
+            drop(handshakes.remove(position));
+            return Poll::Ready(connection);
+        }
+    }
+    Poll::Pending
 }
 
 const MAX_HANDSHAKES: usize = 64;

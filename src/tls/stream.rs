@@ -20,14 +20,16 @@ pub(super) struct TlsStream {
 }
 
 impl TlsStream {
-    /// `tls` contains the names of the servers that may connect. It is `None` for connections of
-    /// clients.
+    /// Wraps a connection after its handshake. With `tls`, the peer must be a server of that
+    /// cluster. HTTPS connections pass `None`.
     pub(super) fn boxed(stream: Open, tls: Option<&Tls>) -> io::Result<BoxStream> {
         let Some(tls) = tls else {
             return Ok(Box::new(Adapted(Self { stream, peer: None })));
         };
-        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let peer = certificates.first().and_then(|own| tls.name_in(own));
+
+        let (_, session) = stream.get_ref();
+        let certificates = session.peer_certificates().unwrap_or_default();
+        let peer = certificates.first().and_then(|end_entity| tls.name_in(end_entity));
         if peer.is_none() {
             // The authority may also issue certificates for others than the servers.
             let reason = "the certificate of the peer has no name of this cluster";

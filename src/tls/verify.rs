@@ -22,15 +22,18 @@ use super::names::DnsNames;
 
 /// Returns the name of the server if the certificate has exactly one DNS name of the cluster.
 pub(super) fn node_name(certificate: &CertificateDer<'_>, names: &DnsNames) -> Option<String> {
-    let found = EndEntityCert::try_from(certificate).ok()?;
+    let end_entity = EndEntityCert::try_from(certificate).ok()?;
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     let is_valid = |name: &str| {
         let name = ServerName::try_from(name);
         name.is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
     };
-    let found = found.valid_dns_names().filter(|name| is_valid(name));
-    let mut nodes = found.filter_map(|name| names.node(name));
-    nodes.next().filter(|_| nodes.next().is_none()).map(str::to_owned)
+
+    let valid_names = end_entity.valid_dns_names().filter(|name| is_valid(name));
+    let mut nodes = valid_names.filter_map(|name| names.node(name));
+    let node = nodes.next()?;
+    let is_unique = nodes.next().is_none();
+    is_unique.then(|| node.to_owned())
 }
 
 /// Verifies the certificate of a server without knowing its name in advance: a joining server knows
@@ -51,9 +54,15 @@ impl ServerCertVerifier for ServerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (roots, algorithms) = (&self.roots, self.algorithms.all);
         let parsed = ParsedCertificate::try_from(certificate)?;
-        verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.roots,
+            intermediates,
+            now,
+            self.algorithms.all,
+        )?;
+
         match node_name(certificate, &self.names) {
             Some(_) => Ok(ServerCertVerified::assertion()),
             None => Err(CertificateError::NotValidForName.into()),
