@@ -8,25 +8,30 @@ impl Config {
     pub(crate) fn ignored(&self, max_inflight_appends: usize) -> Vec<String> {
         let default = Self::default();
         let mut ignored = Vec::new();
+
         if self.snapshot_after_entries == 0 {
             if ![0, default.snapshot_after_bytes].contains(&self.snapshot_after_bytes) {
-                let used = "only snapshot_after_time applies, because snapshot_after_entries is 0";
-                ignored.push(format!("Config::snapshot_after_bytes is ignored: {used}"));
+                let reason =
+                    "only snapshot_after_time applies, because snapshot_after_entries is 0";
+                ignored.push(format!("Config::snapshot_after_bytes is ignored: {reason}"));
             }
             if self.max_log_bytes != default.max_log_bytes {
-                let used = "the log has no limit, because snapshot_after_entries is 0";
-                ignored.push(format!("Config::max_log_bytes is ignored: {used}"));
+                let reason = "the log has no limit, because snapshot_after_entries is 0";
+                ignored.push(format!("Config::max_log_bytes is ignored: {reason}"));
             }
         }
-        let (after, interval) = (self.snapshot_after_time, self.min_snapshot_interval);
-        if !after.is_zero() && after < interval {
-            let used = format!("min_snapshot_interval is longer ({interval:?})");
-            ignored.push(format!("Config::snapshot_after_time is ignored: {used}"));
+
+        let interval = self.min_snapshot_interval;
+        if !self.snapshot_after_time.is_zero() && self.snapshot_after_time < interval {
+            let reason = format!("min_snapshot_interval is longer ({interval:?})");
+            ignored.push(format!("Config::snapshot_after_time is ignored: {reason}"));
         }
-        let (wanted, used) = (max_inflight_appends, self.max_inflight_appends);
-        if wanted != default.max_inflight_appends && used < wanted {
-            let used = format!("the queue of the transport has room for only {used}");
-            ignored.push(format!("Config::max_inflight_appends is ignored: {used}"));
+
+        let effective = self.max_inflight_appends;
+        if max_inflight_appends != default.max_inflight_appends && effective < max_inflight_appends
+        {
+            let reason = format!("the queue of the transport has room for only {effective}");
+            ignored.push(format!("Config::max_inflight_appends is ignored: {reason}"));
         }
         ignored
     }

@@ -330,12 +330,14 @@ impl Default for Config {
             priority: 0,
             application_version: 1,
             role: Role::Voter,
+
             cluster: Vec::new(),
             join_policy: JoinPolicy::new(),
             discard_existing_data: false,
             replace_lost_after: Duration::from_secs(120),
             witness: None,
             check_witness_every: Duration::from_secs(600),
+
             tick: Duration::from_millis(50),
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
@@ -345,6 +347,7 @@ impl Default for Config {
             lease_reads: false,
             exactly_once: false,
             sessions: SessionLimits::default(),
+
             max_command_bytes: 1 << 20,
             max_append_bytes: 1 << 20,
             max_inflight_appends: 32,
@@ -352,6 +355,7 @@ impl Default for Config {
             max_pending_requests: 65_536,
             max_inbound_messages: 4_096,
             max_log_cache_bytes: 64 << 20,
+
             snapshot_after_entries: DEFAULT_SNAPSHOT_ENTRIES,
             snapshot_after_bytes: DEFAULT_SNAPSHOT_BYTES,
             snapshot_after_time: Duration::ZERO,
@@ -366,6 +370,7 @@ impl Default for Config {
             max_trailing_bytes: 512 << 20,
             fsync_watermark: false,
             scrub_every: DAY,
+
             seed: None,
             limits: Arc::default(),
             kontiki_version: Version::WITNESS,
@@ -393,6 +398,7 @@ const ENTRY_BYTES: u64 = Entry::HEAD_LEN as u64 + 4;
 const ENTRY_COUNTED_BYTES: u64 = 7;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// An invalid value in a [`Config`].
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -478,8 +484,10 @@ impl Config {
 
     /// Returns an error if a host or one of its groups cannot have this configuration.
     pub(crate) fn check_for_host(&self) -> Result<(), ConfigError> {
-        let rule = "is not supported with many groups; use three servers";
-        if self.witness.is_some() { Err(ConfigError { field: "witness", rule }) } else { Ok(()) }
+        if self.witness.is_some() {
+            return invalid("witness", "is not supported with many groups; use three servers");
+        }
+        Ok(())
     }
 
     /// Lets this server support its companion's `version`, unless it simulates an older release.
@@ -489,8 +497,8 @@ impl Config {
         }
     }
 
-    /// Returns the versions for the entry of this server, if `active` is that of the cluster. The
-    /// entries of a cluster that does not use witnesses do not mention them.
+    /// Returns the versions that this server announces in the membership, given the cluster's
+    /// `active` version. Support for witnesses is announced only if they are in use.
     pub(crate) fn announced_version(&self, active: Version) -> Version {
         let is_used = self.witness.is_some() || active.kontiki >= Version::WITNESS;
         if is_used { self.version() } else { self.version().without_witness() }
@@ -526,6 +534,7 @@ impl Config {
         self.max_inflight_appends = self.max_inflight_appends.min(fit.max(1));
     }
 
+    /// Validates the configuration, and converts its timeouts to ticks.
     pub(crate) fn ticks(&self) -> Result<Ticks, ConfigError> {
         self.check()?;
         let in_ticks = |duration: Duration| {
@@ -538,71 +547,134 @@ impl Config {
         })
     }
 
+    /// Returns an error for the first rule that the configuration violates.
     fn check(&self) -> Result<(), ConfigError> {
-        let rules = [
-            ("tick", "must be at least 1 ms", self.tick >= Duration::from_millis(1)),
-            ("heartbeat_interval", "must be at least one tick", {
-                self.heartbeat_interval >= self.tick
-            }),
-            ("compare_states_every", "must be at most a day", self.compare_states_every <= DAY),
-            ("election_timeout", "must be at least two ticks more than heartbeat_interval", {
-                self.election_timeout >= self.heartbeat_interval + 2 * self.tick
-            }),
-            ("election_timeout", "must be at most an hour", {
-                self.election_timeout.as_secs() <= 3600
-            }),
-            ("apply_stall_timeout", "must not be zero", !self.apply_stall_timeout.is_zero()),
-            ("max_snapshot_rate", "must be 0 or at least 64 KiB", {
-                self.max_snapshot_rate == 0 || self.max_snapshot_rate >= 64 << 10
-            }),
-            ("request_timeout", "must be one tick to a day", {
-                (self.tick..=DAY).contains(&self.request_timeout)
-            }),
-            ("join_policy", "must have a secret of at least 16 bytes", self.join_policy.is_valid()),
-            ("min_snapshot_interval", "must be at most a day", self.min_snapshot_interval <= DAY),
-            ("cluster", "must name another server; use Builder::single_server for a single one", {
-                self.cluster.is_empty() || self.cluster.iter().any(|other| *other != self.address)
-            }),
-            (
-                "address",
-                "must be 1 to 1024 bytes long if cluster is set",
-                self.cluster.is_empty() || (1..=1024).contains(&self.address.len()),
-            ),
-            ("application_version", "must not be zero", self.application_version > 0),
-            ("role", "must be voter if cluster contains the address of this server", {
-                self.role == Role::Voter || !self.cluster.contains(&self.address)
-            }),
-            ("cluster", "must be at most 32 KiB long", {
-                self.cluster.iter().map(String::len).sum::<usize>() <= 32 << 10
-            }),
-            ("id", "must be chosen by the library if cluster is set", {
-                self.id.is_none() || self.cluster.is_empty()
-            }),
-            ("name", "must be at most 1024 bytes long", self.name.len() <= MAX_TEXT_BYTES),
-            ("metadata", "must be at most 4 KiB long", {
-                let texts = self.metadata.iter().flat_map(|(key, value)| [key, value]);
-                texts.map(String::len).sum::<usize>() <= MAX_METADATA_BYTES
-            }),
-            ("sessions", "must have a timeout of 1 s to a year, and permit a session", {
-                let seconds = self.sessions.timeout.as_secs();
-                (1..=365 * 24 * 3600).contains(&seconds) && self.sessions.max_sessions > 0
-            }),
-            ("scrub_every", "must be at most a year", self.scrub_every <= 365 * DAY),
-            ("snapshots_to_keep", "must not be zero", self.snapshots_to_keep > 0),
-            ("max_append_bytes", "must not be zero", self.max_append_bytes > 0),
-            ("max_inflight_appends", "must not be zero", self.max_inflight_appends > 0),
-            ("max_inbound_messages", "must not be zero", self.max_inbound_messages > 0),
-            ("max_pending_requests", "must not be zero", self.max_pending_requests > 0),
-            ("max_command_bytes", "must be 1 byte to 1 GiB", {
-                (1..=1 << 30).contains(&self.max_command_bytes)
-            }),
-            ("max_pending_bytes", "must be at least max_command_bytes", {
-                self.max_pending_bytes >= self.max_command_bytes
-            }),
-        ];
-        let violated = rules.into_iter().find(|(_, _, holds)| !holds);
-        violated.map_or(Ok(()), |(field, rule, _)| Err(ConfigError { field, rule }))
+        self.check_timing()?;
+        if !self.join_policy.is_valid() {
+            return invalid("join_policy", "must have a secret of at least 16 bytes");
+        }
+        if self.min_snapshot_interval > DAY {
+            return invalid("min_snapshot_interval", "must be at most a day");
+        }
+        self.check_membership()?;
+        self.check_limits()
     }
+
+    /// Checks the timeouts, intervals and rates.
+    fn check_timing(&self) -> Result<(), ConfigError> {
+        if self.tick < Duration::from_millis(1) {
+            return invalid("tick", "must be at least 1 ms");
+        }
+        if self.heartbeat_interval < self.tick {
+            return invalid("heartbeat_interval", "must be at least one tick");
+        }
+        if self.compare_states_every > DAY {
+            return invalid("compare_states_every", "must be at most a day");
+        }
+
+        if self.election_timeout < self.heartbeat_interval + 2 * self.tick {
+            return invalid(
+                "election_timeout",
+                "must be at least two ticks more than heartbeat_interval",
+            );
+        }
+        if self.election_timeout.as_secs() > 3600 {
+            return invalid("election_timeout", "must be at most an hour");
+        }
+
+        if self.apply_stall_timeout.is_zero() {
+            return invalid("apply_stall_timeout", "must not be zero");
+        }
+        if self.max_snapshot_rate != 0 && self.max_snapshot_rate < (64 << 10) {
+            return invalid("max_snapshot_rate", "must be 0 or at least 64 KiB");
+        }
+        if !(self.tick..=DAY).contains(&self.request_timeout) {
+            return invalid("request_timeout", "must be one tick to a day");
+        }
+        Ok(())
+    }
+
+    /// Checks the settings with which this server forms or joins a cluster.
+    fn check_membership(&self) -> Result<(), ConfigError> {
+        let has_cluster = !self.cluster.is_empty();
+        if has_cluster && self.cluster.iter().all(|address| *address == self.address) {
+            return invalid(
+                "cluster",
+                "must name another server; use Builder::single_server for a single one",
+            );
+        }
+        if has_cluster && !(1..=1024).contains(&self.address.len()) {
+            return invalid("address", "must be 1 to 1024 bytes long if cluster is set");
+        }
+
+        if self.application_version == 0 {
+            return invalid("application_version", "must not be zero");
+        }
+        if self.role != Role::Voter && self.cluster.contains(&self.address) {
+            return invalid("role", "must be voter if cluster contains the address of this server");
+        }
+
+        let cluster_bytes: usize = self.cluster.iter().map(String::len).sum();
+        if cluster_bytes > (32 << 10) {
+            return invalid("cluster", "must be at most 32 KiB long");
+        }
+        if has_cluster && self.id.is_some() {
+            return invalid("id", "must be chosen by the library if cluster is set");
+        }
+
+        if self.name.len() > MAX_TEXT_BYTES {
+            return invalid("name", "must be at most 1024 bytes long");
+        }
+        let metadata_bytes: usize =
+            self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if metadata_bytes > MAX_METADATA_BYTES {
+            return invalid("metadata", "must be at most 4 KiB long");
+        }
+        Ok(())
+    }
+
+    /// Checks the limits of sessions, storage, queues and commands.
+    fn check_limits(&self) -> Result<(), ConfigError> {
+        let has_valid_timeout = (1..=YEAR.as_secs()).contains(&self.sessions.timeout.as_secs());
+        if !has_valid_timeout || self.sessions.max_sessions == 0 {
+            return invalid(
+                "sessions",
+                "must have a timeout of 1 s to a year, and permit a session",
+            );
+        }
+
+        if self.scrub_every > YEAR {
+            return invalid("scrub_every", "must be at most a year");
+        }
+        if self.snapshots_to_keep == 0 {
+            return invalid("snapshots_to_keep", "must not be zero");
+        }
+
+        if self.max_append_bytes == 0 {
+            return invalid("max_append_bytes", "must not be zero");
+        }
+        if self.max_inflight_appends == 0 {
+            return invalid("max_inflight_appends", "must not be zero");
+        }
+        if self.max_inbound_messages == 0 {
+            return invalid("max_inbound_messages", "must not be zero");
+        }
+        if self.max_pending_requests == 0 {
+            return invalid("max_pending_requests", "must not be zero");
+        }
+
+        if !(1..=1 << 30).contains(&self.max_command_bytes) {
+            return invalid("max_command_bytes", "must be 1 byte to 1 GiB");
+        }
+        if self.max_pending_bytes < self.max_command_bytes {
+            return invalid("max_pending_bytes", "must be at least max_command_bytes");
+        }
+        Ok(())
+    }
+}
+
+fn invalid(field: &'static str, rule: &'static str) -> Result<(), ConfigError> {
+    Err(ConfigError { field, rule })
 }
 
 #[cfg(test)]
